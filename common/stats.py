@@ -3,8 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from ..protocol.features import Source
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..protocol.payload import Payload
+
+
+class RequestObserver:
+    """Receives the details of requests. This base class ignores them, which keeps simulations fast."""
+
+    def on_hit(self, payload: Payload) -> None:
+        """Observe a hit in any tier."""
+
+    def on_memory_hits(self, keys: Sequence[bytes], count: int) -> None:
+        """Observe `count` hits on a fast path. `keys` may be a sample of them."""
+
+    def on_miss(self, key: bytes) -> None:
+        """Observe a lookup that returned no features."""
+
+    def on_fill(self, payload: Payload) -> None:
+        """Observe features that a client computed after a miss."""
+
+    def on_latency(self, outcome: str, seconds: float) -> None:
+        """Observe the duration of a single lookup. `outcome` is one of `monitoring.OUTCOMES`."""
 
 
 @dataclass(slots=True)
@@ -46,6 +71,7 @@ class Stats:
     """Peer handshakes rejected because the cluster, key, protocol or node did not match."""
     refused_datagrams: int = 0
     """Datagrams that were not authenticated with the cluster key."""
+    observer: RequestObserver = field(default_factory=RequestObserver, compare=False, repr=False)
 
     def hit_ratios(self) -> dict[str, float | None]:
         """Return the fraction of completed requests that each tier served, or None per tier if there were none."""

@@ -17,6 +17,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from ..common.escaping import csv_cell
+
 FILE_BYTES_MAX = 64 * 1024 * 1024
 """About 700,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
 ROWS_MAX = 65_536
@@ -36,7 +38,7 @@ class AccessLog:
 
     def __init__(self, path: Path, device: str, clock: Callable[[], float] = time.time) -> None:
         self._path = path
-        self._device = device
+        self._device = csv_cell(device)
         self._clock = clock
         self._rows: deque[tuple[float, bytes]] = deque(maxlen=ROWS_MAX)  # Drops the oldest rows if the disk stalls.
         self._missed: OrderedDict[bytes, None] = OrderedDict()

@@ -83,6 +83,7 @@ async def build_machine(
         seed=identity.boot,
         stats=stats,
         access_log=access_log,
+        is_monitored=True,
         cloud=cloud,
         conversions=conversions,
         shared=_create_shared_memory(config, settings.memory_bytes),

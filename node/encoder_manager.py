@@ -71,7 +71,6 @@ class EncoderManager:
         self._last_usage_query: tuple[float, int, int] | None = None  # Time, membership version and encoder revision.
         self._next_check_at = 0.0
         self._used_until: dict[bytes, float] = {}
-        self._load_error: str | None = None
         if own is not None and own.known is not None:
             versions.registry.set_local(own.known.identity, own.known.shape)
 
@@ -79,11 +78,7 @@ class EncoderManager:
 
     @property
     def state(self) -> str:
-        """The state of the node's own encoder, for `/readyz`."""
-        if self._load_error is not None:
-            return f"degraded: {self._load_error}"
-        if self._own is not None and (state := self._own.status["state"]).startswith("failed: "):
-            return f"degraded: {state.removeprefix('failed: ')}"
+        """The state of the node's own encoder for `/readyz`, unless the health model reports an issue."""
         return "none" if self._own is None else "known" if self._versions.registry.own is not None else "loading"
 
     @property
@@ -110,12 +105,7 @@ class EncoderManager:
         """
         if self._own is None:
             return None
-        try:
-            description = await self._own.describe()
-        except EncoderUnavailable as error:
-            self._load_error = str(error)
-            raise
-        self._load_error = None
+        description = await self._own.describe()
         self._versions.registry.set_local(description.identity, description.shape)
         return description.identity
 

@@ -47,6 +47,8 @@ class Machine:
     """The node's counters, which `network` may share."""
     access_log: AccessLog | None = None
     """Records which images clients request."""
+    is_monitored: bool = False
+    """Whether to measure latency and time saved. Simulations take their own measurements."""
     hour: Callable[[], int] = _hour_of_the_day
     """Returns the hour of the day, for prefetching by daily patterns."""
     wall: Callable[[], float] = time.time

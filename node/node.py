@@ -35,9 +35,12 @@ from .machine import Machine
 from .members.advertiser import Advertiser
 from .members.encoder_survey import EncoderSurvey
 from .members.isolation_detector import REJOIN_GRACE_S
+from .members.membership import MemberState
 from .members.ring import Ring
 from .members.ring_history import RingHistory
 from .members.roster import Roster
+from .monitoring.health import check_members
+from .monitoring.monitor import Monitor
 from .peers.activity import ActivityCollector
 from .peers.cost_model import CostModel
 from .peers.lease_coordinator import LeaseCoordinator
@@ -199,6 +202,17 @@ class Node:
         if machine.cloud is not None:
             self._cloud_repair = CloudRepair(machine.cloud, self.store, validity, self.peer_selector, self.roster, now)
 
+        self.monitor = Monitor(
+            self.stats,
+            self.store,
+            now,
+            encoder=machine.encoder,
+            disk_error=machine.disk_error,
+            path=identity.data_dir / "inference-times.msgpack" if identity.data_dir and machine.is_monitored else None,
+        )
+        if machine.is_monitored:
+            self.stats.observer = self.monitor.meter
+
         # The request path.
         self.local_writer = LocalWriter(
             self.store, validity, self._sweep, self.leases, replicator, now, is_cloud=settings.is_cloud
@@ -215,7 +229,7 @@ class Node:
             writer=self.local_writer,
             validity=validity,
             persistence=self.persistence,
-            encoder=machine.encoder,
+            encoder=self.monitor.encoder if machine.is_monitored else machine.encoder,
             delegator=Delegator(
                 self.peer_selector,
                 policy=settings.delegate,
@@ -347,6 +361,8 @@ class Node:
         self._tasks.append(asyncio.ensure_future(self._sweep.expire_forever()))
         self._tasks.append(asyncio.ensure_future(self.persistence.restore()))
         self._tasks.append(asyncio.ensure_future(self.resizer.watch()))
+        if self._machine.is_monitored:
+            self._tasks.append(asyncio.ensure_future(self.monitor.run(self._survey_members)))
 
     async def _listen(self) -> None:
         """Bind the peer port for TCP and, except on a cloud node, for UDP. Raises `OSError` on failure."""
@@ -465,7 +481,7 @@ class Node:
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
         """Return whether this node accepts requests, and the status of each component."""
         parts = status.component_states(
-            self.membership.all(), self.store, encoder=self._encoders.state, disk_error=self._machine.disk_error
+            self.membership.all(), self.store, encoder=self._encoders.state, issues=self.monitor.poll_issues()
         )
         return not self._is_leaving, {"node": "leaving" if self._is_leaving else "serving", **parts}
 
@@ -494,6 +510,7 @@ class Node:
             self.id, self.name, addresses.http, addresses.peer, "alive",
             self.store.capacity_bytes, self.store.used_bytes, self.boot,
         )  # fmt: skip
+        unreachable = check_members([each.name for each in self.membership.all() if each.state is MemberState.DEAD])
         return status.describe_cluster(
             me,
             self.membership.all(),
@@ -504,20 +521,25 @@ class Node:
             listens=settings.peer_listen,
             has_mdns=self._machine.discovery is not None,
             encoder_status=self._encoders.status,
+            issues=self.monitor.poll_issues() + ([unreachable] if unreachable else []),
         )
 
-    async def members(self) -> list[dict[str, Any]]:
-        """Return every member's status and activity counters, starting with this node."""
-        rows = self.cluster()["members"]
-        alive = [row["id"] for row in rows[1:] if self.peers.is_healthy(row["id"])]
-        activities = {self.id: self.activity(), **await self._activities.collect(alive)}
-        return status.merge_activity(rows, activities)
+    async def activities(self) -> dict[str, messages.Activity]:
+        """Return the activity of this node and of each member that responds in time, by ID."""
+        others = await self._survey_members()
+        self.monitor.learn_from(others)
+        return {self.id: self.activity(), **others}
+
+    async def _survey_members(self) -> dict[str, messages.Activity]:
+        healthy = [member.id for member in self.membership.all() if self.peers.is_healthy(member.id)]
+        return await self._activities.collect(healthy)
 
     def activity(self) -> messages.Activity:
-        """Return a summary of this node's counters since startup."""
+        """Return a summary of this node's health and its counters since startup."""
         own = self.versions.registry.own
+        report = self.monitor.report() if self._machine.is_monitored else None
         return status.summarize_activity(
-            self.stats, self.versions.registry.display_name(own) if own else "", self._costs.encode_s(0)
+            self.stats, self.versions.registry.display_name(own) if own else "", self._costs.encode_s(0), report
         )
 
     def counters(self) -> dict[str, Any]:
@@ -532,7 +554,11 @@ class Node:
             prefetch=prefetch,
             given_bytes=given_bytes,
             encode_s=self._costs.encode_s(0),
-        ) | {"tombstones": len(self.order.tombstones), "cloud_pending": len(self.order.outbox)}
+        ) | {
+            "tombstones": len(self.order.tombstones),
+            "cloud_pending": len(self.order.outbox),
+            **self.monitor.counters(),
+        }
 
     # -- shutdown -----------------------------------------------------------------------------------------------
 
@@ -585,3 +611,4 @@ class Node:
         self.store.report_accesses()
         await self.store.close()
         await self.persistence.close()
+        await self.monitor.close()

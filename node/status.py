@@ -1,8 +1,8 @@
-"""Builds the bodies of GET /v1/cluster, /v1/members, /v1/stats and /readyz."""
+"""Builds the bodies of GET /v1/cluster, /v1/stats and /readyz."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from .members.membership import MemberState
 if TYPE_CHECKING:
     from ..common.network.base import Address
     from ..common.stats import Stats
+    from ..protocol.monitoring import Issue, Report
     from .members.membership import Member
     from .members.ring import Ring
     from .store.tier import DiskTier
@@ -50,6 +51,7 @@ def describe_cluster(
     listens: Address,
     has_mdns: bool,
     encoder_status: Mapping[str, str] | None = None,
+    issues: Sequence[Issue] = (),
 ) -> dict[str, Any]:
     """Return the body of GET /v1/cluster (`api.ClusterInfo`).
 
@@ -66,6 +68,7 @@ def describe_cluster(
             "protocol": messages.PROTOCOL_VERSION,
             "encoder": versions.registry.display_name(own) if own is not None else None,
             "encoder_status": encoder_status,
+            "issues": msgspec.to_builtins(list(issues)),
         },
         "members": [
             local_member,
@@ -81,45 +84,28 @@ def describe_cluster(
 
 
 def component_states(
-    others: Iterable[Member], store: TieredStore, *, encoder: str, disk_error: str | None
+    others: Iterable[Member], store: TieredStore, *, encoder: str, issues: Iterable[Issue]
 ) -> dict[str, str]:
-    """Return each component's state for `/readyz`. `disk_error` explains why the node has no disk tier."""
+    """Return each component's state for `/readyz`, given the `issues` of the node's own components."""
     alive = sum(member.state is MemberState.ALIVE for member in others)
-    error, is_open = disk_error if store.disk is None else store.disk.tier.last_error, store.is_disk_readable
-    disk = "none" if store.disk is None else "ok" if is_open else "opening"
-    states = {"encoder": encoder, "members": str(alive + 1), "disk": f"degraded: {error}" if error else disk}
-    if (cloud := store.cloud_state) is not None:
-        states["cloud"] = cloud
-        if cloud != "ok" and (error := store.cloud_counters.get("trouble")):
-            states["cloud_trouble"] = error
+    disk = "none" if store.disk is None else "ok" if store.is_disk_readable else "opening"
+    states = {"encoder": encoder, "members": str(alive + 1), "disk": disk}
+    if store.cloud is not None:
+        states["cloud"] = "ok"
+    for issue in issues:
+        if issue.component == "cloud":
+            states |= {"cloud": "degraded", "cloud_trouble": issue.cause}
+        else:
+            states[issue.component] = f"degraded: {issue.cause}"
     return states
 
 
-def summarize_activity(stats: Stats, encoder: str, encode_s: float | None) -> messages.Activity:
+def summarize_activity(stats: Stats, encoder: str, encode_s: float | None, report: Report | None) -> messages.Activity:
     """Return the counters that this node reports to its peers. `encoder` is NAME@VERSION, or empty."""
     hits, encode_ms = sum(stats.hits.values()), 0 if encode_s is None else max(1, round(1000 * encode_s))
     return messages.Activity(
-        encoder, stats.requests, hits, stats.misses, stats.encodes, stats.bytes_in, stats.bytes_out, encode_ms
+        encoder, stats.requests, hits, stats.misses, stats.encodes, stats.bytes_in, stats.bytes_out, encode_ms, report
     )
-
-
-def merge_activity(rows: Iterable[dict[str, Any]], activities: Mapping[str, messages.Activity]) -> list[dict[str, Any]]:
-    """Return the member `rows` with their activity counters added. Members that did not respond get None.
-
-    `saved_ms` estimates how long a member's hits would have taken to encode. A member that has never encoded uses the
-    median encode time of the others.
-    """
-    encode_times_ms = sorted(activity.encode_ms for activity in activities.values() if activity.encode_ms)
-    merged = []
-    for row in rows:
-        activity = activities.get(row["id"])
-        fields = dict.fromkeys((*messages.Activity.__struct_fields__, "saved_ms"))
-        if activity is not None:
-            encode_ms = activity.encode_ms or (encode_times_ms[len(encode_times_ms) // 2] if encode_times_ms else 0)
-            fields |= msgspec.structs.asdict(activity) | {"saved_ms": activity.hits * encode_ms if encode_ms else None}
-            fields |= {"encoder": activity.encoder or None, "encode_ms": activity.encode_ms or None}
-        merged.append(row | fields)
-    return merged
 
 
 def collect_stats(

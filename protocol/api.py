@@ -21,6 +21,7 @@ from .keys import (
     VERSION_TEXT_CHARS_MAX,
 )
 from .labels import TEXT_CHARS_MAX, ImageLabel
+from .monitoring import Issue
 from .names import NAME_CHARS_MAX, PREFIX
 
 DIGESTS_MAX = 1024
@@ -92,7 +93,7 @@ class EncoderStatus(Struct, frozen=True):
 
 
 class NodeInfo(MemberInfo, frozen=True):
-    """The responding node and its configuration. Older releases omit `listens` and `mdns`."""
+    """The responding node and its configuration. Older releases omit `listens`, `mdns` and `issues`."""
 
     cluster: str = ""
     secured: Annotated[bool, Meta(description="Whether the node has a cluster key")] = False
@@ -101,6 +102,7 @@ class NodeInfo(MemberInfo, frozen=True):
     protocol: int = 0
     encoder: Annotated[str | None, Meta(description="The NAME@VERSION of the node's own encoder")] = None
     encoder_status: EncoderStatus | None = None
+    issues: list[Issue] | None = None
 
 
 class RingInfo(Struct, frozen=True):
@@ -147,10 +149,11 @@ def _require_fields(body: dict[str, Any], fields: Sequence[str], path: str) -> N
 
 
 class Readiness(Struct, frozen=True):
-    """The response to GET /readyz. Unauthenticated clients do not receive `parts`."""
+    """The response to GET /readyz. Unauthenticated clients do not receive `parts` or `issues`."""
 
     status: Annotated[str | int, Meta(description="serving or degraded; in an error, the HTTP status code")] = ""
     parts: Annotated[dict[str, str], Meta(description="The state of each component")] = {}
+    issues: list[Issue] = []
 
 
 class BaseStats(Struct):
@@ -207,6 +210,7 @@ class Stats(BaseStats):
     eviction: EvictionStats
     prefetch: Annotated[dict[str, Forecast], Meta(description="Prefetch outcomes by predictor: sequence and hour")]
     tiers: Annotated[dict[str, Any], _keyed_by(("disk", "cloud"), dict, "Contents and counters of the lower tiers")]
+    saved_seconds: Annotated[float, Meta(description="The inference time that hits have saved")] = 0.0
 
 
 class Digests(Struct, forbid_unknown_fields=True):

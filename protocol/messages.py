@@ -14,6 +14,7 @@ from msgspec import Meta
 from .compression import BANDWIDTH_MAX
 from .errors import RemoteProtocolError
 from .labels import LabelQuery
+from .monitoring import Report
 
 PROTOCOL_VERSION: Final = 1
 
@@ -701,6 +702,8 @@ class Activity(Message, frozen=True, array_like=True):
     bytes_out: Count
     encode_ms: Count
     """The inference time per image, or 0 if unknown."""
+    report: Report | None = None
+    """Health, time saved and history. Older nodes omit it."""
 
 
 # -- similarity search: only to nodes with the ability SIMILARITY -------------------------------------------------

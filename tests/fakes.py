@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
+import msgspec
 import numpy as np
 from edgecache.common.stats import Stats
 from edgecache.node import status
@@ -20,6 +21,7 @@ from edgecache.node.members.membership import Membership
 from edgecache.node.members.ring import Ring
 from edgecache.node.members.ring_history import RingHistory
 from edgecache.node.members.rumor_queue import RumorQueue
+from edgecache.node.monitoring.monitor import Monitor
 from edgecache.node.peers.cost_model import CostModel
 from edgecache.node.peers.lease_coordinator import LeaseCoordinator
 from edgecache.node.peers.lease_table import LeaseGrant
@@ -343,6 +345,8 @@ class FakeNode:
         self.store = TieredStore(
             MemoryStore(capacity, LRU() if policy is None else policy), disk=disk, cloud=cloud, hour=lambda: 9
         )
+        self.monitor = Monitor(self.stats, self.store, time.monotonic)
+        self.stats.observer = self.monitor.meter
         self.versions = Versions(own, count_entries=self.store.count_of)
         self.order = WriteOrder(random.Random(1))
         self.rings = FakeRings(self.id, self.peers)
@@ -418,12 +422,11 @@ class FakeNode:
             "id": self.id, "name": self.name, "http": self.http, "peer": "127.0.0.1:7441", "state": "alive",
             "capacity_bytes": self.store.capacity_bytes, "used_bytes": self.store.used_bytes, "boot": "b" * 32,
         }  # fmt: skip
-        return {"node": me, "members": [me, *self.other_members], "ring": {"copies": 2}}
+        node = me | {"issues": msgspec.to_builtins(self.monitor.poll_issues())}
+        return {"node": node, "members": [me, *self.other_members], "ring": {"copies": 2}, "encoders": []}
 
-    async def members(self) -> list[dict[str, Any]]:
-        return status.merge_activity(
-            self.cluster()["members"], {self.id: status.summarize_activity(self.stats, "", 0.1)}
-        )
+    async def activities(self):
+        return {self.id: status.summarize_activity(self.stats, "", 0.1, self.monitor.report())}
 
     def counters(self) -> dict[str, Any]:
-        return status.collect_stats(self.stats, self.store, peer_connections=0)
+        return status.collect_stats(self.stats, self.store, peer_connections=0) | self.monitor.counters()

@@ -47,12 +47,6 @@ _LISTEN = "--listen 0.0.0.0:7440"
 _WITH_KEY = f"--cluster-key FILE {_LISTEN}"
 _WILDCARD_HOSTS = ("0.0.0.0", "::")
 _FIREWALL_HINT = "allow UDP port 5353 (mDNS) in this device's firewall"
-# The consequence and the remedy for each degraded component.
-_DEGRADED_HINTS = {
-    "disk": "the node still serves what it has; check that its --data-dir is writable and has free space",
-    "cloud": "features stay on the devices, and uploads resume when the cloud recovers (docs/cloud.md)",
-    "encoder": "cached features are still served; see the node's log for details",
-}
 _ResponseT = TypeVar("_ResponseT", bound=msgspec.Struct)
 
 
@@ -103,7 +97,7 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
     return [
         check_node(url, cluster),
         *check_transport(cluster, transport),
-        *check_components(readiness),
+        *check_health(cluster, readiness),
         *check_key(cluster),
         *check_interfaces(cluster, interfaces, announcements),
         *(check_multicast(interface, error) for interface, error in zip(interfaces, echoes, strict=True)),
@@ -187,13 +181,15 @@ def check_transport(cluster: ClusterInfo | str, transport: str) -> list[Check]:
     return [Check(name, None, "requested over the network" if transport else "requested over HTTP")]
 
 
-def check_components(readiness: Readiness | str) -> list[Check]:
-    """Return a failed check for each degraded component of the node."""
+def check_health(cluster: ClusterInfo | str, readiness: Readiness | str) -> list[Check]:
+    """Return a failed check for each issue that the node reports. Older releases only list degraded components."""
+    if isinstance(cluster, ClusterInfo) and cluster.node.issues is not None:
+        return [Check(issue.component, False, issue.cause, issue.remedy) for issue in cluster.node.issues]
     parts = {} if isinstance(readiness, str) else readiness.parts
     return [
-        Check(part, False, _sanitize(parts.get(f"{part}_trouble") or parts[part].removeprefix("degraded: ")), hint)
-        for part, hint in _DEGRADED_HINTS.items()
-        if parts.get(part, "").startswith("degraded")
+        Check(part, False, parts.get(f"{part}_trouble") or state.removeprefix("degraded: "), "see the node's log")
+        for part, state in parts.items()
+        if state.startswith("degraded")
     ]
 
 

@@ -96,7 +96,17 @@ def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[
         f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
         *_format_lower_tiers(stats.get("tiers", {})),
         *_format_encoder(node),
+        *([f"saved     {stats['saved_seconds']:,.1f} s of inference"] if "saved_seconds" in stats else []),
+        *_format_health(node),
     ]
+
+
+def _format_health(node: Mapping[str, Any]) -> list[str]:
+    """Return each of the node's issues with its remedy. Older releases do not report issues."""
+    lines = ["health    ok"] if node.get("issues") == [] else []
+    for issue in node.get("issues") or ():
+        lines += [f"degraded  {issue['summary']}: {issue['cause']}", f"          {issue['remedy']}"]
+    return list(map(sanitize, lines))
 
 
 def _format_encoder(node: Mapping[str, Any]) -> list[str]:

@@ -18,13 +18,13 @@ import numpy as np
 from ...compat import file_sha256
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import InputTensor
+from ...protocol.monitoring import compute_note, read_compute_s
 from .hashing import Unhashable, hash_value
 from .model_cache import AdaptiveTimeout
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from ...protocol.features import Features
     from .model_cache import ModelCache
 
 ENCODER: Final = "llama.cpp"
@@ -104,7 +104,8 @@ class MtmdProxy:
             found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
             self._features = {digest: features.array for digest, features in found.items()}
             if found:
-                saved_s = sum(map(_read_compute_s, found.values())) - (time.perf_counter() - started)
+                compute_s = sum(read_compute_s(features.note) or 0.0 for features in found.values())
+                saved_s = compute_s - (time.perf_counter() - started)
                 self._cache.statistics.record_hits(len(found), saved_s)
         return status
 
@@ -154,16 +155,10 @@ class MtmdProxy:
             self._cache.statistics.record_misses(1)
             values = np.ctypeslib.as_array(self.library.mtmd_get_output_embd(context), shape).copy()
             self._features[digest] = values
-            note = {"compute_us": str(round(compute_s * 1e6))}
+            note = compute_note(compute_s)
             self._cache.put({digest: InputTensor.from_array(values)}, ENCODER, self._version, note)
         pointer = np.ascontiguousarray(values).ctypes.data_as(ctypes.POINTER(ctypes.c_float))
         null_callback = self.library.mtmd_helper_post_decode_callback()
         return self.library.mtmd_helper_decode_image_chunk(
             context, model, chunk, pointer, start, sequence, batch, end, null_callback, None
         )
-
-
-def _read_compute_s(features: Features) -> float:
-    """Return the time that a cached tile took to encode."""
-    text = str(features.note.get("compute_us"))
-    return float(text) / 1e6 if text.isdecimal() else 0.0

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.input_tensor import TOKENS_MAX, FloatType, InputTensor, cast_floats
+from ...protocol.monitoring import compute_note
 from ...protocol.notes import NOTE_BYTES_MAX
 from .containers import Container, is_container_type, take_apart
 
@@ -74,7 +75,7 @@ def pack(result: CachedResult, device: object = None) -> PackedResult:
     values = np.zeros(max(1, writer.rows) * WIDTH, _STORAGE_DTYPES[kind])
     for start, array in writer.arrays:
         values[start : start + len(array)] = array
-    return PackedResult(InputTensor(values.reshape(-1, WIDTH), kind), note)
+    return PackedResult(InputTensor(values.reshape(-1, WIDTH), kind), note | compute_note(result.compute_s))
 
 
 def unpack(packed: PackedResult, device: object = None) -> CachedResult:

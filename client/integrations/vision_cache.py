@@ -21,6 +21,7 @@ import numpy as np
 
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import FloatType, InputTensor
+from ...protocol.monitoring import compute_note
 from .hashing import Unhashable, hash_value
 from .mlx_keys import ImageKey, TowerFingerprint, install_image_keys
 from .model_cache import AdaptiveTimeout, ModelCache
@@ -121,7 +122,8 @@ class VisionCache:
             self._timeout.record(1, compute_s)
         layout = _Layout(container, [array.shape for array in arrays], compute_s)
         digest, version = address
-        self._edgecache.put({digest: rows}, self._encoder, version, {"layout": msgspec.json.encode(layout).decode()})
+        note = {"layout": msgspec.json.encode(layout).decode(), **compute_note(compute_s)}
+        self._edgecache.put({digest: rows}, self._encoder, version, note)
 
     def _locate(self, key: object) -> tuple[bytes, str] | None:
         """Return the digest and encoder version for `key`, or record why the cache is bypassed and return None."""

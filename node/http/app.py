@@ -45,7 +45,7 @@ def http_app(
         tokens: If given, requests from other machines must carry one of these bearer tokens.
         access_log: The log that records which images are requested.
     """
-    metrics = Metrics(node.counters, node.cluster)
+    metrics = Metrics(node.counters, node.cluster, node.stats)
     guard, shedder = AccessGuard([node.name, *host_names], tokens), LoadShedder(in_flight_max)
     app = web.Application(middlewares=[metrics.middleware(), handle_errors, guard.middleware(), shedder.middleware()])
     app[FAST_PATH] = HttpFastPath(node, guard, shedder, metrics, access_log)

@@ -15,7 +15,7 @@ from .problems import Problem
 IN_FLIGHT_MAX = 512
 RETRY_AFTER_S = 1
 # Operators can reach these paths even when the node is overloaded.
-_EXEMPT_PATHS = ("/healthz", "/readyz", "/metrics", "/v1/stats", "/v1/cluster", "/v1/members")
+_EXEMPT_PATHS = ("/healthz", "/readyz", "/metrics", "/v1/stats", "/v1/cluster", "/v1/members", "/v1/fleet")
 
 
 class LoadShedder:

@@ -15,13 +15,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
+from ...common.stats import Stats
+from ...protocol.monitoring import COMPONENTS
+
 MEMBER_STATES = ("alive", "suspect", "left", "dead")
 METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
 
 # The buckets range from a memory hit to a cold encoder start.
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60)
 
-# Every other top-level number in /v1/stats is exported as a counter.
+# A top-level number in /v1/stats is a gauge unless it is known never to decrease.
 _GAUGES = {
     "items": "Entries in memory.",
     "used_bytes": "Bytes used in the memory tier.",
@@ -32,11 +35,14 @@ _GAUGES = {
     "utilisation": "Fraction of the memory tier's capacity in use.",
     "hit_ratio": "Fraction of feature requests served by any tier.",
     "peer_connections": "Connections to and from peers.",
+    "tombstones": "Tombstones that order puts and deletes.",
+    "cloud_pending": "Puts and deletes that the cloud has not confirmed.",
 }
 _COUNTERS = {
     "requests": "Requests for features, one for each key.",
     "misses": "Requests that no tier could serve, whether or not the image was then encoded.",
     "encodes": "Images that the local encoder encoded.",
+    "saved_seconds": "Inference time that hits have saved.",
     "encode_failures": "Images that the local encoder could not encode.",
     "delegated_out": "Images that another member encoded for this node.",
     "delegated_in": "Images that this node encoded for other members.",
@@ -68,7 +74,7 @@ _TIER_GAUGES = {
     "queued_bytes": "Bytes waiting in memory to be written.",
     "reads": "Reads in flight or queued.",
     "queued": "Queued writes and deletes.",
-    "degraded": "1 while the tier is failing or rejecting writes. /readyz reports the reason.",
+    "degraded": "1 while the tier reports errors. edgecache_degraded also covers stalled and refused writes.",
 }
 _TIER_COUNTERS = {
     "hits": "Reads that found a valid entry and promoted it to memory.",
@@ -139,22 +145,38 @@ class NodeCollector(Collector):
         for name, help_text in _POLICY_GAUGES.items():
             if (value := counters.get("eviction", {}).get(name)) is not None:
                 yield GaugeMetricFamily(f"edgecache_eviction_{name}", help_text, value)
-        for name, value in counters.items():
-            if isinstance(value, bool) or not isinstance(value, int | float):
-                continue
-            if name in _GAUGES:
-                yield GaugeMetricFamily(f"edgecache_{name}", _GAUGES[name], value)
-            else:
-                yield CounterMetricFamily(f"edgecache_{name}", _COUNTERS.get(name, name.replace("_", " ")), value)
+        yield from _collect_totals(counters)
         yield from _collect_tiers(counters.get("tiers", {}))
         yield from _collect_prefetch(counters.get("prefetch", {}))
         members = GaugeMetricFamily(
             "edgecache_members", "Members of the cluster, this node included.", labels=["state"]
         )
-        states = Counter(member["state"] for member in self._cluster()["members"])
+        cluster = self._cluster()
+        states = Counter(member["state"] for member in cluster["members"])
         for state in MEMBER_STATES:
             members.add_metric([state], states[state])
         yield members
+        degraded = GaugeMetricFamily(
+            "edgecache_degraded", "1 while the component has an issue. /readyz gives the cause.", labels=["component"]
+        )
+        for component in COMPONENTS:
+            degraded.add_metric([component], any(each["component"] == component for each in cluster["node"]["issues"]))
+        yield degraded
+
+
+def _collect_totals(counters: Mapping[str, Any]) -> Iterator[Metric]:
+    """Yield a metric for each top-level number."""
+    for name, value in counters.items():
+        if isinstance(value, bool) or not isinstance(value, int | float):
+            continue
+        if name == "encode_ms":
+            yield GaugeMetricFamily("edgecache_encode_seconds", "Median time to encode one image.", value / 1000)
+        elif name == "encode_total_ms":
+            yield CounterMetricFamily("edgecache_encode_ms", "Duration of all encodes, including queueing.", value)
+        elif name in _COUNTERS or name in Stats.__dataclass_fields__:
+            yield CounterMetricFamily(f"edgecache_{name}", _COUNTERS.get(name, name.replace("_", " ")), value)
+        else:
+            yield GaugeMetricFamily(f"edgecache_{name}", _GAUGES.get(name, name.replace("_", " ")), value)
 
 
 def _collect_prefetch(forecasts: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
@@ -186,7 +208,10 @@ def _collect_tiers(tiers: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
 class Metrics:
     """A node's Prometheus registry and its /metrics handler."""
 
-    def __init__(self, counters: Callable[[], Mapping[str, Any]], cluster: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(
+        self, counters: Callable[[], Mapping[str, Any]], cluster: Callable[[], Mapping[str, Any]], stats: Stats
+    ) -> None:
+        self._stats = stats
         self._registry = CollectorRegistry()
         self._registry.register(NodeCollector(counters, cluster))
         ProcessCollector(registry=self._registry)
@@ -205,8 +230,10 @@ class Metrics:
         return web.Response(body=encode(self._registry), headers={hdrs.CONTENT_TYPE: content_type})
 
     def observe_request(self, method: str, route: str, status: int, seconds: float) -> None:
-        """Record a request's duration in the latency histogram."""
+        """Record the duration of a request that the fast path served from memory."""
         self._latency_for(method, route, status).observe(seconds)
+        if method == "GET":
+            self._stats.observer.on_latency("memory", seconds)
 
     def middleware(self) -> Middleware:
         """Return middleware that times requests. It labels them by route rather than path to limit cardinality."""
@@ -218,7 +245,7 @@ class Metrics:
             resource = request.match_info.route.resource
             route = resource.canonical if resource is not None else "none"
             method = request.method if request.method in METHODS else "other"
-            self.observe_request(method, route, response.status, time.perf_counter() - started)
+            self._latency_for(method, route, response.status).observe(time.perf_counter() - started)
             return response
 
         return time_request

@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.keys import EncoderIdentity
+    from ...protocol.messages import Activity
     from ..lookup.lookup import Lookup
     from ..store.tiered_store import TieredStore
     from ..validity.version_table import InvalidationResult
@@ -19,6 +21,7 @@ class NodeApi(Protocol):
     name: str
     id: str
     lookup: Lookup
+    stats: Stats
     store: TieredStore
     versions: Versions
 
@@ -62,8 +65,8 @@ class NodeApi(Protocol):
     def cluster(self) -> dict[str, Any]:
         """Return the body of GET /v1/cluster."""
 
-    async def members(self) -> list[dict[str, Any]]:
-        """Return the members listed by `cluster`, each with its activity counters."""
+    async def activities(self) -> dict[str, Activity]:
+        """Return the activity of this node and of each member that responds in time, by ID."""
 
     def counters(self) -> dict[str, Any]:
         """Return the body of GET /v1/stats."""

@@ -130,6 +130,9 @@ def document() -> _Json:
                 "List the members with their encoders and counters, which are null after a one-second timeout",
                 _ok_json("The members", _OBJECT),
             ),
+            "/v1/fleet": _get_path(
+                "getFleet", "Get the health, totals and last hour of all members", _ok_json("The fleet", _OBJECT)
+            ),
             "/v1/cluster": _get_path(
                 "getCluster", "Get this node, the members and the ring", _ok_json("The cluster", _ref(api.ClusterInfo))
             ),

@@ -105,7 +105,11 @@ class BatchLookup:
         finally:
             for entry in found.values():
                 self._stats.hits[entry.source] += 1
+                self._stats.observer.on_hit(entry.payload)
         self._stats.misses += len(unique) - len(found)
+        for key in unique:
+            if key not in found:
+                self._stats.observer.on_miss(key.packed)
         return {key: found[key] for key in unique if key in found}
 
     async def _search_tiers(

@@ -101,6 +101,8 @@ class WriteCoordinator:
         if is_deferred and self._writer.label_for_fill(payload.key).stamp:
             return PutResult(0, payload)
         self._stats.puts += 1
+        if is_fill:
+            self._stats.observer.on_fill(payload)
         hints = self._streams.eviction_hints(stream)
         if not is_fill or self._order.tombstones.get(payload.key.packed):
             await self._persistence.wait_until_writable()

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -195,16 +196,17 @@ class Lookup:
             EncoderUnavailable: If `image` is needed but no node can encode it.
             InconclusiveMiss: If there is no image and a node that may hold the key has not responded after `wait_s`.
         """
+        started = time.perf_counter()
         self._stats.requests += 1
         if stream is not None:
             self._feed.report(stream, (key.packed,))
         if (found := self._reader.read_memory(key, min_fidelity)) is not None:
-            return self._record_result(found)
+            return self._record_result(key, found, started)
         allow_conversion = (
             allow_conversion and self._has_conversions
         )  # Normalize the flag so that equivalent requests coalesce.
         attempt = partial(self._get_coalesced, key, image, scope, min_fidelity, stream, allow_conversion, requester)
-        return self._record_result(await retry_until_deadline(attempt, wait_s, self._now))
+        return self._record_result(key, await retry_until_deadline(attempt, wait_s, self._now), started)
 
     async def _get_coalesced(
         self,
@@ -244,11 +246,12 @@ class Lookup:
 
     def get_from_disk_nowait(self, key: FeatureKey, min_fidelity: float, stream: str) -> FoundFeatures | None:
         """Return and count a disk hit that needs no waiting. After None, the caller must use `get`."""
+        started = time.perf_counter()
         if (found := self._reader.read_disk_nowait(key, min_fidelity, self._streams.eviction_hints(stream))) is None:
             return None
         self._stats.requests += 1
         self._feed.report_later(stream, key.packed)
-        return self._record_result(found)
+        return self._record_result(key, found, started)
 
     def is_certain_miss(self, packed: bytes) -> bool:
         """Return whether `get` would miss without consulting a peer, the cloud or a conversion."""
@@ -457,12 +460,17 @@ class Lookup:
         if not task.cancelled():
             task.exception()  # Retrieve the exception, or asyncio would log it if all callers have canceled.
 
-    def _record_result(self, found: FoundFeatures | None) -> FoundFeatures | None:
+    def _record_result(self, key: FeatureKey, found: FoundFeatures | None, started: float) -> FoundFeatures | None:
         """Count `found` as a hit or a miss and return it. Newly encoded features count as a miss."""
+        observer = self._stats.observer
+        observer.on_latency("miss" if found is None else found.source, time.perf_counter() - started)
+        if found is None:
+            observer.on_miss(key.packed)
         if found is None or found.source is Source.ENCODER:
             self._stats.misses += 1
         else:
             self._stats.hits[found.source] += 1
+            observer.on_hit(found.payload)
         return found
 
     # -- has ----------------------------------------------------------------------------------------------------

@@ -47,6 +47,13 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
     assert len(read_log(path.with_name("joined.csv"))) == 6
 
 
+def test_device_name_does_not_become_a_formula(tmp_path: Path, clock: Clock) -> None:
+    log = AccessLog(path := tmp_path / "access.csv", "=1+1", clock)
+    log.record_requests([A])
+    log.write()
+    assert path.read_text().splitlines()[1].split(",")[1] == "'=1+1"
+
+
 def test_upload_after_miss_is_logged_once(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     log.record_requests([A])

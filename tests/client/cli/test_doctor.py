@@ -15,9 +15,9 @@ from edgecache.client.cli.doctor import (
     REFUSED,
     Check,
     check_compatibility,
-    check_components,
     check_connection,
     check_discovery,
+    check_health,
     check_interfaces,
     check_key,
     check_members,
@@ -57,18 +57,18 @@ def test_reports_the_responding_node() -> None:
     assert "kitchen" in check.detail
 
 
-def test_reports_degraded_components() -> None:
+def test_reports_degraded_components_of_older_releases() -> None:
     assert (
-        check_components("no answer")
-        == check_components(Readiness(parts={"disk": "ok", "encoder": "none", "cloud": "ok"}))
+        check_health(ClusterInfo(), "no answer")
+        == check_health(ClusterInfo(), Readiness(parts={"disk": "ok", "encoder": "none", "cloud": "ok"}))
         == []
     )
     full, expired = "the disk store cannot grow: No space left on device", "ExpiredToken: the session token has expired"
     parts = {"node": "serving", "disk": f"degraded: {full}", "cloud": "degraded", "cloud_trouble": expired}
-    disk, cloud = check_components(Readiness(parts=parts))
+    disk, cloud = check_health(ClusterInfo(), Readiness(parts=parts))
     assert (disk.name, disk.ok, disk.detail) == ("disk", False, full)
     assert (cloud.name, cloud.ok, cloud.detail) == ("cloud", False, expired)
-    assert "has free space" in disk.hint
+    assert "log" in disk.hint
 
 
 @pytest.mark.parametrize(

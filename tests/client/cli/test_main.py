@@ -221,7 +221,7 @@ async def test_status_reports_disk_and_cloud(node: FakeNode) -> None:
     cloud = {"hits": 1, "uploads": 3, "queued": 0, "degraded": 0, "trouble": ""}
 
     def lines(**tiers: dict[str, object]) -> list[str]:
-        return format_status(node.cluster(), {**node.counters(), "tiers": tiers})[4:]
+        return format_status(node.cluster(), {**node.counters(), "tiers": tiers})[4:-2]
 
     assert lines() == []
     assert lines(disk=disk, cloud=cloud) == [

@@ -2,67 +2,105 @@
 
 from __future__ import annotations
 
-import asyncio
-import shutil
+import re
+from collections.abc import Iterator
+from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import pytest
 from aiohttp import web
+from edgecache.protocol.errors import UnsupportedImage
+from edgecache.protocol.texts import wrap_text
+from edgecache.simulations.results.plots import COLORS
 
-if TYPE_CHECKING:
-    from tests.fakes import FakeNode
-    from tests.fixtures import Serve
+from tests.browser import CHROMIUM, DESKTOP, PHONE, launch, open_page
+from tests.fakes import FakeNode, FakeTier
+from tests.fixtures import Serve
 
-BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
+pytestmark = pytest.mark.xdist_group("browser")
+
 MARKUP = "<img src=x onerror=alert(1)>"
+PHOTOS = Path(__file__).parents[3] / "docs/photos"
+COFFEE, ROCKET = PHOTOS / "coffee.jpg", PHOTOS / "rocket.jpg"
 
 
 @pytest.fixture
 def is_each_alone() -> bool:
-    """A browser connects as it likes."""
+    """The browser manages its own connections."""
     return False
 
 
-async def page_of(url: str, profile: Path) -> str:
-    """The document as it stands two seconds (of the browser's own, virtual time) after it was opened."""
-    assert BROWSER is not None
-    browser = await asyncio.create_subprocess_exec(
-        BROWSER, "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync",
-        "--disable-background-networking", "--disable-component-update", "--disable-dev-shm-usage",
-        f"--user-data-dir={profile}", "--virtual-time-budget=2000", "--dump-dom", url,
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL,
-    )  # fmt: skip
-    try:
-        output, _ = await browser.communicate()
-    finally:
-        if browser.returncode is None:
-            browser.kill()
-            await browser.wait()
-    return output.decode()
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    if CHROMIUM is None:
+        pytest.skip("needs chromium or chrome")
+    with launch(tmp_path_factory.mktemp("browser")) as url:
+        yield url
 
 
-@pytest.mark.skipif(BROWSER is None, reason="no chromium or chrome on this machine")
-async def test_remote_browser_sees_the_login_form(
-    node: FakeNode, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
-    client = await serve(node, tokens=["a-token_of-43-characters"])
-    page = await page_of(str(client.make_url("/")), tmp_path)
-    assert '<section id="entry">' in page
-    assert '<div id="inside" hidden="">' in page
-    assert f"ssh -L {client.port}:localhost:{client.port} 127.0.0.1" in page
+async def test_tier_colors_match_the_simulators_plots(client) -> None:
+    assert set(COLORS.items()) <= set(re.findall(r"--(\w+): (#\w+)", await (await client.get("/")).text()))
 
 
-@pytest.mark.skipif(BROWSER is None, reason="no chromium or chrome on this machine")
-async def test_markup_in_a_nodes_name_is_shown_as_text(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
-    member: dict[str, Any] = {**node.cluster()["node"], "id": "f" * 32, "name": MARKUP, "http": f"{MARKUP}\r\n"}
-    node.other_members = [member, {**member, "id": MARKUP, "name": "plain", "state": f"alive {MARKUP}"}]
+@pytest.mark.parametrize("width", [DESKTOP, PHONE])
+async def test_page_opens_with_health_and_history_and_fits_the_screen(browser: str, serve: Serve, width: int) -> None:
+    node = FakeNode(disk=(disk := FakeTier()))
+    disk.last_error = MARKUP + "x" * 300
+    member = {**node.cluster()["node"], "id": "f" * 32, "name": MARKUP, "http": "javascript:alert(1)"}
+    node.other_members = [member, {**member, "id": MARKUP, "name": "n" * 255, "state": "dead"}]
+    node.monitor.meter.times.adopt({node.own.digest: 1.5})
     client = await serve(node)
-    await client.post("/v1/features", data=b"\xff\xd8\xff a photograph")
-    page = await page_of(str(client.make_url("/")), tmp_path)
-    assert "<strong>camera-1</strong>" in page
-    assert "<strong><a>&lt;img src=x onerror=alert(1)&gt;</a></strong>" in page
-    assert "<img" not in page
-    assert "● live" in page
-    assert "Members: 2 of 3 alive" in page
+    for _ in range(4):
+        await client.post("/v1/features", data=COFFEE.read_bytes())
+    async with open_page(browser, client.make_url("/"), width) as page:
+        text = await page.wait_for("Degraded: 1 issue")
+        for expected in ("disk tier is failing on camera-1", "Remedy:", "4.5 s", "2 of 3", "minutes ago", "100 ms"):
+            assert expected in text
+        assert text.count(MARKUP) == 2
+        assert await page.evaluate("document.querySelectorAll('img[src], a[href]').length") == 0
+        assert await page.evaluate("document.querySelector('#hit-chart title').textContent") == "memory: 3\nencoder: 1"
+        assert await page.evaluate("document.querySelectorAll('#latency-chart circle').length") == 2
+        assert await page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+async def test_dropped_image_is_a_miss_and_then_a_hit(browser: str, node: FakeNode, client) -> None:
+    async with open_page(browser, client.make_url("/")) as page:
+        assert "Nothing is cached yet" in await page.wait_for("Healthy")
+        await page.drop(COFFEE)
+        await page.wait_for("Miss, encoded on camera-1")
+        await page.drop(COFFEE)
+        assert re.search(r"\d [µm]?s in total", await page.wait_for("Hit from memory on camera-1"))
+        node.encoder.error = UnsupportedImage("not an image")
+        await page.drop(ROCKET)
+        await page.wait_for("rocket.jpg: not an image")
+        await client.close()
+        await page.evaluate("refresh()")
+        assert "Healthy" not in await page.wait_for("The node is not responding")
+
+
+async def test_search_by_image_or_text_shows_labels_and_applies_filters(browser: str, node: FakeNode, client) -> None:
+    for image, label in ((b"1", {"name": MARKUP}), (b"2", {"camera": "door", "time": 1_593_600_000})):
+        digest = (await client.post("/v1/features", data=image)).headers["EdgeCache-Digest"]
+        assert (await client.post(f"/v1/features/{digest}/labels", json=label)).ok
+    async with open_page(browser, client.make_url("/"), PHONE) as page:
+        await page.wait_for("Healthy")
+        await page.drop(COFFEE)
+        assert re.search("door .*2020", await page.wait_for(MARKUP))
+        await page.submit(text="a café", camera="door", until="2021-01-01T00:00")
+        text = await page.wait_for("Closest to “a café”")
+        assert ("door" in text, MARKUP in text, node.encoder.images[-1]) == (True, False, wrap_text("a café"))
+        await page.submit(since="2020-12-01T00:00")
+        await page.wait_for("No other image matches")
+
+
+async def test_remote_browser_signs_in(browser: str, node: FakeNode, serve: Serve, monkeypatch) -> None:
+    client = await serve(node, tokens=["a-token"])
+    monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
+    async with open_page(browser, client.make_url("/")) as page:
+        assert "camera-1" not in await page.wait_for(f"ssh -L {client.port}:localhost:{client.port} 127.0.0.1")
+        await page.submit(token="wrong")
+        await page.wait_for("rejected that token")
+        await page.submit(token="a-token")
+        await page.wait_for("Healthy")
+        digests = await page.evaluate("Array.from({length: 130}, (_, size) => sha256(new Uint8Array(size).fill(200)))")
+        assert digests == [sha256(bytes([200] * size)).hexdigest() for size in range(130)]

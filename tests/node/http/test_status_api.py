@@ -7,12 +7,12 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from edgecache.node import status
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.http import problems as http_problems
 from edgecache.node.http.app import http_app
 from edgecache.node.http.openapi import document
 from edgecache.node.http.query import PUT_PARAMETERS
+from edgecache.node.monitoring.fleet import describe_members
 from edgecache.protocol.messages import Activity
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -130,6 +130,13 @@ async def test_stats_and_metrics_cover_every_existing_tier(client: Client, node:
     assert 'tier="cloud"' not in text
 
 
+async def test_numbers_that_can_fall_are_gauges(node: FakeNode, serve: Serve) -> None:
+    node.counters = lambda: {"encode_ms": 20, "tombstones": 1, "cloud_pending": 1, "added_later": 1, "requests": 1}
+    text = await (await (await serve(node)).get("/metrics")).text()
+    assert re.findall(r"^edgecache_(\w+)_total ", text, re.M) == ["requests"]
+    assert "edgecache_encode_seconds 0.02" in text
+
+
 async def test_unknown_paths_add_no_metric_labels(client: Client) -> None:
     for number, method in enumerate(("PATCH", "PROPFIND", "MKCOL")):
         await client.request(method, f"/v1/nothing/{number}")
@@ -213,13 +220,13 @@ def test_logs_shorten_digests_and_escape_control_characters(text: str, shown: st
     assert http_problems.redact_for_log(text) == shown
 
 
-def test_saved_time_falls_back_to_the_encode_time_of_peers() -> None:
+def test_saved_time_of_older_releases_falls_back_to_the_encode_time_of_peers() -> None:
     rows = [{"id": name} for name in ("quick", "slow", "bare", "old")]
     said = {
         "quick": Activity("edgecache/tiny@1", 5, 4, 1, 1, 0, 0, 20),
         "slow": Activity("edgecache/tiny@1", 5, 0, 5, 5, 0, 0, 200),
         "bare": Activity("", 3, 3, 0, 0, 0, 0, 0),
     }
-    quick, slow, bare, old = status.merge_activity(rows, said)
+    quick, slow, bare, old = describe_members(rows, said)
     assert (quick["saved_ms"], slow["saved_ms"], bare["saved_ms"], old["saved_ms"]) == (80, 0, 600, None)
     assert (bare["encoder"], bare["encode_ms"], old["requests"]) == (None, None, None)

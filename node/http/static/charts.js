@@ -1,0 +1,100 @@
+// Draws the history of GET /v1/fleet, whose points are listed newest first.
+
+const PERIODS = 60;
+const MARGIN = {left: 52, right: 14, top: 14, bottom: 38};
+
+/** An SVG plot with time on the x axis. Heights are fractions of the plot area. */
+class Chart {
+  constructor(svg, history, yLabels) {
+    this.svg = svg;
+    this.points = history.points;
+    this.shapes = [];
+    this.step = Math.max(0, svg.clientWidth - MARGIN.left - MARGIN.right) / PERIODS;
+    this.height = Math.max(0, svg.clientHeight - MARGIN.top - MARGIN.bottom);
+    yLabels.forEach((label, index) => {
+      const y = this.y(index / (yLabels.length - 1));
+      this.add("line", {x1: this.x(PERIODS), x2: this.x(0), y1: y, y2: y});
+      this.label(label, MARGIN.left - 8, y + 4, "end");
+    });
+    const minutes = PERIODS * history.step_s / 60;
+    for (let ago = 0; ago <= minutes; ago += minutes > 10 ? 10 : 1) {
+      this.label(ago || "now", this.x(PERIODS * ago / minutes), this.y(0) + 17);
+    }
+    this.label("minutes ago", this.x(PERIODS / 2), this.y(0) + 34);
+  }
+
+  x(periodsAgo) { return MARGIN.left + (PERIODS - periodsAgo) * this.step; }
+  y(fraction) { return MARGIN.top + (1 - fraction) * this.height; }
+
+  add(tag, attributes) {
+    const shape = document.createElementNS(this.svg.namespaceURI, tag);
+    for (const [name, value] of Object.entries(attributes)) shape.setAttribute(name, value);
+    this.shapes.push(shape);
+    return shape;
+  }
+
+  label(text, x, y, anchor = "middle") {
+    this.add("text", {x, y, "text-anchor": anchor}).append(text);
+  }
+
+  column(index, from, to, attributes) {
+    const box = {x: this.x(index + 0.92), y: this.y(to), width: 0.84 * this.step, height: (to - from) * this.height};
+    return this.add("rect", {...box, ...attributes});
+  }
+
+  /** Shows the chart, with the lines of `describe(point)` as each period's tooltip. */
+  show(describe, emptyText) {
+    const tooltips = this.points.map(point => describe(point).join("\n"));
+    tooltips.forEach((tooltip, index) => {
+      const title = document.createElementNS(this.svg.namespaceURI, "title");
+      title.append(tooltip);
+      this.column(index, 0, 1, {class: "period"}).append(title);
+    });
+    if (!tooltips.some(Boolean)) this.label(emptyText, this.x(PERIODS / 2), this.y(0.55));
+    fill(this.svg, this.shapes);
+  }
+}
+
+function drawHitRatio(history) {
+  const chart = new Chart(byId("hit-chart"), history, ["0%", "25%", "50%", "75%", "100%"]);
+  history.points.forEach(({lookups}, index) => {
+    const total = sum(Object.values(lookups));
+    if (total) chart.column(index, 0, 1, {fill: "var(--miss)", opacity: 0.18});  // Tells 0% from an idle period.
+    let hits = 0;
+    for (const tier of TIERS.filter(tier => lookups[tier])) {
+      chart.column(index, hits / total, (hits + lookups[tier]) / total, {fill: `var(--${tier})`});
+      hits += lookups[tier];
+    }
+  });
+  const describe = ({lookups}) => OUTCOMES.filter(name => lookups[name]).map(name => `${name}: ${formatCount(lookups[name])}`);
+  chart.show(describe, "No requests in this period");
+}
+
+function drawLatency(history) {
+  const exponents = history.points.flatMap(point => Object.values(point.latency_ms)).filter(Boolean).map(Math.log10);
+  const low = Math.floor(Math.min(0, ...exponents)), decades = Math.ceil(Math.max(2, ...exponents)) - low;
+  const labels = Array.from({length: decades + 1}, (_, index) => formatDuration(10 ** (low + index)));
+  const chart = new Chart(byId("latency-chart"), history, labels);
+  for (const outcome of OUTCOMES) {
+    const values = history.points.map(point => point.latency_ms[outcome]), color = `var(--${outcome})`;
+    let path = "";
+    values.forEach((ms, index) => {
+      if (!ms) return;
+      const cx = chart.x(index + 0.5), cy = chart.y((Math.log10(ms) - low) / decades);
+      path += `${values[index - 1] ? "L" : "M"}${cx} ${cy}`;
+      if (!values[index - 1] && !values[index + 1]) chart.add("circle", {cx, cy, r: 2.5, fill: color});
+    });
+    chart.add("path", {d: path, stroke: color});
+  }
+  const describe = point => Object.entries(point.latency_ms).map(([name, ms]) => `${name}: ${formatDuration(ms)}`);
+  chart.show(describe, "No timed lookups in this period");
+}
+
+/** Draws both charts. Until the user picks a range, a fleet that has only just started shows five minutes. */
+function showHistory(histories, range) {
+  range ??= histories.hour.points.length > 5 ? "hour" : "five_minutes";
+  for (const button of byId("ranges").children) button.setAttribute("aria-pressed", button.value === range);
+  fill(byId("chart-legend"), OUTCOMES.map(name => element("li", dot(name), name)));
+  drawHitRatio(histories[range]);
+  drawLatency(histories[range]);
+}

@@ -1,0 +1,117 @@
+// Looks up a dropped image, and searches for similar images by image or by text.
+
+const LOOKUPS_MAX = 5;
+const TEXT_HEADER = "edgecache text\0";  // See protocol/texts.py.
+
+let subject = null;  // The name and digest of the image to search by.
+let latestLookup = 0, latestSearch = 0;  // Responses to earlier requests must not replace those to later ones.
+
+function setStatus(id, text, className = "dim") {
+  Object.assign(byId(id), {textContent: text, className});
+}
+
+function showEncoders({encoders}) {
+  const select = byId("encoder"), chosen = select.value;
+  const names = encoders.filter(name => !name.startsWith("reuse/"));  // See protocol/links.py.
+  fill(select, [new Option("Default", ""), ...names.map(name => new Option(name, name))]);
+  if (select.value !== chosen) select.value = names.includes(chosen) ? chosen : "";
+  select.parentElement.hidden = names.length < 2;
+}
+
+function chosenEncoder() {
+  const [encoder, ...version] = byId("encoder").value.split("@");
+  return {encoder, version: version.join("@")};
+}
+
+function lookupRow(name, {source, node, lookupMs, totalMs}) {
+  const origin = {encoder: `Miss, encoded on ${node}`, peer: `Hit from peer ${node}`, cloud: "Hit from the cloud"}[source];
+  return element("li",
+    element("div", dot(source), element("strong", origin ?? `Hit from ${source} on ${node}`), element("small", name)),
+    element("div", element("strong", formatDuration(lookupMs)), element("small", `${formatDuration(totalMs)} in total`)));
+}
+
+async function lookUp(file) {
+  if (!file) return;
+  const number = ++latestLookup;
+  URL.revokeObjectURL(byId("preview").src);
+  byId("preview").src = URL.createObjectURL(file);
+  subject = null;
+  resetSearch("");
+  setStatus("lookup-status", `Looking up ${file.name}…`);
+  try {
+    const found = await fetchFeatures(file, chosenEncoder());
+    byId("lookups").prepend(lookupRow(file.name, found));
+    byId("lookups").children[LOOKUPS_MAX]?.remove();
+    if (number !== latestLookup) return;
+    setStatus("lookup-status", "");
+    searchByImage(file.name, found.digest);
+  } catch (error) {
+    if (number === latestLookup) setStatus("lookup-status", `${file.name}: ${error.message}`, "error");
+  }
+}
+
+function labelLine({name, camera, time, last_time: lastTime}) {
+  const period = time && ` ${formatTime(time)}${lastTime > time ? ` to ${formatTime(lastTime)}` : ""}`;
+  return element("div", element("strong", [camera, name].filter(Boolean).join(" · ")), element("span.dim", period));
+}
+
+function matchRow({digest, cosine, labels = []}) {
+  const link = element("button", `${digest.slice(0, 23)}…`);
+  link.title = `Find images similar to ${digest}`;
+  link.addEventListener("click", () => searchByImage(labels[0]?.name || link.textContent, digest));
+  return element("li",
+    element("div", ...(labels.length ? labels.map(labelLine) : ["No label"]), link),
+    element("div", cosine.toFixed(3), bar({dim: cosine}, 1)));
+}
+
+function searchByImage(name, digest) {
+  subject = {name, digest};
+  byId("text").value = "";
+  search();
+}
+
+function resetSearch(status) {
+  byId("matches").replaceChildren();
+  setStatus("search-status", status);
+  return ++latestSearch;
+}
+
+async function search() {
+  const text = byId("text").value.trim(), encoder = chosenEncoder();
+  if (!text && !subject) return resetSearch("Type a text or drop an image first.");
+  const number = resetSearch("Searching…"), name = text ? `“${text}”` : subject.name;
+  try {
+    const time = id => byId(id).value && new Date(byId(id).value).toISOString();
+    const filters = {camera: byId("camera").value.trim(), since: time("since"), until: time("until")};
+    const {digest} = text ? await fetchFeatures(new Blob([TEXT_HEADER, text]), encoder) : subject;
+    const {similar, warning} = await (await request(`v1/features/${digest}/similar`, {...encoder, ...filters})).json();
+    if (number !== latestSearch) return;
+    const summary = similar.length ? `Closest to ${name}, by cosine similarity.` : `No other image matches ${name}.`;
+    setStatus("search-status", `${summary} ${warning}`);
+    byId("matches").replaceChildren(...similar.map(matchRow));
+  } catch (error) {
+    if (number === latestSearch) setStatus("search-status", error.message, "error");
+  }
+}
+
+byId("search").addEventListener("submit", event => {
+  event.preventDefault();
+  search();
+});
+byId("file").addEventListener("change", ({target}) => {
+  lookUp(target.files[0]);
+  target.value = "";  // Choosing the same file again must fire another event.
+});
+for (const type of ["load", "error"]) {
+  byId("preview").addEventListener(type, ({target}) => { target.hidden = type === "error"; });
+}
+for (const type of ["dragover", "dragleave", "drop"]) {
+  document.addEventListener(type, event => {
+    if (!event.dataTransfer.types.includes("Files")) return;
+    event.preventDefault();
+    byId("drop").classList.toggle("active", type === "dragover");
+    if (type !== "drop") return;
+    byId("explore").scrollIntoView({block: "nearest"});
+    lookUp(event.dataTransfer.files[0]);
+  });
+}

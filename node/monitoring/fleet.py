@@ -1,0 +1,70 @@
+"""Merges the members' reports into the bodies of GET /v1/members and GET /v1/fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from statistics import median_high
+from typing import Any
+
+import msgspec
+
+from ...protocol.messages import Activity
+from ...protocol.monitoring import OUTCOMES, Series
+from .history import COARSE_STEP_S, FINE_STEP_S, add_series, add_traffic
+
+_COUNTERS = ("requests", "hits", "misses", "encodes", "bytes_in", "bytes_out")
+_FIELDS = ("encoder", *_COUNTERS, "encode_ms", "saved_ms", "uptime_s", "issues", "lookups")
+
+
+def describe_members(rows: Iterable[dict[str, Any]], activities: Mapping[str, Activity]) -> list[dict[str, Any]]:
+    """Return the member `rows` with their activity. Whatever a member did not report is None.
+
+    Older releases do not measure the time saved. It is estimated from their encode time, or the median of the others.
+    """
+    median_ms = median_high([activity.encode_ms for activity in activities.values() if activity.encode_ms] or [0])
+    merged = []
+    for row in rows:
+        fields: dict[str, Any] = dict.fromkeys(_FIELDS)
+        if (activity := activities.get(row["id"])) is not None:
+            fields |= {name: getattr(activity, name) for name in _COUNTERS}
+            fields |= {"encoder": activity.encoder or None, "encode_ms": activity.encode_ms or None}
+            if (report := activity.report) is not None:
+                fields |= {"saved_ms": report.saved_ms, "uptime_s": report.uptime_s}
+                fields |= {"issues": msgspec.to_builtins(report.issues), "lookups": _by_outcome(report.total.lookups)}
+            elif encode_ms := activity.encode_ms or median_ms:
+                fields["saved_ms"] = activity.hits * encode_ms
+        merged.append(row | fields)
+    return merged
+
+
+def describe_fleet(cluster: Mapping[str, Any], activities: Mapping[str, Activity]) -> dict[str, Any]:
+    """Return the issues, totals and history of the members in `cluster`, the body of GET /v1/cluster."""
+    node, members = cluster["node"], describe_members(cluster["members"], activities)
+    reports = [activity.report for activity in activities.values() if activity.report is not None]
+    reporters = [node, *(member for member in members if member["id"] != node["id"])]
+    totals: dict[str, Any] = {name: sum(member[name] or 0 for member in members) for name in (*_COUNTERS, "saved_ms")}
+    totals["lookups"] = _by_outcome(add_traffic(report.total for report in reports).lookups)
+    return {
+        "node": node,
+        "issues": [{"node": each["name"], **issue} for each in reporters for issue in each["issues"] or ()],
+        "totals": totals,
+        "members": members,
+        "encoders": cluster["encoders"],
+        "history": {
+            "five_minutes": _describe_history((report.five_minutes for report in reports), FINE_STEP_S),
+            "hour": _describe_history((report.hour for report in reports), COARSE_STEP_S),
+        },
+    }
+
+
+def _describe_history(series: Iterable[Series], step_s: int) -> dict[str, Any]:
+    points = []
+    for traffic in add_series(series):
+        timings = zip(OUTCOMES, traffic.latency_us, traffic.timed, strict=True)
+        latency_ms = {outcome: round(total_us / count / 1000, 4) for outcome, total_us, count in timings if count}
+        points.append({"lookups": _by_outcome(traffic.lookups), "latency_ms": latency_ms})
+    return {"step_s": step_s, "points": points}
+
+
+def _by_outcome(counts: list[int]) -> dict[str, int]:
+    return dict(zip(OUTCOMES, counts, strict=True))

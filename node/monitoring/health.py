@@ -1,0 +1,117 @@
+"""The health model: turns the state of each component into issues that have a cause and a remedy.
+
+`/readyz`, the metrics, the dashboard, `edgecache status` and `edgecache doctor` all show these issues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
+
+# One crash may be caused by its image, and the worker restarts.
+ENCODE_FAILURES_MIN = 3
+# A healthy writer makes progress several times a second, but an SD card can pause for a few seconds.
+DISK_STALL_S = 30.0
+DISK_DROPS_MIN = 8
+LISTED_MEMBERS_MAX = 5
+
+
+class EncoderHealth:
+    """Detects an encoder that cannot load, or that loads and then fails on every image."""
+
+    def __init__(self) -> None:
+        self._load_error: str | None = None
+        self._encode_error = ""
+        self._failures = 0
+
+    def record_state(self, state: str) -> None:
+        """Record the worker's state. A failure lasts through the attempts to reload, so that alerts do not flap."""
+        if state.startswith("failed: "):
+            self._load_error = state.removeprefix("failed: ")
+        elif state in ("ready", "unloaded"):
+            self._load_error = None
+
+    def record_failure(self, error: str) -> None:
+        self._failures += 1
+        self._encode_error = error
+
+    def record_success(self) -> None:
+        self._failures = 0
+
+    def check(self) -> Issue | None:
+        if self._load_error is not None:
+            remedy = "Fix the model or --encoder, then restart the node. Cached features are still served."
+            return _issue("encoder", "The encoder has failed", self._load_error, remedy)
+        if self._failures >= ENCODE_FAILURES_MIN:
+            remedy = "Check the node's log, and the device's load and free memory. Cached features are still served."
+            return _issue("encoder", "The encoder fails on every image", self._encode_error, remedy)
+        return None
+
+
+class DiskHealth:
+    """Detects a disk that stores nothing, whether or not it reports an error."""
+
+    def __init__(self) -> None:
+        self._progress = 0, 0
+        self._had_backlog = False
+        self._dropped = 0
+        self._stalled_since: float | None = None
+        self._dropping_since: float | None = None
+
+    def record_counters(
+        self, now: float, *, written_bytes: int, queued_bytes: int, accepted: int, dropped: int
+    ) -> None:
+        """Record the tier's counters. `accepted` and `dropped` count the entries that were offered to it."""
+        if not queued_bytes or written_bytes != self._progress[0]:
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = now
+        if queued_bytes or self._had_backlog or accepted != self._progress[1]:  # A busy disk may shed a burst.
+            self._dropped, self._dropping_since = dropped, None
+        elif dropped - self._dropped >= DISK_DROPS_MIN and self._dropping_since is None:
+            self._dropping_since = now
+        self._progress, self._had_backlog = (written_bytes, accepted), bool(queued_bytes)
+
+    def check(self, now: float, error: str | None) -> Issue | None:
+        if error is not None:
+            remedy = "Make --data-dir writable and free some space there, or run from memory with --disk 0."
+            return _issue("disk", "The disk tier is failing", error, remedy)
+        if self._stalled_since is not None and now - self._stalled_since >= DISK_STALL_S:
+            cause = f"queued writes have made no progress for {now - self._stalled_since:.0f} s"
+            remedy = "Look for I/O errors in the node's log and in dmesg, then restart the node."
+            return _issue("disk", "The disk stores nothing", cause, remedy)
+        if self._dropping_since is not None and now - self._dropping_since >= DISK_STALL_S:
+            cause = f"the last {DISK_DROPS_MIN} or more entries were all rejected"
+            remedy = "Increase --disk if the entries are too large for it. Otherwise, check the node's log."
+            return _issue("disk", "The disk stores nothing", cause, remedy)
+        return None
+
+
+def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
+    """Return the issue that the cloud tier's `counters` show, if any. Refused uploads do not trip its breaker."""
+    if counters.get("degraded"):
+        remedy = "Check the uplink, the --cloud URL and its credentials. Queued uploads resume when the cloud recovers."
+        return _issue("cloud", "The cloud is unavailable", counters.get("trouble") or "slow or unreachable", remedy)
+    if error := counters.get("upload_error"):
+        remedy = "Give this node's credentials write access to --cloud. Until then, features stay on the devices."
+        return _issue("cloud", "The cloud refuses uploads", error, remedy)
+    return None
+
+
+def check_members(dead: Sequence[str]) -> Issue | None:
+    """Return an issue for the members, given by name, that stopped responding without leaving the cluster."""
+    if not dead:
+        return None
+    names = ", ".join(sorted(dead)[:LISTED_MEMBERS_MAX])
+    if len(dead) > LISTED_MEMBERS_MAX:
+        names += f" and {len(dead) - LISTED_MEMBERS_MAX} more"
+    summary = "A member is unreachable" if len(dead) == 1 else f"{len(dead)} members are unreachable"
+    remedy = "Check the power and the network of each device, then run edgecache doctor on it."
+    return _issue("members", summary, f"{names} stopped responding without shutting down", remedy)
+
+
+def _issue(component: str, summary: str, cause: str, remedy: str) -> Issue:
+    cause = cause.encode(errors="backslashreplace").decode()  # A path in an error may not be valid UTF-8.
+    return Issue(component, summary, cause[:TEXT_CHARS_MAX], remedy)

@@ -1,0 +1,70 @@
+"""Observes the request path to measure latency, inference times and the time saved."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from ...common.stats import RequestObserver
+from ...protocol.keys import DIGEST_BYTES
+from ...protocol.links import is_pseudo_encoder
+from ...protocol.monitoring import OUTCOMES, Traffic
+from .inference_times import WINDOW, InferenceTimes
+from .savings import SAMPLES_MAX, SavingsMeter
+
+if TYPE_CHECKING:
+    from ...common.stats import Stats
+    from ...protocol.payload import Payload
+
+MISSES_MAX = WINDOW
+# A fill that comes later than this after its miss probably waited for something other than the model.
+FILL_S_MAX = 120.0
+
+
+class RequestMeter(RequestObserver):
+    """Measures one node's requests. A client's own model is timed from a miss to the fill of the same key."""
+
+    def __init__(self, peek: Callable[[bytes], Payload | None], clock: Callable[[], float] = time.perf_counter) -> None:
+        self.times = InferenceTimes()
+        self.savings = SavingsMeter(self.times, peek)
+        self._clock = clock
+        self._missed_at: OrderedDict[bytes, float] = OrderedDict()
+        self._timed: Counter[str] = Counter()
+        self._latency_s = dict.fromkeys(OUTCOMES, 0.0)
+
+    def on_hit(self, payload: Payload) -> None:
+        self.savings.record(payload.key.packed, 1, payload)
+
+    def on_memory_hits(self, keys: Sequence[bytes], count: int) -> None:
+        if len(keys) > SAMPLES_MAX:
+            keys = keys[:: len(keys) // SAMPLES_MAX | 1]  # An even stride would skip one of two alternating models.
+        for key in keys:
+            self.savings.record(key, count / len(keys))
+
+    def on_miss(self, key: bytes) -> None:
+        self._missed_at[key] = self._clock()
+        if len(self._missed_at) > MISSES_MAX:
+            self._missed_at.popitem(last=False)
+
+    def on_fill(self, payload: Payload) -> None:
+        key, now = payload.key.packed, self._clock()
+        missed_at = self._missed_at.pop(key, None)
+        if missed_at is not None and now - missed_at <= FILL_S_MAX and not is_pseudo_encoder(payload.key.encoder):
+            self.times.record(key[DIGEST_BYTES:], missed_at, now)
+
+    def on_latency(self, outcome: str, seconds: float) -> None:
+        self._timed[outcome] += 1
+        self._latency_s[outcome] += seconds
+
+    def total(self, stats: Stats) -> Traffic:
+        """Return the traffic since startup."""
+        encoded = self._timed["encoder"]
+        lookups = {str(source): count for source, count in stats.hits.items()}
+        lookups |= {"encoder": encoded, "miss": stats.misses - encoded}
+        return Traffic(
+            [lookups[outcome] for outcome in OUTCOMES],
+            [self._timed[outcome] for outcome in OUTCOMES],
+            [round(1e6 * self._latency_s[outcome]) for outcome in OUTCOMES],
+        )

@@ -1,0 +1,151 @@
+"""Samples a node's components once a second and assembles its report."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...common.files import load_small_file, replace_small_file
+from ...protocol.monitoring import InferenceTimes, Issue, Report
+from .health import DiskHealth, check_cloud
+from .history import COARSE_STEP_S, FINE_STEP_S, TrafficHistory
+from .meter import RequestMeter
+from .watched_encoder import WatchedEncoder
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from ...common.stats import Stats
+    from ...protocol.messages import Activity
+    from ..settings import LocalEncoder
+    from ..store.tiered_store import TieredStore
+
+SAMPLE_INTERVAL_S = 1.0
+# While hits have no price, the members are asked for inference times at intervals that double up to this one.
+SURVEY_INTERVAL_S_MAX = 600.0
+# A time is saved again only when it has changed by this fraction, which spares SD cards.
+SAVE_TOLERANCE = 0.1
+SAVE_INTERVAL_S = 60.0
+FILE_BYTES_MAX = 64 * 1024
+
+_log = logging.getLogger(__name__)
+
+
+class Monitor:
+    """Owns a node's health model, request meter and traffic history."""
+
+    def __init__(
+        self,
+        stats: Stats,
+        store: TieredStore,
+        now: Callable[[], float],
+        *,
+        encoder: LocalEncoder | None = None,
+        disk_error: str | None = None,
+        path: Path | None = None,
+    ) -> None:
+        """`disk_error` explains why a requested disk tier is missing, and `path` keeps the inference times."""
+        self.meter = RequestMeter(store.peek)
+        self.encoder = None if encoder is None else WatchedEncoder(encoder, self.meter.times)
+        self._stats = stats
+        self._store = store
+        self._now = now
+        self._disk, self._disk_error = DiskHealth(), disk_error
+        self._started_at = self._save_at = now()
+        self._history = TrafficHistory(now())
+        self._path = path
+        self._saving: asyncio.Future[None] | None = None
+        self._saved_times: InferenceTimes = {}
+        if path is not None:
+            decode = msgspec.msgpack.Decoder(InferenceTimes).decode
+            self._saved_times = load_small_file(path, FILE_BYTES_MAX, decode) or {}
+            self.meter.times.adopt(self._saved_times)
+
+    async def run(self, survey: Callable[[], Awaitable[Mapping[str, Activity]]]) -> None:
+        """Sample until canceled. `survey` fetches the other members' activity."""
+        survey_at, interval_s, surveyed = 0.0, SAMPLE_INTERVAL_S, set[bytes]()
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            self.poll_issues()
+            self._history.advance(self._now(), self.meter.total(self._stats))
+            self.meter.savings.settle()
+            if (unpriced := self.meter.savings.unsettled) - surveyed:
+                survey_at, interval_s = 0.0, SAMPLE_INTERVAL_S
+            if unpriced and self._now() >= survey_at:
+                interval_s, surveyed = min(2 * interval_s, SURVEY_INTERVAL_S_MAX), unpriced
+                survey_at = self._now() + interval_s
+                self.learn_from(await survey())
+            if self._now() >= self._save_at:
+                self._start_save()
+
+    def learn_from(self, activities: Mapping[str, Activity]) -> None:
+        """Adopt the members' inference times for unpriced hits. The fastest member's time is the cautious choice."""
+        tables = [activity.report.inference_s for activity in activities.values() if activity.report is not None]
+        for encoder in self.meter.savings.unsettled:
+            if times_s := [table[encoder] for table in tables if encoder in table]:
+                self.meter.times.adopt({encoder: min(times_s)})
+
+    def poll_issues(self) -> list[Issue]:
+        """Sample this node's own components and return their issues."""
+        disk_error = self._disk_error
+        if (disk := self._store.disk) is not None:
+            disk_error = disk.tier.last_error
+            self._disk.record_counters(
+                self._now(),
+                written_bytes=disk.tier.written_bytes,
+                queued_bytes=disk.tier.queued_bytes,
+                accepted=disk.counters.puts + disk.counters.demotions,
+                dropped=disk.counters.dropped,
+            )
+        issues = (
+            None if self.encoder is None else self.encoder.poll(),
+            self._disk.check(self._now(), disk_error),
+            check_cloud(self._store.cloud_counters),
+        )
+        return [issue for issue in issues if issue is not None]
+
+    def counters(self) -> dict[str, float]:
+        """Return this monitor's part of GET /v1/stats."""
+        encode_s = 0.0 if self.encoder is None else self.encoder.total_s
+        return {"saved_seconds": self.meter.savings.settle(), "encode_total_ms": 1000 * encode_s}
+
+    def report(self) -> Report:
+        total, saved_s = self.meter.total(self._stats), self.meter.savings.settle()
+        return Report(
+            issues=self.poll_issues(),
+            uptime_s=int(self._now() - self._started_at),
+            saved_ms=None if not saved_s and self.meter.savings.unsettled else math.ceil(1000 * saved_s),
+            inference_s=self.meter.times.snapshot(),
+            total=total,
+            five_minutes=self._history.series(total, FINE_STEP_S),
+            hour=self._history.series(total, COARSE_STEP_S),
+        )
+
+    async def close(self) -> None:
+        """Save the inference times."""
+        if self._saving is not None:
+            await self._saving
+        self._start_save()
+        if self._saving is not None:
+            await self._saving
+
+    def _start_save(self) -> None:
+        """Write changed times in the background, so that a hung disk cannot stop the sampling."""
+        if self._path is None or (self._saving is not None and not self._saving.done()):
+            return
+        times, saved = self.meter.times.snapshot(), self._saved_times
+        if not all(math.isclose(times[each], saved.get(each, -1), rel_tol=SAVE_TOLERANCE) for each in times):
+            self._save_at = self._now() + SAVE_INTERVAL_S
+            self._saving = asyncio.ensure_future(self._save(self._path, times))
+
+    async def _save(self, path: Path, times: InferenceTimes) -> None:
+        try:
+            await asyncio.to_thread(replace_small_file, path, msgspec.msgpack.encode(times))
+            self._saved_times = times
+        except OSError as error:
+            _log.debug("cannot save the inference times: %s", error)

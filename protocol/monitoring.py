@@ -1,0 +1,75 @@
+"""What a node reports about its health and traffic, to its peers and over HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+COMPONENTS: Final = ("encoder", "disk", "cloud", "members")
+# How a lookup can end: with a hit in one of four tiers, with an encode, or without features.
+OUTCOMES: Final = ("memory", "disk", "peer", "cloud", "encoder", "miss")
+
+# These bounds keep a report within the 65,535 bytes of a message head.
+TEXT_CHARS_MAX: Final = 500
+ISSUES_MAX: Final = 8
+INFERENCE_TIMES_MAX: Final = 64
+HISTORY_POINTS: Final = 60
+
+INFERENCE_S_MAX: Final = 3600.0
+_COMPUTE_NOTE: Final = "compute_us"
+
+_Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
+_Count = Annotated[int, Meta(ge=0)]
+_ByOutcome = Annotated[list[_Count], Meta(min_length=len(OUTCOMES), max_length=len(OUTCOMES))]
+InferenceTimes = Annotated[
+    dict[bytes, Annotated[float, Meta(ge=0, le=INFERENCE_S_MAX)]], Meta(max_length=INFERENCE_TIMES_MAX)
+]
+"""The seconds per image, by encoder digest."""
+
+
+class Issue(Struct, frozen=True):
+    """A fault that needs an operator's attention. `component` is encoder, disk, cloud or members."""
+
+    component: _Text
+    summary: _Text
+    cause: _Text
+    remedy: _Text
+
+
+class Traffic(Struct, frozen=True, array_like=True):
+    """The lookups in a period, in the order of `OUTCOMES`. `latency_us` is the sum over those that were `timed`."""
+
+    lookups: _ByOutcome
+    timed: _ByOutcome
+    latency_us: _ByOutcome
+
+
+Series = Annotated[list[Traffic | None], Meta(max_length=HISTORY_POINTS)]
+"""Consecutive periods, newest first. Idle periods are None."""
+
+
+class Report(Struct, frozen=True, array_like=True):
+    """A node's own issues, its totals since startup and its recent traffic."""
+
+    issues: Annotated[list[Issue], Meta(max_length=ISSUES_MAX)]
+    uptime_s: _Count
+    saved_ms: _Count | None
+    inference_s: InferenceTimes
+    total: Traffic
+    five_minutes: Series
+    hour: Series
+
+
+def compute_note(compute_s: float) -> dict[str, str]:
+    """Return the note entry that records how long a result took to compute."""
+    return {_COMPUTE_NOTE: str(round(compute_s * 1e6))}
+
+
+def read_compute_s(note: Mapping[str, object]) -> float | None:
+    """Return the time recorded by `compute_note`, or None if it is missing or implausible."""
+    text = note.get(_COMPUTE_NOTE)
+    if not isinstance(text, str) or not text.isdecimal() or len(text) > 16:
+        return None
+    return seconds if (seconds := int(text) / 1e6) <= INFERENCE_S_MAX else None

@@ -1,0 +1,113 @@
+"""Drives headless Chromium over the DevTools protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import itertools
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from tests.system.nodes import until
+
+CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
+DESKTOP, PHONE = 1216, 390
+TIMEOUT_S = 30.0
+_FLAGS = (
+    "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync", "--hide-scrollbars",
+    "--disable-background-networking", "--disable-component-update", "--disable-dev-shm-usage",
+    "--remote-debugging-port=0",
+)  # fmt: skip
+
+
+@contextmanager
+def launch(profile: Path) -> Iterator[str]:
+    """Start a browser and yield the URL of its DevTools endpoint."""
+    assert CHROMIUM is not None, "Install chromium."
+    as_root = ["--no-sandbox"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []
+    command = [CHROMIUM, *_FLAGS, *as_root, f"--user-data-dir={profile}", "about:blank"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            port = profile / "DevToolsActivePort"
+            until(lambda: port.exists() and "\n" in port.read_text(), "the browser starts")
+            yield f"http://127.0.0.1:{port.read_text().split()[0]}"
+        finally:
+            process.terminate()
+
+
+@asynccontextmanager
+async def open_page(browser: str, url: object, width: int = DESKTOP) -> AsyncIterator[Page]:
+    """Load `url` in the browser's tab."""
+    async with aiohttp.ClientSession() as session:
+        tab = next(tab for tab in await (await session.get(f"{browser}/json")).json() if tab["type"] == "page")
+        async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as socket:
+            page = Page(socket)
+            await page.call("Runtime.enable")
+            await page.resize(width)
+            await page.call("Page.navigate", url=str(url))
+            try:
+                yield page
+            finally:
+                await page.call("Page.navigate", url="about:blank")
+
+
+class Page:
+    """A browser tab. An uncaught exception in its scripts fails the next call."""
+
+    def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        self._socket = socket
+        self._ids = itertools.count()
+
+    async def call(self, method: str, **parameters: Any) -> Any:
+        number = next(self._ids)
+        await self._socket.send_json({"id": number, "method": method, "params": parameters})
+        while (message := await self._socket.receive_json(timeout=TIMEOUT_S)).get("id") != number:
+            assert message.get("method") != "Runtime.exceptionThrown", message
+        assert "result" in message, message
+        return message["result"]
+
+    async def evaluate(self, script: str) -> Any:
+        response = await self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in response, response
+        return response["result"].get("value")
+
+    async def resize(self, width: int) -> None:
+        await self.call(
+            "Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False
+        )
+
+    async def wait_for(self, text: str) -> str:
+        """Wait until `text` is visible, and return all visible text."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + TIMEOUT_S
+        while text not in (visible := await self.evaluate("document.body?.innerText ?? ''")):
+            assert now() < deadline, f"{text!r} is not in {visible!r}"
+            await asyncio.sleep(0.02)
+        return visible
+
+    async def submit(self, **values: str) -> None:
+        """Fill in fields by their IDs, and submit their form."""
+        for name, value in values.items():
+            await self.evaluate(f"document.getElementById('{name}').value = {json.dumps(value)}")
+        await self.evaluate(f"document.getElementById('{name}').form.requestSubmit()")
+
+    async def drop(self, path: Path) -> None:
+        data = {"items": [], "files": [str(path)], "dragOperationsMask": 1}
+        for kind in ("dragEnter", "dragOver", "drop"):
+            await self.call("Input.dispatchDragEvent", type=kind, x=100, y=100, data=data)
+
+    async def screenshot(self, down_to: str = "body", scale: float = 1) -> bytes:
+        """Return a PNG of the page from its top to just below the element `down_to`."""
+        bottom = f"document.querySelector('{down_to}').getBoundingClientRect().bottom + scrollY"
+        width, height = await self.evaluate(f"[innerWidth, {bottom}]")
+        clip = {"x": 0, "y": 0, "width": width, "height": int(height) + 15, "scale": scale}
+        response = await self.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)
+        return base64.b64decode(response["data"])

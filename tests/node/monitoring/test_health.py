@@ -1,0 +1,77 @@
+"""Tests for the health model."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from edgecache.node.monitoring.health import DISK_DROPS_MIN, DISK_STALL_S, DiskHealth, check_cloud, check_members
+from edgecache.node.monitoring.inference_times import InferenceTimes
+from edgecache.node.monitoring.watched_encoder import WatchedEncoder
+from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, UndecodableImage
+from edgecache.protocol.monitoring import Issue
+
+from tests.fakes import FakeEncoder
+
+
+@pytest.fixture
+def worker() -> FakeEncoder:
+    worker = FakeEncoder()
+    worker.status, worker.known = {"state": "ready"}, None
+    return worker
+
+
+def test_load_failure_lasts_until_the_encoder_is_ready(worker: FakeEncoder) -> None:
+    encoder = WatchedEncoder(worker, InferenceTimes())
+    for state, cause in (("loading", None), ("failed: no GPU", "no GPU"), ("loading", "no GPU"), ("ready", None)):
+        worker.status = {"state": state}
+        assert getattr(encoder.poll(), "cause", None) == cause
+
+
+@pytest.mark.parametrize(
+    ("error", "images", "is_degraded"),
+    [
+        (EncoderUnavailable, "abc", True),
+        (EncoderUnavailable, "ab", False),
+        (DeadlyImage, "abc", True),
+        (DeadlyImage, "aaa", False),
+        (UndecodableImage, "abc", False),
+    ],
+)
+async def test_only_the_encoders_own_failures_degrade_it(
+    worker: FakeEncoder, error: type[Exception], images: str, is_degraded: bool
+) -> None:
+    encoder, worker.error = WatchedEncoder(worker, InferenceTimes()), error("out of memory")
+    for image in images:
+        with pytest.raises(error):
+            await encoder.encode(image.encode())
+    assert (encoder.poll() is not None) == is_degraded
+    worker.error = None
+    await encoder.encode(b"d")
+    assert encoder.poll() is None
+
+
+@pytest.mark.parametrize(("queued_bytes", "dropped"), [(100, 0), (0, DISK_DROPS_MIN)], ids=["hung", "rejecting"])
+def test_disk_that_stores_nothing_is_reported_until_it_recovers(queued_bytes: int, dropped: int) -> None:
+    disk = DiskHealth()
+    for now, is_reported in ((0, False), (DISK_STALL_S - 1, False), (DISK_STALL_S, True)):
+        disk.record_counters(now, written_bytes=0, queued_bytes=queued_bytes, accepted=0, dropped=dropped)
+        assert (disk.check(now, None) is not None) == is_reported
+    disk.record_counters(99, written_bytes=1, queued_bytes=queued_bytes, accepted=1, dropped=dropped)
+    assert disk.check(99, None) is None
+
+
+def test_disk_that_drops_the_end_of_a_burst_but_keeps_writing_is_healthy() -> None:
+    disk = DiskHealth()
+    for now, written_bytes, queued_bytes, dropped in ((0, 0, 90, 0), (1, 0, 90, 50), (2, 90, 0, 99), (999, 90, 0, 99)):
+        disk.record_counters(now, written_bytes=written_bytes, queued_bytes=queued_bytes, accepted=9, dropped=dropped)
+        assert disk.check(now, None) is None
+
+
+def test_unreachable_members_are_summarized() -> None:
+    assert check_members([]) is None
+    assert check_members(list("gfedcba")).cause.startswith("a, b, c, d, e and 2 more ")
+
+
+def test_any_cause_can_be_sent_to_a_peer() -> None:
+    issue = check_cloud({"upload_error": "/mnt/caf\udce9" * 999})
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(issue), type=Issue) == issue

@@ -1,0 +1,88 @@
+"""Tests for inference times and the time saved."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache.node.monitoring.meter import FILL_S_MAX, MISSES_MAX, RequestMeter
+from edgecache.node.monitoring.monitor import Monitor
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.monitoring import INFERENCE_TIMES_MAX, compute_note, read_compute_s
+
+from tests.fakes import FakeNode
+
+MINE = EncoderIdentity.declared("mine", "1").digest
+
+
+def entry(number: int, compute_s: float | None = None, encoder: str = "mine") -> payloads.Payload:
+    key = FeatureKey(number.to_bytes(32, "big"), EncoderIdentity.declared(encoder, "1"))
+    return payloads.encode(np.ones((1, 8), "f4"), key, note={} if compute_s is None else compute_note(compute_s))
+
+
+def test_each_hit_saves_the_time_stored_with_its_entry() -> None:
+    meter = RequestMeter({}.get)
+    meter.times.adopt({MINE: 99})
+    for payload in (entry(1, 0.5), entry(2, 4), entry(3, 0.25, "other"), entry(4, encoder="reuse/links")):
+        meter.on_hit(payload)
+    assert (meter.savings.settle(), meter.savings.unsettled) == (4.75, set())
+
+
+def test_sampled_hits_are_divided_among_their_models() -> None:
+    memory = {payload.key.packed: payload for payload in (entry(1, 1), entry(2, 3, "other"))}
+    meter = RequestMeter(memory.get)
+    meter.on_memory_hits(list(memory) * 512, 10_000)
+    meter.on_memory_hits([], 0)
+    assert meter.savings.settle() == pytest.approx(20_000, rel=0.05)
+
+
+def test_hits_are_credited_once_their_time_is_known_and_never_repriced() -> None:
+    meter = RequestMeter({}.get)
+    meter.on_hit(entry(1))
+    assert meter.savings.settle() == 0
+    meter.times.adopt({MINE: 2})
+    assert meter.savings.settle() == 2
+    meter.times.record(MINE, 0, 0.5)
+    meter.on_hit(entry(1))
+    assert meter.savings.settle() == 2.5
+
+
+@pytest.mark.parametrize(("filled_at", "expected_s"), [(2, 0.5), (FILL_S_MAX + 1, None)])
+def test_fills_of_a_batch_share_its_time(filled_at: float, expected_s: float | None) -> None:
+    meter = RequestMeter({}.get, iter([0] * 4 + [filled_at] * 4).__next__)
+    for number in range(4):
+        meter.on_miss(entry(number).key.packed)
+    for number in range(4):
+        meter.on_fill(entry(number))
+    assert meter.times.get(MINE) == expected_s
+
+
+def test_tables_are_bounded() -> None:
+    meter = RequestMeter({}.get)
+    meter.on_miss(entry(0).key.packed)
+    for number in range(MISSES_MAX):
+        meter.on_miss(key := number.to_bytes(64, "big"))
+        meter.on_memory_hits([key], 1)
+        meter.times.record(key[32:], 0, 1)
+        meter.times.adopt({key: 1})
+    meter.on_fill(entry(0))
+    assert meter.times.get(MINE) is meter.times.get(bytes(32)) is meter.times.get(bytes(64)) is None
+    assert len(meter.times.snapshot()) == len(meter.savings.unsettled) == INFERENCE_TIMES_MAX
+
+
+@pytest.mark.parametrize("text", ["", "-1", "nan", "1e9", "9" * 12, "9" * 5000, np.ones(2)], ids=range(7))
+def test_implausible_compute_time_is_ignored(text: object) -> None:
+    assert read_compute_s({"compute_us": text}) is None
+
+
+async def test_inference_times_survive_a_restart_and_replace_a_corrupt_file(node: FakeNode, tmp_path: Path) -> None:
+    (path := tmp_path / "times").write_bytes(b"\xc1")
+    monitor = Monitor(node.stats, node.store, time.monotonic, path=path)
+    monitor.meter.times.record(MINE, 0, 0.25)
+    await monitor.close()
+    restarted = Monitor(node.stats, node.store, time.monotonic, path=path)
+    restarted.meter.on_hit(entry(1))
+    assert restarted.report().saved_ms == 250
