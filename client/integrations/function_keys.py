@@ -42,7 +42,7 @@ class ArgumentKey:
 
     def __init__(self, value: object, mode: TorchMode) -> None:
         self._value, self._mode = value, mode
-        self._files: dict[str, tuple[int, int]] = {}  # The inode and change time of each path.
+        self._files: dict[str, tuple[int, int, int]] = {}  # The inode and timestamps of each path.
         self.digest = hash_value([self._describe(value, 0), *mode])
 
     def is_current(self) -> bool:
@@ -103,7 +103,7 @@ class ArgumentKey:
                 contents = file_sha256(file)
         except OSError as error:
             raise Unhashable(f"an argument names an unreadable file: {error.strerror}") from None
-        self._files[path] = status.st_ino, status.st_ctime_ns
+        self._files[path] = status.st_ino, status.st_ctime_ns, status.st_mtime_ns  # On Windows, ctime is fixed.
         # A bare word may be a prompt or an option that matches a file by accident, so it stays in the key.
         is_bare = isinstance(value, str) and not os.path.dirname(path) and not _MEDIA_SUFFIX.fullmatch(suffix)
         return "file", contents, value if is_bare else None
