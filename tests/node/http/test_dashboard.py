@@ -45,22 +45,29 @@ async def test_tier_colors_match_the_simulators_plots(client) -> None:
 @pytest.mark.parametrize("width", [DESKTOP, PHONE])
 async def test_page_opens_with_health_and_history_and_fits_the_screen(browser: str, serve: Serve, width: int) -> None:
     node = FakeNode(disk=(disk := FakeTier()))
-    disk.last_error = MARKUP + "x" * 300
-    member = {**node.cluster()["node"], "id": "f" * 32, "name": MARKUP, "http": "javascript:alert(1)"}
-    node.other_members = [member, {**member, "id": MARKUP, "name": "n" * 255, "state": "dead"}]
+    disk.last_error = "x" * 300
+    node.other_members = [{**node.cluster()["node"], "id": "f" * 32, "name": "n" * 255, "state": "dead"}]
     node.monitor.meter.times.adopt({node.own.digest: 1.5})
     client = await serve(node)
     for _ in range(4):
         await client.post("/v1/features", data=COFFEE.read_bytes())
     async with open_page(browser, client.make_url("/"), width) as page:
         text = await page.wait_for("Degraded: 1 issue")
-        for expected in ("disk tier is failing on camera-1", "Remedy:", "4.5 s", "2 of 3", "minutes ago", "100 ms"):
+        for expected in ("disk tier is failing on camera-1", "Remedy:", "4.5 s", "1 of 2", "minutes ago", "100 ms"):
             assert expected in text
-        assert text.count(MARKUP) == 2
-        assert await page.evaluate("document.querySelectorAll('img[src], a[href]').length") == 0
         assert await page.evaluate("document.querySelector('#hit-chart title').textContent") == "memory: 3\nencoder: 1"
         assert await page.evaluate("document.querySelectorAll('#latency-chart circle').length") == 2
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+async def test_markup_in_a_nodes_name_is_shown_as_text(browser: str, serve: Serve) -> None:
+    node = FakeNode(disk=(disk := FakeTier()))
+    disk.last_error = MARKUP
+    fields = dict.fromkeys(("id", "name", "state"), MARKUP)
+    node.other_members = [node.cluster()["node"] | fields | {"http": "javascript:alert(1)"}]
+    async with open_page(browser, (await serve(node)).make_url("/")) as page:
+        assert (await page.wait_for("Degraded")).count(MARKUP) == 2
+        assert await page.evaluate("document.querySelectorAll('img[src], a[href]').length") == 0
 
 
 async def test_dropped_image_is_a_miss_and_then_a_hit(browser: str, node: FakeNode, client) -> None:
