@@ -97,7 +97,7 @@ def _await_writer(path: str, descriptor: int) -> None:
     """Wait for data if `descriptor` is a pipe, then make it blocking. Raises `Unreadable` on timeout."""
     if stat.S_ISFIFO(os.fstat(descriptor).st_mode) and not select.select([descriptor], [], [], WRITER_TIMEOUT_S)[0]:
         raise Unreadable(path, f"nothing was written to this pipe within {WRITER_TIMEOUT_S:g} s")
-    os.set_blocking(descriptor, True)
+    system.set_blocking(descriptor)
 
 
 def _check_size(path: str, nbytes: int) -> None:

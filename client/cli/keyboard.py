@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import termios
-import tty
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+
+from ...common import system
 
 
 @contextmanager
 def capture_keys() -> Iterator[asyncio.Queue[str]]:
     """Put the terminal in cbreak mode and yield a queue of key presses, restoring the mode on exit.
 
-    The queue stays empty if standard input is not a terminal or the process runs in the background.
+    The queue stays empty on Windows, in a background job, and if standard input is not a terminal.
     """
     pressed: asyncio.Queue[str] = asyncio.Queue()
-    if sys.stdin is None or not sys.stdin.isatty() or _is_in_background(sys.stdin.fileno()):
+    if sys.stdin is None or not sys.stdin.isatty():
         yield pressed
         return
     terminal = sys.stdin.fileno()
@@ -31,19 +31,8 @@ def capture_keys() -> Iterator[asyncio.Queue[str]]:
         else:  # The terminal was closed.
             loop.remove_reader(terminal)
 
-    saved_mode = termios.tcgetattr(terminal)
-    tty.setcbreak(terminal)
-    try:
-        loop.add_reader(terminal, read)
+    with system.cbreak_mode(terminal) as is_unbuffered, ExitStack() as stack:
+        if is_unbuffered:
+            loop.add_reader(terminal, read)
+            stack.callback(loop.remove_reader, terminal)
         yield pressed
-    finally:
-        loop.remove_reader(terminal)
-        termios.tcsetattr(terminal, termios.TCSADRAIN, saved_mode)
-
-
-def _is_in_background(terminal: int) -> bool:
-    """Return whether this process is a background job, which would be suspended if it changed the terminal mode."""
-    try:
-        return os.tcgetpgrp(terminal) != os.getpgrp()
-    except OSError:  # Not a controlling terminal.
-        return False
