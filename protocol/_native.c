@@ -277,6 +277,7 @@ static PyMethodDef functions[] = {
              "Decode the features of `keys` from shared memory and return the number of hits."),
     FUNCTION(read_payloads, "(payloads, digests, like, min_fidelity, out, /)",
              "Validate and decode payloads until one fails, and return the number decoded."),
+    FUNCTION(read_cached, "(extents, /)", "Read extents of files from the page cache."),
     FUNCTION(scan_codes, "(codes, tables, totals, /)", "Score one bit plane of the similarity index."),
     FUNCTION(decode, "(buffer, at, codec, tokens, dim, out, first=0, step=1, /)", "Decode a payload body into `out`."),
     FUNCTION(measure, "(values, type, tokens, dim, together, centre, deviation, weights, lengths, /)",

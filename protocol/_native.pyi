@@ -77,6 +77,9 @@ def encode(
     For CHANNELS, `body` must already contain the centers and deviations.
     """
 
+def read_cached(extents: Buffer, /) -> list[bytes | None]:
+    """Read each (descriptor, offset, size) of the int64 `extents`, with None where that would block or fail."""
+
 def scan_codes(codes: Buffer, tables: Buffer, totals: Buffer, /) -> None:
     """Double the float32 `totals` (groups, 32), and add the `tables` entries that each row's code selects.
 

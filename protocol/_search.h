@@ -1,7 +1,8 @@
-/* Scans the bit codes of similarity search. `node/lookup/sign_codes.py` describes the layout.
+/* The inner loops of similarity search. `node/lookup/sign_codes.py` describes the layout of its codes.
 
    Each half of a code byte indexes a table of 16 bytes, which fits in a register, so that one shuffle looks up many rows. */
 
+#include <sys/uio.h>
 #if defined(__x86_64__)
 #include <immintrin.h>
 #elif defined(__aarch64__)
@@ -59,7 +60,7 @@ static void choose_fastest_scan(void) {
 #endif
 }
 
-/* The caller passes about 0.1 ms of work at a time, so this keeps the GIL. */
+/* The caller passes under 1 ms of work at a time, so this keeps the GIL. */
 static PyObject *scan_codes(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     Py_buffer views[3];
     if (!check_arg_count("scan_codes", count, 3)) return NULL;
@@ -81,4 +82,31 @@ static PyObject *scan_codes(PyObject *self, PyObject *const *args, Py_ssize_t co
     release(views, 3);
     if (PyErr_Occurred()) return NULL;
     Py_RETURN_NONE;
+}
+
+/* Return the bytes of an extent, None if they are not all in the page cache, or NULL with an exception set. */
+static PyObject *read_cached_extent(int64_t descriptor, int64_t offset, int64_t bytes) {
+#ifdef RWF_NOWAIT
+    if (descriptor < 0 || descriptor > INT_MAX || offset < 0 || bytes < 1 || bytes > INT_MAX) return Py_NewRef(Py_None);
+    PyObject *data = PyBytes_FromStringAndSize(NULL, bytes);
+    if (!data || preadv2(descriptor, &(struct iovec){PyBytes_AsString(data), bytes}, 1, offset, RWF_NOWAIT) == bytes)
+        return data;
+    Py_DECREF(data);
+#endif
+    return Py_NewRef(Py_None);
+}
+
+static PyObject *read_cached(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    Py_buffer view;
+    int64_t extent[3];
+    if (!check_arg_count("read_cached", count, 1) || PyObject_GetBuffer(args[0], &view, PyBUF_SIMPLE)) return NULL;
+    Py_ssize_t extents = view.len / sizeof extent;
+    PyObject *found = PyList_New(extents);
+    for (Py_ssize_t i = 0; found && i < extents; i++) {
+        memcpy(extent, (const char *)view.buf + i * sizeof extent, sizeof extent);
+        PyObject *data = read_cached_extent(extent[0], extent[1], extent[2]);
+        if (!data || PyList_SetItem(found, i, data)) Py_CLEAR(found);
+    }
+    release(&view, 1);
+    return found;
 }

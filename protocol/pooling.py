@@ -64,6 +64,7 @@ def pool_array(features: NDArray[np.floating], pooling: Pooling) -> NDArray[np.f
 def normalize(vectors: NDArray[np.float32]) -> NDArray[np.float32]:
     """Scale `vectors` (..., dim) to unit length. A zero vector stays zero, so its similarity to everything is 0."""
     energies = np.einsum("...i,...i->...", vectors, vectors)
-    if not ((energies > 1e-30) & (energies < 1e30)).all():  # The squares may have left the range of float32.
-        energies = np.einsum("...i,...i->...", vectors, vectors, dtype=np.float64)
-    return np.asarray(vectors / np.sqrt(np.where(energies > 0, energies, 1))[..., None], np.float32)
+    if not energies.size or (energies.min() > 1e-30 and energies.max() < 1e30):
+        return np.asarray(np.einsum("...i,...->...i", vectors, 1 / np.sqrt(energies)), np.float32)
+    lengths = np.linalg.norm(vectors.astype(np.float64), axis=-1, keepdims=True)  # The squares exceed float32's range.
+    return np.asarray(vectors / np.where(lengths > 0, lengths, 1), np.float32)

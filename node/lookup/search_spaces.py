@@ -6,7 +6,8 @@ Unnamed features of one encoder digest may have several dimensions, so the dimen
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,7 +22,7 @@ from ...protocol.pooling import Pooling, normalize, pool_payload
 from .vectors import Embeddings
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from numpy.typing import NDArray
 
@@ -41,33 +42,34 @@ class FeatureSpace:
     encoder: bytes
     pooling: Pooling
     dim: int
+    _headers: dict[int, bytes] = field(default_factory=dict, compare=False)
+    """By payload size, the header of a searchable single embedding. C decodes entries of that format in bulk."""
 
-    def extract(self, digests: list[bytes], entries: list[memoryview]) -> Embeddings:
+    def extract(self, digests: list[bytes], entries: Sequence[bytes | memoryview]) -> Embeddings:
         """Return the embeddings of the serialized `entries` that are intact and belong to this space."""
-        vectors, found = np.empty((len(digests), self.dim), np.float32), list[bytes]()
-        by_size: dict[int, list[int]] = {}
-        for at, size in enumerate(map(len, entries)):
-            by_size.setdefault(size, []).append(at)
-        for group in by_size.values():
-            found += self._pool([digests[at] for at in group], [entries[at] for at in group], vectors[len(found) :])
+        vectors, found, at = np.empty((len(digests), self.dim), np.float32), list[bytes](), 0
+        for size, run in groupby(map(len, entries)):
+            end = at + len(list(run))
+            while at < end:
+                out, decoded = vectors[len(found) :][: end - at], 0
+                if header := self._headers.get(size):
+                    decoded = native.read_payloads(
+                        b"".join(entries[at:end]), b"".join(digests[at:end]), header, -1, out
+                    )
+                decoded = decoded or self._pool(digests[at], entries[at], out[0])
+                found += digests[at : at + decoded]
+                at += max(decoded, 1)
         return Embeddings(found, normalize(vectors[: len(found)]))
 
-    def _pool(self, digests: list[bytes], entries: list[memoryview], out: NDArray[np.float32]) -> list[bytes]:
-        """Pool `entries` of one size into consecutive rows of `out`, and return the digests of those rows."""
-        at, found, joined = 0, list[bytes](), memoryview(b"")
-        while at < len(digests):
-            payload, decoded = _parse(entries[at], digests[at] + self.encoder), 1
-            if payload is not None and payload.is_open and payload.dim == self.dim:
-                rest = out[len(found) :][: len(digests) - at]
-                rest[0] = pool_payload(payload, "model" if payload.tokens == 1 else self.pooling)
-                if native.is_built and payload.tokens == 1 and not (payload.compression or payload.note_bytes):
-                    # C validates and decodes the following entries for as long as they share this one's format.
-                    joined = joined or memoryview(b"".join(entries))
-                    following, header = joined[(at + 1) * payload.nbytes :], payload.data[: payload.body_offset]
-                    decoded += native.read_payloads(following, b"".join(digests[at + 1 :]), header, -1.0, rest[1:])
-                found += digests[at : at + decoded]
-            at += decoded
-        return found
+    def _pool(self, digest: bytes, entry: bytes | memoryview, out: NDArray[np.float32]) -> bool:
+        """Write the embedding of one entry to `out`, or return False if it has none in this space."""
+        payload = _parse(entry, digest + self.encoder)
+        if payload is None or not payload.is_open or payload.dim != self.dim:
+            return False
+        out[:] = pool_payload(payload, "model" if payload.tokens == 1 else self.pooling)
+        if native.is_built and payload.tokens == 1 and not (payload.compression or payload.note_bytes):
+            self._headers[payload.nbytes] = bytes(payload.data[: payload.body_offset])  # At most one size per codec.
+        return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +88,7 @@ class LabelSpace:
     def dim(self) -> int:
         return self.features.dim
 
-    def extract(self, digests: list[bytes], entries: list[memoryview]) -> Embeddings:
+    def extract(self, digests: list[bytes], entries: Sequence[bytes | memoryview]) -> Embeddings:
         """Return the rows of the serialized `entries`, except those whose features have been replaced or deleted."""
         found, vectors, sightings = [], [], []
         for digest, data in zip(digests, entries, strict=True):
@@ -114,7 +116,7 @@ def _hash_camera(name: str) -> int:
     return xxhash.xxh3_64_intdigest(name.encode())
 
 
-def _parse(data: memoryview, key: bytes) -> Payload | None:
+def _parse(data: bytes | memoryview, key: bytes) -> Payload | None:
     with suppress(CorruptPayload):
         return payloads.parse(data, key)
     return None

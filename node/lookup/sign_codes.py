@@ -68,14 +68,15 @@ class SignCodes:
         """Quantize `vectors` (count, dim) into `rows`."""
         self._along[rows] = along = np.einsum("ij,j->i", vectors, self._axis)
         residuals = _rotate(vectors)
-        residuals -= along[:, None] * self._rotated_axis
+        residuals -= np.einsum("i,j->ij", along, self._rotated_axis)
         self._energy[rows] = energy = np.einsum("ij,ij->i", residuals, residuals)
         if len(self._planes) == 1:
             levels = (residuals > 0).view(np.uint8)
+            overlap = np.einsum("ij->i", np.abs(residuals, out=residuals)) / 2
         else:
             steps = np.maximum(self._step * np.sqrt(energy / COORDINATES), 1e-30)
             levels = np.clip(residuals / steps[:, None] + (self._middle + 0.5), 0, 2 * self._middle).astype(np.uint8)
-        overlap = np.einsum("ij,ij->i", residuals, levels.astype(np.float32) - self._middle)
+            overlap = np.einsum("ij,ij->i", residuals, levels.astype(np.float32) - self._middle)
         self._scale[rows] = energy / np.maximum(overlap, 1e-30)
         for bit, plane in enumerate(self._planes[::-1]):
             plane[rows // GROUP_ROWS, :, rows % GROUP_ROWS] = np.packbits(levels & 1 << bit, axis=1, bitorder="little")

@@ -12,7 +12,6 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
 import numpy as np
@@ -23,10 +22,10 @@ from ...protocol.keys import DIGEST_BYTES
 from ...protocol.pooling import Pooling, normalize
 from ...protocol.probes import PROBE_DIGESTS
 from .search_spaces import FeatureSpace, LabelSpace, select_sightings
-from .vectors import Embeddings, VectorTable, dot_rows
+from .vectors import Embeddings, VectorTable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import AsyncIterator, Callable, Generator
 
     from numpy.typing import NDArray
 
@@ -48,8 +47,9 @@ INDEXING_WAIT_S = 10.0
 DEADLINE_FACTOR = 1.8
 # Work yields to the event loop at this interval. A thread would delay requests twice as much, because it holds the GIL.
 SLICE_S = 0.002
-# A batch's float32 vectors stay below the size at which malloc maps fresh pages.
-BATCH_BYTES, BATCH_SIZE_MAX = 240 * 1024, 256
+BATCH_SIZE = 512
+# A batch is decoded in chunks whose float32 vectors stay below the size at which malloc maps fresh pages.
+CHUNK_BYTES = 240 * 1024
 # Changes are indexed in rounds, because each round takes a pass over the table. If indexing falls behind by
 # `PENDING_MAX` keys, the next query scans the store again.
 ROUND_SIZE, PENDING_MAX = 8192, 65_536
@@ -175,7 +175,7 @@ class _SpaceIndex:
         self._rows_when_full = 0
         self._update_task: asyncio.Task[None] | None = None
         self._is_closed = False
-        self._entry_bytes = INLINE_BYTES_MAX  # A decaying maximum, which sizes the batches to read.
+        self._pause_at = 0.0
 
     def _create_table(self) -> VectorTable:
         capacity, count = self._store.memory.capacity_bytes, self._store.count_of(self._space.encoder)
@@ -233,17 +233,17 @@ class _SpaceIndex:
         async with self._table_lock:
             changed, self._pending = self._pending, {}
             self._in_round = len(changed)
-            await _run_in_slices(self.table.discard(changed))
-        remaining = iter(changed)
-        while batch := list(islice(remaining, self._batch_size)):
-            rows, failed = await self._read([digest for digest in batch if digest not in PROBE_DIGESTS])
-            self._failed += failed[: PENDING_MAX - len(self._failed)]
-            self._needs_scan |= len(self._failed) >= PENDING_MAX
+            await self._run_in_slices(self.table.discard(changed))
+        failed: list[bytes] = []
+        async for rows in self._read([digest for digest in changed if digest not in PROBE_DIGESTS], failed):
             async with self._table_lock:
                 if rejected := len(rows.digests) - self.table.add(rows, self._make_room()):
                     self._overflow += rejected
                     self._rows_when_full = len(self.table)
-                self._in_round -= len(batch)
+                self._in_round = max(1, self._in_round - len(rows.digests))
+        self._failed += failed[: PENDING_MAX - len(self._failed)]
+        self._needs_scan |= len(self._failed) >= PENDING_MAX
+        self._in_round = 0
 
     async def rank(
         self, query: NDArray[np.float32], count: int, select: RowFilter | None, deadline: float
@@ -251,51 +251,51 @@ class _SpaceIndex:
         """Return the best `count` of the rows that `select` accepts, judging candidates by what is stored now."""
         async with self._table_lock:
             unread = self._in_round
-            shortlist = await _run_in_slices(self.table.shortlist(query, count, select))
-        batch: list[bytes] = []
+            shortlist = await self._run_in_slices(self.table.shortlist(query, count, select))
+        batch, failed = list[bytes](), list[bytes]()
         with suppress(TimeoutError):
             async with aio.timeout_at(deadline):
-                while batch := shortlist.take_batch(self._batch_size):
-                    rows, failed = await self._read(batch)
-                    cosines = dot_rows(rows.vectors, query).clip(-1, 1)
-                    if select is not None and rows.attributes is not None:
-                        cosines[~select(rows.attributes)] = -np.inf
-                    shortlist.record(rows.digests, cosines)
-                    unread += len(failed)
-        found = [match for match in shortlist.best.items() if self._is_stored(match[0])]
-        return SimilarityResult(found, shortlist.compared, unread + len(batch))
+                while batch := shortlist.take_batch(BATCH_SIZE):
+                    async for rows in self._read(batch, failed):
+                        shortlist.record(rows.digests, rows.compare(query, select))
+        found = [(digest, cosine) for digest, cosine in shortlist.best.items() if self._is_stored(digest)]
+        return SimilarityResult(found, shortlist.compared, unread + len({*failed, *batch}))
 
-    @property
-    def _batch_size(self) -> int:
-        return max(1, min(BATCH_SIZE_MAX, BATCH_BYTES // (4 * self._space.dim), INLINE_BYTES_MAX // self._entry_bytes))
+    async def _read(self, digests: list[bytes], failed: list[bytes]) -> AsyncIterator[Embeddings]:
+        """Yield the rows for `digests` in chunks, and add those that are stored but unreadable to `failed`."""
+        encoder, done, size = self._space.encoder, 0, BATCH_SIZE
+        while batch := digests[done : done + size]:
+            results = await self._store.read_many([digest + encoder for digest in batch])
+            done += len(results)
+            if len(entries := list(filter(None, results))) < len(batch):
+                pairs = list(zip(batch, results, strict=False))
+                failed += [digest for digest, data in pairs if not data and self._is_stored(digest)]
+                batch = [digest for digest, data in pairs if data]
+            entry_bytes = max(map(len, entries), default=1)
+            size = max(1, min(BATCH_SIZE, INLINE_BYTES_MAX // entry_bytes))
+            step = max(1, min(size, CHUNK_BYTES // (4 * self._space.dim)))
+            for at in range(0, len(entries), step):
+                chunk = slice(at, at + step)
+                yield await offload_if_large(entry_bytes, self._space.extract, batch[chunk], entries[chunk])
+                await self._pause_if_due()
+            await self._pause_if_due()
 
-    async def _read(self, digests: list[bytes]) -> tuple[Embeddings, list[bytes]]:
-        """Return the rows for `digests`, and the digests that are stored but could not be read."""
-        await asyncio.sleep(0)
-        encoder, failed = self._space.encoder, []
-        results = await self._store.read_many([digest + encoder for digest in digests])
-        if len(entries := [data for data in results if data is not None]) < len(digests):
-            pairs = list(zip(digests, results, strict=True))
-            failed = [digest for digest, data in pairs if data is None and self._is_stored(digest)]
-            digests = [digest for digest, data in pairs if data is not None]
-        if sizes := list(map(len, entries)):
-            self._entry_bytes = max(self._entry_bytes // 2, *sizes)
-        return await offload_if_large(sum(sizes), self._space.extract, digests, entries), failed
+    async def _pause_if_due(self) -> None:
+        now = asyncio.get_running_loop().time
+        if now() >= self._pause_at:
+            await asyncio.sleep(0)
+            self._pause_at = now() + SLICE_S
+
+    async def _run_in_slices(self, steps: Generator[None, None, _T]) -> _T:
+        """Exhaust `steps`, letting other work run in between, and return its result."""
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                return cast("_T", end.value)
+            await self._pause_if_due()
 
     def close(self) -> None:
         self._is_closed = True
         if self._update_task is not None:
             self._update_task.cancel()
-
-
-async def _run_in_slices(steps: Generator[None, None, _T]) -> _T:
-    """Exhaust `steps`, yielding to the event loop every `SLICE_S`, and return its result."""
-    now = asyncio.get_running_loop().time
-    while True:
-        until = now() + SLICE_S
-        try:
-            while now() < until:
-                next(steps)
-        except StopIteration as end:
-            return cast("_T", end.value)
-        await asyncio.sleep(0)

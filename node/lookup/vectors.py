@@ -21,13 +21,14 @@ if TYPE_CHECKING:
 
     RowFilter: TypeAlias = Callable[[NDArray[Any]], NDArray[np.bool_]]
 
-# Blocks double in size, so that a small table stays small. The largest takes less than 1 ms to scan.
-BLOCK_ROWS_MIN, BLOCK_ROWS_MAX = 256, 16_384
+# Blocks grow with the table, so that a small table stays small. The largest takes less than 1 ms to scan.
+BLOCK_ROWS_MIN, BLOCK_ROWS_MAX = 256, 32_768
 EXACT_BLOCK_BYTES_MAX = 2 * 1024 * 1024
 # A search for `k` rows reranks at most SHORTLIST_MIN + SHORTLIST_PER_RESULT * k candidates.
 SHORTLIST_MIN, SHORTLIST_PER_RESULT = 6400, 16
 # A row's digest, tag and occupancy flag.
 _ROW_BYTES = DIGEST_BYTES + 4 + 1
+_FREE_WINDOW_ROWS = 2048
 _TAGS = 1 << 20
 _ROUNDING = 1e-6
 
@@ -38,6 +39,13 @@ class Embeddings(NamedTuple):
     digests: Sequence[bytes]
     vectors: NDArray[np.float32]
     attributes: NDArray[Any] | None = None
+
+    def compare(self, query: NDArray[np.float32], select: RowFilter | None) -> NDArray[np.float32]:
+        """Return each row's cosine similarity to a unit vector, or minus infinity if `select` rejects the row."""
+        cosines = dot_rows(self.vectors, query)
+        if select is not None and self.attributes is not None:
+            cosines[~select(self.attributes)] = -np.inf
+        return cosines
 
 
 class _ExactVectors:
@@ -89,7 +97,8 @@ class VectorTable:
             block = next((block for block in self._blocks if block.free_rows), None) or self._grow(new, bytes_max)
             if block is None:
                 break
-            rows = np.flatnonzero(block.is_free)[: len(new.digests) - added]
+            first = int(block.is_free.argmax())
+            rows = first + np.flatnonzero(block.is_free[first : first + _FREE_WINDOW_ROWS])[: len(new.digests) - added]
             batch = slice(added, added + len(rows))
             block.vectors.write(rows, new.vectors[batch])
             block.digests[rows] = np.frombuffer(b"".join(new.digests[batch]), block.digests.dtype)
@@ -106,7 +115,8 @@ class VectorTable:
         """Append a block for rows like those in `sample`, or return None if the table has reached `bytes_max`."""
         attribute_type = np.dtype([]) if sample.attributes is None else sample.attributes.dtype
         fixed_bytes = _ROW_BYTES + attribute_type.itemsize
-        rows = min(max(BLOCK_ROWS_MIN, self._count), BLOCK_ROWS_MAX)
+        missing = min(self._expected_rows - len(self), 8 * len(self))  # The first sample may be too small for an axis.
+        rows = min(max(BLOCK_ROWS_MIN, missing, len(self) // 4), BLOCK_ROWS_MAX)
         exact_bytes = min(min(self._exact_bytes_max, bytes_max) - self.nbytes, EXACT_BLOCK_BYTES_MAX)
         is_exact = exact_bytes >= fixed_bytes + 4 * self.dim
         spare_bytes = (min(self._fine_bytes_max, bytes_max) - self.nbytes) / max(rows, self._expected_rows - len(self))
@@ -169,14 +179,15 @@ class Shortlist:
 
     def take_batch(self, size_max: int) -> list[bytes]:
         """Return the next candidates, or an empty list at the end."""
-        batch = slice(self.reranked, self.reranked + min(max(self._count, self.reranked), size_max))
+        batch = slice(self.reranked, self.reranked + min(self._count + 2 * self.reranked, size_max))
         digests: list[bytes] = self._digests[batch][self._bounds[batch] > self._threshold + _ROUNDING].tolist()
         self.reranked += len(digests)
         return digests
 
     def record(self, digests: Sequence[bytes], cosines: NDArray[np.float32]) -> None:
         """Accept the exact cosines of some candidates."""
-        if better := {digests[at]: float(cosines[at]) for at in np.flatnonzero(cosines > self._threshold)}:
+        if len(rows := (cosines > self._threshold).nonzero()[0]):
+            better = {digests[at]: min(1.0, max(-1.0, float(cosines[at]))) for at in rows}
             self.best = dict(select_best(self.best | better, self._count))
             if len(self.best) == self._count:
                 self._threshold = min(self.best.values())

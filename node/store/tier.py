@@ -207,7 +207,7 @@ class DiskTier(Tier, Protocol):
     ) -> Iterator[list[bytes]]:
         """Yield batches that include every matching key that stays stored. Other keys and repeats may occur too."""
 
-    async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
+    async def read_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return unverified data for each key, or None where `get` must decide."""
 
     def get_nowait(self, key: bytes) -> Bytes | None:

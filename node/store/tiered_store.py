@@ -20,6 +20,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ...common.tasks import INLINE_BYTES_MAX
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
 from ...protocol.links import label_encoder
@@ -601,15 +602,22 @@ class TieredStore:
             return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, elapsed_s: payload)
         return payload
 
-    async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
-        """Return the serialized payload or None for each key, without verifying, promoting or recording accesses."""
+    async def read_many(self, keys: Sequence[bytes]) -> Sequence[bytes | memoryview | None]:
+        """Return the serialized payload or None for each key, without verifying, promoting or recording accesses.
+
+        If the entries on disk exceed a few MiB, the result covers only the first keys.
+        """
+        found: list[bytes | memoryview | None]
         found = [None if cached is None else cached.data for cached in self.memory.peek_many(keys)]
         missing = [at for at, data in enumerate(found) if data is None]
         if self.sweeps.active:
             missing = [at for at in missing if not self.is_hidden(keys[at])]
         if missing and self.disk is not None and self.is_disk_readable:
+            extra_bytes = 0
             for at, data in zip(missing, await self.disk.tier.read_many([keys[at] for at in missing]), strict=True):
                 found[at] = data or await self._read_record(keys[at])
+                if not data and (extra_bytes := extra_bytes + len(found[at] or b"")) > INLINE_BYTES_MAX:
+                    return found[: at + 1]
         return found
 
     async def _read_record(self, key: bytes) -> memoryview | None:

@@ -191,7 +191,7 @@ class ModeledDisk:
         """Return all keys in batches. The filters are only hints."""
         return in_batches(list(self._payloads))
 
-    async def read_many(self, keys: Collection[bytes]) -> list[memoryview | None]:
+    async def read_many(self, keys: Collection[bytes]) -> list[bytes | None]:
         """Leave every key to `get`, which models the latency."""
         return [None] * len(keys)
 

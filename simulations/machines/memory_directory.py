@@ -30,6 +30,9 @@ class MemoryFile:
         self._directory.raise_read_error()
         return bytes(self.content[offset : offset + nbytes])
 
+    def fileno(self) -> int:
+        return -1
+
     def read_nowait(self, nbytes: int, offset: int) -> memoryview | None:
         """Treat a file as page-cached while it has unsynced writes, so that simulations take both read paths."""
         is_cached = self.unsynced and self._directory.read_error is None

@@ -286,21 +286,20 @@ class DiskStore:
             return data
         return None
 
-    async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
-        """Return unverified data for each key, or None where `get` must decide, with at most one thread switch."""
-        found: list[memoryview | None] = [None] * len(keys)
+    async def read_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return unverified data for each key, or None where `get` must decide, as it must beyond the first MiB."""
         if (files := self._files) is None:
-            return found
+            return [None] * len(keys)
         extents = self._index.entries.extents_at(self._index.entries.find_many(keys))
-        if sum([size for _, _, size, _ in extents]) <= INLINE_BYTES_MAX:
-            found = files.read_many(extents, may_block=False)
-        if uncached := {at: extents[at] for at, data in enumerate(found) if data is None and any(extents[at])}:
+        extents[extents[:, 2].cumsum() > INLINE_BYTES_MAX] = 0
+        found = files.read_many_nowait(extents)
+        if not all(found) and (uncached := [at for at, data in enumerate(found) if data is None and extents[at, 2]]):
             with contextlib.suppress(OSError):
                 async with self._read_limit:
-                    read = await self._threads.read(files.read_many, uncached.values(), may_block=True)
+                    read = await self._threads.read(files.read_many, extents[uncached])
                 for at, data in zip(uncached, read, strict=True):
                     found[at] = data
-        self.stats.read_bytes += sum(map(len, filter(None, found)))
+        self.stats.read_bytes += int(extents[:, 2].sum())
         if self._queue:
             return [None if key in self._queue else data for key, data in zip(keys, found, strict=True)]
         return found

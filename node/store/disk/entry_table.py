@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 ROW_BYTES = 74  # The columns and half a bucket.
 WINDOW_ROWS = 16_384  # A bulk operation on this many rows holds the GIL for a few milliseconds at most.
 
-Extent: TypeAlias = tuple[int, int, int, int]
-"""A record's segment, slot, data size and sequence number. All are 0 for row 0."""
+Extents: TypeAlias = NDArray[np.int64]
+"""The segment, slot and data size of several records, with shape (count, 3). A size of 0 means no record."""
 
 
 class Entry(NamedTuple):
@@ -146,9 +146,9 @@ class EntryTable:
             rows[wrong] = links.take(rows.take(wrong))
         return rows
 
-    def extents_at(self, rows: Rows) -> list[Extent]:
-        columns = self.segments, self._slots, self._data_bytes, self.sequences
-        return list(zip(*(np.asarray(column).take(rows).tolist() for column in columns), strict=True))
+    def extents_at(self, rows: Rows) -> Extents:
+        columns = self.segments, self._slots, self._data_bytes
+        return np.stack([np.asarray(column).take(rows) for column in columns], axis=1).astype(np.int64)
 
     def rows(self, mask: NDArray[np.bool_] | None = None) -> Rows:
         """Return the occupied rows, or those selected by `mask`, which has `end` items."""

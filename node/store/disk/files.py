@@ -24,6 +24,9 @@ class File(Protocol):
 
     nbytes: int
 
+    def fileno(self) -> int:
+        """Return the file descriptor, or -1 if there is none."""
+
     def read(self, nbytes: int, offset: int) -> bytes:
         """Read `nbytes` at `offset`. The result is shorter only at the end of the file."""
 
@@ -71,6 +74,9 @@ class _RealFile:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self.nbytes = os.fstat(descriptor).st_size
+
+    def fileno(self) -> int:
+        return self._descriptor
 
     def read(self, nbytes: int, offset: int) -> bytes:
         content = os.pread(self._descriptor, nbytes, offset)

@@ -21,7 +21,6 @@ from ....protocol.payload import LABEL_BYTES
 from ....protocol.payload import MAGIC as PAYLOAD_MAGIC
 
 HEADER_BYTES = 96
-SEQUENCE = struct.Struct("<8xQ")
 ERASED_HEADER = bytes(HEADER_BYTES)
 
 _HEADER = struct.Struct("<4sIQQ64s")

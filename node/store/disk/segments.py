@@ -18,10 +18,11 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from .entry_table import WINDOW_ROWS, Entry, Extent
+from ....protocol import native
+from .entry_table import WINDOW_ROWS, Entry, Extents
 from .files import Directory, File
 from .history import ACCESS_BYTES_MAX, ACCESSES_MAX, unpack_history
-from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, SEQUENCE, pack_header, read_data, read_prefixes
+from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, pack_header, read_data, read_prefixes
 from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Segment, SlotLocation
 
 _HEADER = struct.Struct("<8sIIQ")
@@ -251,19 +252,25 @@ class SegmentFiles:
         record = file.read(*extent) if may_block else file.read_nowait(*extent)
         return None if record is None else read_data(record, key, entry.sequence)
 
-    def read_many(self, extents: Iterable[Extent], *, may_block: bool) -> list[memoryview | None]:
-        """Like `read` for each record, but verify only its sequence number. Raises `OSError` on failure."""
-        found: list[memoryview | None] = []
-        for number, slot, data_bytes, sequence in extents:
-            data = None
-            if sequence and (handle := self._handles.get(number)) is not None:
+    def read_many(self, extents: Extents) -> list[bytes | None]:
+        """Return the unverified data of each record, or None if its segment is gone. Raises `OSError` on failure."""
+        found: list[bytes | None] = [None] * len(extents)
+        for at, (number, slot, data_bytes) in enumerate(extents.tolist()):
+            if (handle := self._handles.get(number)) is not None:
                 segment, file = handle
-                nbytes, offset = HEADER_BYTES + data_bytes, segment.offset(slot)
-                record = memoryview(file.read(nbytes, offset)) if may_block else file.read_nowait(nbytes, offset)
-                if record is not None and len(record) == nbytes and SEQUENCE.unpack_from(record)[0] == sequence:
-                    data = record[HEADER_BYTES:]
-            found.append(data)
+                found[at] = file.read(data_bytes, segment.offset(slot) + HEADER_BYTES)
         return found
+
+    def read_many_nowait(self, extents: Extents) -> list[bytes | None]:
+        """Like `read_many`, but return None for each record that might block."""
+        if not native.is_built:
+            return [None] * len(extents)
+        numbers, inverse = np.unique(extents[:, 0], return_inverse=True)
+        handles = list(map(self._handles.get, numbers.tolist()))  # These references keep the descriptors open.
+        descriptors = np.array([handle[1].fileno() if handle else -1 for handle in handles], np.int64)
+        slot_bytes = np.array([handle[0].slot_bytes if handle else 0 for handle in handles], np.int64)
+        offsets = SEGMENT_HEADER_BYTES + HEADER_BYTES + extents[:, 1] * slot_bytes[inverse]
+        return native.read_cached(np.stack([descriptors[inverse], offsets, extents[:, 2]], axis=1))
 
     def sync(self, numbers: Iterable[int]) -> None:
         """Make all writes to these segments durable. Raises `OSError` on failure."""

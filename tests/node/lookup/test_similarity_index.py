@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,12 +14,13 @@ from edgecache.node.lookup.search_spaces import FeatureSpace
 from edgecache.node.lookup.similarity_index import SimilarityIndex, SimilarityResult
 from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.node.store.disk.executors import InlineExecutor
+from edgecache.node.store.disk.files import RealDirectory
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
+from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
 from edgecache.protocol.pooling import normalize
-from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
@@ -128,18 +130,30 @@ def test_batch_decoding_skips_private_corrupt_and_misplaced_entries() -> None:
     assert np.allclose(rows.vectors, VECTORS[numbers], atol=0.01)
 
 
-@pytest.mark.parametrize("size", [10, 30_000])  # Large batches are read on a thread.
+@pytest.mark.parametrize("is_native", [False, native.is_built])
 @in_virtual_time
-async def test_batch_read_matches_single_reads(size: int) -> None:
-    disk = DiskStore(MemoryDirectory, 8 << 20, threads=InlineExecutor(), entries_max=64)
+async def test_batch_read_matches_single_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_native: bool
+) -> None:
+    monkeypatch.setattr(native, "is_built", is_native)
+    disk = DiskStore(lambda: RealDirectory(tmp_path), 64 << 20, threads=InlineExecutor(), entries_max=64)
     disk.start()
     await disk.ready()
     keys = [bytes([image]).ljust(32, b"\0") + bytes([encoder]) * 32 for encoder in range(3) for image in range(30)]
     for number in range(50):
-        disk.put(keys[number], memoryview(bytes([number]) * size))
+        disk.put(keys[number], memoryview(bytes([number]) * 20 * (number + 1)))
     await disk.flush()
     assert await disk.read_many(keys) == [await disk.get(packed) for packed in keys]
     disk.put(keys[0], memoryview(b"newer"))
     disk.remove(keys[1])
     assert await TieredStore(MemoryStore(1 << 20, LRU()), disk=disk).read_many(keys[:2]) == [b"newer", None]
     await disk.close()
+
+
+@in_virtual_time
+async def test_large_entries_are_read_a_few_at_a_time() -> None:
+    library = Library()
+    for number in range(400, 408):
+        library.store.put(payloads.encode(VECTORS + 9 * VECTORS[number], key(number), exact=True))
+    assert len(await library.store.read_many([key(number).packed for number in range(400, 408)])) == 2
+    assert await library.search(407) == SimilarityResult([(key(407).digest, pytest.approx(1, abs=0.01))], 408, 0)
