@@ -96,6 +96,7 @@ def _add_encoding(commands: Commands) -> None:
     put.add_argument(
         "-v", dest="verbose", action="store_true", help="print a line for each image of a directory, even on a terminal"
     )
+    put.add_argument("--label", action="store_true", help="store the file names, so that similar shows them")
     add = put.add_argument_group("for a single image").add_argument
     add("--features", metavar="FILE", help="store this npy or safetensors file as the features of a file or digest")
     add("--name", metavar="NAME", help="also store the features under name:NAME")
