@@ -28,7 +28,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || 
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart clean
+.PHONY: help install demo test test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -71,6 +71,9 @@ test-pythons: lint-platforms test-python3.10 test-python3.14  ## run the tests o
 $(CONDA_ENVS)/%/bin/pip:
 	$(CONDA) create --quiet --yes --prefix $(abspath $(CONDA_ENVS)/$*) --override-channels --channel conda-forge \
 	  python=$* pip pytorch-cpu
+
+test-install: $(VENV)/ready  ## install a wheel and the git URL on conda-forge's Python 3.10, and join a keyed cluster
+	CONDA=$(CONDA) $(BIN)/python -m pytest -m soak tests/system/test_install.py $(ARGS)
 
 test-python%: $(CONDA_ENVS)/%/bin/pip
 	$(<D)/$(INSTALL) --editable '.[dev]'

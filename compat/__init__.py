@@ -9,6 +9,7 @@ import re
 import sys
 from datetime import datetime
 from enum import Enum
+from functools import lru_cache
 from types import CodeType
 from typing import Any, BinaryIO
 
@@ -74,8 +75,30 @@ def file_sha256(file: BinaryIO) -> bytes:
 
 
 def code_name(code: CodeType) -> str:
-    """Return the qualified name of a code object, or on Python 3.10, its name and line number."""
-    return getattr(code, "co_qualname", None) or f"{code.co_name}:{code.co_firstlineno}"
+    """Return `code.co_qualname`. Cache keys include it, so Python 3.10 recovers the same name from the source."""
+    if sys.version_info >= (3, 11):
+        return code.co_qualname
+    label = f"{code.co_name}:{code.co_firstlineno}"
+    return _qualified_names(code.co_filename).get(label, label)
+
+
+@lru_cache(1024)
+def _qualified_names(path: str) -> dict[str, str]:
+    """Map `NAME:LINE` to the qualified name of each code object in a source file."""
+    from inspect import CO_NEWLOCALS
+
+    try:
+        with open(path, "rb") as file:
+            pending = [("", compile(file.read(), path, "exec", dont_inherit=True))]
+    except (OSError, SyntaxError, ValueError):
+        return {}
+    names = {}
+    for prefix, parent in pending:
+        for code in parent.co_consts:
+            if isinstance(code, CodeType):
+                names[f"{code.co_name}:{code.co_firstlineno}"] = name = prefix + code.co_name
+                pending.append((name + (".<locals>." if code.co_flags & CO_NEWLOCALS else "."), code))
+    return names
 
 
 def object_state(value: object) -> object:

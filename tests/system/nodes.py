@@ -101,6 +101,7 @@ class Nodes:
         *flags: str,
         environment: dict[str, str] | None = None,
         program: str = NODE,
+        executable: Path | None = None,
         without: tuple[str, ...] = (),
     ) -> RunningNode:
         """One node; `without` some of the usual flags."""
@@ -113,9 +114,10 @@ class Nodes:
         usual = [(flag, value) for flag, value in defaults.items() if flag not in (*flags, *without)]
         given = [word for pair in usual for word in pair]
         log = self.directory / f"n{number}.log"
+        command = [executable] if executable else [sys.executable, "-c", program]
         with log.open("w") as stderr:
             process = subprocess.Popen(
-                [sys.executable, "-c", program, *given, *flags],
+                [*command, *given, *flags],
                 stdout=subprocess.PIPE, stderr=stderr, text=True, env={**os.environ, **(environment or {})},
             )  # fmt: skip
         assert process.stdout is not None
