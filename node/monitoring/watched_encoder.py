@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from ..settings import LocalEncoder
     from .inference_times import InferenceTimes
 
+LOAD_POLL_S = 0.02
+
 
 class WatchedEncoder:
     """A `lookup.Encoder` that records the outcome of each image."""
@@ -28,13 +31,19 @@ class WatchedEncoder:
         self._times = times
         self._health = EncoderHealth()
         self._deadly_hash: int | None = None
+        self._in_flight = 0
+        self._load_watcher: asyncio.Future[None] | None = None
+        self._last_loading_at = 0.0
 
     @property
     def is_finishing(self) -> bool:
         return self._encoder.is_finishing
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
-        started, was_loaded = time.perf_counter(), self._encoder.status["state"] == "ready"
+        started = time.perf_counter()
+        if not self._is_ready and (self._load_watcher is None or self._load_watcher.done()):
+            self._load_watcher = asyncio.ensure_future(self._watch_load())
+        self._in_flight += 1
         try:
             features = await self._encoder.encode(image)
         except EncoderUnavailable as error:
@@ -45,12 +54,24 @@ class WatchedEncoder:
                 self._deadly_hash = hash(image)
                 self._health.record_failure(str(error))
             raise
+        finally:
+            self._in_flight -= 1
         self._health.record_success()
         ended = time.perf_counter()
         self.total_s += ended - started
-        if was_loaded and not is_text(image) and (description := self._encoder.known) is not None:
-            self._times.record(description.identity.digest, started, ended)
+        if not is_text(image) and (description := self._encoder.known) is not None:
+            self._times.record(description.identity.digest, max(started, self._last_loading_at), ended)
         return features
+
+    @property
+    def _is_ready(self) -> bool:
+        return self._encoder.status["state"] == "ready"
+
+    async def _watch_load(self) -> None:
+        """Track when loading ends, so that the images that waited for it are timed from then."""
+        while self._in_flight and not self._is_ready:
+            self._last_loading_at = time.perf_counter()
+            await asyncio.sleep(LOAD_POLL_S)
 
     def poll(self) -> Issue | None:
         """Read the worker's state and return the current issue, if any."""

@@ -86,11 +86,11 @@ def test_refused_uploads_are_reported_until_one_succeeds(nodes: Nodes, tmp_path:
         s3.rights = EVERYTHING - {"PutObject"}
         node = nodes.start(*BARE, "--cloud", "s3://bucket/cache", environment=s3.environment(tmp_path))
         with edgecache.SyncClient(node.url) as cache:
-            cache.put(photo(1), np.ones((4, 8), "f4"), encoder="mine", version="1")
+            cache.put("name:1", np.ones((4, 8), "f4"), encoder="mine", version="1")
             wait_for_alert("CloudFails", node)
-            assert_reported_everywhere(node, "cloud", "")
+            assert_reported_everywhere(node, "cloud", "PutObject")
             s3.rights = EVERYTHING
-            cache.put(photo(2), np.ones((4, 8), "f4"), encoder="mine", version="1")
+            cache.put("name:2", np.ones((4, 8), "f4"), encoder="mine", version="1")
             until(lambda: not alerts(node), "the alert ends")
         nodes.kill_all()
 

@@ -35,7 +35,7 @@ async function fetchFeatures(blob, encoder) {
     const digest = sha256(new Uint8Array(await blob.arrayBuffer()));
     started = performance.now();
     response = await request(`v1/features/${digest}`, encoder).catch(miss => {
-      throw miss.status === 404 ? new ApiError(403, `Not cached, and cannot be encoded: ${error.message}`) : miss;
+      throw miss.status === 404 ? new ApiError(403, `Not cached. ${error.message}`) : miss;
     });
   }
   await response.arrayBuffer();

@@ -87,7 +87,7 @@ async function search() {
     const {similar, warning} = await (await request(`v1/features/${digest}/similar`, {...encoder, ...filters})).json();
     if (number !== latestSearch) return;
     const summary = similar.length ? `Closest to ${name}, by cosine similarity.` : `No other image matches ${name}.`;
-    setStatus("search-status", `${summary} ${warning}`);
+    setStatus("search-status", warning ? `${summary} Note that ${warning}.` : summary);
     byId("matches").replaceChildren(...similar.map(matchRow));
   } catch (error) {
     if (number === latestSearch) setStatus("search-status", error.message, "error");

@@ -31,9 +31,9 @@ function showTotals({members, totals}) {
   const alive = members.filter(member => member.state === "alive");
   const isUnpriced = totals.hits && !totals.saved_ms;
   const figures = [
-    ["Inference time saved", isUnpriced ? ABSENT : formatDuration(totals.saved_ms), isUnpriced ? "the model has not been timed" : `by ${plural(totals.hits, "hit")}`],
+    ["Inference time saved", isUnpriced ? ABSENT : formatDuration(totals.saved_ms), isUnpriced ? "the model has not been timed" : `by ${plural(totals.hits, "hit")} since startup`],
     ["Hit ratio", formatPercent(totals.hits, totals.hits + totals.misses), `${plural(totals.lookups.peer, "hit")} from peers`],
-    ["Requests since startup", formatCount(totals.requests), `${formatCount(totals.encodes)} encoded by the nodes`],
+    ["Requests", formatCount(totals.requests), `${formatCount(totals.encodes)} encoded by nodes`],
     ["Devices online", `${alive.length} of ${members.length}`, `${formatBytes(sum(alive.map(member => member.used_bytes)))} cached`],
   ];
   fill(byId("totals"), figures.map(([name, value, detail]) =>

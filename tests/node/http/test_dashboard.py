@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
+from edgecache.common.network.cluster_key import READ_ONLY_PREFIX
 from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.results.plots import COLORS
@@ -100,14 +101,21 @@ async def test_search_by_image_or_text_shows_labels_and_applies_filters(browser:
         await page.wait_for("No other image matches")
 
 
-async def test_remote_browser_signs_in(browser: str, node: FakeNode, serve: Serve, monkeypatch) -> None:
-    client = await serve(node, tokens=["a-token"])
+async def test_read_only_token_shows_the_fleet_and_finds_cached_images(
+    browser: str, node: FakeNode, serve: Serve, monkeypatch
+) -> None:
+    client = await serve(node, tokens=[token := f"{READ_ONLY_PREFIX}token"])
+    await client.post("/v1/features", data=COFFEE.read_bytes())
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
     async with open_page(browser, client.make_url("/")) as page:
         assert "camera-1" not in await page.wait_for(f"ssh -L {client.port}:localhost:{client.port} 127.0.0.1")
         await page.submit(token="wrong")
         await page.wait_for("rejected that token")
-        await page.submit(token="a-token")
+        await page.submit(token=token)
         await page.wait_for("Healthy")
+        await page.drop(COFFEE)
+        assert "Hit from memory" in await page.wait_for("No other image matches")
+        await page.drop(ROCKET)
+        await page.wait_for("Not cached. This token is read-only")
         digests = await page.evaluate("Array.from({length: 130}, (_, size) => sha256(new Uint8Array(size).fill(200)))")
         assert digests == [sha256(bytes([200] * size)).hexdigest() for size in range(130)]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from edgecache.node.monitoring.health import DISK_DROPS_MIN, DISK_STALL_S, DiskHealth, check_cloud, check_members
@@ -10,7 +13,7 @@ from edgecache.node.monitoring.watched_encoder import WatchedEncoder
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, UndecodableImage
 from edgecache.protocol.monitoring import Issue
 
-from tests.fakes import FakeEncoder
+from tests.fakes import OWN, FakeEncoder
 
 
 @pytest.fixture
@@ -25,6 +28,20 @@ def test_load_failure_lasts_until_the_encoder_is_ready(worker: FakeEncoder) -> N
     for state, cause in (("loading", None), ("failed: no GPU", "no GPU"), ("loading", "no GPU"), ("ready", None)):
         worker.status = {"state": state}
         assert getattr(encoder.poll(), "cause", None) == cause
+
+
+async def test_loading_does_not_count_as_inference(worker: FakeEncoder, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, still_loading, ended = 1, 60, 62
+    clock = SimpleNamespace(perf_counter=iter([started, still_loading, ended]).__next__)
+    monkeypatch.setattr("edgecache.node.monitoring.watched_encoder.time", clock)
+    worker.status, worker.known = {"state": "loading"}, SimpleNamespace(identity=OWN)
+    worker.gate.clear()
+    encoding = asyncio.ensure_future(WatchedEncoder(worker, times := InferenceTimes()).encode(b"a"))
+    await worker.called.wait()
+    worker.status = {"state": "ready"}
+    worker.gate.set()
+    await encoding
+    assert times.get(OWN.digest) == 2
 
 
 @pytest.mark.parametrize(
