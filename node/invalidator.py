@@ -131,7 +131,7 @@ class Invalidator:
                 self._cloud.remove_encoders(others)
             digests = [other.digest for other in others]
             removed, _ = await asyncio.gather(  # Peers must not keep serving these during a long local sweep.
-                self._store.remove_encoder(*digests),
+                self._store.sweeps.remove_encoder(*digests),
                 self._links.broadcast(messages.Drop([], digests), BROADCAST_TIMEOUT_S),
             )
             dropped += removed

@@ -63,6 +63,7 @@ from .store.doorkeeper import Doorkeeper
 from .store.memory.arena import Arena
 from .store.memory.memory_store import MemoryStore
 from .store.memory.resizer import MemoryResizer
+from .store.restarts import demote_all
 from .store.tiered_store import TieredStore, count_of
 from .validity.admission import ValidityChecker
 from .validity.conversions import ConversionTable
@@ -577,7 +578,7 @@ class Node:
             handed = await hand_over(self.store, ring, self.peers, loop.time() + HANDOVER_TIMEOUT_S, loop.time)
             _log.info("handed %d features over", handed)
             await self.roster.leave()
-        await self.store.demote_all(DEMOTE_TIMEOUT_S)
+        await demote_all(self.store, DEMOTE_TIMEOUT_S)
         if self._cloud_repair is not None:
             await self._cloud_repair.drain(drain_until - loop.time())
         await self.stop()

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from ..common.discovery.address_book import AddressBook, SavedPeer
 from ..compat import aio
+from .store.restarts import sample_per_encoder
 from .store.warm_start import warm_memory
 from .validity.legacy import LEGACY_TOMBSTONE_TTL_S
 
@@ -119,7 +120,7 @@ class PersistentState:
             self.is_restored.set()
             return
         await self._store.disk.tier.ready()
-        async for payload in self._store.sample_per_encoder():
+        async for payload in sample_per_encoder(self._store):
             self._versions.registry.register_payload(payload)
         if len(self._store.disk.tier):
             await self.has_caught_up.wait()

@@ -411,7 +411,7 @@ class FakeNode:
 
     async def invalidate(self, name: str, version: str, *, immediately: bool, by: str) -> InvalidationResult:
         self.versions.table.make_current(name, version, by)
-        gone = self.store.remove_outdated(self.versions.table.is_current, self.versions.registry.known())
+        gone = self.store.sweeps.remove_outdated(self.versions.table.is_current, self.versions.registry.known())
         return InvalidationResult(version, is_current=True, dropped=gone)
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:

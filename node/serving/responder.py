@@ -343,7 +343,7 @@ class Responder:
     async def _delete_encoders(self, encoders: Sequence[bytes], deleted: int) -> PeerResponse:
         """Durably delete all entries of `encoders`, and respond with their number plus `deleted`."""
         try:
-            deleted += await self._store.remove_encoder(*encoders)
+            deleted += await self._store.sweeps.remove_encoder(*encoders)
         except OSError as error:
             return PeerResponse(messages.Refused(str(error)))
         for encoder in encoders:

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
-from ...protocol.keys import DIGEST_BYTES
+from ...protocol.keys import DIGEST_BYTES, EncoderIdentity
+from ...protocol.links import label_encoder
+from .tier import in_batches
 
 if TYPE_CHECKING:
     from ...protocol.payload import Label
-    from .tier import LabelFilter
+    from .memory.memory_store import MemoryStore
+    from .tier import DiskTier, LabelFilter
 
 SLICE_KEYS = 128
 BATCH_COST_KEYS = 16  # Even an empty batch has taken time to scan.
@@ -57,13 +60,92 @@ class Sweep:
 class SweepRunner:
     """Runs a store's sweeps in turn, one slice at a time."""
 
-    def __init__(self, wait_for_disk: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        memory: MemoryStore,
+        disk: DiskTier | None,
+        *,
+        label_of: Callable[[bytes], Label | None],
+        count_of: Callable[[bytes], int],
+        remove: Callable[[bytes, str], bool],
+    ) -> None:
+        """The functions are the methods of `TieredStore` that span both tiers."""
         self.active: dict[Sweep, Iterator[int]] = {}
-        self._wait_for_disk = wait_for_disk
+        self._memory, self._disk = memory, disk
+        self._label_of, self._count_of, self._remove = label_of, count_of, remove
+        self._rules_hiding_shared_memory = 0
         self._tasks: TaskSet[None] = TaskSet()
         self._turn = asyncio.Lock()
 
-    def start(self, sweep: Sweep, steps: Iterator[int]) -> None:
+    def remove_outdated(self, is_current: Callable[[EncoderIdentity], bool], known: Sequence[EncoderIdentity]) -> int:
+        """Delete the local entries of outdated encoders and return their number.
+
+        The disk index has only encoder digests, so only encoders in `known` are deleted there. `is_servable` rejects
+        the remaining entries when they are read.
+        """
+        identities = (*known, *self._memory.identities.values())
+        outdated = frozenset(identity.digest for identity in identities if not is_current(identity))
+        if labels := frozenset(filter(self._count_of, (label_encoder(encoder).digest for encoder in outdated))):
+            self.start(Sweep(encoders=labels, reason="version"))
+        return self.start(Sweep(encoders=outdated, reason="version"))
+
+    async def remove_encoder(self, *encoders: bytes) -> int:
+        """Delete all local entries for the encoder digests, and return their number once that is durable.
+
+        No tombstone records this delete, so a crash would undo any unfinished part. It continues if the caller is
+        canceled.
+
+        Raises:
+            OSError: If the disk could not sync the deletes.
+        """
+        self.start(sweep := Sweep(encoders=frozenset(encoders), must_finish=True))
+        await sweep.done.wait()
+        if self._disk is not None and not await self._disk.flush():
+            raise OSError("The deletes could not be synced. Check the node's disk and try again.")
+        return sweep.dropped
+
+    def set_memory_guard(self, rule: Callable[[bytes, Label], bool], is_enabled: bool) -> None:
+        """Start or stop hiding what `rule` selects in memory. Meanwhile, shared-memory clients use the socket."""
+        if is_enabled == (rule in self._memory.hidden_by):
+            return
+        if is_enabled:
+            self._memory.hidden_by.append(rule)
+        else:
+            self._memory.hidden_by.remove(rule)
+        self._rules_hiding_shared_memory += 1 if is_enabled else -1
+        self._memory.hide_from_clients(self._rules_hiding_shared_memory > 0)
+
+    def start(self, sweep: Sweep) -> int:
+        """Hide the entries that `sweep` selects, start deleting them and return their number.
+
+        If the sweep continues in the background, the number is estimated from the entry counts of its encoders.
+        """
+        estimate = sum(map(self._count_of, sweep.encoders or ()))
+        is_needed = estimate or sweep.encoders is None
+        self._schedule(sweep, self._sweep_steps(sweep) if is_needed else iter(()))
+        self._memory.hide_from_clients(self._rules_hiding_shared_memory > 0)
+        return sweep.dropped if sweep.done.is_set() else max(sweep.dropped, estimate)
+
+    def _sweep_steps(self, sweep: Sweep) -> Iterator[int]:
+        """Sweep the memory tier and then the disk. Hidden entries never move between them, so none can escape."""
+        if sweep.is_memory_pending and (sweep.encoders is None or any(map(self._memory.count_of, sweep.encoders))):
+            self._memory.hidden_by.append(sweep.selects)
+            self._rules_hiding_shared_memory += sweep.hides_shared_memory
+            yield from (self._sweep_batch(sweep, keys) for keys in in_batches(self._memory.keys()))
+            self._memory.hidden_by.remove(sweep.selects)
+            self._rules_hiding_shared_memory -= sweep.hides_shared_memory
+            self._memory.hide_from_clients(self._rules_hiding_shared_memory > 0)
+        sweep.is_memory_pending = False
+        if self._disk is not None and sweep.scans_disk:
+            yield from (self._sweep_batch(sweep, keys) for keys in self._disk.scan(sweep.encoders, sweep.prefilter))
+
+    def _sweep_batch(self, sweep: Sweep, keys: list[bytes]) -> int:
+        for key in keys:
+            if (label := self._label_of(key)) is not None and sweep.selects(key, label):
+                sweep.dropped += self._remove(key, sweep.reason)
+        return len(keys)
+
+    def _schedule(self, sweep: Sweep, steps: Iterator[int]) -> None:
         """Run the first slice of `steps` now and the rest in the background. Each step yields its number of keys."""
         if len(self.active) >= SWEEPS_MAX:
             self._advance(next(iter(self.active)), math.inf)
@@ -101,8 +183,8 @@ class SweepRunner:
 
     async def _run(self, sweep: Sweep) -> None:
         while sweep in self.active:
-            if not sweep.is_memory_pending:
-                await self._wait_for_disk()  # Outside the lock, so that a slow disk does not delay sweeps of memory.
+            if not sweep.is_memory_pending and self._disk is not None:
+                await self._disk.wait_for_backlog()  # Outside the lock, so that a slow disk delays no sweep of memory.
             async with self._turn:
                 await asyncio.sleep(PAUSE_S)
                 self._advance(sweep, SLICE_KEYS)

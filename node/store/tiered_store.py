@@ -8,14 +8,14 @@
 With a `Doorkeeper`, features are written to disk only when they are requested or received a second time.
 
 Every payload from a lower tier is checked against its checksum and the requested key. Corrupt entries are deleted. Both
-corruption and I/O errors count as misses.
+corruption and I/O errors count as misses. `sweeps.py` runs bulk deletes, and `restarts.py` startup and shutdown.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -23,11 +23,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ...common.tasks import INLINE_BYTES_MAX
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
-from ...protocol.links import label_encoder
-from ...protocol.payload import parse
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
-from .sweeps import Sweep, SweepRunner
+from .sweeps import SweepRunner
 from .tier import in_batches
 
 if TYPE_CHECKING:
@@ -41,13 +39,8 @@ if TYPE_CHECKING:
 # that entries arriving faster than they can be written do not delay all other writes.
 QUEUED_BYTES_MAX = 64 * 1024 * 1024
 
-# At startup, this many entries of an encoder are read in search of one that may be served.
-SAMPLES_MAX = 256
 # The eviction hint for the cost of a read from the page cache.
 CACHED_READ_S = 0.0001
-
-# Demotion at shutdown takes several rounds, because each round may evict other hot entries from disk.
-DEMOTE_ROUNDS_MAX = 4
 
 # Memory accesses are reported to the disk in batches of this size, which take its policy about 2 ms.
 ACCESS_BATCH_SIZE = 1000
@@ -115,9 +108,8 @@ class TieredStore:
         """
         self.memory = memory
         self._hour = hour
-        self._doorkeeper = doorkeeper
-        self.sweeps = SweepRunner(self.wait_for_disk)
-        self._sweeps_hiding_shared_memory = 0
+        self.doorkeeper = doorkeeper
+        self.sweeps = SweepRunner(memory, disk, label_of=self.label_of, count_of=self.count_of, remove=self.remove)
         self._is_servable = is_servable
         self.disk = LowerTier(disk, self._is_servable_from_disk) if disk is not None else None
         self.cloud = LowerTier(cloud, is_servable_from_cloud or is_servable) if cloud is not None else None
@@ -130,7 +122,7 @@ class TieredStore:
         self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
         if disk is not None:
             memory.add_overhead(lambda: disk.index_bytes)
-            memory.on_evict = self._demote
+            memory.on_evict = self.demote
             memory.accesses.on_flush = lambda keys: self._pending_accesses.update(dict.fromkeys(keys))
 
     def add_change_listener(self, listener: Callable[[bytes], None]) -> None:
@@ -225,6 +217,10 @@ class TieredStore:
         """Return whether the disk might hold `key` despite a miss, because reads are disabled or too slow."""
         return self.disk is not None and (not self.is_disk_readable or self.disk.is_inconclusive(key))
 
+    @property
+    def has_unreported_accesses(self) -> bool:
+        return bool(self._pending_accesses)
+
     def report_accesses(self) -> None:
         """Report a batch of memory accesses to the disk, so that hot entries do not look cold there.
 
@@ -238,8 +234,8 @@ class TieredStore:
             del self._pending_accesses[key]
         batch = list(islice(self._pending_accesses, ACCESS_BATCH_SIZE))
         for key in batch:
-            if self._doorkeeper is not None and (cached := self.memory.peek(key)) is not None:
-                self._demote(cached)
+            if self.doorkeeper is not None and (cached := self.memory.peek(key)) is not None:
+                self.demote(cached)
             del self._pending_accesses[key]
             self.disk.tier.touch(key)
 
@@ -353,7 +349,7 @@ class TieredStore:
         cached = self.memory.peek(key)
         if cached is not None and cached.checksum == payload.checksum:
             self.memory.touch(key)  # The lower tiers already have the same bytes.
-            is_stored, skip_disk = True, self.is_on_disk(key) or self._doorkeeper is not None
+            is_stored, skip_disk = True, self.is_on_disk(key) or self.doorkeeper is not None
         else:
             is_stored = self._put_in_memory(payload, hints)
             skip_disk = is_stored and self._try_defer_write(key)
@@ -367,14 +363,14 @@ class TieredStore:
 
     def _try_defer_write(self, key: bytes) -> bool:
         """Record `key` with the doorkeeper and return whether its disk write can wait for a second access."""
-        if self._doorkeeper is None or self._doorkeeper.test_and_add(key):
+        if self.doorkeeper is None or self.doorkeeper.test_and_add(key):
             return False
         return self.disk is None or key not in self.disk.tier  # An older value on disk must be overwritten now.
 
-    def _demote(self, payload: Payload) -> None:
+    def demote(self, payload: Payload) -> None:
         """Write a payload from memory to disk if it is missing there. With a `Doorkeeper`, skip unaccessed ones."""
         assert self.disk is not None
-        is_admitted = self._doorkeeper is None or payload.key.packed in self._pending_accesses
+        is_admitted = self.doorkeeper is None or payload.key.packed in self._pending_accesses
         if is_admitted and payload.key.packed not in self.disk.tier:
             if self.sweeps.hides(payload.key.packed, payload.label):
                 return
@@ -382,46 +378,6 @@ class TieredStore:
             # Copy the data. A queued view would pin the arena slot, so the eviction would free nothing and cause
             # another.
             self._write(self.disk, payload.with_buffer(memoryview(bytes(payload.data))))
-
-    async def write_back(self) -> None:
-        """Write the entries that arrived while the disk was loading, replacing any older values on it."""
-        assert self.disk is not None
-        for keys in in_batches(self.memory.keys()):
-            for payload in filter(None, map(self.memory.peek, keys)):
-                if (label := self.disk.tier.label_of(payload.key.packed)) is not None and label < payload.label:
-                    self.disk.invalidate_reads(payload.key.packed)
-                    self.disk.tier.remove(payload.key.packed)
-                self._demote(payload)
-                await self.wait_for_disk()
-            await asyncio.sleep(0)
-
-    async def demote_all(self, timeout_s: float) -> None:
-        """Write memory-only entries to disk at shutdown, giving up silently after `timeout_s`.
-
-        Hot entries are rarely evicted, so they are rarely demoted. With a `Doorkeeper`, only accessed entries are
-        queued, and the call does not wait for them.
-        """
-        if self.disk is None:
-            return
-        self.report_accesses()  # Otherwise these writes would evict hot entries from disk.
-        if self._doorkeeper is not None:
-            while self._pending_accesses:
-                self.report_accesses()
-            return
-        with contextlib.suppress(TimeoutError):
-            async with aio.timeout(timeout_s):
-                # Repeat, because each write may evict the disk copy of another entry in memory. The disk's policy
-                # favors entries that return soon after eviction.
-                for _ in range(DEMOTE_ROUNDS_MAX):
-                    memory_only = [cached for cached in self.memory if cached.key.packed not in self.disk.tier]
-                    for payload in memory_only:
-                        self._demote(payload)
-                        self.disk.tier.touch(payload.key.packed)  # The memory policy considered it worth keeping.
-                        if self.disk.tier.queued_bytes > QUEUED_BYTES_MAX // 8:
-                            await self.disk.tier.flush()
-                    if not memory_only:
-                        break
-                    await self.disk.tier.flush()
 
     def _write(self, lower: LowerTier[Tier], payload: Payload) -> bool:
         """Queue `payload` for a lower tier. If that fails, delete the tier's older value and return False."""
@@ -505,74 +461,6 @@ class TieredStore:
             keys.update(dict.fromkeys(self.disk.tier.keys_of_image(digest)))
         return list(keys)
 
-    def remove_outdated(self, is_current: Callable[[EncoderIdentity], bool], known: Sequence[EncoderIdentity]) -> int:
-        """Delete the local entries of outdated encoders and return their number.
-
-        The disk index has only encoder digests, so only encoders in `known` are deleted there. `is_servable` rejects
-        the remaining entries when they are read.
-        """
-        identities = (*known, *self.memory.identities.values())
-        outdated = frozenset(identity.digest for identity in identities if not is_current(identity))
-        if labels := frozenset(filter(self.count_of, (label_encoder(encoder).digest for encoder in outdated))):
-            self.sweep(Sweep(encoders=labels, reason="version"))
-        return self.sweep(Sweep(encoders=outdated, reason="version"))
-
-    async def remove_encoder(self, *encoders: bytes) -> int:
-        """Delete all local entries for the encoder digests, and return their number once that is durable.
-
-        No tombstone records this delete, so a crash would undo any unfinished part. It continues if the caller is
-        canceled.
-
-        Raises:
-            OSError: If the disk could not sync the deletes.
-        """
-        self.sweep(sweep := Sweep(encoders=frozenset(encoders), must_finish=True))
-        await sweep.done.wait()
-        if self.disk is not None and not await self.disk.tier.flush():
-            raise OSError("The deletes could not be synced. Check the node's disk and try again.")
-        return sweep.dropped
-
-    def set_memory_guard(self, rule: Callable[[bytes, Label], bool], is_enabled: bool) -> None:
-        """Start or stop hiding what `rule` selects in memory. Meanwhile, shared-memory clients use the socket."""
-        if is_enabled == (rule in self.memory.hidden_by):
-            return
-        if is_enabled:
-            self.memory.hidden_by.append(rule)
-        else:
-            self.memory.hidden_by.remove(rule)
-        self._sweeps_hiding_shared_memory += 1 if is_enabled else -1
-        self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
-
-    def sweep(self, sweep: Sweep) -> int:
-        """Hide the entries that `sweep` selects, start deleting them and return their number.
-
-        If the sweep continues in the background, the number is estimated from the entry counts of its encoders.
-        """
-        estimate = sum(map(self.count_of, sweep.encoders or ()))
-        is_needed = estimate or sweep.encoders is None
-        self.sweeps.start(sweep, self._sweep_steps(sweep) if is_needed else iter(()))
-        self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
-        return sweep.dropped if sweep.done.is_set() else max(sweep.dropped, estimate)
-
-    def _sweep_steps(self, sweep: Sweep) -> Iterator[int]:
-        """Sweep the memory tier and then the disk. Hidden entries never move between them, so none can escape."""
-        if sweep.is_memory_pending and (sweep.encoders is None or any(map(self.memory.count_of, sweep.encoders))):
-            self.memory.hidden_by.append(sweep.selects)
-            self._sweeps_hiding_shared_memory += sweep.hides_shared_memory
-            yield from (self._sweep_batch(sweep, keys) for keys in in_batches(self.memory.keys()))
-            self.memory.hidden_by.remove(sweep.selects)
-            self._sweeps_hiding_shared_memory -= sweep.hides_shared_memory
-            self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
-        sweep.is_memory_pending = False
-        if self.disk is not None and sweep.scans_disk:
-            yield from (self._sweep_batch(sweep, keys) for keys in self.disk.tier.scan(sweep.encoders, sweep.prefilter))
-
-    def _sweep_batch(self, sweep: Sweep, keys: list[bytes]) -> int:
-        for key in keys:
-            if (label := self.label_of(key)) is not None and sweep.selects(key, label):
-                sweep.dropped += self.remove(key, sweep.reason)
-        return len(keys)
-
     # Whole-store operations
 
     def keys(self) -> list[bytes]:
@@ -615,36 +503,19 @@ class TieredStore:
         if missing and self.disk is not None and self.is_disk_readable:
             extra_bytes = 0
             for at, data in zip(missing, await self.disk.tier.read_many([keys[at] for at in missing]), strict=True):
-                found[at] = data or await self._read_record(keys[at])
+                found[at] = data or await self.read_record(keys[at])
                 if not data and (extra_bytes := extra_bytes + len(found[at] or b"")) > INLINE_BYTES_MAX:
                     return found[: at + 1]
         return found
 
-    async def _read_record(self, key: bytes) -> memoryview | None:
+    async def read_record(self, key: bytes) -> memoryview | None:
+        """Return the unparsed payload on disk, even if it is hidden or invalid, or None."""
         if self.disk is None:
             return None
         if (data := self.disk.tier.get_nowait(key)) is None:
             with contextlib.suppress(CorruptPayload, OSError):
                 data = await self.disk.tier.get(key)
         return None if data is None else memoryview(data)
-
-    async def sample_per_encoder(self) -> AsyncIterator[Payload]:
-        """Yield one payload per encoder on disk. After a restart, these may be the only record of an encoder."""
-        for encoder in self.disk.tier.encoder_digests() if self.disk is not None else ():
-            if (payload := await self._sample(encoder)) is not None:
-                yield payload
-
-    async def _sample(self, encoder: bytes) -> Payload | None:
-        """Return a payload of an encoder on disk. After `SAMPLES_MAX` invalid ones, settle for any that is intact."""
-        assert self.disk is not None
-        keys = (key for keys in self.disk.tier.scan([encoder]) for key in keys if key.endswith(encoder))
-        for key in islice(keys, SAMPLES_MAX):
-            if (payload := await self.read(key)) is not None:
-                return payload
-        for key in keys:
-            with contextlib.suppress(CorruptPayload):
-                return parse(await self._read_record(key) or b"", key)
-        return None
 
     async def close(self) -> None:
         """Flush pending writes and close the disk and cloud tiers."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ...protocol.keys import DIGEST_BYTES, FeatureKey
+from ..store.restarts import write_back
 from ..store.sweeps import Sweep
 from .stamps import WRITER_MASK
 from .write_order import clear_name, is_clear
@@ -52,7 +53,7 @@ class Sweeper:
 
     def drop_outdated(self) -> int:
         """Drop the entries of outdated encoder versions, and return their number."""
-        return self._store.remove_outdated(self._validity.is_retained, self._validity.versions.registry.known())
+        return self._store.sweeps.remove_outdated(self._validity.is_retained, self._validity.versions.registry.known())
 
     def drop_superseded(self, name: bytes) -> int:
         """Drop the entries under `name` that are older than their tombstones, and return their number."""
@@ -62,7 +63,7 @@ class Sweeper:
                 each.digest for each in self._store.memory.identities.values() if clear_name(each.name) == name
             ]
             encoders = frozenset([*in_memory, *self._order.encoders_under(name)])
-            return self._store.sweep(Sweep(lambda key, label: label.stamp < stamp, encoders))
+            return self._store.sweeps.start(Sweep(lambda key, label: label.stamp < stamp, encoders))
         return sum(self._store.remove(key) for key in self._keys_under(name) if self._is_superseded(key))
 
     def highest_stamp(self, name: bytes) -> int:
@@ -88,7 +89,7 @@ class Sweeper:
         disk, order, retention = self._store.disk.tier, self._order, self._validity.retention
         if disk.last_error is not None and not len(disk):
             return
-        await self._store.write_back()  # Sweeps judge a key by its entry in memory, if it has one.
+        await write_back(self._store)  # Sweeps judge a key by its entry in memory, if it has one.
         if self._distrusted_below:  # Entries in memory arrived later.
             self._drop_below(self._distrusted_below, exempt=set(self._store.memory.keys()))
         self.drop_outdated()
@@ -100,7 +101,7 @@ class Sweeper:
             self._startup_sweep = Sweep(
                 lambda key, label: label.stamp < order.stamp_of_packed(key), hides_shared_memory=False
             )
-            self._store.sweep(self._startup_sweep)
+            self._store.sweeps.start(self._startup_sweep)
         await self._restore_tombstones(disk)
         self.is_disk_checked = True
 
@@ -132,7 +133,7 @@ class Sweeper:
             if in_memory is not None and in_memory.done.is_set():
                 in_memory, clean_at = None, memory_started_at
             is_late = now - clean_at >= LATE_AFTER_INTERVALS * retention.sweep_every_s
-            self._store.set_memory_guard(self._is_expired, is_late)
+            self._store.sweeps.set_memory_guard(self._is_expired, is_late)
             on_disk = [sweep for sweep in on_disk if not sweep.done.is_set()]
             if len(on_disk) < EXPIRY_SWEEPS_MAX and now - disk_started_at >= retention.sweep_every_s:
                 disk_started_at = now
@@ -160,7 +161,7 @@ class Sweeper:
             scans_disk=scans_disk,
             hides_shared_memory=False,  # `expire_forever` hides it only if a sweep is late.
         )
-        self._store.sweep(sweep)
+        self._store.sweeps.start(sweep)
         return sweep
 
     async def trim(self) -> None:
@@ -188,7 +189,7 @@ class Sweeper:
 
     def _drop_below(self, stamp: int, exempt: set[bytes]) -> None:
         """Drop the entries whose write stamp is below `stamp`, and log a warning if there were any."""
-        self._store.sweep(
+        self._store.sweeps.start(
             Sweep(
                 lambda key, label: label.stamp < stamp,
                 prefilter=lambda stamps, _: stamps < stamp,

@@ -39,7 +39,7 @@ async def filled_store():
 async def test_entries_are_hidden_from_every_read_before_they_are_deleted():
     shared, store = await filled_store()
     heads = np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT)
-    assert store.sweep(Sweep(encoders=frozenset([MINE.digest]))) == len(OLD)
+    assert store.sweeps.start(Sweep(encoders=frozenset([MINE.digest]))) == len(OLD)
     store.put(other := payload(0, encoder=OTHER))
     assert not heads.any()
     assert not any(store.get(key) or key in store or store.get_from_disk_nowait(key) for key in KEYS)
@@ -57,7 +57,7 @@ async def test_entries_are_hidden_from_every_read_before_they_are_deleted():
 async def test_entries_stored_during_a_sweep_survive_or_are_refused(monkeypatch):
     monkeypatch.setattr(sweeps, "EXEMPT_MAX", 2)
     _, store = await filled_store()
-    store.sweep(Sweep())
+    store.sweeps.start(Sweep())
     new = [payload(image, seed=1) for image in (0, 499, 498)]
     assert [store.put(made) for made in new] == [True, True, False]
     await store.sweeps.wait()
@@ -71,7 +71,7 @@ async def test_oldest_sweep_finishes_when_too_many_are_running(monkeypatch):
     monkeypatch.setattr(sweeps, "SWEEPS_MAX", 2)
     _, store = await filled_store()
     for doomed in KEYS[:3]:
-        store.sweep(Sweep(lambda key, label, doomed=doomed: key == doomed, must_finish=True))
+        store.sweeps.start(Sweep(lambda key, label, doomed=doomed: key == doomed, must_finish=True))
     assert len(store.sweeps.active) == 2
     await store.close()
     assert set(store.disk.tier) == set(KEYS[3:])
@@ -81,12 +81,12 @@ async def test_oldest_sweep_finishes_when_too_many_are_running(monkeypatch):
 async def test_remove_encoder_returns_only_when_the_deletes_are_synced():
     _, store = await filled_store()
     disk = store.disk.tier
-    assert await store.remove_encoder(MINE.digest) == len(OLD)
+    assert await store.sweeps.remove_encoder(MINE.digest) == len(OLD)
     assert not len(disk)
     assert disk._synced_number == disk._queue.last_number
     disk.flush = AsyncMock(return_value=False)
     with pytest.raises(OSError, match="could not be synced"):
-        await store.remove_encoder(MINE.digest)
+        await store.sweeps.remove_encoder(MINE.digest)
     await store.close()
 
 

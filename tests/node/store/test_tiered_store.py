@@ -13,6 +13,7 @@ from edgecache.node.store.doorkeeper import Doorkeeper
 from edgecache.node.store.lower_tier import READS_MAX
 from edgecache.node.store.memory.arena import Arena
 from edgecache.node.store.memory.memory_store import ENTRY_OVERHEAD_BYTES, MemoryStore
+from edgecache.node.store.restarts import demote_all, sample_per_encoder
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -194,11 +195,11 @@ async def test_memory_only_entries_are_demoted_at_shutdown(harness: Harness) -> 
     for made in (one, two):
         harness.tiers.put(made)
     harness.disk.entries.pop(one.key.packed)
-    await harness.tiers.demote_all(1.0)
+    await demote_all(harness.tiers, 1.0)
     assert harness.disk.entries.keys() == {one.key.packed, two.key.packed}
     assert harness.on_disk.demotions == 1
     assert harness.disk.touched == [one.key.packed]
-    await TieredStore(harness.tiers.memory).demote_all(1.0)  # without a disk there is nothing to do
+    await demote_all(TieredStore(harness.tiers.memory), 1.0)  # without a disk there is nothing to do
 
 
 async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
@@ -217,7 +218,7 @@ async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
     tiers = TieredStore(MemoryStore(4 * SIZE, LRU()), disk=disk)
     for each in made.values():
         tiers.memory.put(each)
-    await tiers.demote_all(1.0)
+    await demote_all(tiers, 1.0)
     assert disk.evictions == 1
     assert disk.entries == {key: bytes(each.data) for key, each in made.items()}
 
@@ -445,7 +446,7 @@ async def test_outdated_features_are_removed_from_disk_too(harness: Harness) -> 
     harness.disk.entries[old.key.packed] = bytes(old.data)
     harness.tiers.put(current)
     harness.tiers.put(payload(3, encoder=OTHER))
-    assert harness.tiers.remove_outdated(lambda identity: identity == MINE, [MINE, OTHER]) == 2
+    assert harness.tiers.sweeps.remove_outdated(lambda identity: identity == MINE, [MINE, OTHER]) == 2
     assert harness.tiers.keys() == [current.key.packed]
 
 
@@ -475,7 +476,7 @@ async def test_each_encoder_on_disk_is_reported_once(harness: Harness) -> None:
         harness.disk.entries[made.key.packed] = bytes(made.data)
     damaged = payload(0, encoder=OTHER)
     harness.disk.entries = {damaged.key.packed: b"damaged", **harness.disk.entries}
-    assert {held.key.encoder async for held in harness.tiers.sample_per_encoder()} == {MINE, OTHER}
+    assert {held.key.encoder async for held in sample_per_encoder(harness.tiers)} == {MINE, OTHER}
 
 
 async def test_close_cancels_reads_and_closes_tiers(harness: Harness) -> None:
@@ -500,7 +501,7 @@ async def test_doorkeeper_admits_on_second_request() -> None:
     harness.tiers.get(made[0].key.packed)
     harness.tiers.report_accesses()
     assert list(harness.disk.entries) == [made[0].key.packed]
-    await harness.tiers.demote_all(1.0)
+    await demote_all(harness.tiers, 1.0)
     assert harness.disk.written_bytes == made[0].nbytes
 
 
