@@ -131,7 +131,7 @@ class PutBatch(Request[list[int | Exception]]):
         return not self.requests or (
             len(self.requests) < messages.PUT_ITEMS_MAX
             and self._nbytes + request.item.size <= messages.PUT_BYTES_MAX
-            and request.options == self.requests[0].options
+            and (request.options is self.requests[0].options or request.options == self.requests[0].options)
             and request.item.digest not in self._digests
         )
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import lru_cache
-from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from ..common.discovery.interfaces import is_loopback
 from ..protocol import messages
-from ..protocol.errors import RemoteProtocolError
+from ..protocol.errors import EdgeCacheError, RemoteProtocolError
 from ..protocol.http import UNBOUND
-from ..protocol.keys import FeatureKey, check_names
+from ..protocol.keys import FeatureKey, OpenKey, check_names
+from ..protocol.payload import parse
 from .http.encoder_selection import EncoderSelector, find_first
 from .http.problems import Problem, to_problem
 from .http.query import FeatureQuery, deadline
@@ -23,7 +23,7 @@ from .http.uploads import store_upload
 from .serving.response import DECLINED, MISSING, PeerResponse, build_located_response
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from ..protocol.keys import EncoderIdentity
     from .access_log import AccessLog
@@ -54,12 +54,13 @@ class ClientApi:
     """Handles the client requests that may wait for the disk, peers or the cloud."""
 
     def __init__(
-        self, node: NodeApi, wait_for_disk: Callable[[], Awaitable[None]], access_log: AccessLog | None
+        self, node: NodeApi, wait_for_backlog: Callable[[], Awaitable[None]], access_log: AccessLog | None
     ) -> None:
         self._node = node
         self._selector = EncoderSelector(node)
-        self._wait_for_disk = wait_for_disk
+        self._wait_for_backlog = wait_for_backlog
         self._access_log = access_log
+        self._has_stored = False  # The first put waits for the node's own encoder, whose name it might otherwise take.
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
         """Respond as GET would or, with `locate`, as HEAD would."""
@@ -87,19 +88,45 @@ class ClientApi:
             access_log.record_misses([request.digest])
         return MISSING if candidates.error is None else _describe_failure(candidates.error)
 
+    def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
+        """Store routine puts on a node without peers. After None, nothing has been stored and `put` must be used."""
+        items, lookup, versions = request.items, self._node.lookup, self._node.versions
+        if request.deferred or not self._has_stored or not lookup.can_put_alone():
+            return None
+        is_fill = items[0].fill
+        if len({item.digest for item in items if item.fill == is_fill}) < len(items):
+            return None
+        try:
+            query = _parse_query(request.encoder, request.version)
+            encoder = versions.resolver.resolve(query.encoder, query.version, declare=True)
+            unbound = [parse(body) for body in _split_blob(items, blob)]
+        except EdgeCacheError:
+            return None
+        registry = versions.registry
+        if encoder == registry.own or not versions.table.is_current(encoder):
+            return None
+        if {payload.dim for payload in unbound} != {dim := registry.dimension(encoder).dim}:
+            return None  # A new encoder or dimension must be announced.
+        entries = [
+            ((OpenKey if payload.is_open else FeatureKey)(item.digest, encoder), payload)
+            for item, payload in zip(items, unbound, strict=True)
+        ]
+        registry.register_put(encoder, dim)
+        copies = list(map(int, lookup.put_alone(entries, stream, is_fill=is_fill)))
+        return PeerResponse(messages.ClientStored(copies, registry.version_of(encoder)))
+
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse:
         """Store and replicate the payloads concurrently. Raises `RemoteProtocolError` if their sizes are wrong."""
         items = request.items
-        ends = list(accumulate(item.size for item in items))
-        if ends[-1] != len(blob):
-            raise RemoteProtocolError(f"ClientPut lists {ends[-1]} bytes, but its blob has {len(blob)}")
+        bodies = zip(items, _split_blob(items, blob), strict=True)
         try:
             async with deadline(_DEFAULT_QUERY):
                 if len(items) == 1:
                     results = [await self._store(request, items[0], blob, stream)]
                 else:
-                    await self._wait_for_disk()  # A bulk load would otherwise overflow the disk's write queue.
-                    bodies = ((item, blob[end - item.size : end]) for item, end in zip(items, ends, strict=True))
+                    await self._wait_for_backlog()
+                    if (response := self.put_nowait(request, blob, stream)) is not None:
+                        return response
                     results = await asyncio.gather(*(self._store(request, *body, stream) for body in bodies))
         except Problem:
             return DECLINED
@@ -120,6 +147,7 @@ class ClientApi:
             if to_problem(error) is None:
                 _log.exception("a put on the socket failed")
             return _NOT_STORED
+        self._has_stored = True
         return stored.copies, self._node.versions.registry.version_of(stored.payload.key.encoder), warning or ""
 
 
@@ -128,6 +156,17 @@ def _parse_query(encoder: str, version: str) -> FeatureQuery:
     """Return the equivalent HTTP query. Raises `InvalidValue` for a malformed name or version."""
     check_names(encoder or None, version or None)
     return FeatureQuery(encoder or None, version or None)
+
+
+def _split_blob(items: Sequence[messages.PutItem], blob: memoryview) -> list[memoryview]:
+    """Return the payload of each item. Raises `RemoteProtocolError` if their sizes are wrong."""
+    bodies, end = [], 0
+    for item in items:
+        bodies.append(blob[end : end + item.size])
+        end += item.size
+    if end != len(blob):
+        raise RemoteProtocolError(f"ClientPut lists {end} bytes, but its blob has {len(blob)}")
+    return bodies
 
 
 def _describe_failure(error: Exception) -> PeerResponse:

@@ -281,7 +281,7 @@ class Node:
             self.versions,
             self._introduction.hello,
             machine.access_log,
-            api=ClientApi(self, self.store.wait_for_disk, machine.access_log),
+            api=ClientApi(self, self.persistence.wait_for_backlog, machine.access_log),
             admits=partial(http_admits, settings.http[0], settings.is_secured),
         )
         self.shared_memory_server = None

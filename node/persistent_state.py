@@ -104,10 +104,21 @@ class PersistentState:
                 await self._wait_for_peers(CATCH_UP_TIMEOUT_S)
         self.mark_caught_up()
 
+    @property
+    def is_writable(self) -> bool:
+        """Whether this node has met its peers after startup, or has given up on them."""
+        return self.has_caught_up.is_set() or self._now() >= self._writable_at
+
+    async def wait_for_backlog(self) -> None:
+        """Wait until the disk's queue and the write log have room for another batch of puts."""
+        await self._store.wait_for_disk()
+        if self._write_log is not None and self._write_log.is_nearly_full:
+            await self.save_writes()
+
     async def wait_until_writable(self) -> None:
         """Wait briefly after startup. A write made before this node meets its peers could lose to an older one."""
-        if not self.has_caught_up.is_set() and (left_s := self._writable_at - self._now()) > 0:
-            await self._wait_for_peers(left_s)
+        if not self.is_writable:
+            await self._wait_for_peers(self._writable_at - self._now())
 
     async def _wait_for_peers(self, timeout_s: float) -> None:
         """Wait for the initial sync, returning normally if `timeout_s` passes first."""

@@ -10,7 +10,7 @@
 #include <string.h>
 #if defined(__x86_64__)
 #include <cpuid.h>
-#include <emmintrin.h>
+#include <tmmintrin.h>
 #endif
 
 /* A body may be unaligned. */
@@ -373,12 +373,12 @@ INLINE double encode_body(
 
 /* -- Pixels ---------------------------------------------------------------------------------------------------------- */
 
-/* Convert `count` RGB pixels to BGR. */
-static inline __attribute__((always_inline)) void swap_channels(const uint8_t *restrict rgb, uint8_t *restrict bgr, size_t count) {
+/* Convert `count` RGB pixels that are `step` bytes apart to packed BGR. */
+INLINE void swap_channels(const uint8_t *restrict rgb, size_t step, uint8_t *restrict bgr, size_t count) {
     for (size_t i = 0; i < count; i++) {
-        bgr[3 * i] = rgb[3 * i + 2];
-        bgr[3 * i + 1] = rgb[3 * i + 1];
-        bgr[3 * i + 2] = rgb[3 * i];
+        bgr[3 * i] = rgb[step * i + 2];
+        bgr[3 * i + 1] = rgb[step * i + 1];
+        bgr[3 * i + 2] = rgb[step * i];
     }
 }
 
@@ -425,7 +425,26 @@ FOR_EACH_PROCESSOR(
     void, convert_values, (enum codec type, const uint8_t *values, enum codec out_type, uint8_t *out, size_t count),
     (type, values, out_type, out, count)
 )
-FOR_EACH_PROCESSOR(void, swap_channels, (const uint8_t *rgb, uint8_t *bgr, size_t count), (rgb, bgr, count))
+
+/* `step` is 3 or 4. It must be a constant for the loop to be vectorized. */
+static void swap_channels_baseline(const uint8_t *rgb, size_t step, uint8_t *bgr, size_t count) {
+    if (step == 3)
+        swap_channels(rgb, 3, bgr, count);
+    else
+        swap_channels(rgb, 4, bgr, count);
+}
+
+AVX2 static void swap_channels_by_avx2(const uint8_t *rgb, size_t step, uint8_t *bgr, size_t count) {
+#if defined(__x86_64__) /* Compilers do not find this shuffle. It converts four pixels, but touches up to six. */
+    __m128i order = step == 3 ? _mm_setr_epi8(2, 1, 0, 5, 4, 3, 8, 7, 6, 11, 10, 9, 0, 0, 0, 0)
+                              : _mm_setr_epi8(2, 1, 0, 6, 5, 4, 10, 9, 8, 14, 13, 12, 0, 0, 0, 0);
+    for (; count >= 6; count -= 4, rgb += 4 * step, bgr += 12)
+        _mm_storeu_si128((__m128i *)bgr, _mm_shuffle_epi8(_mm_loadu_si128((const __m128i *)rgb), order));
+#endif
+    swap_channels(rgb, step, bgr, count);
+}
+
+static void (*swap_channels_fastest)(const uint8_t *, size_t, uint8_t *, size_t) = swap_channels_baseline;
 
 static void choose_fastest(void) {
     if (!has_avx2()) return;

@@ -238,6 +238,20 @@ static PyObject *convert(PyObject *self, PyObject *const *args, Py_ssize_t count
     Py_RETURN_NONE;
 }
 
+/* Return BMP rows for pixels that are `step` bytes apart. */
+static PyObject *pack_rows(const uint8_t *pixels, Py_ssize_t step, Py_ssize_t height, Py_ssize_t width) {
+    Py_ssize_t row_bytes = (3 * width + 3) / 4 * 4;
+    PyObject *rows = PyBytes_FromStringAndSize(NULL, height * row_bytes);
+    if (rows) {
+        uint8_t *out = (uint8_t *)PyBytes_AsString(rows);
+        RUN(3 * height * width, for (Py_ssize_t y = height; y--; out += row_bytes) {
+            swap_channels_fastest(pixels + step * width * y, step, out, width);
+            memset(out + 3 * width, 0, row_bytes - 3 * width);
+        });
+    }
+    return rows;
+}
+
 static PyObject *pack_bmp(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     Py_ssize_t shape[2];
     Py_buffer view;
@@ -247,19 +261,13 @@ static PyObject *pack_bmp(PyObject *self, PyObject *const *args, Py_ssize_t coun
         return PyErr_Format(PyExc_ValueError, "%zd rows of %zd pixels: out of range", height, width);
     struct buffer_spec spec = {args[0], "pixels", PyBUF_SIMPLE, 3 * height * width};
     if (!acquire_buffers(&spec, &view, 1)) return NULL;
-    Py_ssize_t row_bytes = (3 * width + 3) / 4 * 4;
-    PyObject *rows = PyBytes_FromStringAndSize(NULL, height * row_bytes);
-    if (rows) {
-        uint8_t *out = (uint8_t *)PyBytes_AsString(rows);
-        RUN(view.len, for (Py_ssize_t y = height; y--; out += row_bytes) {
-            swap_channels_fastest((const uint8_t *)view.buf + 3 * width * y, out, width);
-            memset(out + 3 * width, 0, row_bytes - 3 * width);
-        });
-    }
+    PyObject *rows = pack_rows(view.buf, 3, height, width);
     release(&view, 1);
     return rows;
 }
 
+#include "_pillow.h"
+#include "_puts.h"
 #include "_received.h"
 #include "_search.h"
 #include "_shared.h"
@@ -284,6 +292,9 @@ static PyMethodDef functions[] = {
              "Compute channel statistics and return whether float32 was precise enough."),
     FUNCTION(encode, "(values, type, tokens, dim, codec, body, weights, lengths, share_max, /)",
              "Encode a payload body and return the worst token's relative squared error."),
+    FUNCTION(quantize_embedding, "(values, type, tokens, dim, body, /)", "Encode one token as INT8 and return its error."),
+    FUNCTION(is_body_valid, "(body, codec, tokens, dim, /)", "Return True if a body is certainly valid."),
+    FUNCTION(pack_arrow_bmp, "(array, start, end, width, /)", "Pack the pixels of a Pillow RGB image as BMP rows."),
     FUNCTION(convert, "(values, type, out, out_type, /)", "Convert values to another float type."),
     FUNCTION(pack_bmp, "(pixels, height, width, /)", "Pack RGB pixels as BMP rows."),
     {NULL, NULL, 0, NULL},

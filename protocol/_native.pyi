@@ -87,6 +87,15 @@ def scan_codes(codes: Buffer, tables: Buffer, totals: Buffer, /) -> None:
     entries below 128.
     """
 
+def quantize_embedding(values: Buffer, type: int, tokens: int, dim: int, body: Buffer, /) -> float:
+    """Encode a single token as INT8 and return its error as `encode` does, or infinity if the values are extreme."""
+
+def is_body_valid(body: Buffer, codec: int, tokens: int, dim: int, /) -> bool:
+    """Return True if an uncompressed body is valid. After False, `codecs.Body.find_error` decides."""
+
+def pack_arrow_bmp(array: object, start: int, end: int, width: int, /) -> bytes:
+    """Do what `pack_bmp` does for the rows `[start:end]` of a Pillow RGB image's Arrow array capsule."""
+
 def convert(values: Buffer, type: int, out: Buffer, out_type: int, /) -> None:
     """Convert `values` from one `FloatType` to another, rounding to nearest, and write the result to `out`."""
 

@@ -41,11 +41,17 @@ class Codec(IntEnum):
 
     def body_bytes(self, tokens: int, dim: int) -> int:
         """Return the uncompressed body size for features of shape (tokens, dim)."""
-        if self in (Codec.INT8, Codec.CHANNELS):
-            return (8 * dim if self is Codec.CHANNELS else 0) + tokens * 4 + tokens * dim
-        return tokens * dim * (4 if self is Codec.FLOAT32 else 2)
+        per_value, per_token, per_channel = _BODY_BYTES[self]
+        return tokens * (dim * per_value + per_token) + dim * per_channel
 
 
+_BODY_BYTES = {
+    Codec.FLOAT32: (4, 0, 0),
+    Codec.FLOAT16: (2, 0, 0),
+    Codec.BFLOAT16: (2, 0, 0),
+    Codec.INT8: (1, 4, 0),
+    Codec.CHANNELS: (1, 4, 8),
+}
 LOSSLESS_CODECS = {
     FloatType.FLOAT32: Codec.FLOAT32,
     FloatType.FLOAT16: Codec.FLOAT16,

@@ -39,7 +39,7 @@ from . import native
 from .codecs import LOSSLESS_CODECS, Body
 from .codecs import Codec as Codec  # for users of payloads
 from .errors import CorruptPayload, InvalidValue
-from .fidelity import ChannelStats, check_range
+from .fidelity import ChannelStats, check_range, fidelity_from_error
 from .input_tensor import DIM_MAX, TOKENS_MAX, FloatType, InputTensor, cast_floats, token_chunks
 from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey, OpenKey
 from .notes import EMPTY_NOTE, NOTE_BYTES_MAX, Entry, Note, pack_note, unpack_note
@@ -70,6 +70,8 @@ _OPEN_AT, _CREATED_AT = 53, 60
 _LABEL = struct.Struct("<4s40xQ8xI")
 LABEL_BYTES = _LABEL.size
 _ALIGNMENT = 64
+_JOIN_BYTES_MAX = 1024 * 1024  # numpy copies larger payloads, because it releases the GIL.
+_FLOAT32, _FLOAT32_BITS = struct.Struct("<f"), struct.Struct("<I")
 _CHECKED_FROM = PAYLOAD_TAG_BYTES
 
 # lz4 shrinks INT8 ViT features by only 0-4% and slows every read, so it must reach this fraction to be used.
@@ -173,23 +175,24 @@ class Payload:
         """Return a copy with a different `fidelity`, for features that were already lossy before encoding."""
         return self._finalize_copy(bytearray(self.data), _float32_below(fidelity))
 
-    def with_key(self, key: FeatureKey) -> Payload:
-        """Return a copy whose header contains `key`."""
-        body_at, name, version = _body_offset(key), key.encoder.name.encode(), key.encoder.version.encode()
-        rest = self.data[self.body_offset :]
-        data = np.empty(body_at + len(rest), np.uint8)
-        view = data.data
-        data[body_at:] = np.frombuffer(rest, np.uint8)
-        names = (name + version).ljust(body_at - _HEADER.size, b"\0")
-        view[: _HEADER.size], view[_HEADER.size : body_at] = self.data[: _HEADER.size], names
-        view[_DIGEST_AT : _HEADER.size] = key.digest + key.encoder.fingerprint
+    def with_key(self, key: FeatureKey, label: Label | None = None) -> Payload:
+        """Return a copy whose header contains `key` and, if given, `label`."""
+        encoder, source, (stamp, created_s) = key.encoder, self.data, label or self.label
+        names = _pack_names(encoder.name, encoder.version)
+        body_at = _HEADER.size + len(names)
+        parts = source[:_DIGEST_AT], key.digest, encoder.fingerprint, names, source[self.body_offset :]
+        if len(source) <= _JOIN_BYTES_MAX:
+            view = memoryview(bytearray().join(parts))
+        else:
+            view = np.concatenate([np.frombuffer(part, np.uint8) for part in parts]).data
         struct.pack_into("<I", view, _BODY_OFFSET_AT, body_at)
-        struct.pack_into("<BB", view, _NAME_BYTES_AT, len(name), len(version))
+        struct.pack_into("<BBQ", view, _NAME_BYTES_AT, len(encoder.name), len(encoder.version), stamp)
+        struct.pack_into("<I", view, _CREATED_AT, created_s)
         view[_OPEN_AT] = isinstance(key, OpenKey)
         checksum = xxhash.xxh3_64_intdigest(view[_CHECKED_FROM:])
         struct.pack_into("<Q", view, 8, checksum)
         return Payload(
-            view, key, self.codec, self.compression, self.tokens, self.dim, self.fidelity, checksum, body_at, self.stamp
+            view, key, self.codec, self.compression, self.tokens, self.dim, self.fidelity, checksum, body_at, stamp
         )
 
     def _finalize_copy(self, data: bytearray, fidelity: float) -> Payload:
@@ -210,7 +213,7 @@ class Payload:
     @property
     def is_open(self) -> bool:
         """Whether the payload was created with an `OpenKey`, outside any namespace."""
-        return self.data[_OPEN_AT] == 1
+        return bool(self.buffer[_OPEN_AT] == 1)
 
     @property
     def type(self) -> FloatType:
@@ -296,38 +299,58 @@ def encode(
             that float32 cannot represent.
     """
     tensor = array if isinstance(array, InputTensor) else InputTensor.from_array(array)
-    note_data, lossless = pack_note(note), LOSSLESS_CODECS[tensor.type]
-    candidates = _candidate_codecs(tensor.type, tensor.tokens, tensor.dim)
-    codecs = _within_limit(
-        [lossless] if exact else [codec] if codec is not None else candidates, tensor, len(note_data)
-    )
+    note_data, body_at = pack_note(note), _body_offset(key)
+    required = 1.0 if exact else -1.0 if codec is not None else min_fidelity
+    encoded = None if exact or codec is not None else _try_quantize_embedding(tensor, required, body_at, len(note_data))
+    view, codec, fidelity = encoded or _encode_body(tensor, codec, required, body_at, len(note_data), exact=exact)
+    compression, size = Compression.NONE, len(view) - body_at - len(note_data)
+    if size <= _UNPACKED_BYTES_MAX and (compressed := _maybe_compress(view[body_at : body_at + size])) is not None:
+        compression, size = Compression.LZ4, len(compressed)
+        view = np.empty(body_at + size + len(note_data), np.uint8).data
+        view[body_at : body_at + size] = compressed
+    view[body_at + size :] = note_data
+    checksum = _write_header(view, key, codec, compression, tensor, fidelity, size, len(note_data))
+    tokens, dim, body_at = _intern_shape(*tensor.values.shape, body_at)
+    return Payload(view.toreadonly(), key, codec, compression, tokens, dim, fidelity, checksum, body_at)
+
+
+def _encode_body(
+    tensor: InputTensor, codec: Codec | None, required: float, body_at: int, note_bytes: int, *, exact: bool
+) -> tuple[memoryview, Codec, float]:
+    """Return a payload buffer with only its body written, the codec and the fidelity. See `encode`."""
+    lossless, (tokens, dim) = LOSSLESS_CODECS[tensor.type], tensor.values.shape
+    candidates = _candidate_codecs(tensor.type, tokens, dim)
+    codecs = _within_limit([lossless] if exact else [codec] if codec is not None else candidates, tensor, note_bytes)
     tensor = tensor.contiguous()  # This may copy, so it comes after the size check.
     if tensor.is_double:
         check_range(tensor)
-    required = 1.0 if exact else -1.0 if codec is not None else min_fidelity
     channels = ChannelStats(tensor) if codecs[0] is not lossless or tensor.is_double else None
-    body_at = _body_offset(key)
     for candidate in codecs:
-        size = candidate.body_bytes(tensor.tokens, tensor.dim)
-        end = body_at + size
-        data = np.empty(end + len(note_data), np.uint8)
-        body = Body(candidate, data[body_at:end], tensor.tokens, tensor.dim)
+        end = body_at + candidate.body_bytes(tokens, dim)
+        data = np.empty(end + note_bytes, np.uint8)
+        body = Body(candidate, data[body_at:end], tokens, dim)
         stop_below = required if candidate is not codecs[-1] else -1.0
         fidelity = _float32_below(body.write(tensor, stop_below, channels))
         if fidelity >= required:
             break
     _check_representable(tensor, body, fidelity, exact=exact)
-    compression = Compression.NONE
-    if size <= _UNPACKED_BYTES_MAX and (compressed := _maybe_compress(data[body_at:end].data)) is not None:
-        compression, size = Compression.LZ4, len(compressed)
-        end = body_at + size
-        data = np.empty(end + len(note_data), np.uint8)
-        data[body_at:end] = np.frombuffer(compressed, np.uint8)
-    view = data.data
-    view[end:] = note_data
-    checksum = _write_header(view, key, candidate, compression, tensor, fidelity, size, len(note_data))
-    tokens, dim, body_at = _intern_shape(tensor.tokens, tensor.dim, body_at)
-    return Payload(view.toreadonly(), key, candidate, compression, tokens, dim, fidelity, checksum, body_at)
+    return data.data, candidate, fidelity
+
+
+def _try_quantize_embedding(
+    tensor: InputTensor, required: float, body_at: int, note_bytes: int
+) -> tuple[memoryview, Codec, float] | None:
+    """Do the work of `_encode_body` in one native call if the result is a single INT8 token. Otherwise return None."""
+    tokens, dim = tensor.values.shape
+    if tokens > 1 or not native.is_built or tensor.is_double:
+        return None
+    if (codec := _candidate_codecs(tensor.type, 1, dim)[0]) is not Codec.INT8:
+        return None
+    end = body_at + codec.body_bytes(1, dim)
+    view = memoryview(bytearray(end + note_bytes))
+    error = native.quantize_embedding(tensor.contiguous().values, tensor.type, 1, dim, view[body_at:end])
+    fidelity = _float32_below(fidelity_from_error(error))
+    return (view, codec, fidelity) if fidelity >= max(required, 0.0) else None
 
 
 def is_version_1(data: memoryview) -> bool:
@@ -422,7 +445,10 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
     if expected is not None and key.packed != expected:
         raise CorruptPayload(f"payload of {key}: a different key was requested")
     payload = Payload(view, key, codec, compression, tokens, dim, fidelity, checksum, body_at, stamp)
-    if problem := payload.body().find_error():
+    is_valid = (
+        native.is_built and not compression and native.is_body_valid(view[body_at : body_at + size], codec, tokens, dim)
+    )
+    if not is_valid and (problem := payload.body().find_error()):
         raise CorruptPayload(f"payload of {key}: {problem}")
     if note_bytes:
         payload.note()
@@ -494,28 +520,38 @@ def _write_header(
     body_bytes: int, note_bytes: int,
 ) -> int:  # fmt: skip
     """Write the header into `data`, which already contains the body and note, and return the checksum."""
-    name, version, body_at = key.encoder.name.encode(), key.encoder.version.encode(), _body_offset(key)
-    unpacked_bytes = codec.body_bytes(tensor.tokens, tensor.dim)
+    name, version, (tokens, dim) = key.encoder.name, key.encoder.version, tensor.values.shape
+    body_at = _HEADER.size + len(names := _pack_names(name, version))
+    unpacked_bytes = codec.body_bytes(tokens, dim) if compression else body_bytes
     is_version_1 = codec <= Codec.INT8 and not note_bytes and unpacked_bytes <= VERSION_1_BODY_BYTES_MAX
     fixed = _HEADER.pack(
-        MAGIC, 1 if is_version_1 else FORMAT_VERSION, 0, body_at, tensor.tokens, tensor.dim, fidelity, body_bytes,
+        MAGIC, 1 if is_version_1 else FORMAT_VERSION, 0, body_at, tokens, dim, fidelity, body_bytes,
         codec, compression, len(name), len(version), 0, tensor.type, note_bytes, key.digest, key.encoder.fingerprint,
     )  # fmt: skip
-    data[:body_at] = (fixed + name + version).ljust(body_at, b"\0")
+    data[:body_at] = fixed + names
     data[_OPEN_AT] = isinstance(key, OpenKey)
     checksum: int = xxhash.xxh3_64_intdigest(data[_CHECKED_FROM:])
     struct.pack_into("<Q", data, 8, checksum)
     return checksum
 
 
+@lru_cache(maxsize=256)
+def _pack_names(name: str, version: str) -> bytes:
+    """Return the end of the header: an encoder's name and version, padded to align the body."""
+    return (name + version).encode().ljust(_align_up(len(name) + len(version)), b"\0")
+
+
 def _body_offset(key: FeatureKey) -> int:
-    return _align_up(_HEADER.size + len(key.encoder.name) + len(key.encoder.version))
+    return _HEADER.size + len(_pack_names(key.encoder.name, key.encoder.version))
 
 
 def _float32_below(fidelity: float) -> float:
     """Round `fidelity` down to the header's float32, so that the writer and its readers see the same value."""
-    nearest = np.float32(fidelity)
-    return float(nearest if float(nearest) <= fidelity else np.nextafter(nearest, np.float32(-math.inf)))
+    rounded: float = _FLOAT32.unpack(packed := _FLOAT32.pack(fidelity))[0]
+    if rounded > fidelity:  # Magnitudes sort like their bits.
+        bits = _FLOAT32_BITS.unpack(packed)[0] + (-1 if fidelity > 0 else 1)
+        (rounded,) = _FLOAT32.unpack(_FLOAT32_BITS.pack(bits))
+    return rounded
 
 
 def _align_up(size: int) -> int:

@@ -381,6 +381,8 @@ class FakeNode:
             on_request=lambda stream, key: self.streams.append(stream),
         )
 
+    is_writable = True
+
     async def wait_until_writable(self):
         pass
 

@@ -8,16 +8,28 @@ transformed since it was opened.
 from __future__ import annotations
 
 import io
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
+import PIL
 from PIL import Image, ImageFile, ImageMode
 
 from ...common.exif import AUTO_ORIENTED_FORMATS, ORIENTATION_TAG, TRANSPOSE_BY_ORIENTATION, read_orientation
+from ...protocol import native
 from ...protocol.errors import UndecodableImage
-from .pixel_files import TIFF_FORMATS, PixelFile, TiffFormat, bmp_row_bytes, iter_bmp_chunks, iter_tiff_chunks
+from .pixel_files import (
+    TIFF_FORMATS,
+    PixelFile,
+    RowReader,
+    TiffFormat,
+    bmp_row_bytes,
+    iter_bmp_chunks,
+    iter_tiff_chunks,
+)
 
 _EXIF_IFD, _EXIF_WIDTH, _EXIF_HEIGHT = 0x8769, 0xA002, 0xA003
+_EXPORTS_ARROW = int(PIL.__version__.partition(".")[0]) >= 12
 _QUARTER_TURNS = (5, 6, 7, 8)
 
 # Substitutes for modes that our file formats cannot hold. The default is "RGB".
@@ -154,12 +166,7 @@ def _serialize(image: Image.Image, orientation: int = 1, description: str = "") 
     pixel_format = TIFF_FORMATS.get(_base_mode(image)) or TiffFormat(2, (8,) * len(image.getbands()))
     nbytes = width * height * sum(pixel_format.bits) // 8
     if image.mode == "RGB" and orientation == 1 and not description:
-        row_bytes = bmp_row_bytes(width)
-
-        def bmp_rows(start: int, end: int) -> bytes:
-            return image.crop((0, start, width, end)).tobytes("raw", "BGR", row_bytes, -1)
-
-        return PixelFile(lambda: iter_bmp_chunks(width, height, bmp_rows), nbytes)
+        return PixelFile(lambda: iter_bmp_chunks(width, height, _make_bmp_row_reader(image)), nbytes)
 
     colors = bytes(image.getpalette() or ()) if image.mode == "P" and _palette_mode(image) == "RGB" else b""
     dtype = np.dtype(ImageMode.getmode(image.mode).typestr)
@@ -175,6 +182,16 @@ def _serialize(image: Image.Image, orientation: int = 1, description: str = "") 
         ),
         nbytes,
     )
+
+
+def _make_bmp_row_reader(image: Image.Image) -> RowReader:
+    """Return a function that packs part of an RGB image as padded, bottom-up BGR rows."""
+    width, row_bytes = image.width, bmp_row_bytes(image.width)
+    if native.is_built and _EXPORTS_ARROW and all(image.size) and Image.core.get_alignment() == 1:
+        with suppress(ValueError):  # Pillow splits an image of more than 4 megapixels across memory blocks.
+            _, array = image.__arrow_c_array__()
+            return lambda start, end: native.pack_arrow_bmp(array, start, end, width)
+    return lambda start, end: image.crop((0, start, width, end)).tobytes("raw", "BGR", row_bytes, -1)
 
 
 def _base_mode(image: Image.Image) -> str:

@@ -21,6 +21,7 @@ from .results import PutResult
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
+    from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..eviction.policy import EvictionHints
     from ..members.ring import NodeId
@@ -41,6 +42,10 @@ _T = TypeVar("_T")
 
 class Persistence(Protocol):
     """The part of a node that restores and saves its state."""
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether `wait_until_writable` would return at once."""
 
     async def wait_until_writable(self) -> None:
         """Wait after startup until this node has met its peers, or has given up on them."""
@@ -107,14 +112,36 @@ class WriteCoordinator:
         if not is_fill or self._order.tombstones.get(payload.key.packed):
             await self._persistence.wait_until_writable()
             # On a lone node, a small put never suspends, so it cannot be canceled halfway.
-            is_atomic = payload.nbytes <= INLINE_BYTES_MAX and len(self._selector.rings.ring().virtual_nodes) == 1
+            is_atomic = payload.nbytes <= INLINE_BYTES_MAX and self.can_put_alone()
             write = self._put(payload, hints, created_s)
-            return await (write if is_atomic and not self._selector.peers.peer_ids() else self._run_shielded(write))
+            return await (write if is_atomic else self._run_shielded(write))
         started = self._now()
         stamp, now_s = self._writer.label_for_fill(payload.key)
         payload = await offload_if_large(payload.nbytes, payload.with_label, Label(stamp, created_s or now_s))
         is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
         return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
+
+    def can_put_alone(self) -> bool:
+        """Return whether this node has no peers, so that a put has nothing to wait for."""
+        selector = self._selector
+        is_alone = len(selector.rings.ring().virtual_nodes) == 1 and not selector.peers.peer_ids()
+        return is_alone and self._persistence.is_writable
+
+    def put_alone(self, entries: Sequence[tuple[FeatureKey, Payload]], stream: str, *, is_fill: bool) -> list[bool]:
+        """Do what `put` does for several unbound payloads, and return whether each was stored.
+
+        This requires `can_put_alone`, and distinct keys of one current encoder whose shape the payloads have.
+        """
+        self._stats.puts += len(entries)
+        writer, hints = self._writer, self._streams.eviction_hints(stream)
+        for key, _ in entries:
+            self._replicator.add_hints_for_departed(key.packed)
+        fills = [unbound.with_key(key, writer.label_for_fill(key)) for key, unbound in entries if is_fill]
+        for fill in fills:
+            self._stats.observer.on_fill(fill)
+        if not is_fill or any(self._order.tombstones.get(key.packed) for key, _ in entries):
+            return writer.put_alone(entries, hints)
+        return [writer.store(fill, self._now(), is_new=True, hints=hints, is_bulk=len(entries) > 1) for fill in fills]
 
     async def _put(self, payload: Payload, hints: EvictionHints, created_s: int) -> PutResult:
         """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from ...protocol.errors import EdgeCacheError
-
-if TYPE_CHECKING:
-    pass
 
 _T = TypeVar("_T")
 
@@ -53,7 +50,10 @@ def unresponsive_error(names: Sequence[str]) -> InconclusiveMiss:
 
 
 async def retry_until_deadline(
-    attempt: Callable[[], Awaitable[_T]], wait_s: float | None, now: Callable[[], float]
+    attempt: Callable[[], Awaitable[_T]],
+    wait_s: float | None,
+    now: Callable[[], float],
+    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> _T:
     """Return the result of `attempt`, retrying with backoff for up to `wait_s` while it raises `InconclusiveMiss`.
 
@@ -67,5 +67,5 @@ async def retry_until_deadline(
         except InconclusiveMiss as error:
             if now() >= deadline or (error.is_persistent and wait_s is None):
                 raise
-        await asyncio.sleep(min(backoff_s, max(0.0, deadline - now())))
+        await sleep(min(backoff_s, max(0.0, deadline - now())))
         backoff_s = min(1.5 * backoff_s, BACKOFF_MAX_S)

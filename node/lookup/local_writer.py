@@ -55,8 +55,11 @@ class LocalWriter:
 
     def label_for_fill(self, key: FeatureKey) -> Label:
         """Return the write stamp and creation time for features of `key` whose computation starts now."""
-        stamp = max(self._order.stamp_of(key), self._sweep.highest_stamp(key.packed))
-        return Label(stamp, self._validity.retention.creation_time())
+        return Label(self._highest_stamp(key), self._validity.retention.creation_time())
+
+    def _highest_stamp(self, key: FeatureKey) -> int:
+        """Return the highest stamp among the tombstones that cover `key` and its stored value."""
+        return max(self._order.stamp_of(key), self._sweep.highest_stamp(key.packed))
 
     def store(
         self,
@@ -66,6 +69,7 @@ class LocalWriter:
         is_new: bool = False,
         cost_s: float | None = None,
         hints: EvictionHints = NO_HINTS,
+        is_bulk: bool = False,
     ) -> bool:
         """Store `payload`, and return False if it is invalid or does not fit.
 
@@ -73,6 +77,7 @@ class LocalWriter:
             started: When its encode or transfer started.
             is_new: Whether it originates on this node, which then uploads it to the cloud.
             cost_s: How long it took to encode or fetch.
+            is_bulk: See `TieredStore.put`.
         """
         validity, key = self._validity, payload.key
         if self._recent_deletes.forbids(key, started) or not validity.versions.table.is_current(key.encoder):
@@ -82,7 +87,7 @@ class LocalWriter:
             return False
         if cost_s is not None:
             hints = hints._replace(cost_ms=1000 * cost_s)
-        is_stored = validity.is_valid(payload) and self._store.put(payload, is_new=is_new, hints=hints)
+        is_stored = validity.is_valid(payload) and self._store.put(payload, is_new=is_new, hints=hints, is_bulk=is_bulk)
         if is_stored:
             self._leases.complete(key.packed)
         return is_stored
@@ -122,6 +127,28 @@ class LocalWriter:
         elif not is_new:
             self._replicator.on_replica_received(payload)
         return Applied(int(is_stored), self._stamp_to_beat([key]))
+
+    def put_alone(self, entries: Sequence[tuple[FeatureKey, Payload]], hints: EvictionHints) -> list[bool]:
+        """Stamp and store unbound payloads as one write on a node without peers, and return whether each was stored.
+
+        The keys must be distinct and belong to one current encoder. The write beats every stamp that this node knows,
+        so nothing can have superseded it.
+        """
+        order, retention, names = self._order, self._validity.retention, [key.packed for key, _ in entries]
+        order.observe(max(order.horizon, *[self._highest_stamp(key) for key, _ in entries]))
+        write = order.issue(names, retention.wall())
+        order.add_to_outbox((name, write.stamp) for name in names)
+        order.apply(write)
+        label, results = Label(write.stamp, retention.creation_time()), []
+        for key, unbound in entries:
+            self._store.cancel_transfers_for(key.packed)
+            is_stored = self._store.put(unbound.with_key(key, label), is_new=True, hints=hints, is_bulk=len(names) > 1)
+            if is_stored:
+                self._leases.complete(key.packed)
+            else:
+                self._sweep.drop_superseded(key.packed)
+            results.append(is_stored)
+        return results
 
     def apply(self, write: Write) -> Applied:
         """Record a write's tombstones and drop the entries that they supersede.

@@ -168,6 +168,7 @@ class Lookup:
         self.find_similar = ClusterSimilarity(self.similarity, selector, self.labels).search
         self.get_many = batch.get
         self.put, self.delete = coordinator.put, coordinator.delete
+        self.can_put_alone, self.put_alone = coordinator.can_put_alone, coordinator.put_alone
         self.make_durable, self.flush = coordinator.make_durable, coordinator.flush
 
     # -- get ----------------------------------------------------------------------------------------------------
@@ -206,7 +207,11 @@ class Lookup:
             allow_conversion and self._has_conversions
         )  # Normalize the flag so that equivalent requests coalesce.
         attempt = partial(self._get_coalesced, key, image, scope, min_fidelity, stream, allow_conversion, requester)
-        return self._record_result(key, await retry_until_deadline(attempt, wait_s, self._now), started)
+        return self._record_result(key, await retry_until_deadline(attempt, wait_s, self._now, self._back_off), started)
+
+    async def _back_off(self, delay_s: float) -> None:
+        """Wait before a retry, but only until the disk opens."""
+        await (asyncio.sleep if self._store.is_disk_readable else self._store.wait_disk_readable)(delay_s)
 
     async def _get_coalesced(
         self,
@@ -261,7 +266,7 @@ class Lookup:
             or packed in store
             or store.is_disk_miss_inconclusive(packed)
             or not store.is_missing_from_cloud(packed)
-            or (len(self._selector.rings.ring().virtual_nodes) > 1 and self._selector.possible_holders(packed))
+            or self._selector.may_be_on_peer(packed)
             or self.isolation_error()
         )
 
@@ -284,7 +289,8 @@ class Lookup:
         Fetched and encoded features are stored locally. Returns None for a certain miss without an image, and raises
         the same errors as `get`.
         """
-        started, label = self._now(), self._writer.label_for_fill(key)
+        started = self._now()
+        label = self._writer.label_for_fill(key) if image is not None or self._has_conversions else payloads.NO_LABEL
         if (found := await self._reader.read_disk(key, min_fidelity, hints)) is not None:
             return found
         if (queued_image := self._fallback.queue.pop(key)) is not None:
@@ -359,7 +365,9 @@ class Lookup:
             found = await self._search.find(state)
         except InconclusiveMiss as error:
             return None, error
-        if found is None and state.scope is LookupScope.ANY:
+        if found is not None:
+            return found, None
+        if state.scope is LookupScope.ANY:
             miss_error = miss_error or self._reader.cloud_miss_error(state.key)
         return found, miss_error or self.isolation_error()  # Members may have become unreachable during the search.
 
@@ -482,7 +490,7 @@ class Lookup:
 
         Raises `InconclusiveMiss` if a node that may hold the key has not responded after `wait_s`.
         """
-        return await retry_until_deadline(partial(self._locate_once, key, scope), wait_s, self._now)
+        return await retry_until_deadline(partial(self._locate_once, key, scope), wait_s, self._now, self._back_off)
 
     def locate_locally(self, packed: bytes) -> tuple[Source, str] | None:
         """Return the local tier that holds a key and this node's name, or None."""

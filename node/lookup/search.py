@@ -269,6 +269,8 @@ class RemoteSearch:
 
     async def _fetch_hedged(self, state: SearchState, nodes: Sequence[NodeId], deadline: float) -> FoundFeatures | None:
         """Query `nodes` in order, adding the next after a miss or a delay. Return the first valid result, or None."""
+        if len(nodes) == 1 and not state.can_encode and (wait_s := deadline - self._now()) > 0:
+            return await self._fetch_from(state, nodes[0], wait_s)  # There is nothing to hedge with.
         waiting = deque(nodes)
         queried: list[NodeId] = []
         in_flight: TaskSet[FoundFeatures | None] = TaskSet()

@@ -155,6 +155,7 @@ class PeerClient:
             request = msgspec.structs.replace(
                 request, like=messages.DeltaBase(base.key.packed, delta.payload_tag(base))
             )
+        timeout_s = deadline - loop.time()
         response = await link.request(request, timeout_s, on_partial=on_partial) if link is not None else None
         if link is None or response is None or not self._check_trusted(node):
             return None

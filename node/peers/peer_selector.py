@@ -82,6 +82,11 @@ class PeerSelector:
         )
         return [node for node in dict.fromkeys(nodes) if node != self.me and node in ring.virtual_nodes]
 
+    def may_be_on_peer(self, key: bytes) -> bool:
+        """Return whether `possible_holders` would list any peer."""
+        ring = self.rings.ring()
+        return len(ring.virtual_nodes) > 1 and (ring.holders(key) != (self.me,) or bool(self.possible_holders(key)))
+
     def is_available(self, node: NodeId) -> bool:
         """Return whether `node` is healthy and its circuit breaker would admit a request."""
         breaker = self._breakers.get(node)
@@ -95,6 +100,8 @@ class PeerSelector:
 
     def sort_by_cost(self, nodes: Sequence[NodeId]) -> list[NodeId]:
         """Return the available `nodes` sorted by fetch cost, or all of them if none is available."""
+        if len(nodes) <= 1:
+            return list(nodes)
         available = [node for node in nodes if self.is_available(node)]
         return self.costs.sort_by_cost(self._now(), available or nodes)
 

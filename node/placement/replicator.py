@@ -68,6 +68,11 @@ class Replicator:
         if selector.me not in holders or (before and set(before) != set(holders)):
             self._add_hints(key, ())
 
+    def add_hints_for_departed(self, key: bytes) -> None:
+        """On a node that has just lost its last peer, record hints for the previous replicas of a new entry."""
+        if self._peer_selector.rings.holders_before_change(key):
+            self._add_hints(key, ())
+
     def _add_hints(self, key: bytes, accepted: Sequence[NodeId]) -> None:
         """Add a hint for every other replica of `key` that is not in `accepted`."""
         selector = self._peer_selector

@@ -1,7 +1,7 @@
 """Serves clients in one round trip over the binary protocol, on the Unix socket and the peer port.
 
-Memory hits, disk hits in the page cache and certain misses are answered without a task. Other lookups and all puts go
-to `node/client_api.py`.
+Memory hits, disk hits in the page cache, certain misses and a lone node's single puts are answered without a task.
+`node/client_api.py` handles all puts and the other lookups.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class WaitingRequests(Protocol):
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse: ...
 
+    def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None: ...
+
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse: ...
 
 
@@ -78,6 +80,7 @@ class ClientHandler:
         self._protocols: dict[PeerProtocol, None] = {}  # Oldest first.
         self._tasks: TaskSet[None] = TaskSet()
         self._in_flight_bytes = 0
+        self._passed_on = b""  # The digest that the fast path has just tried, which `handle` need not try again.
 
     def handle(self, protocol: PeerProtocol, event: RequestReceived) -> None:
         """Respond to one of `CLIENT_REQUESTS`, now or from a task."""
@@ -87,7 +90,11 @@ class ClientHandler:
         is_admitted = self._is_admitted(protocol) and supports_all_payloads(client)
         response = None
         if isinstance(request, messages.ClientGet | messages.ClientBatchGet):
-            response = self.respond(client, host, request, is_admitted)
+            must_wait = isinstance(request, messages.ClientLookup) and request.digest == self._passed_on
+            self._passed_on = b""
+            response = None if must_wait else self.respond(client, host, request, is_admitted)
+        elif isinstance(request, messages.ClientPut) and len(request.items) == 1 and is_admitted and self._api:
+            response = self._api.put_nowait(request, event.blob, host)
         if response is None and is_admitted and self._api is not None and self._has_capacity(len(event.blob)):
             self._in_flight_bytes += len(event.blob)
             self._tasks.start(self._respond_later(self._api, protocol, event, host))
@@ -128,7 +135,10 @@ class ClientHandler:
         if not self._is_admitted(protocol):
             return ()
         response = self._read_without_waiting(host, FeatureKey(digest, encoder), request)
-        return () if response is None else _serialize(stream, *response, messages.encode(response.message))
+        if response is None:
+            self._passed_on = digest
+            return ()
+        return _serialize(stream, *response, messages.encode(response.message))
 
     def _read_memory(self, client: Hello, host: str, key: bytes, request: messages.ClientGet) -> PeerResponse | None:
         """Return a memory hit in a format that `client` reads, or None."""

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 # that entries arriving faster than they can be written do not delay all other writes.
 QUEUED_BYTES_MAX = 64 * 1024 * 1024
 
+# The reserve and fragmentation keep a full memory tier a few percent below its capacity.
+FULL_UTILIZATION = 0.9
 # The eviction hint for the cost of a read from the page cache.
 CACHED_READ_S = 0.0001
 
@@ -325,12 +327,18 @@ class TieredStore:
 
     def _put_in_memory(self, payload: Payload, hints: EvictionHints) -> bool:
         """Store `payload` in memory with the current hour as a hint, and return whether it fit."""
-        return self.memory.put(payload, hints if self._hour is None else hints._replace(hour=self._hour()))
+        return self.memory.put(payload, hints if self._hour is None else EvictionHints(*hints[:3], hour=self._hour()))
 
     # Writes and demotion
 
     def put(
-        self, payload: Payload, *, is_new: bool = False, hints: EvictionHints = NO_HINTS, is_durable: bool = False
+        self,
+        payload: Payload,
+        *,
+        is_new: bool = False,
+        hints: EvictionHints = NO_HINTS,
+        is_durable: bool = False,
+        is_bulk: bool = False,
     ) -> bool:
         """Store `payload` in memory, queue it for the disk and return whether either tier accepted it.
 
@@ -339,6 +347,7 @@ class TieredStore:
                 received from the cloud or a peer.
             hints: Information for the memory eviction policy, such as the cost of a miss.
             is_durable: Write to disk even if the `Doorkeeper` would defer the write.
+            is_bulk: Bypass a full memory tier if the disk can take the payload, so that a load evicts no hot entries.
         """
         key = payload.key.packed
         if self.sweeps.active:
@@ -350,6 +359,8 @@ class TieredStore:
         if cached is not None and cached.checksum == payload.checksum:
             self.memory.touch(key)  # The lower tiers already have the same bytes.
             is_stored, skip_disk = True, self.is_on_disk(key) or self.doorkeeper is not None
+        elif is_bulk and cached is None and self._try_write_around(payload):
+            is_stored = skip_disk = True
         else:
             is_stored = self._put_in_memory(payload, hints)
             skip_disk = is_stored and self._try_defer_write(key)
@@ -360,6 +371,17 @@ class TieredStore:
             self.cloud.counters.puts += 1
             self._write(self.cloud, payload)
         return is_stored
+
+    def _try_write_around(self, payload: Payload) -> bool:
+        """Queue `payload` only for the disk, if memory is full and the disk is healthy and larger."""
+        disk, memory = self.disk, self.memory
+        if disk is None or self.doorkeeper is not None or memory.utilization < FULL_UTILIZATION or memory.hidden_by:
+            return False
+        if not self.is_disk_readable or disk.tier.last_error or disk.tier.capacity_bytes <= memory.capacity_bytes:
+            return False
+        is_queued = self._write(disk, payload)
+        disk.counters.puts += is_queued
+        return is_queued
 
     def _try_defer_write(self, key: bytes) -> bool:
         """Record `key` with the doorkeeper and return whether its disk write can wait for a second access."""
@@ -381,7 +403,7 @@ class TieredStore:
 
     def _write(self, lower: LowerTier[Tier], payload: Payload) -> bool:
         """Queue `payload` for a lower tier. If that fails, delete the tier's older value and return False."""
-        queued = sum(below.tier.queued_bytes for _, below in self.lower_tiers)
+        queued = (self.disk.tier.queued_bytes if self.disk else 0) + (self.cloud.tier.queued_bytes if self.cloud else 0)
         lower.invalidate_reads(payload.key.packed)
         # A payload larger than the limit is accepted if the queues are empty.
         if (queued and queued + payload.nbytes > QUEUED_BYTES_MAX) or not lower.tier.put(

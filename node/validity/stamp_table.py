@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -79,6 +80,30 @@ class StampTable:
             self._length += 1
         return True
 
+    def raise_many(self, rows: Iterable[Row]) -> None:
+        """Call `raise_to` for very many rows, but search and copy each bucket only once."""
+        by_bucket: defaultdict[int, list[Row]] = defaultdict(list)
+        for row in rows:
+            by_bucket[_bucket_of(row[0][:DIGEST_BYTES])].append(row)
+        for number, group in by_bucket.items():
+            bucket = self.buckets.get(number, b"")
+            prefixes = set(np.frombuffer(bucket, "<u4")[:: _ROW.size // 4].tolist())
+            parts, maybe_present = [bucket], []
+            for name, stamp in group:
+                if (prefix := int.from_bytes(name[:4], "little")) in prefixes or not stamp:
+                    maybe_present.append((name, stamp))
+                    continue
+                prefixes.add(prefix)
+                suffix_id = self._intern(name[DIGEST_BYTES:])
+                parts.append(_ROW.pack(name[:DIGEST_BYTES], suffix_id, stamp))
+                self.checksum ^= row_hash(name, stamp)
+                self._counts[suffix_id] += 1
+            if len(parts) > 1:
+                self.buckets[number] = b"".join(parts)
+                self._length += len(parts) - 1
+            for row in maybe_present:
+                self.raise_to(*row)
+
     def discard(self, name: bytes, up_to: int) -> bool:
         """Remove `name` unless its stamp is higher than `up_to`. Return whether the table changed."""
         if (suffix_id := self._ids.get(name[DIGEST_BYTES:])) is None:
@@ -146,10 +171,13 @@ class StampTable:
         """Return the bucket number, offset and stamp of a row. The stamp is 0 if there is no such row."""
         number = _bucket_of(digest)
         bucket = self.buckets.get(number, b"")
-        for at in _offsets(bucket, digest):
-            _, found_id, stamp = _ROW.unpack_from(bucket, at)
-            if found_id == suffix_id:
-                return number, at, stamp
+        at = bucket.rfind(digest)  # Recent rows are at the end.
+        while at >= 0:
+            if at % _ROW.size == 0:
+                _, found_id, stamp = _ROW.unpack_from(bucket, at)
+                if found_id == suffix_id:
+                    return number, at, stamp
+            at = bucket.rfind(digest, 0, at + len(digest) - 1)
         return number, 0, 0
 
     def _row(self, data: bytes, at: int) -> Row:

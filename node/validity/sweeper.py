@@ -68,8 +68,9 @@ class Sweeper:
 
     def highest_stamp(self, name: bytes) -> int:
         """Return the highest stamp of any stored entry under `name`, or 0."""
-        labels = map(self._store.label_of, self._keys_under(name))
-        return max((label.stamp for label in labels if label is not None), default=0)
+        if len(name) == DIGEST_BYTES:
+            return max(map(self.highest_stamp, self._store.keys_of_image(name)), default=0)
+        return label.stamp if (label := self._store.label_of(name)) else 0
 
     def distrust(self, below: int) -> None:
         """Drop all entries with stamps lower than `below`, which missed writes may have superseded.

@@ -112,6 +112,11 @@ class WriteLog:
         is_changed = self._is_dirty or self._saved_changes != self._changes()
         return self._needs_snapshot or now - self._saved_at >= (SYNC_S if is_changed else IDLE_S)
 
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether a bulk load must wait for `save`, because it could fill the log before the next snapshot."""
+        return not self._is_failing and (self._needs_snapshot or self._backlog is not None)
+
     async def save(self, flush_store: Callable[[], Awaitable[bool]]) -> bool:
         """Make all changes so far durable, and return whether that succeeded.
 
@@ -241,6 +246,7 @@ class WriteLog:
             return
         file = FrameFile(directory.open(_FILE))
         frames = file.read()
+        tombstones: list[Row] = []
         try:
             first = msgspec.msgpack.decode(next(frames, b""), type=_Snapshot)
             if first.version != FORMAT_VERSION:
@@ -249,27 +255,29 @@ class WriteLog:
             for table, content in zip((order.tombstones, order.outbox), tables, strict=True):
                 table.restore(*content)
             self._compact_below_bytes = file.free_bytes // 4
-            self._replay(last := first.checkpoint)
+            self._replay(last := first.checkpoint, tombstones)
             for entry in map(_decode_entry, frames):
-                self._replay(entry)
+                self._replay(entry, tombstones)
                 last = entry if isinstance(entry, _Checkpoint) else last
         except (ValueError, msgspec.DecodeError) as error:
             _log.warning("the write log is damaged (%s) and was renamed to %s", error, _CORRUPT_FILE)
             directory.rename(_FILE, _CORRUPT_FILE)
             return
+        finally:
+            order.replay(tombstones)
         self.saved_wall_s, self._files = last.wall_s, [file]
         if last.time is not None:
             self._retention.restore(last.time, last.wall_s)
 
-    def _replay(self, entry: _Checkpoint | _ChangeEntry) -> None:
-        """Apply one logged checkpoint or table change to the in-memory `WriteOrder`."""
+    def _replay(self, entry: _Checkpoint | _ChangeEntry, tombstones: list[Row]) -> None:
+        """Apply one logged checkpoint or outbox change, or collect its rows in `tombstones`."""
         order = self._order
         if isinstance(entry, _Checkpoint):
             order.progress.merge(entry.progress)
             order.missed.merge(entry.missed)
             order.observe(entry.clock)
         elif entry.change is Change.TOMBSTONE:
-            order.record(entry.rows)
+            tombstones += entry.rows
         elif entry.change is Change.OUTBOX_ADD:
             order.add_to_outbox(entry.rows)
         else:

@@ -160,17 +160,27 @@ class WriteOrder:
 
     def record(self, rows: Iterable[Row]) -> list[Row]:
         """Add (name, stamp) tombstones and advance the clock. Return the new ones, which also go to `on_change`."""
-        new = []
+        new, last = [], -1
         for name, stamp in rows:
-            self.observe(stamp)
-            self.progress.latest.add(stamp)
+            if stamp != last:  # The rows of one write share their stamp.
+                self.observe(last := stamp)
+                self.progress.latest.add(stamp)
             if self.tombstones.raise_to(name, stamp):
                 new.append((name, stamp))
-                if self.progress.discarded.covers(stamp):
+                if stamp <= self.horizon and self.progress.discarded.covers(stamp):
                     self._trimmed_at = -1
         self.recorded += len(new)
         self._report(Change.TOMBSTONE, new)
         return new
+
+    def replay(self, rows: Sequence[Row]) -> None:
+        """Record the tombstones from the write log at startup."""
+        self.tombstones.raise_many(rows)
+        self.recorded += len(rows)
+        self.progress.latest.merge(
+            [0, *{stamp & WRITER_MASK: stamp for stamp in sorted({row[1] for row in rows})}.values()]
+        )
+        self.observe(self.progress.latest.highest)
 
     def _advance(self, stamp: int) -> None:
         """Mark `stamp` as applied, along with any successors that arrived out of order."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from edgecache.client.images.pixel_files import pack_bmp_rows
 from edgecache.protocol import native
 from edgecache.protocol.codecs import Body, Codec
 from edgecache.protocol.errors import InvalidValue
@@ -17,6 +18,7 @@ from edgecache.protocol.payload import Payload, encode
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
+from PIL import Image
 
 if not native.is_built:
     pytest.skip("the part in C was not built here, or is left out", allow_module_level=True)
@@ -264,3 +266,34 @@ def test_release_store_publishes_earlier_writes() -> None:
         seen = native.load_acquire(memory, 0)
         assert memory[1] >= seen
     writer.join()
+
+
+@pytest.mark.parametrize("kind", FloatType)
+@pytest.mark.parametrize("scale", [0.0, 1e-20, 1e-3, 1.0])
+@pytest.mark.parametrize("dim", [1, 5, 768])
+def test_embeddings_are_quantized_as_by_numpy(kind: FloatType, scale: float, dim: int) -> None:
+    values = np.random.default_rng(dim).standard_normal((1, dim), np.float32) * np.float32(scale)
+    for outlier in (1, 1000):
+        values[0, 0] *= outlier
+        tensor = InputTensor(cast_floats(values, kind), kind)
+        here, there = encode(tensor, KEY), _by_numpy(encode, tensor, KEY)
+        assert here.data[here.body_offset :] == there.data[there.body_offset :]
+        assert here.fidelity == pytest.approx(there.fidelity, abs=1e-6)
+
+
+def test_put_kernels_reject_buffers_of_the_wrong_size() -> None:
+    with pytest.raises(ValueError, match="body of 11 bytes"):
+        native.quantize_embedding(bytes(32), FloatType.FLOAT32, 1, 8, bytearray(11))
+    with pytest.raises(ValueError, match="2 tokens"):
+        native.quantize_embedding(bytes(64), FloatType.FLOAT32, 2, 8, bytearray(12))
+    with pytest.raises(ValueError, match="body of 11 bytes"):
+        native.is_body_valid(bytes(11), Codec.INT8, 1, 8)
+
+
+@pytest.mark.parametrize("width", [1, 5, 6, 7, 33])
+def test_pillow_images_are_packed_like_arrays(width: int) -> None:
+    pixels = np.random.default_rng(0).integers(0, 256, (3, width, 3), np.uint8)
+    _, array = Image.fromarray(pixels).__arrow_c_array__()
+    assert native.pack_arrow_bmp(array, 1, 3, width) == _by_numpy(pack_bmp_rows, pixels[1:])
+    with pytest.raises(ValueError, match="4 rows"):
+        native.pack_arrow_bmp(array, 0, 4, width)

@@ -131,10 +131,19 @@ class DiskStore:
 
     async def _run(self) -> None:
         """Load the existing entries, then run the writer until the store is closed."""
-        await self._load()
-        self._is_loaded.set()
-        self._synced_at = self._saved_at = self._now()
-        await self._run_writer()
+        try:
+            await self._load()
+            self._is_loaded.set()
+            self._synced_at = self._saved_at = self._now()
+            await self._run_writer()
+        except Exception as error:
+            _log.exception("The disk writer stopped. Restart the node to write to the disk again.")
+            self.last_error, self._is_full = f"the disk writer stopped: {error!r}", False
+            self._is_loaded.set()
+            self._has_progressed.set()
+            for _, done in self._flush_waiters:
+                if not done.done():
+                    done.set_result(None)
 
     async def _load(self) -> None:
         """Rebuild the index from the segment files, or set `last_error` if they cannot be opened."""
@@ -353,6 +362,8 @@ class DiskStore:
             self._work.set()
             self._urgent.set()
             await done
+        if self._synced_number < number:  # The writer has stopped.
+            return False
         if key is None:
             return self.last_error is None or self._is_full
         return self._index.is_synced(key) and key in self

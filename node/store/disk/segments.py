@@ -34,7 +34,7 @@ _PROBE = "probe"
 _HISTORY, _NEW_HISTORY = "history", "history.new"
 # Small records share pages, so their segments are read in full. Otherwise only the headers are read.
 _SCAN_WHOLE_SLOT_BYTES_MAX = 8192
-_SCAN_CHUNK_BYTES = 1024 * 1024
+_SCAN_CHUNK_BYTES = 240 * 1024  # Larger buffers are mapped, and faulted in, for each read (`tune_allocator`).
 _RUN_RECORDS_MAX = 256  # A record has three parts, and pwritev accepts 1,024.
 _ZERO_CHUNK_BYTES = 1024 * 1024
 
@@ -214,11 +214,11 @@ class SegmentFiles:
 
     def zero(self, locations: Iterable[SlotLocation]) -> None:
         """Overwrite whole slots, from back to front so that `scan` notices an interrupted run. Raises OSError."""
-        for location in locations:
-            segment, file = self._handles[location.segment]
-            for at in reversed(range(0, segment.slot_bytes, _ZERO_CHUNK_BYTES)):
-                zeros = bytes(min(_ZERO_CHUNK_BYTES, segment.slot_bytes - at))
-                self._write(file, [zeros], segment.offset(location.slot) + at)
+        for run in self._runs(locations):
+            segment, file = self._handles[run[0].segment]
+            nbytes = len(run) * segment.slot_bytes
+            for at in reversed(range(0, nbytes, _ZERO_CHUNK_BYTES)):
+                self._write(file, [bytes(min(_ZERO_CHUNK_BYTES, nbytes - at))], segment.offset(run[0].slot) + at)
 
     def _runs(self, locations: Iterable[SlotLocation]) -> Iterator[list[SlotLocation]]:
         """Group adjacent small slots. After each system call, this thread may wait milliseconds to regain the GIL."""

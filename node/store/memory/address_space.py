@@ -11,6 +11,7 @@ import mmap
 import os
 from pathlib import Path
 
+from ....common import system
 from ....protocol.errors import InvalidValue
 
 MIB = 1024 * 1024
@@ -21,8 +22,7 @@ FACTOR, FACTOR_MIN = 4, 1.25
 HEADROOM_BYTES = 128 * MIB
 PAGES_MIN = 16
 
-_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)  # Older Python versions lack this constant.
-_RESERVE_FLAGS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NO_RESERVE
+_RESERVE_FLAGS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | system.MAP_NORESERVE
 MADV_REMOVE = getattr(mmap, "MADV_REMOVE", 9)  # Linux only.
 _OVERCOMMIT = Path("/proc/sys/vm/overcommit_memory")
 _NEVER = "2"  # proc(5)

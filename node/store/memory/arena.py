@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from ....common import system
 from ....protocol.frames import allocate_uninitialized
 from ....protocol.shared_memory import ENTRY_BYTES as INDEX_BYTES
 from ....protocol.shared_memory import align_size, pack_pin
@@ -193,7 +194,8 @@ class Arena:
 
     def _copy_to_slot(self, payload: Payload, slot: _Slot) -> Payload:
         """Copy `payload` into `slot` and return the payload backed by that slot."""
-        slot.data[:] = payload.data
+        if self._shared is None or not self._shared.try_write(slot.start, payload.sendable):
+            slot.data[:] = payload.data
         return self._register(payload, slot)
 
     def _register(self, payload: Payload, slot: _Slot) -> Payload:
@@ -225,4 +227,4 @@ class Arena:
 
     def _release_pages(self, start: int, size: int) -> None:
         """Return a range of pages to the OS with madvise."""
-        self._map.madvise(mmap.MADV_DONTNEED if self._shared is None else MADV_REMOVE, start, size)
+        self._map.madvise(system.MADV_DISCARD if self._shared is None else MADV_REMOVE, start, size)

@@ -1,0 +1,45 @@
+"""Bulk puts bypass a full memory tier, and their tombstones are replayed in bulk."""
+
+import random
+
+from edgecache.node.validity.stamp_table import StampTable
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .test_sweeps import OLD, filled_store
+from .test_tiered_store import payload
+
+
+@in_virtual_time
+async def test_bulk_put_evicts_nothing_but_replaces_values_in_memory():
+    _, store = await filled_store()
+    hot, new = set(store.memory.keys()), [payload(1000), OLD[0].with_stamp(1), OLD[-1].with_stamp(1)]
+    for made in new:
+        assert set(store.memory.keys()) == hot
+        assert store.put(made, is_bulk=True)
+        assert (await store.read(made.key.packed)).data == made.data
+    await store.close()
+
+
+@in_virtual_time
+async def test_crashed_disk_writer_is_reported_and_bulk_puts_use_memory(monkeypatch):
+    _, store = await filled_store()
+    monkeypatch.setattr(store.disk.tier, "_write_batch", lambda: 1 / 0)
+    store.put(OLD[0].with_stamp(1))
+    assert not await store.flush(OLD[0].key.packed)
+    assert not await store.flush()
+    assert "ZeroDivisionError" in store.disk.tier.last_error
+    assert store.put(made := payload(1000), is_bulk=True)
+    assert made.key.packed in store.memory
+    await store.close()
+
+
+def test_raising_many_stamps_equals_raising_each():
+    rng, each, many = random.Random(0), StampTable(), StampTable()
+    digests = [rng.randbytes(32) for _ in range(500)] + [number.to_bytes(32, "big") for number in range(500)]
+    for _ in range(2):
+        rows = [(rng.choice(digests) + rng.choice([b"", bytes(32)]), rng.randrange(9)) for _ in range(2000)]
+        many.raise_many(rows)
+        for row in rows:
+            each.raise_to(*row)
+        many.check()
+        assert (many.checksum, len(many)) == (each.checksum, len(each))
