@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 def node_main() -> int:
     """Run a node and return the exit status: 0 after a clean shutdown, 1 if it cannot start, 2 for a usage error."""
+    if sys.platform == "win32":
+        return _fail(1, OSError("Nodes need Linux or macOS. Run the node in WSL 2 or on another device."))
     _exit_on_signals()  # Before the imports, which dominate startup time.
     from ..common import command_line
 

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
+from .. import system
 from ..stats import Stats
 from .tcp import TcpNetwork, connect_tcp
 
@@ -42,6 +43,8 @@ def unix_address(node: str, boot: str) -> Address:
 
 def peer_credentials(connection: socket.socket) -> tuple[int, set[int]]:
     """Return the UID and GIDs of the process at the other end of a Unix socket. Raises `OSError` on failure."""
+    if sys.platform != "linux":
+        raise OSError("peer credentials are available only on Linux")
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _, user, group = _CREDENTIALS.unpack(credentials)
     try:
@@ -53,7 +56,7 @@ def peer_credentials(connection: socket.socket) -> tuple[int, set[int]]:
 
 def listen_unix(node: str, boot: str) -> socket.socket:
     """Return a non-blocking socket that listens on the node's Unix address. Raises `OSError` if binding fails."""
-    sock = socket.socket(socket.AF_UNIX)
+    sock = system.unix_socket()
     try:
         sock.bind(unix_address(node, boot)[0])
         sock.listen(BACKLOG)
@@ -81,7 +84,7 @@ class ClientDialer:
         if not address[0].startswith("\0"):
             network = await asyncio.to_thread(self._get_tls_network) if self._keys else TcpNetwork()
             return await network.connect(protocol_factory, address)
-        sock = socket.socket(socket.AF_UNIX)
+        sock = system.unix_socket()
         try:
             sock.setblocking(False)
             sock.connect(address[0])  # This never blocks: the kernel either queues or refuses the connection.
@@ -97,7 +100,7 @@ class ClientDialer:
             if self._keys:
                 return self._get_tls_network().connect_blocking(address, timeout_s)
             return _set_kernel_timeout(connect_tcp(address, timeout_s), timeout_s)
-        sock = socket.socket(socket.AF_UNIX)
+        sock = system.unix_socket()
         try:
             sock.settimeout(timeout_s)
             sock.connect(address[0])
