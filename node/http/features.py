@@ -106,16 +106,22 @@ class FeaturesApi:
         return await _send_features(request, found, digest, media_type, started, headers)
 
     async def find(
-        self, request: web.Request, digest: bytes, query: FeatureQuery
+        self, request: web.Request, digest: bytes, query: FeatureQuery, *, peek: bool = False
     ) -> tuple[FoundFeatures, dict[str, str]]:
-        """Look up `digest` and return its features with extra response headers. Raises `Problem` (404) on a miss."""
+        """Look up `digest` and return its features with extra response headers. Raises `Problem` (404) on a miss.
+
+        With `peek`, features in memory do not count as a hit. A search passes it, because it saves no inference.
+        """
         self._log_requests(query, [digest])
         candidates = await self.selector.find_candidates(query)
         headers: dict[str, str] = {}
 
         async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> FoundFeatures | None:
+            key = FeatureKey(query.storage_digest(digest), encoder)
+            if peek and (found := self._node.lookup.peek(key)) and found.payload.fidelity >= query.min_fidelity:
+                return found
             return await self._node.lookup.get(
-                FeatureKey(query.storage_digest(digest), encoder),
+                key,
                 scope=query.scope,
                 min_fidelity=query.min_fidelity,
                 stream=stream_name(request, query),
