@@ -243,8 +243,9 @@ static PyObject *pack_rows(const uint8_t *pixels, Py_ssize_t step, Py_ssize_t he
     Py_ssize_t row_bytes = (3 * width + 3) / 4 * 4;
     PyObject *rows = PyBytes_FromStringAndSize(NULL, height * row_bytes);
     if (rows) {
-        uint8_t *out = (uint8_t *)PyBytes_AsString(rows);
-        RUN(3 * height * width, for (Py_ssize_t y = height; y--; out += row_bytes) {
+        uint8_t *out = (uint8_t *)PyBytes_AsString(rows) + height * row_bytes;
+        RUN(3 * height * width, for (Py_ssize_t y = 0; y < height; y++) { /* Reading forward suits the prefetcher. */
+            out -= row_bytes;
             swap_channels_fastest(pixels + step * width * y, step, out, width);
             memset(out + 3 * width, 0, row_bytes - 3 * width);
         });

@@ -23,7 +23,7 @@ from ...protocol.errors import InvalidValue
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-CHUNK_BYTES = 64 * 1024  # A chunk fits in the CPU cache.
+CHUNK_BYTES = 256 * 1024  # A chunk fits in the CPU cache.
 
 SIDE_MAX = 65_535
 FILE_BYTES_MAX = 2**32 - 1  # BMP and TIFF both use 32-bit sizes.
