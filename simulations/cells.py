@@ -33,6 +33,9 @@ _EXPONENT = re.compile(r"[+-]?\d+(?:[.,](\d*))?[eE]\+?(\d+)", re.ASCII)
 _SERVER_DATE = re.compile(r"(\d\d)/([A-Z][a-z]{2})/(\d{4}):([\d:]{8}) ?([+-]\d{4})", re.ASCII)
 _YEAR_FIRST = re.compile(r"(\d{4})/(\d\d)/(\d\d)(?!\d)", re.ASCII)
 _DAY_FIRST = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4}),? +(\d{1,2})(?=:)", re.ASCII)
+# 12/18/2026 or 18-12-2026. The order of day and month depends on the region.
+_REGIONAL_DATE = re.compile(r"\s*(\d{1,2})[/-](\d{1,2})[/-](\d{4}),? +(\d{1,2})(?=:)", re.ASCII)
+_TWELVE_HOUR = re.compile(r"(?<=[T ])(0?[1-9]|1[0-2])(:[\d:.,]+)\s?([AP])M\b", re.IGNORECASE)
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _DATE_WITH_SECONDS = re.compile(r"\d{4}-?\d\d-?\d\d[T ]\d\d:?\d\d:?\d\d", re.ASCII)
 
@@ -122,6 +125,14 @@ class TimeParser:
         self._unit = unit
         self._are_dates: bool | None = None
         self._have_zones: bool | None = None
+        self._is_day_first: bool | None = None
+
+    def infer_date_order(self, texts: Iterable[str]) -> None:
+        """Infer the order of day and month from the first date in `texts` that has a day after the 12th."""
+        for match in filter(None, map(_REGIONAL_DATE.match, texts)):
+            if max(int(match[1]), int(match[2])) > len(_MONTHS):
+                self._is_day_first = int(match[1]) > len(_MONTHS)
+                return
 
     def parse(self, text: str) -> float:
         """Parse a date as Unix time, or a number in the file's own unit. Raises `ValueError` if `text` is invalid."""
@@ -165,24 +176,53 @@ class TimeParser:
             )
         return times
 
+    def _reorder_date(self, text: str) -> str:
+        """Rewrite a regional date with the year first. Raises `AmbiguousValue` if its order is unclear."""
+        if (match := _REGIONAL_DATE.match(text)) is None:
+            return text
+        if self._is_day_first is None:
+            self.infer_date_order([text])
+        day, month = map(int, match.group(1, 2) if self._is_day_first else match.group(2, 1))
+        if self._is_day_first is None and day != month:
+            raise AmbiguousValue(
+                f"time {text[:80]!r} may start with the day or the month, and no other date settles it. Use YYYY-MM-DD."
+            )
+        if day <= len(_MONTHS) < month:
+            first = "day" if self._is_day_first else "month"
+            raise AmbiguousValue(
+                f"time {text[:80]!r} conflicts with dates that start with the {first}. Use YYYY-MM-DD."
+            )
+        return f"{match[3]}-{month:02}-{day:02}T{match[4]:0>2}{text[match.end() :]}"
+
     def _parse_date(self, text: str) -> float:
         """Parse a date and time as Unix time, assuming UTC if it has no time zone."""
+        iso = self._reorder_date(_TWELVE_HOUR.sub(_to_24_hours, text))
         try:
             try:
-                date = datetime.fromisoformat(text)
+                date = datetime.fromisoformat(iso)
             except ValueError:
-                date = datetime.fromisoformat(text := _to_iso_8601(text))
+                date = datetime.fromisoformat(iso := _to_iso_8601(iso))
         except ValueError:
             raise ValueError(
                 f"time {text[:80]!r} is not a number of seconds, or a date such as 2026-12-18T09:00:00Z"
             ) from None
-        if not _DATE_WITH_SECONDS.match(text):
+        if not _DATE_WITH_SECONDS.match(iso):
             raise AmbiguousValue(f"time {text!r} has no seconds. Format the column with seconds before exporting it.")
         has_zone = date.tzinfo is not None
         if self._have_zones not in (None, has_zone):
             raise AmbiguousValue(f"time {text!r}: either all times or none must have a time zone")
         self._have_zones = has_zone
         return (date if has_zone else date.replace(tzinfo=timezone.utc)).timestamp()
+
+
+def has_regional_date(text: str) -> bool:
+    """Return whether `text` starts with a date whose order of day and month must be inferred."""
+    return _REGIONAL_DATE.match(text) is not None
+
+
+def _to_24_hours(match: re.Match[str]) -> str:
+    hour = int(match[1]) % 12 + (12 if match[3].upper() == "P" else 0)
+    return f"{hour:02}{match[2]}"
 
 
 def _to_iso_8601(text: str) -> str:

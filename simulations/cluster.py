@@ -6,12 +6,8 @@ import asyncio
 import random
 from array import array
 from collections.abc import Callable, Sequence
-from hashlib import sha256
 from types import TracebackType
 from typing import Any
-
-import numpy as np
-from numpy.typing import NDArray
 
 from ..common.discovery.interfaces import LocalAddresses
 from ..common.network.base import Address
@@ -26,14 +22,14 @@ from ..node.store.tier import Cloud, DiskTier
 from ..node.validity.write_log import WriteLog
 from ..protocol import payload as payloads
 from ..protocol.conversion import Conversion
-from ..protocol.errors import UndecodableImage
 from ..protocol.fingerprints import fingerprint
-from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from ..protocol.keys import FeatureKey, digest_of
 from ..protocol.messages import ABORT, IMAGES, ORDERED, PAYLOAD_2
 from ..protocol.payload import Payload
 from .machines.discovery import InMemoryDiscovery, Lan
 from .machines.links import LINKS, Link
-from .machines.modeled import Description, DeviceEncoder
+from .machines.modeled import ModeledEncoder as ModeledEncoder
+from .machines.modeled import SimulatedEncoder
 from .machines.network import InMemoryNetwork
 from .machines.virtual_time import hour_of_the_day
 
@@ -43,45 +39,6 @@ EPOCH_S = 1_800_000_000  # The Unix time at which virtual time starts.
 # connects, which took 8.1 s to simulate instead of 5.2 s.
 SIMULTANEOUS_STARTS_MAX = 32
 START_GAP_S = 0.05
-
-
-class ModeledEncoder:
-    """A fake local encoder that sleeps for `encode_s` and returns features that depend only on the image."""
-
-    def __init__(self, encode_s: float = 0.06, tokens: int = 4, dim: int = 8, version: str = "1") -> None:
-        fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
-        self.known = Description(EncoderIdentity("modelled", version, fingerprint), (tokens, dim))
-        self.encoded: list[bytes] = []
-        self._encode_s = encode_s
-        self._shape = (tokens, dim)
-
-    @property
-    def status(self) -> dict[str, str]:
-        return {"state": "ready"}
-
-    @property
-    def is_finishing(self) -> bool:
-        """Always False, because cancellation takes effect immediately."""
-        return False
-
-    async def start(self) -> None:
-        """Do nothing: there is no model to load."""
-
-    async def describe(self) -> Description:
-        """Return the encoder's identity and output shape without waiting."""
-        return self.known
-
-    async def encode(self, image: bytes) -> NDArray[np.float32]:
-        """Return (tokens, dim) features seeded by the image's digest. Raises `UndecodableImage` if `image` is empty."""
-        if not image:
-            raise UndecodableImage("the image is empty")
-        await asyncio.sleep(self._encode_s)
-        self.encoded.append(image)
-        generator = np.random.default_rng(int.from_bytes(digest_of(image)[:8], "little"))
-        return generator.standard_normal(self._shape, dtype=np.float32)
-
-    async def close(self) -> None:
-        """Do nothing: there is no worker process."""
 
 
 class Cluster:
@@ -102,7 +59,7 @@ class Cluster:
         spares_disk: bool = False,
         disk: Callable[[int], DiskTier | None] = lambda index: None,
         cloud: Callable[[int], Cloud | None] = lambda index: None,
-        encoder: Callable[[int], ModeledEncoder | DeviceEncoder | None] = lambda index: ModeledEncoder(),
+        encoder: Callable[[int], SimulatedEncoder | None] = lambda index: ModeledEncoder(),
         link: Callable[[int], Link] = lambda index: LINKS["lan"],
         memory: Callable[[int], MemoryStore | None] = lambda index: None,
         pack: Callable[[int], Callable[..., Payload]] = lambda index: payloads.encode,
@@ -112,6 +69,7 @@ class Cluster:
         abilities: int = ABORT | PAYLOAD_2 | IMAGES,
         write_log: Callable[[int], WriteLog | None] = lambda index: None,
         can_move: bool = False,
+        standalone: bool = False,
         **settings: Any,
     ) -> None:
         """Configure a cluster of `size` nodes.
@@ -125,11 +83,12 @@ class Cluster:
             abilities: The peer protocol capabilities. The default omits compression, because virtual time does not
                 account for its CPU cost.
             can_move: Listen on all addresses, which `change_address` requires.
+            standalone: Disable discovery, so that every node runs alone.
             settings: Passed on to `Settings`.
         """
         self.network = InMemoryNetwork(seed=seed)
         self.nodes: list[Node] = []
-        self.encoders: list[ModeledEncoder | DeviceEncoder | None] = []
+        self.encoders: list[SimulatedEncoder | None] = []
         self.clock_errors_s: dict[int, float] = {}
         """How far the wall clock of each device is ahead."""
         self._size = size
@@ -151,6 +110,7 @@ class Cluster:
         self._write_log = write_log
         self._settings = settings
         self._can_move = can_move
+        self._standalone = standalone
         self._lan = Lan()
         self._rng = random.Random(f"{seed}:cluster")
         self._boots = 0
@@ -162,7 +122,8 @@ class Cluster:
             await self.join(node_id=self._ids[index] if index < len(self._ids) else None)
             if index >= SIMULTANEOUS_STARTS_MAX:
                 await asyncio.sleep(START_GAP_S)
-        await self.wait_until(self.membership_converged)
+        if not self._standalone:
+            await self.wait_until(self.membership_converged)
         return self
 
     async def __aexit__(
@@ -246,7 +207,7 @@ class Cluster:
             Machine(
                 network=host,
                 own_addresses=lambda: LocalAddresses((host.address,), frozenset((host.address,))),
-                discovery=InMemoryDiscovery(self._lan, host) if discovery else None,
+                discovery=InMemoryDiscovery(self._lan, host) if discovery and not self._standalone else None,
                 encoder=self.encoders[index],
                 seed=str(self._seed),
                 hour=hour_of_the_day,

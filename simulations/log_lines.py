@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from ..client.images.files import has_image_extension
@@ -47,12 +48,19 @@ def parse_json_lines(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, obje
         yield number, parsed
 
 
-def parse_access_log(lines: Iterable[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Yield the line number and the `ACCESS_LOG_COLUMNS` values of each successful GET of an image."""
+def parse_access_log(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
+    """Yield the line number and the `ACCESS_LOG_COLUMNS` values of each successful GET of an image.
+
+    All other lines that are not blank are counted in `skipped`, by reason.
+    """
     for number, line in enumerate(lines, 1):
-        match = _ACCESS_LOG_LINE.match(line)
-        if match is None or match["method"] != "GET" or match["status"] not in _VIEWED_STATUSES:
-            continue
-        if has_image_extension(match["url"].partition("?")[0]):
+        if (match := _ACCESS_LOG_LINE.match(line)) is None:
+            if line.strip():
+                skipped["not in access log format"] += 1
+        elif match["method"] != "GET" or match["status"] not in _VIEWED_STATUSES:
+            skipped["not a successful GET"] += 1
+        elif not has_image_extension(match["url"].partition("?")[0]):
+            skipped["not an image URL"] += 1
+        else:
             size = match["bytes"] if match["status"] == "200" else ""
             yield number, (match["time"], match["device"], match["url"], "" if size in ("0", "-") else size)

@@ -44,7 +44,6 @@ class Scenario:
     """Parameters of the workload."""
     devices: int = 8
     hours: float = 24.0
-    """The duration of the workload. A log may end earlier."""
     seed: int = 1
     device: str = "rpi5"
     device_numbers: Mapping[str, float] = field(default_factory=dict)
@@ -59,7 +58,7 @@ class Scenario:
     uplink: str = "wan"
     """The site's connection to the cloud."""
     cloud: bool = False
-    """Whether the nodes have a cloud tier. The cloud inference baseline is reported either way."""
+    """Whether the nodes have a cloud tier. Reports compare both, and break down the one chosen here."""
     memory_bytes: int = 0
     """The memory tier's capacity per device. 0 selects the profile's default."""
     disk_bytes: int = 0
@@ -69,6 +68,10 @@ class Scenario:
     image_bytes: int = 120_000
     """The upload size of an image, unless a log provides it. The default is a 640 × 480 JPEG."""
     faults: tuple[str, ...] = ()
+    standalone: bool = False
+    """Whether the nodes never meet, which leaves each device with a local cache."""
+    explicit: frozenset[str] = field(default=frozenset(), compare=False)
+    """The settings that came from a file or a flag. A log does not override these."""
 
     def validate(self) -> Scenario:
         """Validate the scenario and return it. Raises `InvalidValue` for the first invalid setting."""
@@ -221,9 +224,9 @@ def apply_overrides(scenario: Scenario, overrides: Mapping[str, Any]) -> Scenari
         elif key == "device":
             table = value if isinstance(value, Mapping) else {"kind": value}
             parsed["device"] = _parse_name(key, table.get("kind", scenario.device))
-            parsed["device_numbers"] = {
-                name: _parse_float(name, setting) for name, setting in table.items() if name != "kind"
-            }
+            inherited = {} if "kind" in table else scenario.device_numbers
+            numbers = {name: _parse_float(name, setting) for name, setting in table.items() if name != "kind"}
+            parsed["device_numbers"] = {**inherited, **numbers}
         elif key in ("overlap", *_workload_parameter_names(parsed.get("workload", scenario.workload))):
             parameters[key] = value
         elif key in _PARSERS:
@@ -233,7 +236,7 @@ def apply_overrides(scenario: Scenario, overrides: Mapping[str, Any]) -> Scenari
             raise InvalidValue(
                 f"{key}: unknown setting; choose from {', '.join(sorted(_SETTINGS))}{suggest_closest(key, _SETTINGS)}"
             )
-    return replace(scenario, parameters=parameters, **parsed).validate()
+    return replace(scenario, parameters=parameters, explicit=scenario.explicit.union(overrides), **parsed).validate()
 
 
 def _load_scenario_file(path: Path) -> Scenario:

@@ -8,6 +8,7 @@ import importlib
 import itertools
 import re
 import zlib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
@@ -17,7 +18,7 @@ from ..common.extras import install_command
 from ..common.text_files import choose_error_handler, detect_encoding
 from ..protocol.errors import InvalidValue
 from . import log_lines
-from .cells import UNITS, NumberParser, TimeParser, is_time
+from .cells import UNITS, NumberParser, TimeParser, has_regional_date, is_time
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_LINES = 50
@@ -64,6 +65,7 @@ class TableReader:
         self.times = TimeParser(self.numbers)
         self.first_line = 0
         """The line number of the first data row, once it has been read."""
+        self._skipped: Counter[str] = Counter()
         self._required = len(required)
         self._expected_columns = ",".join(required) + "".join(f"[,{name}]" for name in optional)
 
@@ -76,13 +78,23 @@ class TableReader:
             InvalidValue: If the file is unreadable or malformed. The message includes the file and line.
         """
         try:
-            rows = self._read_parquet() if self.path.name.lower().endswith(".parquet") else self._read_text()
+            rows = self._read()
             for first in rows:
                 self.first_line = first[0]
+                if has_regional_date(first[1][0]):
+                    lookahead = TableReader(self.path, self.names[: self._required], self.names[self._required :])
+                    self.times.infer_date_order(cells[0] for _, cells in lookahead._read())
                 yield first
                 yield from rows
         except (OSError, EOFError, zlib.error) as error:
             raise InvalidValue(f"{self.path}: {getattr(error, 'strerror', None) or error}") from error
+
+    def warnings(self) -> list[str]:
+        """Describe the lines that `rows` has skipped."""
+        return [f"skipped {count:,} of the log's lines: {reason}" for reason, count in self._skipped.items()]
+
+    def _read(self) -> Iterator[Row]:
+        return self._read_parquet() if self.path.name.lower().endswith(".parquet") else self._read_text()
 
     def _read_text(self) -> Iterator[Row]:
         """Yield the rows of a plain or gzipped text file. The format is detected from the content, not the name."""
@@ -104,7 +116,7 @@ class TableReader:
             else:
                 yield from self._read_csv(file, head)
 
-    # -- JSON Lines and access logs - ------------------------------------------------------------------------------
+    # -- JSON Lines and access logs --------------------------------------------------------------------------------
 
     def _read_json(self, file: TextIO) -> Iterator[Row]:
         """Yield rows from JSON Lines. Objects that lack a required column are skipped as unrelated log events."""
@@ -119,6 +131,8 @@ class TableReader:
                     pickers[keys] = itemgetter(*indices) if is_request else None
                 if (pick := pickers[keys]) is not None:
                     yield line, ["" if cell is None else str(cell) for cell in pick((*event.values(), None))]
+                else:
+                    self._skipped["a required field is missing"] += 1
         except ValueError as error:
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}, {error}") from None
         if pickers and not any(pickers.values()):
@@ -127,7 +141,7 @@ class TableReader:
     def _read_access_log(self, file: TextIO) -> Iterator[Row]:
         pick, line = itemgetter(*self._match_columns(log_lines.ACCESS_LOG_COLUMNS)), 0
         self._configure_parsers(",", "")
-        for line, cells in log_lines.parse_access_log(file):
+        for line, cells in log_lines.parse_access_log(file, self._skipped):
             yield line, pick((*cells, ""))
         if not line:
             raise InvalidValue(f"{self.path}: no image requests found; expected URLs that end in .jpg, .png or similar")
@@ -219,6 +233,8 @@ class TableReader:
         """
         header: list[str] = []
         while reader.line_num < header_line:
+            if _has_text(header):
+                self._skipped["above the header"] += 1
             header = next(reader)
         width = len(header) or len(self.names)
         first, width_min = indices[0], max(indices[: self._required]) + 1

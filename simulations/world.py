@@ -7,8 +7,6 @@ import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 
@@ -32,9 +30,8 @@ from .machines.modeled import WAITING_IMAGES_MAX, BodyPool, CompactMemoryStore, 
 from .machines.network import Host
 from .machines.process_memory import freeze_heap, reduce_gc_frequency, use_mmap_for_buffers
 from .record import Meter, Outcome, RunRecord
+from .replay import load_requests
 from .scenario import Scenario
-from .workloads.catalog import create_workload
-from .workloads.log import read_log
 from .workloads.requests import HOUR_S, Requests
 
 # A request counts as hung after this long, not including encoding. A get with an image waits for peers for a fraction
@@ -43,6 +40,7 @@ DEADLINE_S = 4.0
 CONVERGENCE_TIMEOUT_S = 90.0
 # Each device has one local client. This is the stream ID that the HTTP API would give it (see `docs/eviction.md`).
 CLIENT_STREAM = "127.0.0.1"
+PROGRESS_NODE_SECONDS = 2000.0
 
 
 class InvariantViolation(EdgeCacheError):
@@ -76,6 +74,11 @@ def simulate(
         return virtual_time.run(world.run())
 
 
+def estimate_cpu_s(nodes: int, duration_s: float, requests: int) -> float:
+    """Estimate the cost of a run. On an AMD EPYC, an idle node takes about 0.1 ms per second and a request 2 ms."""
+    return nodes * duration_s * 1e-4 + requests * 2e-3
+
+
 @contextmanager
 def _suppress_logging() -> Iterator[None]:
     """Suppress the nodes' log messages, since failures are injected on purpose."""
@@ -86,18 +89,6 @@ def _suppress_logging() -> Iterator[None]:
         yield
     finally:
         logger.setLevel(before)
-
-
-def load_requests(scenario: Scenario) -> Requests:
-    """Generate the scenario's synthetic requests, or read them from its log."""
-    if not scenario.is_log:
-        generator = create_workload(scenario.workload, scenario.parameters)
-        return generator.requests(scenario.devices, scenario.hours, np.random.default_rng([scenario.seed, 1]))
-    recorded = read_log(Path(scenario.workload))
-    is_within = recorded.times < scenario.hours * HOUR_S
-    # If the log has more devices than the scenario, map several of them to each node.
-    device_ids = recorded.devices[is_within] % scenario.devices
-    return replace(recorded, times=recorded.times[is_within], devices=device_ids, images=recorded.images[is_within])
 
 
 class World:
@@ -141,6 +132,7 @@ class World:
             cloud=lambda index: self._create_cloud_tier(index) if scenario.cloud else None,
             pack=lambda index: self._model(self._versions[index]).pack,
             delegate=DelegationPolicy.ALWAYS if scenario.helper else DelegationPolicy.NEVER,
+            standalone=scenario.standalone,
         )
         # A simulated image is just its digest. Pad it to a realistic size if it may be sent to the helper.
         self._image_padding = bytes(max(0, scenario.image_bytes - DIGEST_BYTES)) if scenario.helper else b""
@@ -149,7 +141,7 @@ class World:
         self._keys: dict[tuple[int, str], FeatureKey] = {}
         self._violation: InvariantViolation | None = None
         self._started_at = 0.0
-        self._done = 0
+        self._sent = 0
         self._encoded_before = [0] * self.devices
 
     # -- the run ------------------------------------------------------------------------------------------------
@@ -164,12 +156,14 @@ class World:
             self._progress(0.0, f"{self.devices} devices connected")
             faults = [asyncio.ensure_future(FAULTS[name](self)) for name in self._scenario.faults]
             sampler = asyncio.ensure_future(self._read_meter_hourly())
+            ticker = asyncio.ensure_future(self._report_idle_progress())
             await self._send_requests()
+            ticker.cancel()
             self._progress(1.0, "all requests completed")
             await asyncio.sleep(max(0.0, self.minutes * 60 - self._elapsed_s() if faults else 0.0))
             sampler.cancel()
             await self._stop_faults(faults)
-            if faults:
+            if faults and not self._scenario.standalone:
                 await self._check_convergence()
             self._record_totals()
         return self.record
@@ -186,8 +180,9 @@ class World:
             if self._violation is not None:
                 raise self._violation
             in_flight.start(self._send_request(index))
+            self._sent += 1
             if index % 256 == 0:
-                self._progress(at / times[-1] if times[-1] else 1.0, f"{at / HOUR_S:.1f} h, {index:,} requests")
+                self._report_progress()
         while in_flight:
             await asyncio.wait(tuple(in_flight))
         if self._violation is not None:
@@ -224,6 +219,17 @@ class World:
             self._record_violation(f"device {device} waited {elapsed_s:.2f} s for a response")
         self.record.outcomes[index] = outcome
         self.record.latencies[index] = elapsed_s + self._device.answer_s
+
+    async def _report_idle_progress(self) -> None:
+        """Keep the progress display moving through gaps in the workload."""
+        while True:
+            await asyncio.sleep(PROGRESS_NODE_SECONDS / self.devices)
+            self._report_progress()
+
+    def _report_progress(self) -> None:
+        done = estimate_cpu_s(self.devices, self._elapsed_s(), self._sent)
+        total = estimate_cpu_s(self.devices, float(self._requests.times[-1]), len(self._requests))
+        self._progress(min(1.0, done / total), f"{self._elapsed_s() / HOUR_S:.1f} h, {self._sent:,} requests")
 
     async def _read_meter_hourly(self) -> None:
         while True:
@@ -342,7 +348,7 @@ class World:
                 f"{message}, {self._elapsed_s():.3f} s after the start (--seed {seed})"
             )
 
-    # -- fault injection -- --------------------------------------------------------------------------------------
+    # -- fault injection -----------------------------------------------------------------------------------------
 
     async def wait(self, *, minutes: float) -> None:
         """Sleep for `minutes` of virtual time."""
@@ -377,9 +383,10 @@ class World:
         self.cluster.encoders[device] = self._create_encoder(device)
 
     async def invalidate_all_but(self, version: str) -> None:
-        """Invalidate every encoder version except `version`, through a random node."""
-        device = await self.any_running_device()
-        await self.cluster.nodes[device].invalidate(self._model(version).identity.name, version)
+        """Invalidate every encoder version except `version`, through a random node or on every standalone node."""
+        chosen = await self.any_running_device()
+        for device in filter(self.cluster.is_running, range(self.devices) if self._scenario.standalone else [chosen]):
+            await self.cluster.nodes[device].invalidate(self._model(version).identity.name, version)
 
     def cut_into_halves(self) -> None:
         """Partition the devices into two random halves."""

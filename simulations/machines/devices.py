@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
+from typing import Any, Literal, NamedTuple
 
 from ...common.command_line import suggest_closest
 from ...protocol.errors import InvalidValue
@@ -15,13 +16,27 @@ _MB, _GIB = 10**6, 1024**3
 # × 768 image into five crops, which take 1,070 GFLOP according to its configuration. That is 31 times ViT-B/16, and its
 # timings below are scaled accordingly.
 MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
-    {"clip-b32": (50, 768), "vit-s16": (197, 384), "vit-b16": (197, 768), "smolvlm-256m": (320, 576)}
+    {
+        "clip-b32": (50, 768),
+        "vit-s16": (197, 384),
+        "vit-b16": (197, 768),
+        "smolvlm-256m": (320, 576),
+        "dinov2-small": (257, 384),
+        "siglip-base": (197, 768),
+    }
 )
+
+
+class Source(NamedTuple):
+    """Where a figure comes from. A figure that was scaled from other hardware or another model is an estimate."""
+
+    kind: Literal["measured", "published", "estimated"]
+    note: str
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceProfile:
-    """The performance figures of one type of device. `sources` cites the origin of each figure."""
+    """The performance figures of one type of device."""
 
     name: str
     encode_s: Mapping[str, float]
@@ -37,89 +52,184 @@ class DeviceProfile:
     """The latency of a memory hit over HTTP."""
     message_s: float
     """The CPU time to send or parse one peer message."""
-    sources: Mapping[str, str]
+    sources: Mapping[str, Source]
+    """The source of each model's inference time, and of "encode_watts", "answer_ms", "message_ms" and "disk"."""
+
+    def describe(self, model: str) -> dict[str, dict[str, Any]]:
+        """Return the value and source of each figure that a simulation of `model` uses."""
+        figures = {
+            "encode_ms": (self.encode_s[model] * 1000, model),
+            "encode_watts": (self.encode_watts, "encode_watts"),
+            "answer_ms": (self.answer_s * 1000, "answer_ms"),
+            "message_ms": (self.message_s * 1000, "message_ms"),
+            "disk_seek_ms": (self.disk_seek_s * 1000, "disk"),
+            "disk_read_mb_per_s": (self.disk_read_bytes_per_s / _MB, "disk"),
+            "disk_write_mb_per_s": (self.disk_write_bytes_per_s / _MB, "disk"),
+        }
+        return {
+            name: {"value": round(value, 6), **self.sources[key]._asdict()} for name, (value, key) in figures.items()
+        }
 
     def joules_per_encode(self, model: str) -> float:
         """Return the energy above idle that it takes to encode one image with `model`."""
         return self.encode_watts * self.encode_s[model]
 
 
-_LATENCY_SOURCE = (
-    "estimated: 0.37 ms over HTTP and 0.20 ms between two nodes were measured on an AMD EPYC (README), times {} for "
-    "its slower core"
-)
-_CORTEX_SOURCE = (
-    "estimated from 81 GFLOP/s: RT-DETR-R50, 136 GFLOP, runs at 0.6 images/s on a Raspberry Pi 5 with ONNX Runtime "
+_CORTEX_NOTE = (
+    "81 GFLOP/s: RT-DETR-R50, 136 GFLOP, runs at 0.6 images/s on a Raspberry Pi 5 with ONNX Runtime "
     "float32 (visionanalysis.org, 48 models on that board); ViT-B/16 is 35, ViT-S/16 9.2 and CLIP B/32 8.7 GFLOP"
 )
+_PRESETS_NOTE = (
+    "scaled from this device's ViT times: on one thread of an AMD EPYC, dinov2-small took 101 ms against 96 ms for "
+    "ViT-S/16, and siglip-base took 290 ms against 387 ms for ViT-B/16"
+)
+_MOBILECLIP = Source("published", "CLIP image encoders on an iPhone 12 Pro Max (MobileCLIP, arXiv 2311.17049)")
 
-DEVICES: Mapping[str, DeviceProfile] = MappingProxyType(
-    {
-        device.name: device
-        for device in (
-            DeviceProfile(
-                "rpi4", {"clip-b32": 0.250, "vit-s16": 0.260, "vit-b16": 0.990, "smolvlm-256m": 31.0}, 3.7, 1 * _GIB,
-                0.0010, 40 * _MB, 20 * _MB, 0.0019, 0.00025,
-                {
-                    "encode_s": _CORTEX_SOURCE + ", times 2.3, which is the ratio of their sysbench scores (zbotic.in)",
-                    "encode_watts": "estimated: 6.4 W loaded less 2.7 W idle, as reviews give them",
-                    "memory_bytes": "a quarter of 4 GiB",
-                    "disk": "estimated from the 50 MB/s of its microSD slot (UHS-I DDR50)",
-                    "answer_s, message_s": _LATENCY_SOURCE.format("5"),
-                },
-            ),
-            DeviceProfile(
-                "rpi5", {"clip-b32": 0.107, "vit-s16": 0.113, "vit-b16": 0.430, "smolvlm-256m": 13.3}, 5.5, 2 * _GIB,
-                0.0005, 90 * _MB, 40 * _MB, 0.0009, 0.00012,
-                {
-                    "encode_s": _CORTEX_SOURCE,
-                    "encode_watts": "estimated: 8.2 W loaded less 2.7 W idle, as reviews give them",
-                    "memory_bytes": "a quarter of 8 GiB",
-                    "disk": "estimated from the 104 MB/s of its microSD slot (UHS-I SDR104)",
-                    "answer_s, message_s": _LATENCY_SOURCE.format("2.5"),
-                },
-            ),
-            DeviceProfile(
-                "jetson-orin-nano",
-                {"clip-b32": 0.006, "vit-s16": 0.006, "vit-b16": 0.017, "smolvlm-256m": 0.47}, 8.0, 2 * _GIB,
-                0.0001, 1500 * _MB, 1000 * _MB, 0.0011, 0.00015,
-                {
-                    "encode_s": "estimated: NVIDIA's NanoOWL runs OWL-ViT B/32 at 768 × 768 (100 GFLOP) at 95 images/s "
-                    "on a Jetson AGX Orin, which has four times its GPU; 2 ms added for a batch of one",
-                    "encode_watts": "estimated: 15 W mode less 7 W idle",
-                    "memory_bytes": "a quarter of 8 GiB",
-                    "disk": "estimated: NVMe on PCIe 3.0 × 4",
-                    "answer_s, message_s": _LATENCY_SOURCE.format("3"),
-                },
-            ),
-            DeviceProfile(
-                "x86-mini-pc",
-                {"clip-b32": 0.050, "vit-s16": 0.048, "vit-b16": 0.194, "smolvlm-256m": 6.0}, 12.0, 4 * _GIB,
-                0.0001, 1500 * _MB, 1000 * _MB, 0.0006, 0.00008,
-                {
-                    "encode_s": "estimated: half of the 101, 96 and 387 ms that ONNX Runtime float32 took on one "
-                    "thread of an AMD EPYC, for the four slower cores of an Intel N100",
-                    "encode_watts": "estimated: 18 W loaded less 6 W idle",
-                    "memory_bytes": "a quarter of 16 GiB",
-                    "disk": "estimated: NVMe on PCIe 3.0 × 4",
-                    "answer_s, message_s": _LATENCY_SOURCE.format("1.6"),
-                },
-            ),
-            DeviceProfile(
-                "phone", {"clip-b32": 0.006, "vit-s16": 0.005, "vit-b16": 0.0115, "smolvlm-256m": 0.36}, 3.0, 1 * _GIB,
-                0.0002, 500 * _MB, 200 * _MB, 0.0008, 0.0001,
-                {
-                    "encode_s": "CLIP's image encoders on an iPhone 12 Pro Max: 5.9 ms (B/32) and 11.5 ms (B/16), "
-                    "MobileCLIP (arXiv 2311.17049); ViT-S/16 estimated from its FLOP",
-                    "encode_watts": "estimated",
-                    "memory_bytes": "a quarter of 4 GiB: the most that a phone app gets",
-                    "disk": "estimated: UFS 2",
-                    "answer_s, message_s": _LATENCY_SOURCE.format("2"),
-                },
-            ),
-        )
+
+def _estimates(
+    *, encode: str, watts: str, disk: str, slowdown: float, presets: str = _PRESETS_NOTE
+) -> dict[str, Source]:
+    """Return the sources of a profile whose figures are all estimates."""
+    notes = {
+        **dict.fromkeys(MODELS, encode),
+        **dict.fromkeys(("dinov2-small", "siglip-base"), presets),
+        "smolvlm-256m": "scaled from ViT-B/16 by operation count",
+        "encode_watts": watts,
+        "answer_ms": f"0.37 ms on a server core, times {slowdown:g}",
+        "message_ms": f"0.05 ms on a server core, times {slowdown:g}",
+        "disk": disk,
     }
-)  # fmt: skip
+    return {figure: Source("estimated", note) for figure, note in notes.items()}
+
+
+_PROFILES = (
+    DeviceProfile(
+        "rpi4",
+        encode_s={
+            "clip-b32": 0.25,
+            "vit-s16": 0.26,
+            "vit-b16": 0.99,
+            "smolvlm-256m": 31.0,
+            "dinov2-small": 0.274,
+            "siglip-base": 0.742,
+        },
+        encode_watts=3.7,
+        memory_bytes=1 * _GIB,
+        disk_seek_s=0.001,
+        disk_read_bytes_per_s=40 * _MB,
+        disk_write_bytes_per_s=20 * _MB,
+        answer_s=0.0019,
+        message_s=0.00025,
+        sources=_estimates(
+            encode=_CORTEX_NOTE + ", times 2.3, the ratio of the boards' sysbench scores (zbotic.in)",
+            watts="6.4 W loaded less 2.7 W idle, from reviews",
+            disk="a 50 MB/s microSD slot (UHS-I DDR50)",
+            slowdown=5,
+        ),
+    ),
+    DeviceProfile(
+        "rpi5",
+        encode_s={
+            "clip-b32": 0.107,
+            "vit-s16": 0.113,
+            "vit-b16": 0.43,
+            "smolvlm-256m": 13.3,
+            "dinov2-small": 0.119,
+            "siglip-base": 0.322,
+        },
+        encode_watts=5.5,
+        memory_bytes=2 * _GIB,
+        disk_seek_s=0.0005,
+        disk_read_bytes_per_s=90 * _MB,
+        disk_write_bytes_per_s=40 * _MB,
+        answer_s=0.0009,
+        message_s=0.00012,
+        sources=_estimates(
+            encode=_CORTEX_NOTE,
+            watts="8.2 W loaded less 2.7 W idle, from reviews",
+            disk="a 104 MB/s microSD slot (UHS-I SDR104)",
+            slowdown=2.5,
+        ),
+    ),
+    DeviceProfile(
+        "jetson-orin-nano",
+        encode_s={
+            "clip-b32": 0.006,
+            "vit-s16": 0.006,
+            "vit-b16": 0.017,
+            "smolvlm-256m": 0.47,
+            "dinov2-small": 0.119,
+            "siglip-base": 0.322,
+        },
+        encode_watts=8.0,
+        memory_bytes=2 * _GIB,
+        disk_seek_s=0.0001,
+        disk_read_bytes_per_s=1500 * _MB,
+        disk_write_bytes_per_s=1000 * _MB,
+        answer_s=0.0011,
+        message_s=0.00015,
+        sources=_estimates(
+            encode="on the GPU: NVIDIA's NanoOWL runs OWL-ViT B/32 at 768 × 768 (100 GFLOP) at 95 images/s "
+            "on a Jetson AGX Orin, which has four times the GPU; 2 ms added for a batch of one",
+            presets="presets run on the CPU, which is assumed to match a Raspberry Pi 5",
+            watts="15 W mode less 7 W idle",
+            disk="NVMe on PCIe 3.0 × 4",
+            slowdown=3,
+        ),
+    ),
+    DeviceProfile(
+        "x86-mini-pc",
+        encode_s={
+            "clip-b32": 0.05,
+            "vit-s16": 0.048,
+            "vit-b16": 0.194,
+            "smolvlm-256m": 6.0,
+            "dinov2-small": 0.051,
+            "siglip-base": 0.145,
+        },
+        encode_watts=12.0,
+        memory_bytes=4 * _GIB,
+        disk_seek_s=0.0001,
+        disk_read_bytes_per_s=1500 * _MB,
+        disk_write_bytes_per_s=1000 * _MB,
+        answer_s=0.0006,
+        message_s=8e-05,
+        sources=_estimates(
+            encode="half of the 101, 96 and 387 ms that ONNX Runtime float32 took on one "
+            "thread of an AMD EPYC, for the four slower cores of an Intel N100",
+            watts="18 W loaded less 6 W idle",
+            disk="NVMe on PCIe 3.0 × 4",
+            slowdown=1.6,
+        ),
+    ),
+    DeviceProfile(
+        "phone",
+        encode_s={
+            "clip-b32": 0.0059,
+            "vit-s16": 0.005,
+            "vit-b16": 0.0115,
+            "smolvlm-256m": 0.36,
+            "dinov2-small": 0.119,
+            "siglip-base": 0.322,
+        },
+        encode_watts=3.0,
+        memory_bytes=1 * _GIB,
+        disk_seek_s=0.0002,
+        disk_read_bytes_per_s=500 * _MB,
+        disk_write_bytes_per_s=200 * _MB,
+        answer_s=0.0008,
+        message_s=0.0001,
+        sources=_estimates(
+            encode="scaled from the published CLIP times by operation count",
+            presets="presets run on the CPU, which is assumed to match a Raspberry Pi 5",
+            watts="an assumption",
+            disk="UFS 2",
+            slowdown=2,
+        )
+        | {"clip-b32": _MOBILECLIP, "vit-b16": _MOBILECLIP},
+    ),
+)
+DEVICES: Mapping[str, DeviceProfile] = MappingProxyType({device.name: device for device in _PROFILES})
 
 
 def get_device_profile(name: str) -> DeviceProfile:
@@ -145,8 +255,10 @@ def apply_measurements(device: DeviceProfile, model: str, measurements: Mapping[
                 f"{name} = {value:g} of device {device.name}: expected more than 0, at most {MEASUREMENT_MAX:g}"
             )
     encode_s = measurements["encode_ms"] / 1000 if "encode_ms" in measurements else device.encode_s[model]
+    overridden = (model if name == "encode_ms" else name for name in measurements)
     return replace(
         device,
+        sources={**device.sources, **dict.fromkeys(overridden, Source("measured", "supplied by the user"))},
         encode_s={**device.encode_s, model: encode_s},
         encode_watts=measurements.get("encode_watts", device.encode_watts),
         answer_s=measurements.get("answer_ms", device.answer_s * 1000) / 1000,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -20,7 +21,7 @@ from numpy.typing import NDArray
 from ...node.eviction.policy import NO_HINTS, EvictionHints, EvictionPolicy
 from ...node.store.memory.memory_store import MemoryStore
 from ...protocol import payload as payloads
-from ...protocol.errors import EncoderUnavailable
+from ...protocol.errors import EncoderUnavailable, UndecodableImage
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Codec, Label, Payload, read_label
 from ...protocol.quantization import CODE_MAX
@@ -38,12 +39,16 @@ class Description:
     shape: tuple[int, int]
 
 
+def _describe_model(tokens: int, dim: int, version: str, name: str = "modelled") -> Description:
+    fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
+    return Description(EncoderIdentity(name, version, fingerprint), (tokens, dim))
+
+
 class FeatureModel:
     """Generates (tokens, dim) features that depend only on the image digest and the encoder version."""
 
     def __init__(self, tokens: int, dim: int, *, name: str = "modelled", version: str = "1") -> None:
-        fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
-        self.description = Description(EncoderIdentity(name, version, fingerprint), (tokens, dim))
+        self.description = _describe_model(tokens, dim, version, name)
         # A token of integers whose maximum is 127 quantizes to the same INT8 codes at any scale, so all images share
         # the codes. Like real features, they are incompressible by LZ4.
         codes = np.random.default_rng(1).integers(-CODE_MAX, CODE_MAX + 1, (tokens, dim)).astype(np.float32)
@@ -168,7 +173,56 @@ class CompactMemoryStore(MemoryStore):
         )
 
 
-class DeviceEncoder:
+class SimulatedEncoder(ABC):
+    """A node's local encoder that has no model to load and no worker process."""
+
+    def __init__(self, description: Description, encode_s: float) -> None:
+        self.known = description
+        self.encode_s = encode_s
+        self.encoded: list[bytes] = []
+        """The image, or its digest, of each completed encode."""
+
+    @property
+    def status(self) -> dict[str, str]:
+        return {"state": "ready"}
+
+    @property
+    def is_finishing(self) -> bool:
+        """Always False, because cancellation is immediate, as it is between the operations of a torch model."""
+        return False
+
+    async def start(self) -> None:  # noqa: B027
+        """Do nothing: there is no model to load."""
+
+    async def describe(self) -> Description:
+        """Return the encoder's identity and output shape without waiting."""
+        return self.known
+
+    @abstractmethod
+    async def encode(self, image: bytes) -> NDArray[np.float32]:
+        """Return the (tokens, dim) features of `image`."""
+
+    async def close(self) -> None:  # noqa: B027
+        """Do nothing: there is no worker process."""
+
+
+class ModeledEncoder(SimulatedEncoder):
+    """An encoder without a queue that sleeps for `encode_s` and returns features that depend only on the image."""
+
+    def __init__(self, encode_s: float = 0.06, tokens: int = 4, dim: int = 8, version: str = "1") -> None:
+        super().__init__(_describe_model(tokens, dim, version), encode_s)
+
+    async def encode(self, image: bytes) -> NDArray[np.float32]:
+        """Return (tokens, dim) features seeded by the image's digest. Raises `UndecodableImage` if `image` is empty."""
+        if not image:
+            raise UndecodableImage("the image is empty")
+        await asyncio.sleep(self.encode_s)
+        self.encoded.append(image)
+        generator = np.random.default_rng(int.from_bytes(digest_of(image)[:8], "little"))
+        return generator.standard_normal(self.known.shape, dtype=np.float32)
+
+
+class DeviceEncoder(SimulatedEncoder):
     """A simulated local encoder that processes a bounded queue of images serially, taking `encode_s` for each."""
 
     def __init__(
@@ -185,34 +239,12 @@ class DeviceEncoder:
             digest: Computes an image's digest. Simulations use the digest itself as the image.
             is_packed_later: Return a placeholder array, because the caller uses `FeatureModel.pack`.
         """
+        super().__init__(model.description, encode_s)
         self.model = model
         self._is_packed_later = is_packed_later
-        self.encode_s = encode_s
-        self.encoded: list[bytes] = []  # Image digests.
         self._digest = digest
         self._lock = asyncio.Lock()
         self._waiting = 0
-
-    @property
-    def known(self) -> Description:
-        """The encoder's identity and output shape."""
-        return self.model.description
-
-    @property
-    def status(self) -> dict[str, str]:
-        return {"state": "ready"}
-
-    @property
-    def is_finishing(self) -> bool:
-        """Always False, because cancellation is immediate, as it is between the operations of a torch model."""
-        return False
-
-    async def start(self) -> None:
-        """Do nothing: there is no model to load."""
-
-    async def describe(self) -> Description:
-        """Return the encoder's identity and output shape without waiting."""
-        return self.known
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
         """Return the (tokens, dim) features of `image`. Raises `EncoderUnavailable` if the queue is full."""
@@ -226,6 +258,3 @@ class DeviceEncoder:
             self._waiting -= 1
         self.encoded.append(self._digest(image))
         return self.model.placeholder if self._is_packed_later else self.model.array(self._digest(image))
-
-    async def close(self) -> None:
-        """Do nothing: there is no worker process."""

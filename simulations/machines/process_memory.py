@@ -51,8 +51,7 @@ def reduce_gc_frequency() -> Iterator[None]:
 def freeze_heap() -> None:
     """Exclude all existing objects from garbage collection and ask Linux to back them with 2 MB pages.
 
-    Every simulated second touches the state of every node, so address translation is a large part of the run time. See
-    docs/simulations.md for measurements.
+    Every simulated second touches the state of every node, so address translation is a large part of the run time.
     """
     gc.freeze()
     gc.set_threshold(*gc.get_threshold()[:2], _FULL_GC_INTERVAL)

@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import fmean
 
 from ...common.columns import format_columns
+from ...common.escaping import escape_controls
 from ..outputs import require_matplotlib
 from .policies import POLICY_FACTORIES, Result
 
@@ -31,13 +32,13 @@ def format_table(results: Sequence[Result]) -> str:
     policies = list(dict.fromkeys(result.policy for result in results))
     cells: dict[str, dict[str, float]] = {}
     for result in results:
-        cell = f"{result.trace} {result.size_fraction * 100:.3g} %"
+        cell = f"{escape_controls(result.trace)} {result.size_fraction * 100:.3g} %"
         cells.setdefault(cell, {})[result.policy] = result.hit_ratio
     rows = [[cell, *(_format_ratio(hit_ratios[policy]) for policy in policies)] for cell, hit_ratios in cells.items()]
     rows.append(["mean", *(_format_ratio(fmean(row[policy] for row in cells.values())) for policy in policies)])
     if "belady" in policies and all(row["belady"] for row in cells.values()):
         shares = (fmean(row[policy] / row["belady"] for row in cells.values()) for policy in policies)
-        rows.append(["mean of Belady's", *(_format_ratio(share) for share in shares)])
+        rows.append(["relative to Belady", *(_format_ratio(share) for share in shares)])
     return "\n".join(format_columns([["", *policies], *rows], numeric=True))
 
 
@@ -57,9 +58,9 @@ def plot(results: Sequence[Result], path: Path) -> None:
             points = sorted((r.size_fraction, r.hit_ratio) for r in results if (r.trace, r.policy) == (trace, policy))
             style = {"color": COLORS[policy], "linestyle": "--" if policy == "belady" else "-"}
             axis.plot(*zip(*points, strict=True), marker="o", markersize=3, linewidth=1.2, label=policy, **style)
-        axis.set_title(trace)
+        axis.set_title(escape_controls(trace), parse_math=False)
         axis.set_xscale("log")
-        axis.set_xlabel("size, share of all requested entries")
+        axis.set_xlabel("cache size, relative to the footprint")
         axis.set_ylabel("hit ratio")
         axis.grid(alpha=0.3)
         ticks = sorted({result.size_fraction for result in results})

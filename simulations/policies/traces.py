@@ -25,6 +25,7 @@ class Trace:
     name: str
     keys: list[int]
     sizes: list[int]
+    warnings: tuple[str, ...] = ()
 
 
 def read(path: Path) -> Trace:
@@ -69,7 +70,7 @@ def _read_table(name: str, path: Path) -> Trace:
             raise InvalidValue(f"{path}, line {line}: {error}") from None
         keys.append(key_id)
     order = np.argsort(np.array(times, np.float64), kind="stable")
-    return Trace(name, np.array(keys, np.int64)[order].tolist(), sizes)
+    return Trace(name, np.array(keys, np.int64)[order].tolist(), sizes, tuple(table.warnings()))
 
 
 def _parse_key(cell: str) -> str:

@@ -18,28 +18,29 @@ from .costs import CLOUD, round_significant
 
 TIERS = ("memory", "disk", "peer", "cloud", "encoder")
 PERCENTILES = (50, 95, 99)
+WARMUP_FRACTION = 0.25
 
 
 def summarize(record: RunRecord) -> dict[str, Any]:
     """Return the statistics of a run as a JSON-serializable dict. Equal records serialize to identical bytes."""
     scenario = record.scenario
     sent = record.outcomes != Outcome.DOWN
-    outcomes, latencies, times = record.outcomes[sent], record.latencies[sent], record.requests.times[sent]
+    outcomes, latencies = record.outcomes[sent], record.latencies[sent]
     devices = record.requests.devices[sent]
-    served = outcomes <= Outcome.ENCODER
-    warm = times >= 0.25 * times[-1] if len(times) else np.zeros(0, bool)
+    totals = summarize_totals(record)
     encoding, in_cloud = always_encode_latencies(record), cloud_only_latencies(record)
     images_up, features_down = int(image_sizes(record)[sent].sum()), len(outcomes) * entry_bytes(scenario.model)
     return {
         "scenario": describe_scenario(scenario),
-        **_summarize_requests(record, sent, record.meters[-1]),
+        "warnings": list(record.requests.warnings),
+        "device_figures": scenario.profile.describe(scenario.model),
+        "helper_figures": scenario.profile_of(scenario.devices).describe(scenario.model) if scenario.helper else None,
+        **totals,
         "not_asked": int((~sent).sum()),
         "unique_images": len(np.unique(record.requests.images[sent])),
-        "hit_rate_warm": _fraction_true(outcomes[warm] < Outcome.ENCODER),
-        "local_hit_rate_warm": _fraction_true(outcomes[warm] <= Outcome.DISK),
+        **best_hit_rates(record.requests.times[sent], record.requests.images[sent]),
         "latency_ms": {
-            **_latency_stats(latencies[served]),
-            "warm": _latency_stats(latencies[served & warm]),
+            **totals["latency_ms"],
             **{tier: _latency_stats(latencies[outcomes == number]) for number, tier in enumerate(TIERS)},
         },
         "without_cache": {
@@ -58,7 +59,7 @@ def summarize(record: RunRecord) -> dict[str, Any]:
         "by_hour": _summarize_by_hour(record),
         "by_device": [
             {
-                "device": f"n{device}",
+                "device": record.requests.device_name(device),
                 **count_by_tier(outcomes[devices == device]),
                 "encodes": int(record.encodes[device]),
                 "bytes_sent": int(record.bytes_sent[device]),
@@ -67,6 +68,34 @@ def summarize(record: RunRecord) -> dict[str, Any]:
             for device in range(scenario.nodes)
         ],
     }
+
+
+def summarize_totals(record: RunRecord) -> dict[str, Any]:
+    """Return the hit rates, latency and resource usage of a whole run."""
+    sent = np.flatnonzero(record.outcomes != Outcome.DOWN)
+    warm = sent[_is_warm(record.requests.times[sent])]
+    outcomes = record.outcomes[warm]
+    totals = _summarize_requests(record, sent, record.meters[-1])
+    totals["latency_ms"]["warm"] = _latency_stats(record.latencies[warm[outcomes <= Outcome.ENCODER]])
+    return {
+        **totals,
+        "hit_rate_warm": _fraction_true(outcomes < Outcome.ENCODER),
+        "local_hit_rate_warm": _fraction_true(outcomes <= Outcome.DISK),
+    }
+
+
+def best_hit_rates(times: NDArray[np.float64], images: NDArray[np.int64]) -> dict[str, float | None]:
+    """Return the hit rates of an unbounded shared cache, which misses only the first request for each image."""
+    is_repeat = np.ones(len(images), bool)
+    is_repeat[np.unique(images, return_index=True)[1]] = False
+    return {
+        "best_hit_rate": _fraction_true(is_repeat),
+        "best_hit_rate_warm": _fraction_true(is_repeat[_is_warm(times)]),
+    }
+
+
+def _is_warm(times: NDArray[np.float64]) -> NDArray[np.bool_]:
+    return times >= WARMUP_FRACTION * float(times.max(initial=0.0))
 
 
 def describe_scenario(scenario: Scenario) -> dict[str, Any]:
@@ -153,26 +182,27 @@ def _summarize_by_hour(record: RunRecord) -> list[dict[str, Any]]:
     rows = []
     baselines = {"always_encode": always_encode_latencies(record), "cloud_only": cloud_only_latencies(record)}
     for hour in range(last + 1):
-        mask = (hours == hour) & (record.outcomes != Outcome.DOWN)
+        start, end = np.searchsorted(hours, (hour, hour + 1))
+        sent = start + np.flatnonzero(record.outcomes[start:end] != Outcome.DOWN)
         meter = record.meters[hour] if hour < min(last, len(record.meters)) else record.meters[-1]
         usage = meter.since(before)
         before = meter
         rows.append(
             {
                 "hour": hour,
-                **_summarize_requests(record, mask, usage),
+                **_summarize_requests(record, sent, usage),
                 "without_cache": {
-                    name: {"latency_ms": _latency_stats(values[mask])} for name, values in baselines.items()
+                    name: {"latency_ms": _latency_stats(values[sent])} for name, values in baselines.items()
                 },
             }
         )
     return rows
 
 
-def _summarize_requests(record: RunRecord, mask: NDArray[np.bool_], meter: Meter) -> dict[str, Any]:
-    """Return the statistics for the requests selected by `mask` and the usage in `meter`."""
-    outcomes = record.outcomes[mask]
-    served = mask & (record.outcomes <= Outcome.ENCODER)
+def _summarize_requests(record: RunRecord, indices: NDArray[np.intp], meter: Meter) -> dict[str, Any]:
+    """Return the statistics for the requests at `indices` and the usage in `meter`."""
+    outcomes = record.outcomes[indices]
+    served = indices[outcomes <= Outcome.ENCODER]
     return {
         "requests": len(outcomes),
         "failed": int((outcomes == Outcome.FAILED).sum()),
@@ -180,7 +210,7 @@ def _summarize_requests(record: RunRecord, mask: NDArray[np.bool_], meter: Meter
         "hit_rate": _fraction_true(outcomes < Outcome.ENCODER),
         "latency_ms": _latency_stats(record.latencies[served]),
         "encodes": meter.encodes,
-        "encodes_saved": int(served.sum()) - meter.encodes,
+        "encodes_saved": len(served) - meter.encodes,
         "bytes": {"lan": meter.lan_sent, "uplink_up": meter.uplink_up, "uplink_down": meter.uplink_down},
         **costs.estimate_with_cache(record.scenario, meter),
     }

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from ...common.columns import format_columns
+from ...common.escaping import escape_controls
+from ..processes import Progress, ignore_progress, scale_progress
+from ..replay import load_requests
 from ..scenario import Scenario, entry_bytes
-from ..workloads.requests import Requests
-from ..world import load_requests, simulate
-from .measure import summarize
+from ..world import simulate
+from . import comparison
+from .measure import best_hit_rates, summarize_totals
+from .report import format_duration
 
 DEFAULT_SEEDS = 3  # Near the target, one seed may fail while the next passes.
 UPLINKS = ("none", "4g", "5g", "wan")
@@ -91,67 +95,95 @@ def plan(
     scenario: Scenario,
     p95_ms: float,
     seeds: int = DEFAULT_SEEDS,
-    on_candidate: Callable[[str], None] = lambda description: None,
+    progress: Progress = ignore_progress,
 ) -> Plan:
     """Find the cheapest configuration whose p95 latency is at most `p95_ms` for every seed.
 
     The first quarter of each run is warmup. More memory never hurts, so the minimum for each combination of replicas
     and uplink is found by bisection. A combination is dropped as soon as it needs as much memory as the best so far.
-    `on_candidate` receives a description of each candidate before it is simulated.
+    The number of runs is not known in advance, so `progress` assumes a single bisection.
     """
     sizes = candidate_memory_sizes(scenario)
     candidates: list[Candidate] = []
+    combinations = list(itertools.product(REPLICAS, UPLINKS))
+    bisection_runs = math.ceil(math.log2(len(sizes))) * seeds
 
     def try_candidate(memory: int, replicas: int, uplink: str) -> bool:
-        on_candidate(f"{memory / _MIB:g} MiB, --replicas {replicas}, uplink {uplink}")
-        candidates.append(_evaluate_candidate(scenario, memory, replicas, uplink, p95_ms, seeds))
+        done = sum(len(candidate.runs) for candidate in candidates)
+        untried = len(combinations) - combinations.index((replicas, uplink)) - 1
+        total = max(done, bisection_runs) + seeds + untried
+        status = _describe_configuration(memory, replicas, uplink)
+        step = scale_progress(progress, done, total, status, weight=seeds)
+        candidates.append(_evaluate_candidate(scenario, memory, replicas, uplink, p95_ms, seeds, step))
         return candidates[-1].meets_target
 
     best_index = len(sizes)  # Only smaller indices can beat the best so far.
-    for replicas in REPLICAS:
-        for uplink in UPLINKS:
-            if best_index == 0 or not try_candidate(sizes[best_index - 1], replicas, uplink):
-                continue
-            low, high = 0, best_index - 1  # Invariant: sizes[high] meets the target.
-            while low < high:
-                middle = (low + high) // 2
-                if try_candidate(sizes[middle], replicas, uplink):
-                    high = middle
-                else:
-                    low = middle + 1
-            best_index = high
+    for replicas, uplink in combinations:
+        if best_index == 0 or not try_candidate(sizes[best_index - 1], replicas, uplink):
+            continue
+        low, high = 0, best_index - 1  # Invariant: sizes[high] meets the target.
+        while low < high:
+            middle = (low + high) // 2
+            if try_candidate(sizes[middle], replicas, uplink):
+                high = middle
+            else:
+                low = middle + 1
+        best_index = high
     best = min((run for run in candidates if run.meets_target), key=lambda run: run.cost, default=None)
     requests = load_requests(scenario)
-    return Plan(best, candidates, _compulsory_miss_rate(requests), len(requests), len(np.unique(requests.devices)))
+    miss_rate = 1 - (best_hit_rates(requests.times, requests.images)["best_hit_rate_warm"] or 0.0)
+    return Plan(best, candidates, miss_rate, len(requests), len(np.unique(requests.devices)))
+
+
+def compare_setups(result: Plan, scenario: Scenario, p95_ms: float, progress: Progress) -> dict[str, Any]:
+    """Compare all setups with the recommended configuration, or with the largest memory if there is none."""
+    chosen = result.best or result.candidates[0]
+    variant = _configure(scenario, chosen.memory_bytes, chosen.replicas, chosen.uplink)
+    summary = comparison.summarize(variant, comparison.run_setups(variant, progress, jobs=None))
+    if result.best is not None:
+        local = replace(variant, cloud=False, standalone=True)
+        # Hold local caches to the same standard as the cluster: every seed must meet the target.
+        others = (_run(replace(local, seed=local.seed + n), p95_ms, progress) for n in range(1, len(chosen.runs)))
+        if _judge(summary["comparison"]["local"], p95_ms).meets_target and all(run.meets_target for run in others):
+            verdict = "is not worth it for this target: a local cache of the same size on each device also meets it"
+        else:
+            verdict = "is worth it for this target: a local cache of the same size on each device misses it"
+        summary["conclusion"] = f"A cluster {verdict}."
+    else:
+        summary["conclusion"] = f"No cluster meets the target; judged by the mean, a{summary['conclusion'][1:]}"
+    return summary
+
+
+def _configure(scenario: Scenario, memory: int, replicas: int, uplink: str) -> Scenario:
+    variant = replace(scenario, memory_bytes=memory, replicas=replicas, cloud=uplink != "none")
+    return replace(variant, uplink=uplink) if variant.cloud else variant
+
+
+def _describe_configuration(memory: int, replicas: int, uplink: str) -> str:
+    return f"{memory / _MIB:g} MiB, --replicas {replicas}, uplink {uplink}"
 
 
 def _evaluate_candidate(
-    scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int
+    scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int, progress: Progress
 ) -> Candidate:
     """Simulate one configuration with up to `seeds` seeds, stopping at the first that misses the target."""
-    variant = replace(scenario, memory_bytes=memory, replicas=replicas, cloud=uplink != "none")
-    if uplink != "none":
-        variant = replace(variant, uplink=uplink)
+    variant = _configure(scenario, memory, replicas, uplink)
     runs: list[RunResult] = []
     while len(runs) < seeds and all(run.meets_target for run in runs):
-        runs.append(_run(replace(variant, seed=scenario.seed + len(runs)), p95_ms))
+        step = scale_progress(progress, len(runs), seeds, "")
+        runs.append(_run(replace(variant, seed=scenario.seed + len(runs)), p95_ms, step))
     return Candidate(memory, replicas, uplink, tuple(runs))
 
 
-def _run(scenario: Scenario, p95_ms: float) -> RunResult:
-    """Simulate `scenario` once and check that no request failed and that the warm p95 is at most `p95_ms`."""
-    result = summarize(simulate(scenario))
+def _run(scenario: Scenario, p95_ms: float, progress: Progress) -> RunResult:
+    return _judge(summarize_totals(simulate(scenario, progress)), p95_ms)
+
+
+def _judge(result: dict[str, Any], p95_ms: float) -> RunResult:
+    """Check that no request of a run failed, and that its p95 after warmup is at most `p95_ms`."""
     warm = result["latency_ms"]["warm"]
     meets_target = not result["failed"] and warm["p95"] <= p95_ms  # p95 is None if every request failed.
     return RunResult(result["hit_rate_warm"], warm["p50"], warm["p95"], meets_target)
-
-
-def _compulsory_miss_rate(requests: Requests) -> float:
-    """Return the fraction of requests after warmup that are the first for their image."""
-    first = np.zeros(len(requests), bool)
-    first[np.unique(requests.images, return_index=True)[1]] = True
-    warm = requests.times >= 0.25 * requests.times[-1]
-    return float(first[warm].mean())
 
 
 def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = DEFAULT_SEEDS) -> str:
@@ -172,16 +204,16 @@ def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = 
             f"{best.memory_bytes / _MIB:g} MiB for features on each of {scenario.devices} × {scenario.device}, "
             f"--replicas {best.replicas}, {uplink}: p95 {_format_p95_range(best)} ms, "
             f"hit rate {best.worst.hit_rate:.1%} "
-            f"once warm"
+            "after warmup"
         )
     lines += [
         "",
-        f"{result.requests:,} requests of {result.active_devices} devices, "
-        f"the first {scenario.hours:g} h of {scenario.workload}, "
+        f"{result.requests:,} requests from {result.active_devices} devices, "
+        f"{format_duration(scenario.hours)} of {escape_controls(scenario.workload)}, "
         f"{scenario.model} in {scenario.profile.encode_s[scenario.model] * 1000:g} ms, {scenario.link}, "
         f"{_format_seeds(scenario.seed, seeds)}; the first quarter is warmup",
     ]
-    rows = [["MiB each", "copies", "uplink", "hit rate", "p50 ms", "p95 ms", "seeds", f"p95 ≤ {p95_ms:g} ms"]]
+    rows = [["MiB each", "replicas", "uplink", "hit rate", "p50 ms", "p95 ms", "seeds", f"p95 ≤ {p95_ms:g} ms"]]
     for run in sorted(result.candidates, key=lambda run: (run.replicas, UPLINKS.index(run.uplink), run.memory_bytes)):
         rows.append(
             [

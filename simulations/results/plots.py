@@ -1,57 +1,75 @@
-"""Presentation-ready plots of a run: serving tiers over time, latency, per-device load and network traffic."""
+"""Plots of a run: latency and hit rate of every setup, then tiers, devices and traffic of the configured one."""
 
 from __future__ import annotations
 
 import importlib
+import textwrap
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ...common.escaping import escape_controls
 from ..outputs import require_matplotlib
 from ..record import Outcome, RunRecord
 from ..workloads.requests import HOUR_S
-from .measure import TIERS, always_encode_latencies, cloud_only_latencies
-from .report import format_count
+from .comparison import Records, configured_setup
+from .conclusion import SETUPS
+from .measure import TIERS
+from .report import format_title
 
 # Ordered from fastest to slowest. The Okabe-Ito palette works in grayscale and for color-blind readers.
 COLORS = {"memory": "#009E73", "disk": "#56B4E9", "peer": "#0072B2", "cloud": "#CC79A7", "encoder": "#D55E00"}
 _GRAY = "#555555"
 _BINS_MIN, _BINS_MAX, _REQUESTS_PER_BIN, _REQUESTS_MIN = 12, 96, 150, 60  # Smaller bins would be noisy.
-_PANEL_INCHES = 7.2
-"""Four panels of this width fill a slide on which 12-point text is legible from the back of a room."""
+SETUP_COLORS = {"no_cache": "#999999", "local": "#E69F00", "cluster": "#0072B2", "cluster_cloud": "#CC79A7"}
+STYLE = {
+    "font.size": 12,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "text.parse_math": False,  # Names from a log may contain dollar signs.
+}
+_NAMED_DEVICES_MAX, _NAME_CHARS_MAX = 24, 20
 
 
-def plot(record: RunRecord, result: dict[str, Any], path: Path) -> None:
-    """Save a four-panel figure of a run to `path`. Raises `InvalidValue` if matplotlib is missing."""
+def plot(records: Records, result: dict[str, Any], path: Path) -> None:
+    """Save a six-panel figure of a run to `path`. Raises `InvalidValue` if matplotlib is missing."""
     require_matplotlib()
     pyplot = importlib.import_module("matplotlib.pyplot")
-    with pyplot.rc_context({"font.size": 12, "axes.spines.top": False, "axes.spines.right": False}):
-        figure, axes = pyplot.subplots(
-            2, 2, figsize=(2 * _PANEL_INCHES, 2 * 0.66 * _PANEL_INCHES), layout="constrained"
-        )
-        scenario = result["scenario"]
+    setup = configured_setup(result["scenario"]["cloud"])
+    inference = result["device_figures"]["encode_ms"]
+    with pyplot.rc_context(STYLE):
+        figure, (top, bottom) = pyplot.subplots(2, 3, figsize=(16, 10), layout="constrained")
         figure.suptitle(
-            f"{scenario['name']}: {scenario['devices']} × {scenario['device']}, {scenario['model']}, {scenario['link']}"
-            f", {scenario['memory_bytes'] / 2**20:g} MiB each, {scenario['policy']}, "
-            f"{format_count('replicas', scenario['replicas'])}\n{_format_headline(result)}",
-            fontsize=14, fontweight="bold",
-        )  # fmt: skip
-        _plot_tier_shares(axes[0][0], record)
-        _plot_latency_cdf(axes[0][1], record)
-        _plot_requests_by_device(axes[1][0], result)
-        _plot_traffic(axes[1][1], result, float(record.requests.times[-1]) / HOUR_S)
-        figure.savefig(path, dpi=150)
+            f"{format_title(result['scenario'])}\n{result['requests']:,} requests for {result['unique_images']:,} "
+            f"images, {inference['value']:g} ms per inference ({inference['kind']})",
+            fontsize=14,
+        )
+        footer = [*(f"Warning: {warning}" for warning in result["warnings"]), textwrap.fill(result["conclusion"], 140)]
+        figure.supxlabel("\n".join(footer), fontsize=13, fontweight="bold")
+        _plot_setups(top[0], top[1], result)
+        _plot_latency_cdf(top[2], records)
+        _plot_tier_shares(bottom[0], records[setup])
+        _plot_requests_by_device(bottom[1], result)
+        _plot_traffic(bottom[2], result, float(records[setup].requests.times[-1]) / HOUR_S)
+        for axis in bottom:
+            axis.set_title(f"{axis.get_title()} ({SETUPS[setup]})")
+        figure.savefig(path, dpi=120)
         pyplot.close(figure)
 
 
-def _format_headline(result: dict[str, Any]) -> str:
-    hit_rate = result["hit_rate"] or 0.0
-    return (
-        f"{result['requests']:,} requests in {format_count('hours', result['scenario']['hours'])}: "
-        f"{hit_rate:.0%} hits, {result['encodes']:,} encodes"
-    )
+def _plot_setups(latency_axis: Any, hit_axis: Any, result: dict[str, Any]) -> None:
+    totals = [result["comparison"][setup] for setup in SETUPS]
+    labels, colors = [label.replace(" +", "\n+") for label in SETUPS.values()], list(SETUP_COLORS.values())
+    bars = latency_axis.bar(labels, [total["latency_ms"]["mean"] or 0.0 for total in totals], color=colors)
+    latency_axis.bar_label(bars, fmt="%.1f")
+    latency_axis.set(title="Mean latency", ylabel="ms")
+    rates = [100 * (rate or 0.0) for rate in (*(total["hit_rate"] for total in totals), result["best_hit_rate"])]
+    labels = [*(label.replace(" cache", "\ncache") for label in labels), "best\npossible"]
+    bars = hit_axis.bar(labels, rates, color=[*colors, "white"], edgecolor=[*colors, _GRAY])
+    hit_axis.bar_label(bars, fmt="%.1f%%")
+    hit_axis.set(title="Hit rate", ylabel="% of requests", ylim=(0, 106))
 
 
 def _plot_tier_shares(axis: Any, record: RunRecord) -> None:
@@ -68,7 +86,7 @@ def _plot_tier_shares(axis: Any, record: RunRecord) -> None:
         axis.bar(edges[:-1], shares[number], np.diff(edges), bottom, align="edge",
                  color=COLORS[TIERS[number]], label=TIERS[number], linewidth=0)  # fmt: skip
         bottom = bottom + np.nan_to_num(shares[number])
-    axis.set(xlim=(0, end), ylim=(0, 100), xlabel="hours since the start", ylabel="% of requests", title="Who answered")
+    axis.set(xlim=(0, end), ylim=(0, 100), xlabel="time (h)", ylabel="% of requests", title="Requests by tier")
     _add_legend(axis, columns=len(active_tiers))
 
 
@@ -91,23 +109,27 @@ def _bin_edges(times: NDArray[np.float64], end: float) -> NDArray[np.float64]:
 
 def _add_legend(axis: Any, columns: int) -> None:
     """Put the legend below the plot, where it covers nothing."""
-    axis.legend(loc="upper center", bbox_to_anchor=(0.5, -0.14), ncols=columns, frameon=False, fontsize=11)
+    axis.legend(
+        loc="upper center",
+        bbox_to_anchor=(0.5, -0.17),
+        ncols=columns,
+        frameon=False,
+        fontsize=11,
+        columnspacing=1,
+        handlelength=1.4,
+    )
 
 
-def _plot_latency_cdf(axis: Any, record: RunRecord) -> None:
-    served = record.outcomes <= Outcome.ENCODER
-    curves = {
-        "with the cache": (record.latencies[served], COLORS["memory"], "-", 3.0),
-        "always encode": (always_encode_latencies(record)[served], COLORS["encoder"], "--", 2.2),
-        "in the cloud": (cloud_only_latencies(record)[served], COLORS["cloud"], ":", 2.6),
-    }
-    for label, (latencies, color, style, width) in curves.items():
-        values, shares = _latency_cdf(latencies)
-        mean = f"{label}, mean {float(latencies.mean()) * 1000:.3g} ms"
-        axis.plot(values, shares, style, color=color, linewidth=width, label=mean)
+def _plot_latency_cdf(axis: Any, records: Records) -> None:
+    for setup, record in records.items():
+        values, shares = _latency_cdf(record.latencies[record.outcomes <= Outcome.ENCODER])
+        style = "--" if record.scenario.cloud else "-"  # The two cluster curves often coincide.
+        axis.plot(values, shares, style, color=SETUP_COLORS[setup], linewidth=2.2, label=SETUPS[setup])
     axis.set_xscale("log")
     axis.xaxis.set_major_formatter("{x:g}")
-    axis.set(ylim=(0, 101), xlabel="milliseconds", ylabel="% of requests answered by then", title="How fast")
+    low, high = axis.get_xlim()
+    axis.xaxis.set_minor_formatter("{x:g}" if high < 10 * low else "")
+    axis.set(ylim=(0, 101), xlabel="latency (ms)", ylabel="percentile", title="Latency distribution")
     axis.grid(alpha=0.25)
     _add_legend(axis, columns=2)
 
@@ -127,12 +149,18 @@ def _plot_requests_by_device(axis: Any, result: dict[str, Any]) -> None:
         if counts.any():
             axis.bar(range(len(devices)), counts, 0.8, bottom, color=COLORS[tier], label=tier, linewidth=0)
             bottom += counts
-    few = len(devices) <= 20
-    axis.set_xticks(range(len(devices)) if few else [], [device["device"] for device in devices] if few else [])
+    names = [_shorten(device["device"]) for device in devices] if len(devices) <= _NAMED_DEVICES_MAX else []
+    axis.set_xticks(range(len(names)), names, rotation=90 if sum(map(len, names)) > 36 else 0, fontsize=10)
     axis.yaxis.set_major_formatter("{x:,.0f}")
-    axis.set(xlabel="device" if few else f"{len(devices)} devices", ylabel="requests", title="By device",
+    axis.locator_params(axis="y", integer=True)
+    axis.set(xlabel="" if names else f"{len(devices)} devices", ylabel="requests", title="Requests by device",
              ylim=(0, max(1.0, bottom.max() * 1.02)))  # fmt: skip
-    _add_legend(axis, columns=len(TIERS))
+
+
+def _shorten(name: str) -> str:
+    """Return a printable label for a device. Long names keep their end, where they usually differ."""
+    label = escape_controls(name)
+    return label if len(label) <= _NAME_CHARS_MAX else f"…{label[1 - _NAME_CHARS_MAX :]}"
 
 
 def _plot_traffic(axis: Any, result: dict[str, Any], end: float) -> None:
@@ -142,10 +170,10 @@ def _plot_traffic(axis: Any, result: dict[str, Any], end: float) -> None:
     baseline = result["without_cache"]["cloud_only"]["bytes"]
     requests = max(1, result["requests"])
     curves = {
-        "between devices": ([row["bytes"]["lan"] for row in rows], COLORS["peer"], "-"),
-        "up to the cloud": ([row["bytes"]["uplink_up"] for row in rows], COLORS["cloud"], "-"),
-        "down from it": ([row["bytes"]["uplink_down"] for row in rows], COLORS["disk"], "-"),
-        "up, if all were encoded in the cloud":
+        "peer traffic": ([row["bytes"]["lan"] for row in rows], COLORS["peer"], "-"),
+        "cloud upload": ([row["bytes"]["uplink_up"] for row in rows], COLORS["cloud"], "-"),
+        "cloud download": ([row["bytes"]["uplink_down"] for row in rows], COLORS["disk"], "-"),
+        "upload for cloud inference":
             ([row["requests"] * baseline["uplink_up"] / requests for row in rows], _GRAY, ":"),
     }  # fmt: skip
     for label, (values, color, style) in curves.items():
@@ -157,6 +185,6 @@ def _plot_traffic(axis: Any, result: dict[str, Any], end: float) -> None:
     axis.yaxis.set_major_formatter("{x:g}")
     low, high = axis.get_ylim()
     axis.yaxis.set_minor_formatter("{x:g}" if high < 10 * low else "")  # The range may contain no power of ten.
-    axis.set(xlim=(0, edges[-1]), xlabel="hours since the start", ylabel="MB per hour", title="Over the links")
+    axis.set(xlim=(0, edges[-1]), xlabel="time (h)", ylabel="MB per hour", title="Network traffic")
     axis.grid(alpha=0.25)
     _add_legend(axis, columns=2)

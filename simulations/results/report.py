@@ -6,78 +6,120 @@ from collections.abc import Sequence
 from typing import Any
 
 from ...common.columns import format_columns
+from ...common.escaping import escape_controls
+from .comparison import configured_setup
+from .conclusion import SETUPS, conclude, worthwhile_clusters
 from .measure import TIERS
-from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, uplink_bytes_per_request
+from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, scores, uplink_bytes_per_request
+
+_FIGURES = {
+    "encode_ms": "inference {:g} ms",
+    "encode_watts": "power {:g} W",
+    "answer_ms": "memory hit {:g} ms",
+    "message_ms": "peer message {:g} ms",
+}
+_DISK_FIGURES = {
+    "disk_seek_ms": "disk seek {:g} ms",
+    "disk_read_mb_per_s": "read {:g} MB/s",
+    "disk_write_mb_per_s": "write {:g} MB/s",
+}
 
 
 def format_report(result: dict[str, Any]) -> str:
-    """Format a run's summary as text tables: latency by tier, costs against the baselines, devices and hours."""
-    scenario, latency = result["scenario"], result["latency_ms"]
-    requests, always = max(1, result["requests"]), result["without_cache"]["always_encode"]["latency_ms"]
+    """Format a run: the configured setup by tier, device and hour, then all setups side by side."""
     lines = [
-        f"{scenario['name']}: {scenario['devices']} × {scenario['device']}{_describe_helper(scenario)}, "
-        f"{scenario['memory_bytes'] / 2**20:g} MiB each, {scenario['model']}, {scenario['link']}, "
-        f"{scenario['hours']:g} h, {scenario['policy']}, {format_count('replicas', scenario['replicas'])}, "
-        f"seed {scenario['seed']}",
+        format_title(result["scenario"]),
         f"{result['requests']:,} requests for {result['unique_images']:,} images"
         + (f", {result['not_asked']:,} not sent (device off)" if result["not_asked"] else "")
         + (f", {result['failed']:,} failed (encoder overloaded)" if result["failed"] else ""),
-        f"a request takes {_format_ms(latency['mean'])} ms on average, {_format_ms(always['mean'])} ms uncached",
         "",
+        f"Breakdown for {SETUPS[configured_setup(result['scenario']['cloud'])]}: {result['delegated']:,} encodes "
+        f"delegated, {result['fetched_ahead']['in_time']:,} of {result['fetched_ahead']['all']:,} prefetches used",
     ]
+    tables = [_tier_rows(result), _device_rows(result["by_device"])]
+    if len(result["by_hour"]) > 1:
+        tables.append(_hourly_rows(result["by_hour"]))
+    for rows in tables:
+        lines += [*format_columns(_truncate_rows(rows), numeric=True), ""]
+    return "\n".join([*lines, format_comparison(result)])
+
+
+def format_title(scenario: dict[str, Any]) -> str:
+    """Describe a scenario in one line."""
+    return (
+        f"{escape_controls(scenario['name'])}: {scenario['devices']} × {scenario['device']}"
+        f"{_describe_helper(scenario)}, {scenario['memory_bytes'] / 2**20:g} MiB each, {scenario['model']}, "
+        f"{scenario['link']}, {format_duration(scenario['hours'])}, {scenario['policy']}, "
+        f"{format_count('replicas', scenario['replicas'])}, seed {scenario['seed']}"
+    )
+
+
+def format_comparison(result: dict[str, Any]) -> str:
+    """Format the table of all setups, the assumptions behind it and the conclusion."""
+    columns = [_setup_column(result["comparison"][setup]) for setup in SETUPS]
+    best = {"hit rate": result["best_hit_rate"], "  after warmup": result["best_hit_rate_warm"]}
+    rows = [[name, *(column[name] for column in columns), _format_percent(best.get(name))] for name in columns[0]]
+    scenario, remote = result["scenario"], result["without_cache"]["cloud_only"]
+    lines = [
+        *format_columns([["", *SETUPS.values(), "best possible"], *rows], numeric=True),
+        "",
+        f"Cloud inference without a cache, estimated: mean {_format_ms(remote['latency_ms']['mean'])} ms, "
+        f"{_format_bytes(sum(remote['bytes'].values()))} of uplink traffic, "
+        f"{_format_amount(remote['price_usd']['all'])} USD",
+        format_figures(scenario["device"], result["device_figures"], has_disk=bool(scenario["disk_bytes"])),
+    ]
+    if result["helper_figures"]:
+        lines.append(format_figures(scenario["helper"], result["helper_figures"], has_disk=False))
+    return "\n".join([*lines, *(f"Warning: {warning}" for warning in result["warnings"]), "", result["conclusion"]])
+
+
+def format_figures(device: str, figures: dict[str, dict[str, Any]], *, has_disk: bool) -> str:
+    """List a device's figures, grouped into measured, published and estimated ones."""
+    by_kind: dict[str, list[str]] = {}
+    for name, template in (_FIGURES | _DISK_FIGURES if has_disk else _FIGURES).items():
+        by_kind.setdefault(figures[name]["kind"], []).append(template.format(figures[name]["value"]))
+    return f"{device}, " + "; ".join(f"{kind}: {', '.join(values)}" for kind, values in by_kind.items())
+
+
+def format_duration(hours: float) -> str:
+    """Format a duration in seconds, minutes or hours."""
+    if hours >= 1:
+        return f"{round(hours, 1):g} h"
+    return f"{hours * 60:.3g} min" if hours >= 1 / 60 else f"{hours * 3600:.3g} s"
+
+
+def _setup_column(totals: dict[str, Any]) -> dict[str, str]:
+    return {
+        "hit rate": _format_percent(totals["hit_rate"]),
+        "  after warmup": _format_percent(totals["hit_rate_warm"]),
+        **{f"{name} ms": _format_ms(totals["latency_ms"][name]) for name in ("mean", "p50", "p95", "p99")},
+        "encodes": f"{totals['encodes']:,}",
+        "failed requests": f"{totals['failed']:,}",
+        "peer traffic": _format_bytes(totals["bytes"]["lan"]),
+        "uplink traffic": _format_bytes(totals["bytes"]["uplink_up"] + totals["bytes"]["uplink_down"]),
+        "kJ above idle": _format_amount(totals["joules"]["all"] / 1000),
+        "USD": _format_amount(totals["price_usd"]["all"]),
+    }
+
+
+def _tier_rows(result: dict[str, Any]) -> list[list[str]]:
     rows = [["served by", "requests", "share", "mean ms", "p50 ms", "p95 ms", "p99 ms"]]
-    for tier in TIERS:
-        count = result["answers"][tier]
-        rows.append([tier, f"{count:,}", f"{count / requests:.1%}", *_format_latencies(latency[tier], "mean")])
-    rows.append(["all", f"{result['requests']:,}", "", *_format_latencies(latency, "mean")])
-    for name, title in (("always_encode", "without: always encode"), ("cloud_only", "without: in the cloud")):
-        rows.append([title, "", "", *_format_latencies(result["without_cache"][name]["latency_ms"], "mean")])
-    lines += [*format_columns(rows, numeric=True), ""]
+    for tier, count in result["answers"].items():
+        share = _format_percent(count / max(1, result["requests"]))
+        rows.append([tier, f"{count:,}", share, *_format_latencies(result["latency_ms"][tier], "mean")])
+    return rows
 
-    baselines = result["without_cache"]
-    variants = (result, baselines["always_encode"], baselines["cloud_only"])
-    usage = [
-        ["", "with the cache", "always encode", "in the cloud"],
-        ["hit rate", _format_percent(result["hit_rate"]), "", ""],
-        ["  once warm", _format_percent(result["hit_rate_warm"]), "", ""],
-        ["  local only", _format_percent(result["local_hit_rate_warm"]), "", ""],
-        ["encodes", f"{result['encodes']:,}", f"{result['requests']:,}", f"{result['requests']:,} remote"],
-        ["  saved", f"{result['encodes_saved']:,}", "", ""],
-        ["  delegated", f"{result['delegated']:,}", "", ""],
-        ["prefetched", f"{result['fetched_ahead']['all']:,}", "", ""],
-        ["  later used", f"{result['fetched_ahead']['in_time']:,}", "", ""],
-        ["bytes between devices", _format_bytes(result["bytes"]["lan"]), "0", "0"],
-        [
-            "bytes up",
-            _format_bytes(result["bytes"]["uplink_up"]),
-            "0",
-            _format_bytes(baselines["cloud_only"]["bytes"]["uplink_up"]),
-        ],
-        [
-            "bytes down",
-            _format_bytes(result["bytes"]["uplink_down"]),
-            "0",
-            _format_bytes(baselines["cloud_only"]["bytes"]["uplink_down"]),
-        ],
-        ["USD", *(_format_amount(each["price_usd"]["all"]) for each in variants)],
-        ["  network only", *(_format_amount(_network_price(each["price_usd"])) for each in variants)],
-        ["kJ above idle", *(_format_amount(each["joules"]["all"] / 1000) for each in variants)],
-        ["  encoding only", *(_format_amount(each["joules"].get("encoding", 0.0) / 1000) for each in variants)],
-    ]
-    lines += [*format_columns(usage, numeric=True), ""]
 
+def _device_rows(by_device: Sequence[dict[str, Any]]) -> list[list[str]]:
     rows = [["device", *TIERS, "hits", "sent", "received"]]
-    for device in result["by_device"]:
+    for device in by_device:
         served = sum(device[tier] for tier in TIERS)
         hits = (served - device["encoder"]) / served if served else None
         rows.append(
-            [device["device"], *(f"{device[tier]:,}" for tier in TIERS), _format_percent(hits),
+            [escape_controls(device["device"]), *(f"{device[tier]:,}" for tier in TIERS), _format_percent(hits),
              _format_bytes(device["bytes_sent"]), _format_bytes(device["bytes_received"])]
         )  # fmt: skip
-    lines += format_columns(_truncate_rows(rows), numeric=True)
-    if len(result["by_hour"]) > 1:
-        lines += ["", *format_columns(_truncate_rows(_hourly_rows(result["by_hour"])), numeric=True)]
-    return "\n".join(lines)
+    return rows
 
 
 def _describe_helper(scenario: dict[str, Any]) -> str:
@@ -102,17 +144,9 @@ def _hourly_rows(by_hour: Sequence[dict[str, Any]]) -> list[list[str]]:
     return rows
 
 
-def _network_price(price: dict[str, float]) -> float:
-    """Return the LAN and uplink portion of a price breakdown."""
-    return price.get("lan", 0.0) + price.get("uplink", 0.0)
-
-
 def format_count(setting: str, value: float) -> str:
     """Format the value of the replicas, devices or hours setting with its singular or plural noun."""
-    singular, plural = {"replicas": ("copy", "copies"), "devices": ("device", "devices"), "hours": ("hour", "hours")}[
-        setting
-    ]
-    return f"{value:g} {singular if value == 1 else plural}"
+    return f"{value:g} {setting.removesuffix('s') if value == 1 else setting}"
 
 
 def format_sweep(rows: Sequence[Row], rows_max: int = 24) -> str:
@@ -122,8 +156,8 @@ def format_sweep(rows: Sequence[Row], rows_max: int = 24) -> str:
     listed = averages if len(averages) <= rows_max else front
     varying = [name for name in SETTINGS if name != "seed" and len({str(row[name]) for row in rows}) > 1]
     settings = list(dict.fromkeys(["memory_bytes", *varying]))
-    cells = [[*(_HEADINGS.get(name, name) for name in settings), "hit rate", "local", "mean ms", "p95 ms",
-              "uplink/request", "runs", "front"]]  # fmt: skip
+    cells = [[*(_HEADINGS.get(name, name) for name in settings), "hit rate", "on device", "mean ms", "p95 ms",
+              "uplink/request", "runs", "Pareto"]]  # fmt: skip
     for row in listed[:rows_max]:
         cells.append(
             [*(_format_setting(name, row[name]) for name in settings), _format_percent(row["hit_rate_warm"]),
@@ -137,16 +171,42 @@ def format_sweep(rows: Sequence[Row], rows_max: int = 24) -> str:
         else f", {len(front)} configurations on the Pareto front of hit rate, memory and uplink"
     )
     body = "\n".join(format_columns(cells, numeric=True))
-    return f"{len(rows)} runs{front_note}; hit rate, its local part and p95 once warm:\n{body}{more}"
+    compared = [[*cells[0][: len(settings)], *SETUPS.values(), "best possible"]]
+    for labels, row in zip(cells[1:], listed, strict=False):
+        results = (
+            f"{_format_ms(row[f'mean_ms_{setup}'])} ({_format_percent(row[f'hit_rate_warm_{setup}'])})"
+            for setup in SETUPS
+        )
+        compared.append([*labels[: len(settings)], *results, _format_percent(row["best_hit_rate_warm"])])
+    return "\n".join(
+        [
+            f"{len(rows)} runs{front_note}; hit rates and p95 exclude warmup:\n{body}{more}",
+            "\nMean latency in ms (and hit rate) of each setup:",
+            *format_columns(compared, numeric=True),
+            f"\n{conclude_sweep(averages)}",
+        ]
+    )
 
 
-_HEADINGS = {"memory_bytes": "MiB each", "disk_bytes": "MiB disk", "replicas": "copies"}
+def conclude_sweep(averages: Sequence[Row]) -> str:
+    """Return a sentence that says in how many configurations a cluster is worth it."""
+    if len(averages) == 1:
+        return conclude(scores(averages[0]), has_helper=averages[0]["helper"] != "none")
+    winners = [setups for row in averages if (setups := worthwhile_clusters(scores(row)))]
+    if not winners:
+        return f"A cluster is not worth it in any of the {len(averages)} configurations."
+    need_cloud = sum("cluster" not in setups for setups in winners)
+    caveat = f", but in {need_cloud} of them only with a cloud tier" if need_cloud else ""
+    return f"A cluster is worth it in {len(winners)} of {len(averages)} configurations{caveat}."
+
+
+_HEADINGS = {"memory_bytes": "MiB each", "disk_bytes": "MiB disk"}
 
 
 def _format_setting(name: str, value: Any) -> str:
     if name in ("memory_bytes", "disk_bytes"):
         return f"{value / 2**20:g}"
-    return "yes" if value is True else "no" if value is False else str(value)
+    return "yes" if value is True else "no" if value is False else escape_controls(str(value))
 
 
 def _truncate_rows(rows: list[list[str]], rows_max: int = 24) -> list[list[str]]:

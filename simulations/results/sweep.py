@@ -10,14 +10,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ...common.escaping import csv_cell
 from ...common.extras import install_command
 from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
 from .. import processes
 from ..outputs import check_writable
+from ..replay import fit_to_log
 from ..scenario import Scenario, apply_overrides, get_preset
-from ..world import InvariantViolation, simulate
-from .measure import TIERS, describe_scenario, summarize
+from ..world import InvariantViolation
+from .comparison import run_setups, summarize
+from .conclusion import SETUPS, Score
+from .measure import TIERS, describe_scenario
 
 RUNS_MAX = 100_000
 DASK_TIMEOUT_S = 10
@@ -46,20 +50,21 @@ def load_grid(path: Path) -> list[Scenario]:
     try:
         base = apply_overrides(get_preset(table.pop("scenario", "retail")), table)
         return [
-            apply_overrides(base, dict(zip(grid, values, strict=True))) for values in itertools.product(*grid.values())
+            fit_to_log(apply_overrides(base, dict(zip(grid, values, strict=True))))
+            for values in itertools.product(*grid.values())
         ]
     except InvalidValue as error:
         raise InvalidValue(f"{path}: {error}") from None
 
 
-def run_scenario(scenario: Scenario) -> Row:
+def run_scenario(scenario: Scenario, progress: processes.Progress = processes.ignore_progress) -> Row:
     """Simulate `scenario` and return a row of settings and results. An `InvariantViolation` includes the settings."""
     try:
-        result = summarize(simulate(scenario))
+        result = summarize(scenario, run_setups(scenario, progress))
     except InvariantViolation as error:
         raise InvariantViolation(f"{error}, in a run of {json.dumps(describe_scenario(scenario))}") from error
     by_tier, requests = result["answers"], max(1, result["requests"])
-    return {
+    row = {
         **flatten_settings(scenario),
         "requests": result["requests"],
         "failed": result["failed"],
@@ -74,7 +79,18 @@ def run_scenario(scenario: Scenario) -> Row:
         "uplink_bytes": result["bytes"]["uplink_up"] + result["bytes"]["uplink_down"],
         "joules": result["joules"]["all"],
         "price_usd": result["price_usd"]["all"],
+        "best_hit_rate_warm": result["best_hit_rate_warm"],
     }
+    for setup, totals in result["comparison"].items():
+        row[f"hit_rate_warm_{setup}"] = totals["hit_rate_warm"]
+        row[f"mean_ms_{setup}"] = totals["latency_ms"]["mean"]
+        row[f"failed_{setup}"] = totals["failed"]
+    return row
+
+
+def scores(row: Row) -> dict[str, Score]:
+    """Return the score of each setup in a row."""
+    return {setup: Score(row[f"mean_ms_{setup}"], row[f"failed_{setup}"] / max(1, row["requests"])) for setup in SETUPS}
 
 
 def flatten_settings(scenario: Scenario) -> Row:
@@ -89,7 +105,13 @@ def flatten_settings(scenario: Scenario) -> Row:
 # -- running --------------------------------------------------------------------------------------------------------
 
 
-def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -> Iterator[tuple[int, Row]]:
+def run(
+    scenarios: Sequence[Scenario],
+    out: Path,
+    jobs: int,
+    dask: str | None,
+    progress: processes.Progress = processes.ignore_progress,
+) -> Iterator[tuple[int, Row]]:
     """Run the scenarios that have no saved result and yield (index, row) for all of them, saved results first.
 
     Each new row is appended to a checkpoint file next to `out`, and `out` is written in grid order at the end. Rows
@@ -100,15 +122,18 @@ def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -
         _run_key(row): row for row in [*(_read_results(out) if out.exists() else []), *_read_checkpoint(checkpoint)]
     }
     run_keys = [_run_key(flatten_settings(scenario)) for scenario in scenarios]
-    rows: list[Row | None] = [saved.get(identity) for identity in run_keys]
-    for index, row in enumerate(rows):
-        if row is not None:
+    rows: list[Row | None] = [None] * len(scenarios)
+    for index, key in enumerate(run_keys):
+        if saved.get(key, {}).get("failed_local") is not None:  # Rows from earlier releases lack the comparison.
+            rows[index] = row = saved[key] | flatten_settings(scenarios[index])  # Undo the CSV escaping.
             yield index, row
     missing = [index for index, row in enumerate(rows) if row is None]
     work = [scenarios[index] for index in missing]
     with checkpoint.open("a") as file:
         for position, row in (
-            processes.map_unordered(run_scenario, work, jobs) if dask is None else _run_on_dask(work, dask)
+            processes.map_with_progress(run_scenario, work, jobs, progress)
+            if dask is None
+            else _run_on_dask(work, dask, progress)
         ):
             index = missing[position]
             file.write(json.dumps(row) + "\n")
@@ -120,7 +145,7 @@ def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -
     checkpoint.unlink(missing_ok=True)
 
 
-def _run_on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]]:
+def _run_on_dask(work: Sequence[Scenario], address: str, progress: processes.Progress) -> Iterator[tuple[int, Row]]:
     """Run scenarios on a Dask cluster and yield (index, row) in completion order.
 
     The workers need edgecache installed. Raises `InvalidValue` if Dask is missing or the scheduler is unreachable.
@@ -137,7 +162,8 @@ def _run_on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, 
         raise InvalidValue(f"--dask {address}: no response from the scheduler within {DASK_TIMEOUT_S} s") from error
     with client:
         futures = {client.submit(run_scenario, scenario, pure=False): number for number, scenario in enumerate(work)}
-        for future in distributed.as_completed(futures):
+        for done, future in enumerate(distributed.as_completed(futures), 1):
+            progress(done / len(work), f"{done} of {len(work)} runs done")
             yield futures[future], future.result()
 
 
@@ -166,9 +192,10 @@ def write(rows: Sequence[Row], out: Path) -> None:
         parquet.write_table(pyarrow.Table.from_pylist(list(rows)), temporary)
     else:
         with temporary.open("w", newline="") as file:
-            writer = csv.DictWriter(file, list(rows[0]) if rows else [])
-            writer.writeheader()
-            writer.writerows(rows)
+            columns = list(dict.fromkeys(name for row in rows for name in row))
+            writer = csv.writer(file)
+            writer.writerow(map(csv_cell, columns))
+            writer.writerows([csv_cell(row.get(name)) for name in columns] for row in rows)
     temporary.replace(out)
 
 
@@ -223,7 +250,7 @@ _LEGACY_DEFAULTS: Row = {"helper": "none", "no_encoder": False}
 
 def _run_key(row: Mapping[str, Any]) -> str:
     """Return a canonical string of the row's settings that is the same in every file format."""
-    values = [row.get(name) for name in SETTINGS]
+    values = [csv_cell(row.get(name)) for name in SETTINGS]
     return json.dumps(["" if value is None else float(value) if isinstance(value, int) else value for value in values])
 
 

@@ -1,17 +1,22 @@
-"""Plots a sweep's hit rate against memory, device count and uplink traffic."""
+"""Plots a sweep's hit rate against memory, device count and uplink traffic, and compares the setups."""
 
 from __future__ import annotations
 
 import importlib
 import math
+import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ...common.escaping import escape_controls
 from ..outputs import require_matplotlib
-from .report import format_count
+from .comparison import configured_setup
+from .conclusion import SETUPS
+from .plots import SETUP_COLORS, STYLE
+from .report import conclude_sweep, format_count
 from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, uplink_bytes_per_request
 
 _MARKERS = "osD^vPX"
@@ -19,6 +24,7 @@ _GRAY = "#555555"
 _PARETO_LABEL = "Pareto front"
 _LEGEND_WIDTH_CHARS = 52
 """The number of legend characters that fit across one panel."""
+_COMPARED_MAX = 24
 _Y_RANGE_MIN = 10.0
 """The minimum range of the hit rate axis in percentage points, so that noise does not look like an effect."""
 
@@ -41,41 +47,59 @@ def plot_sweep(rows: Sequence[Row], path: Path) -> None:
     pyplot = importlib.import_module("matplotlib.pyplot")
     averages = [row for row in average_over_seeds(rows) if row["hit_rate_warm"] is not None]
     panels = _choose_panels(averages)
-    with pyplot.rc_context({"font.size": 12, "axes.spines.top": False, "axes.spines.right": False}):
+    with pyplot.rc_context(STYLE):
         legend_height = 0.4 + 0.2 * max(
             math.ceil(len(labels) / _legend_column_count(labels))
             for labels in map(partial(_legend_labels, averages), panels)
         )
-        figure, axes = pyplot.subplots(
-            1, len(panels), figsize=(5.4 * len(panels) + 1, 4.6 + legend_height), squeeze=False, sharey=True,
-            layout="constrained",
-        )  # fmt: skip
+        compared = averages if len(averages) <= _COMPARED_MAX else pareto_front(averages)[:_COMPARED_MAX]
+        heights = [1.8 + 0.3 * len(compared), 3.6 + legend_height]
+        figure = pyplot.figure(figsize=(5.4 * max(2, len(panels)) + 1, sum(heights) + 1), layout="constrained")
+        top, bottom = figure.subfigures(2, 1, height_ratios=heights)
+        _draw_comparison(top, compared)
+        axes = bottom.subplots(1, len(panels), squeeze=False, sharey=True)
         for axis, panel in zip(axes[0], panels, strict=True):
             _draw_panel(axis, panel, averages)
-        axes[0][0].set_ylabel("hit rate once warm, %")
+        axes[0][0].set_ylabel("hit rate after warmup (%)")
         _widen_y_axis(axes[0][0])
         runs = f", means of {seeds} seeds" if (seeds := max(row["runs"] for row in averages)) > 1 else ""
-        variables = " and ".join(
-            [", ".join(names[:-1]), names[-1]] if len(names := [p.name for p in panels]) > 1 else names
-        )
-        figure.suptitle(f"{rows[0]['name']}: hit rate over {variables}{runs}", fontsize=14, fontweight="bold")
-        figure.savefig(path, dpi=150)
+        figure.suptitle(f"{escape_controls(rows[0]['name'])}: {len(rows)} runs{runs}", fontsize=14)
+        figure.supxlabel(textwrap.fill(conclude_sweep(averages), 100), fontsize=13, fontweight="bold")
+        figure.savefig(path, dpi=120)
         pyplot.close(figure)
+
+
+def _draw_comparison(figure: Any, rows: Sequence[Row]) -> None:
+    """Draw the mean latency and hit rate of every setup, with one line of dots per configuration."""
+    latency_axis, hit_axis = figure.subplots(1, 2, sharey=True)
+    positions = range(len(rows))
+    for (setup, label), marker in zip(SETUPS.items(), "sDox", strict=True):
+        style = {"color": SETUP_COLORS[setup], "marker": marker, "linestyle": "", "markeredgewidth": 2}
+        latency_axis.plot([row[f"mean_ms_{setup}"] for row in rows], positions, **style)
+        hit_axis.plot([100 * row[f"hit_rate_warm_{setup}"] for row in rows], positions, label=label, **style)
+    best = [100 * row["best_hit_rate_warm"] for row in rows]
+    hit_axis.plot(best, positions, "k|", markersize=16, label="best possible")
+    latency_axis.set_yticks(positions, _label_rows(rows, None))
+    latency_axis.set(xlabel="mean latency (ms)", xlim=(0, None), ylim=(len(rows) - 0.5, -0.5))
+    hit_axis.set(xlabel="hit rate after warmup (%)", xlim=(-3, 103))
+    hit_axis.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
+    for axis in (latency_axis, hit_axis):
+        axis.grid(alpha=0.25)
 
 
 def _choose_panels(rows: Sequence[Row]) -> list[_Panel]:
     """Return a panel for each of memory, device count and uplink traffic that varies, or else a latency panel."""
     panels = []
     if len({row["memory_bytes"] for row in rows}) > 1:
-        memory = "memory of each device, MiB"
+        memory = "memory per device (MiB)"
         panels.append(_Panel("memory", memory, lambda row: row["memory_bytes"] / 2**20, "memory_bytes"))
     if len({row["devices"] for row in rows}) > 1:
         panels.append(_Panel("devices", "devices", lambda row: row["devices"], "devices"))
     if any(row["uplink_bytes"] for row in rows):
         panels.append(
-            _Panel("uplink", "on the uplink, kB a request", lambda row: uplink_bytes_per_request(row) / 1e3, None)
+            _Panel("uplink", "uplink traffic per request (kB)", lambda row: uplink_bytes_per_request(row) / 1e3, None)
         )
-    return panels or [_Panel("p95", "p95 once warm, ms", lambda row: row["p95_warm_ms"] or 0.0, None)]
+    return panels or [_Panel("p95", "p95 after warmup (ms)", lambda row: row["p95_warm_ms"] or 0.0, None)]
 
 
 def _draw_panel(axis: Any, panel: _Panel, rows: Sequence[Row]) -> None:
@@ -128,13 +152,18 @@ def _widen_y_axis(axis: Any) -> None:
 
 def _group_series(rows: Sequence[Row], x_setting: str | None) -> dict[str, list[Row]]:
     """Group the rows that differ only in `x_setting`, keyed by a legend label built from their other settings."""
+    series: dict[str, list[Row]] = {}
+    for label, row in zip(_label_rows(rows, x_setting), rows, strict=True):
+        series.setdefault(label or SETUPS[configured_setup(row["cloud"])], []).append(row)
+    return series
+
+
+def _label_rows(rows: Sequence[Row], x_setting: str | None) -> list[str]:
+    """Describe each row by the settings that vary, other than the seed and `x_setting`."""
     varying = [
         name for name in SETTINGS if name not in ("seed", x_setting) and len({str(row[name]) for row in rows}) > 1
     ]
-    series: dict[str, list[Row]] = {}
-    for row in rows:
-        series.setdefault(", ".join(_format_setting(name, row[name]) for name in varying) or "each run", []).append(row)
-    return series
+    return [", ".join(_format_setting(name, row[name]) for name in varying) for row in rows]
 
 
 def _format_setting(name: str, value: Any) -> str:
@@ -144,7 +173,7 @@ def _format_setting(name: str, value: Any) -> str:
         return format_count(name, value)
     if name == "cloud":
         return "cloud" if value else "no cloud"
-    return str(value)
+    return escape_controls(str(value))
 
 
 def _hit_rate_percent(row: Row) -> float:

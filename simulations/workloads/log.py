@@ -39,8 +39,9 @@ def read_log(path: Path) -> Requests:
     for line, (timestamp, device, digest, size) in table.rows():
         try:
             time = table.times.parse(timestamp)
-            if (number := devices.get(device)) is None:
-                number = devices[device] = _assign_device_id(device, devices)
+            if not (name := device.strip()):
+                raise ValueError("missing device")
+            number = devices.setdefault(name, len(devices))
             image = images.setdefault(_parse_digest(digest, table.header_names[2]), len(images))
             if image == len(sizes):
                 sizes.append(0)
@@ -67,15 +68,9 @@ def read_log(path: Path) -> Requests:
         np.array(image_ids, np.int64)[order],
         list(images),
         np.array(sizes, np.int64) if any(sizes) else None,
+        list(devices),
+        table.warnings(),
     )
-
-
-def _assign_device_id(cell: str, known: dict[str, int]) -> int:
-    """Return the index of the device named in `cell`, adding it to `known` if it is new."""
-    name = cell.strip()
-    if not name:
-        raise ValueError("missing device")
-    return known.setdefault(name, len(set(known.values())))
 
 
 def _parse_digest(cell: str, column: str) -> bytes:

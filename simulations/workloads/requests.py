@@ -29,9 +29,17 @@ class Requests:
     """The digest of each image, or None to use synthetic digests."""
     sizes: NDArray[np.int64] | None = field(default=None)
     """The file size of each image (0 if unknown), or None if no sizes are known."""
+    device_names: Sequence[str] = ()
+    """The name of each device in a log."""
+    warnings: Sequence[str] = ()
+    """How these requests differ from the log that they came from."""
 
     def __len__(self) -> int:
         return len(self.times)
+
+    def device_name(self, device: int) -> str:
+        """Return the device's name in the log, or a generated one."""
+        return self.device_names[device] if device < len(self.device_names) else f"n{device}"
 
     def digest(self, image: int) -> bytes:
         """Return the recorded or synthetic SHA-256 digest for an image ID."""

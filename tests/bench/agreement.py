@@ -1,17 +1,17 @@
-"""Sends equal requests through real processes and through the simulation: do they agree?
+"""Measures the simulator's error by sending the same requests to real nodes and to simulated ones.
 
-    python -m tests.bench.agreement [--seconds S]
+    python -m tests.bench.agreement [--seconds S] [--preset NAME]
 
-Five nodes on this machine with real sockets, an encoder that sleeps (`simulations/machines/sleeping.py`), and a client
-that asks each at its time over HTTP; then five simulated nodes with the same ids, so that the ring is the same, and the
-same requests. What a node's own code takes on this machine is measured first and given to the simulation, as a device's
-profile has it.
+Five node processes run an encoder preset on photographs, and a client calls them over HTTP. Five simulated nodes with
+the same IDs, and therefore the same ring, then replay the requests. Their device profile is calibrated beforehand on
+other images. The tests replace the preset with an encoder that sleeps.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import io
 import statistics
 import tempfile
 import time
@@ -21,15 +21,19 @@ from pathlib import Path
 
 import aiohttp
 import numpy as np
+from edgecache.encoder.presets import PRESETS
+from edgecache.protocol.keys import digest_of
 from edgecache.simulations.machines import virtual_time
 from edgecache.simulations.machines.devices import DEVICES, DeviceProfile
 from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 from edgecache.simulations.record import Outcome, RunRecord
+from edgecache.simulations.replay import load_requests
 from edgecache.simulations.results import measure
 from edgecache.simulations.scenario import Scenario, apply_overrides
-from edgecache.simulations.workloads.requests import Requests
-from edgecache.simulations.world import World, load_requests
+from edgecache.simulations.world import World
+from PIL import Image
 
+from tests.bench.images import BUNDLED
 from tests.system.nodes import MODELLED, Nodes, RunningNode
 
 ENCODE_S = 0.1
@@ -45,27 +49,38 @@ _ANSWERS = {"memory": Outcome.MEMORY, "peer": Outcome.PEER, "encoder": Outcome.E
 
 @dataclass(frozen=True)
 class Side:
-    """What one of the two says."""
+    """The results of the real or the simulated cluster."""
 
     shares: dict[str, float]
+    mean_ms: float
     p50_ms: float
     p95_ms: float
     by_tier_ms: dict[str, float]
 
 
-def scenario(seconds: float, seed: int = 1) -> Scenario:
-    """What both run."""
+def scenario(seconds: float, seed: int, model: str) -> Scenario:
+    """Return the scenario that both clusters run."""
     settings = {"workload": WORKLOAD, "devices": NODES, "hours": seconds / 3600, "memory": MEMORY, "policy": "lru",
-                "link": "loopback", "device": "x86-mini-pc", "seed": seed}  # fmt: skip
+                "link": "loopback", "device": "x86-mini-pc", "seed": seed, "model": model}  # fmt: skip
     return apply_overrides(Scenario(name="agreement"), settings)
 
 
+def photograph(number: int) -> bytes:
+    """Return a distinct VGA crop of one of the bundled photographs, as a JPEG."""
+    paths, file = sorted(BUNDLED.glob("*.jpg")), io.BytesIO()
+    offset, index = divmod(number, len(paths))
+    with Image.open(paths[index]) as image:
+        image.crop((*divmod(offset, 16), *image.size)).resize((640, 480)).save(file, "JPEG")
+    return file.getvalue()
+
+
 def real(plan: Scenario, nodes: Nodes, images: int) -> tuple[RunRecord, list[str], DeviceProfile]:
-    """Ask real processes; what came of it, the nodes' ids, and this machine as a device."""
+    """Run the workload on real nodes, and return the record, the node IDs and this machine's profile."""
     environment = {MODEL_ENV_VAR: f"{plan.model}:{ENCODE_S}"}
-    flags = (*MODELLED, "--memory", MEMORY, "--disk", "0",
-             "--eviction", plan.policy)  # fmt: skip
-    running = [nodes.start(*flags, environment=environment) for _ in range(plan.devices)]
+    encoder = ("--encoder", plan.model, "--encoder-threads", "1") if plan.model in PRESETS else MODELLED
+    flags = (*encoder, "--memory", MEMORY, "--eviction", plan.policy, "--delegate", "never", "--no-mdns")
+    first = nodes.start(*flags, environment=environment)
+    running = [first, *(nodes.start(*flags, "--seed", first.peer, environment=environment) for _ in range(NODES - 1))]
     for node in running:
         node.until_members(plan.devices)
     ids = [node.get("/v1/cluster").json()["node"]["id"] for node in running]
@@ -76,6 +91,9 @@ async def _ask(
     plan: Scenario, running: list[RunningNode], ids: list[str], images: int
 ) -> tuple[RunRecord, list[str], DeviceProfile]:
     requests = load_requests(plan)
+    count = int(requests.images.max()) + 1
+    files = [photograph(number) for number in range(count + NODES + images)]
+    requests = replace(requests, digests=[digest_of(file) for file in files])
     record = RunRecord(plan, requests, np.full(len(requests), Outcome.FAILED, np.int8), np.zeros(len(requests)))
     async with aiohttp.ClientSession(headers={"Accept": _PAYLOAD}) as session:
 
@@ -86,11 +104,13 @@ async def _ask(
                 assert response.status == 200, await response.text()
                 return response.headers["EdgeCache-Source"], time.perf_counter() - started
 
-        device = await _profiled(running, ask, images)
+        for node, file in zip(running, files[count:], strict=False):
+            await ask(node, file)  # Wait for the model to load.
+        device = await _calibrate(plan.model, running, ask, files[count + NODES :])
 
         async def request(number: int) -> None:
             node = running[int(requests.devices[number])]
-            source, took_s = await ask(node, _image(requests, number))
+            source, took_s = await ask(node, files[requests.images[number]])
             record.outcomes[number], record.latencies[number] = _ANSWERS[source], took_s
 
         began = time.perf_counter()
@@ -102,16 +122,15 @@ async def _ask(
     return record, ids, device
 
 
-async def _profiled(running: list[RunningNode], ask: Ask, images: int) -> DeviceProfile:
-    """This machine: what an answer from memory and one from a peer take here, as medians over `images`.
+async def _calibrate(model: str, running: list[RunningNode], ask: Ask, images: list[bytes]) -> DeviceProfile:
+    """Build a device profile from the median latencies of memory hits, peer hits and misses.
 
-    They are asked for at the pace of the workload: a processor that is asked without a pause answers in half the time.
+    Requests are paced like the workload, because a CPU that never idles responds in half the time.
     """
     memory: list[float] = []
     peer: list[float] = []
     encoder: list[float] = []
-    for number in range(images):
-        image = b"to measure with %d" % number
+    for number, image in enumerate(images):
         await asyncio.sleep(PACE_S)
         source, took_s = await ask(running[number % NODES], image)
         encoder.append(took_s)
@@ -125,57 +144,54 @@ async def _profiled(running: list[RunningNode], ask: Ask, images: int) -> Device
     # A fetch is a message there and one back, and each has two ends.
     message_s = max(0.0, statistics.median(peer) - answer_s) / 4
     encode_s = statistics.median(encoder) - answer_s - 4 * message_s
-    return replace(DEVICES["x86-mini-pc"], name="this machine", encode_s={"vit-b16": encode_s},
+    return replace(DEVICES["x86-mini-pc"], name="this machine", encode_s={model: encode_s},
                    answer_s=answer_s, message_s=message_s)  # fmt: skip
 
 
-def _image(requests: Requests, number: int) -> bytes:
-    return b"image %d" % requests.images[number]
-
-
-def simulated(plan: Scenario, ids: list[str], device: DeviceProfile) -> RunRecord:
-    """Ask simulated nodes with those ids, on devices like that."""
-    return virtual_time.run(World(plan, load_requests(plan), device=device, ids=ids).run())
+def simulated(record: RunRecord, ids: list[str], device: DeviceProfile) -> RunRecord:
+    """Replay the requests of a real run on simulated nodes."""
+    return virtual_time.run(World(record.scenario, record.requests, device=device, ids=ids).run())
 
 
 def side(record: RunRecord) -> Side:
-    """A record in a few figures."""
+    """Summarize a run."""
     count = len(record.requests)
     shares = {tier: of / count for tier, of in measure.count_by_tier(record.outcomes).items()}
     of_tier = {tier: record.latencies[record.outcomes == number] * 1000 for number, tier in enumerate(measure.TIERS)}
     p50, p95 = np.percentile(record.latencies, (50, 95)) * 1000
     by_tier = {tier: float(np.median(values)) for tier, values in of_tier.items() if len(values)}
-    return Side(shares, float(p50), float(p95), by_tier)
+    return Side(shares, float(record.latencies.mean()) * 1000, float(p50), float(p95), by_tier)
 
 
-def compare(seconds: float, seed: int, directory: Path, images: int = 10) -> tuple[Side, Side]:
-    """The real cluster, and the simulated one, whose times are measured with so many `images` first."""
-    plan, nodes = scenario(seconds, seed), Nodes(directory)
+def compare(seconds: float, seed: int, directory: Path, images: int = 10, model: str = "vit-b16") -> tuple[Side, Side]:
+    """Return the real and the simulated results. `images` is the size of the calibration set."""
+    plan, nodes = scenario(seconds, seed, model), Nodes(directory)
     try:
         record, ids, device = real(plan, nodes, images)
     finally:
         nodes.kill_all()
-    return side(record), side(simulated(plan, ids, device))
+    return side(record), side(simulated(record, ids, device))
 
 
 def main() -> None:
     """Print both, side by side."""
     parser = argparse.ArgumentParser(description="The same requests through real processes and the simulation.")
-    parser.add_argument("--seconds", type=float, default=120.0)
+    parser.add_argument("--seconds", type=float, default=90.0)
+    parser.add_argument("--preset", choices=PRESETS, default="dinov2-small")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        really, simulation = compare(options.seconds, options.seed, Path(directory))
-    print("|  | real processes | simulation | difference |\n|---|---|---|---|")
+        really, simulation = compare(options.seconds, options.seed, Path(directory), model=options.preset)
+    print("| | Real nodes | Simulation | Error |\n|---|--:|--:|--:|")
     for tier in _ANSWERS:
         mine, theirs = simulation.shares[tier] * 100, really.shares[tier] * 100
-        print(f"| answered by {tier}, % | {theirs:.2f} | {mine:.2f} | {mine - theirs:+.2f} |")
-    for name in ("p50_ms", "p95_ms"):
+        print(f"| Served by {tier} | {theirs:.1f}% | {mine:.1f}% | {mine - theirs:+.1f} points |")
+    for name in ("mean_ms", "p50_ms", "p95_ms"):
         mine, theirs = getattr(simulation, name), getattr(really, name)
-        print(f"| {name[:3]}, ms | {theirs:.2f} | {mine:.2f} | {mine / theirs - 1:+.1%} |")
+        print(f"| Latency, {name.removesuffix('_ms')} | {theirs:.1f} ms | {mine:.1f} ms | {mine / theirs - 1:+.0%} |")
     for tier in _ANSWERS:
         mine, theirs = simulation.by_tier_ms[tier], really.by_tier_ms[tier]
-        print(f"| median of {tier}, ms | {theirs:.2f} | {mine:.2f} | {mine / theirs - 1:+.1%} |")
+        print(f"| Median from {tier} | {theirs:.1f} ms | {mine:.1f} ms | {mine / theirs - 1:+.0%} |")
 
 
 if __name__ == "__main__":

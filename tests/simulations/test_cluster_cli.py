@@ -13,7 +13,7 @@ import pytest
 from edgecache.simulations import cli, outputs
 from edgecache.simulations.scenario import SCENARIOS, load_scenario
 
-SHORT = ["--devices", "3", "--hours", "0.1", "--quiet"]
+SHORT = ["--devices", "3", "--hours", "0.03", "--quiet"]
 
 
 def test_the_table_has_sources_latency_and_costs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -24,8 +24,8 @@ def test_the_table_has_sources_latency_and_costs(tmp_path: Path, capsys: pytest.
     for word in (
         "memory",
         "encoder",
-        "without: always encode",
-        "without: in the cloud",
+        "no cache  local cache  cluster  cluster + cloud  best possible",
+        "Cloud inference without a cache",
         "hit rate",
         "kJ above idle",
         "n2",
@@ -44,7 +44,7 @@ def test_a_seed_gives_the_same_bytes_under_any_hash_seed(tmp_path: Path) -> None
         out = tmp_path / f"{hash_seed}.json"
         program = "import sys; from edgecache.simulations.cli import main; sys.exit(main(sys.argv[1:]))"
         subprocess.run(
-            [sys.executable, "-c", program, "cluster", "--scenario", "churn", "--devices", "3", "--hours", "0.15",
+            [sys.executable, "-c", program, "cluster", "--scenario", "churn", "--devices", "3", "--hours", "0.09",
              "--quiet", "--json", str(out)],
             check=True, stdout=subprocess.DEVNULL, env={**os.environ, "PYTHONHASHSEED": hash_seed},
         )  # fmt: skip
@@ -52,11 +52,12 @@ def test_a_seed_gives_the_same_bytes_under_any_hash_seed(tmp_path: Path) -> None
     assert written[0] == written[1]
 
 
-def test_the_table_lists_each_hour_of_a_longer_run(capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(["cluster", "--scenario", "retail", "--devices", "2", "--hours", "1.1", "--quiet"]) == 0
-    shown = capsys.readouterr().out.splitlines()
-    assert shown[-3].split()[:3] == ["hour", "requests", "memory"]
-    assert [line.split()[0] for line in shown[-2:]] == ["0", "1"]
+def test_the_table_lists_each_hour_of_a_longer_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    log = tmp_path / "log.csv"
+    log.write_text("time,device,image\n0,till,a\n3600,till,a\n")
+    assert cli.main(["cluster", "--workload", str(log), "--quiet"]) == 0
+    table = capsys.readouterr().out.split("\n\n")[3].splitlines()
+    assert [line.split()[:3] for line in table] == [["hour", "requests", "memory"], ["0", "1", "0"], ["1", "1", "1"]]
 
 
 def test_injected_failures_are_not_logged(capfd: pytest.CaptureFixture[str]) -> None:
@@ -65,16 +66,18 @@ def test_injected_failures_are_not_logged(capfd: pytest.CaptureFixture[str]) -> 
 
 
 @pytest.mark.skipif(importlib.util.find_spec("matplotlib") is None, reason="needs matplotlib")
-def test_plot_is_saved(tmp_path: Path) -> None:
-    path = tmp_path / "run.png"
-    assert cli.main(["cluster", "--scenario", "kiosks", *SHORT, "--plot", str(path)]) == 0
+def test_device_names_stay_text_in_reports_and_plots(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    log, path = tmp_path / "log.csv", tmp_path / "run.png"
+    log.write_text("time,device,image\n0,$\\till$,a\n5,\x1b[2J,a\n")
+    assert cli.main(["cluster", "--workload", str(log), "--plot", str(path)]) == 0
+    assert "\n\\x1b[2J " in capsys.readouterr().out
     assert path.read_bytes().startswith(b"\x89PNG")
 
 
 def test_the_same_day_is_simulated_on_other_hardware(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--profile", "jetson-orin-nano", "--memory", "8MiB", "--link", "lan"]
     assert cli.main(["cluster", "--scenario", "retail", *SHORT, *flags]) == 0
-    assert capsys.readouterr().out.startswith("retail: 3 × jetson-orin-nano, 8 MiB each, vit-b16, lan, 0.1 h")
+    assert capsys.readouterr().out.startswith("retail: 3 × jetson-orin-nano, 8 MiB each, vit-b16, lan, 1.8 min")
     assert cli.main(["cluster", "--scenario", "retail", "--memory", "lots"]) == 2
     assert "memory: 'lots': expected a size such as 512MiB" in capsys.readouterr().err
 
@@ -82,11 +85,11 @@ def test_the_same_day_is_simulated_on_other_hardware(capsys: pytest.CaptureFixtu
 def test_scenario_loads_from_toml(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "shop.toml"
     path.write_text(
-        'scenario = "kiosks"\ndevices = 2\nhours = 0.1\nmemory = "8MiB"\npolicy = "s3-fifo"\nlink = "lan"\n'
+        'scenario = "kiosks"\ndevices = 2\nhours = 0.03\nmemory = "8MiB"\npolicy = "s3-fifo"\nlink = "lan"\n'
         '[workload]\nkind = "retail"\noverlap = 0.9\n'
     )
     assert cli.main(["cluster", "--scenario", str(path), "--quiet"]) == 0
-    assert capsys.readouterr().out.startswith("shop: 2 × x86-mini-pc, 8 MiB each, vit-b16, lan, 0.1 h, s3-fifo")
+    assert capsys.readouterr().out.startswith("shop: 2 × x86-mini-pc, 8 MiB each, vit-b16, lan, 1.8 min, s3-fifo")
 
 
 def test_parameter_may_precede_workload_key(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def test_results_have_the_documented_form(street: Path, tmp_path: Path, capsys: 
     shown = capsys.readouterr()
     assert f"[{len(results)}/{len(results)}] street at 10.000%, belady" in shown.err
     assert shown.out.splitlines()[1].startswith("street 1 %")
-    assert "mean of Belady's" in shown.out
+    assert "relative to Belady" in shown.out
 
 
 def test_the_results_are_the_same_in_several_processes(

@@ -23,7 +23,7 @@ def enough_if(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[int, int, st
     """Instead of runs: whether memory in MiB, copies and uplink are enough."""
 
     def trying(
-        scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int
+        scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int, progress: object
     ) -> plan.Candidate:
         return tried(memory, replicas, uplink, 79.0 if is_enough(memory // MIB, replicas, uplink) else 81.0)
 
@@ -64,7 +64,7 @@ def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
     usual_ms = {4 * MIB: 95.0, 8 * MIB: 90.0, 16 * MIB: 78.0}
     runs = []
 
-    def run(scenario: Scenario, p95_ms: float) -> plan.RunResult:
+    def run(scenario: Scenario, p95_ms: float, progress: object) -> plan.RunResult:
         runs.append((scenario.memory_bytes, scenario.seed))
         took_ms = usual_ms.get(scenario.memory_bytes, 60.0) + scatter_ms[scenario.seed]
         return plan.RunResult(0.9, 1.0, took_ms, took_ms <= p95_ms)
@@ -97,16 +97,17 @@ def test_seed_without_responses_has_no_p95() -> None:
 
 def test_plan_accepts_request_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log, out = tmp_path / "log.csv", tmp_path / "plan.json"
-    lines = [f"{number * 2},cam-{number % 3},{number % 12:064x}\n" for number in range(300)]
+    lines = [f"{number * 2},cam-{number % 3},{number % 12:064x}\n" for number in range(60)]
     log.write_text("time,device,digest\n" + "".join(lines))
-    arguments = ["plan", "--devices", "3", "--profile", "rpi5", "--workload", str(log), "--p95-ms", "80", "--quiet"]
-    assert cli.main([*arguments, "--hours", "0.2", "--json", str(out)]) == 0
+    arguments = ["plan", "--profile", "rpi5", "--workload", str(log), "--p95-ms", "80", "--quiet"]
+    assert cli.main([*arguments, "--json", str(out)]) == 0
     best = json.loads(out.read_text())["best"]
     assert (best["memory_bytes"], best["replicas"], best["uplink"]) == (4 * MIB, 1, "none")
     assert best["p95_ms"] <= 80
     shown = capsys.readouterr().out
     assert "4 MiB for features on each of 3 × rpi5, --replicas 1, no cloud tier" in shown
-    assert f"300 requests of 3 devices, the first 0.2 h of {log}, vit-b16 in 430 ms, wifi, seeds 1 to 3" in shown
+    assert f"60 requests from 3 devices, 1.98 min of {log}, vit-b16 in 430 ms, wifi, seeds 1 to 3" in shown
+    assert shown.endswith("a local cache of the same size on each device also meets it.\n")
 
 
 @pytest.mark.parametrize(
@@ -116,6 +117,7 @@ def test_plan_accepts_request_log(tmp_path: Path, capsys: pytest.CaptureFixture[
         (["--p95-ms", "nan"], "--p95-ms nan: expected more than 0"),
         (["--p95-ms", "inf"], "--p95-ms inf: expected more than 0"),
         (["--p95-ms", "80", "--seeds", "0"], "--seeds 0: expected 1 to 100"),
+        (["--p95-ms", "80", "--seed", str(2**53 - 2)], f"the last seed would be {2**53}; the limit is"),
         (["--p95-ms", "80", "--encode-ms", "-3"], "encode_ms = -3 of device rpi5: expected more than 0"),
         (["--p95-ms", "80", "--profile", "toaster"], "unknown device 'toaster'"),
         (["--p95-ms", "80", "--workload", "carnival"], "unknown workload 'carnival'"),

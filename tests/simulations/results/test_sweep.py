@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,9 @@ from edgecache.simulations.world import InvariantViolation
 GRID = """
 scenario = "kiosks"
 devices = 2
-hours = 0.05
+hours = 0.01
+per_hour = 600
+catalogue = 20
 [grid]
 memory = ["2MiB", "8MiB"]
 policy = ["lru", "s3-fifo"]
@@ -53,8 +56,8 @@ def test_every_combination_is_run_and_written_in_the_grids_order(
     combinations = [(row["memory_bytes"], row["policy"]) for row in rows]
     small, large = str(2 * 2**20), str(8 * 2**20)
     assert combinations == [(small, "lru"), (small, "s3-fifo"), (large, "lru"), (large, "s3-fifo")]
-    assert all(0 < float(row["hit_rate"]) < 1 and row["parameters"] == '{"overlap": 0.9}' for row in rows)
-    shown = capsys.readouterr().out.splitlines()
+    assert all(0 < float(row["hit_rate"]) < 1 and '"overlap": 0.9' in row["parameters"] for row in rows)
+    shown = capsys.readouterr().out.split("\n\n")[1].splitlines()
     assert shown[0].startswith("4 runs; ")
     assert shown[1].split()[:4] == ["MiB", "each", "policy", "hit"]
     assert [line.split()[:2] for line in shown[2:]] == [["2", "lru"], ["2", "s3-fifo"], ["8", "lru"], ["8", "s3-fifo"]]
@@ -67,7 +70,7 @@ def test_finished_runs_are_not_repeated(grid: Path, tmp_path: Path, monkeypatch:
     ran: list[Scenario] = []
     really = sweep.run_scenario
 
-    def counted(scenario: Scenario) -> dict[str, Any]:
+    def counted(scenario: Scenario, progress: object) -> dict[str, Any]:
         ran.append(scenario)
         if len(ran) == 2:
             raise KeyboardInterrupt
@@ -89,9 +92,21 @@ def test_sweep_resumes_from_first_release_file(grid: Path, tmp_path: Path) -> No
     out = tmp_path / "out.csv"
     scenarios = sweep.load_grid(grid)[:1]
     done = dict(sweep.run(scenarios, out, 1, None))
-    sweep.write([{name: value for name, value in done[0].items() if name not in ("helper", "no_encoder")}], out)
+    added_later = ("helper", "no_encoder", "failed_local", "mean_ms_local")
+    sweep.write([{name: value for name, value in done[0].items() if name not in added_later}], out)
     assert dict(sweep.run(scenarios, out, 1, None)) == done
     assert sweep._read_results(out) == [done[0]]
+
+
+def test_names_do_not_become_formulas_and_still_resume(
+    grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    out = tmp_path / "out.csv"
+    scenarios = [replace(sweep.load_grid(grid)[0], name="=1+1\x1b")]
+    done = dict(sweep.run(scenarios, out, 1, None))
+    monkeypatch.setattr(sweep, "run_scenario", None)
+    assert dict(sweep.run(scenarios, out, 1, None)) == done
+    assert [row["name"] for row in rows_in(out)] == ["'=1+1\\x1b"]
 
 
 def test_rows_of_other_grids_stay_in_the_file(grid: Path, tmp_path: Path) -> None:
@@ -105,7 +120,7 @@ def test_rows_of_other_grids_stay_in_the_file(grid: Path, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_stops_sweep_and_workers(grid: Path, tmp_path: Path, jobs: int) -> None:
-    grid.write_text(GRID.replace("0.05", "500"))
+    grid.write_text(GRID.replace("0.01", "200"))
     program = "import sys; from edgecache.simulations.cli import main; print('begins', flush=True); sys.exit(main())"
     arguments = ["sweep", str(grid), "--out", str(tmp_path / "out.csv"), "--jobs", str(jobs), "--quiet"]
     with subprocess.Popen(
@@ -182,7 +197,7 @@ def test_results_are_averaged_over_seeds(grid: Path, tmp_path: Path) -> None:
     assert small["policy"] != large["policy"]
     assert small["hit_rate_warm"] == (rows[0]["hit_rate_warm"] + rows[1]["hit_rate_warm"]) / 2
     table = report.format_sweep(rows)
-    assert all(line.split("B")[1].split()[0] == "2" for line in table.splitlines()[2:])
+    assert all(line.split("B")[1].split()[0] == "2" for line in table.splitlines()[2:4])
     few = report.format_sweep(rows, rows_max=1).splitlines()
     assert "configurations on the Pareto front" in few[0]
 

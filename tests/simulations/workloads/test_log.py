@@ -98,6 +98,8 @@ def log(time: Callable[[float], object], separator: str = ",", heading: str = "t
         log(lambda second: (START + timedelta(seconds=second)).strftime("%d.%m.%Y %H:%M:%S.%f"), ";"),
         log(lambda second: (START + timedelta(seconds=second)).strftime("%Y/%m/%d %H:%M:%S.%f")),
         log(lambda second: int(second * 1000), heading="Timestamp_ms,Camera ID,SHA256,File size"),
+        log(lambda second: (START + timedelta(seconds=second)).strftime("%m/%d/%Y %I:%M:%S.%f %p")),
+        log(lambda second: (START + timedelta(seconds=second)).strftime("%d-%m-%Y %H:%M:%S.%f")),
         log(day),
         log(lambda second: str(day(second)).replace(".", ","), ";"),
     ],
@@ -112,6 +114,12 @@ def test_log_is_read_in_every_export_format(tmp_path: Path, text: str) -> None:
         assert [requests.digest(image).hex() for image in requests.images] == [A, B.lower(), A, A, B.lower(), A]
         assert requests.sizes is not None
         assert requests.sizes.tolist() == [512, 512]
+
+
+@pytest.mark.parametrize(("last", "days"), [("2/13/2026", 42), ("13/2/2026", 12)])
+def test_last_row_can_settle_the_order_of_day_and_month(tmp_path: Path, last: str, days: int) -> None:
+    text = f"1/2/2026 12:00:00 AM,cam,{A}\n" * 100 + f"{last} 12:00:00 PM,cam,{A}\n"
+    assert read_log(written(tmp_path, text)).times[-1] == (days + 0.5) * 86400
 
 
 def test_header_selects_columns(tmp_path: Path) -> None:
@@ -156,8 +164,10 @@ def test_header_selects_columns(tmp_path: Path) -> None:
         ),
         (
             log(lambda _: "01/02/2026 09:00"),
-            "line 2: time '01/02/2026 09:00' is not a number of seconds, or a date such",
+            "line 2: time '01/02/2026 09:00' may start with the day or the month",
         ),
+        (f"13/01/2026 9:00:00,cam,{A}\n01/14/2026 9:00:00,cam,{A}\n", "line 2: .* dates that start with the day"),
+        (f"02/30/2026 9:00:00,cam,{A}\n", "line 1: time '02/30/2026 9:00:00' is not a number of seconds, or a date"),
         (
             log(lambda second: f"{second + 1:.3f}".replace(".", ","), ";"),
             "line 2: time '1,000' is ambiguous: it may be 1.000 or 1000",
@@ -211,6 +221,10 @@ def test_access_log_yields_successful_image_requests(tmp_path: Path, site: str) 
     assert requests.sizes is not None
     assert requests.sizes.tolist() == [512, 7]
     assert requests.digest(0) == sha256(b"/a.jpg?w=300").digest()
+    assert requests.warnings == [
+        "skipped 1 of the log's lines: not an image URL",
+        "skipped 2 of the log's lines: not a successful GET",
+    ]
     path.write_text(WEB.splitlines()[1])
     with pytest.raises(InvalidValue, match="no image requests found"):
         read_log(path)
@@ -226,6 +240,7 @@ def test_json_lines_accept_column_aliases(tmp_path: Path) -> None:
     for text in ("\n".join(lines), "[\n" + ",\n".join(lines) + "\n]\n"):
         requests = read_log(written(tmp_path, text))
         assert requests.times.tolist() == [0, 1.5, 2]
+        assert requests.warnings == ["skipped 1 of the log's lines: a required field is missing"]
         assert requests.devices.tolist() == [0, 1, 1]
         assert requests.images.tolist() == [0, 1, 0]
         assert requests.sizes is not None

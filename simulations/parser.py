@@ -1,0 +1,198 @@
+"""The arguments and help text of `edgecache-sim`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+from typing import Any
+
+from ..common.command_line import OneLineParser, suggest_closest
+from .machines.devices import DEVICES, MODELS
+from .machines.links import LINKS
+from .policies import policies, traces
+from .results.plan import DEFAULT_SEEDS
+from .scenario import SCENARIOS
+from .workloads.catalog import WORKLOADS
+
+JOBS_MAX = 1024
+PLAN_HOURS = 4.0
+
+
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser. It stores the name of the subcommand in `command`."""
+    parser = OneLineParser(
+        prog="edgecache-sim",
+        description="Simulate edgecache on a request log or a synthetic workload.",
+        examples=["edgecache-sim cluster --workload access.log", "edgecache-sim cluster --scenario retail --hours 1"],
+    )
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    for add_command in (_add_cluster, _add_plan, _add_sweep, _add_record, _add_policies, _add_soak):
+        add_command(commands)
+    return parser
+
+
+def _add_command(commands: Any, name: str, summary: str, *examples: str, **options: Any) -> argparse.ArgumentParser:
+    parser: argparse.ArgumentParser = commands.add_parser(
+        name,
+        help=summary,
+        description=f"{summary[0].upper()}{summary[1:]}.",
+        examples=[f"edgecache-sim {name} {example}" for example in examples],
+        **options,
+    )
+    parser.add_argument("--quiet", action="store_true", help="do not show progress")
+    return parser
+
+
+def _add_scenario_options(parser: argparse.ArgumentParser, *, devices: str, hours: str) -> tuple[Any, Any]:
+    """Add the options that `cluster` and `plan` share, and return the workload and device groups."""
+    workload = parser.add_argument_group("workload")
+    add = workload.add_argument
+    add("--workload", metavar="FILE|NAME", help=f"a log of time, device and image, or one of {', '.join(WORKLOADS)}")
+    add("--devices", type=int, metavar="N", help=f"number of devices (default: those in the log, or {devices})")
+    add("--hours", type=float, metavar="H", help=f"hours to simulate (default: the whole log, or {hours})")
+    add("--seed", type=int, metavar="S", help="random seed; the same seed reproduces a run (default: 1)")
+    hardware = parser.add_argument_group("devices")
+    add = hardware.add_argument
+    add("--profile", dest="device", metavar="NAME", help=f"hardware: {', '.join(DEVICES)} (default: rpi5)")
+    add("--model", metavar="NAME", help=f"encoder: {', '.join(MODELS)} (default: vit-b16)")
+    add("--encode-ms", type=float, metavar="MS", help="inference time on your device, from `edgecache-encoder bench`")
+    add("--link", metavar="NAME", help=f"network between devices: {', '.join(LINKS)} (default: wifi)")
+    add("--policy", metavar="NAME", help="eviction policy (default: same as edgecache-node)")
+    return workload, hardware
+
+
+def _add_output_options(parser: argparse.ArgumentParser, *, plot: bool = True) -> None:
+    add = parser.add_argument_group("output").add_argument
+    add("--json", type=Path, metavar="FILE", help="write the results as JSON")
+    if plot:
+        add("--plot", type=Path, metavar="FILE", help="save a plot as .png, .pdf or .svg")
+
+
+def _add_cluster(commands: Any) -> None:
+    scenarios = "\n".join(f"  {scenario.name:16} {scenario.about}" for scenario in SCENARIOS.values())
+    parser = _add_command(
+        commands,
+        "cluster",
+        "compare no cache, a local cache per device, a cluster, and a cluster with a cloud tier",
+        "--workload access.log --model dinov2-small --encode-ms 120",
+        "--scenario retail --hours 1 --plot retail.png",
+        epilog=f"Scenarios, which bring their own defaults:\n{scenarios}",
+    )
+    parser.add_argument("--jobs", type=_parse_jobs, metavar="N", help="processes (default: up to 3)")
+    workload, hardware = _add_scenario_options(parser, devices="the scenario's", hours="the scenario's")
+    workload.add_argument("--scenario", metavar="NAME|FILE.toml", help="a built-in scenario (see below) or a file")
+    add = hardware.add_argument
+    add("--memory", metavar="SIZE", help="cache memory per device, such as 128MiB (default: a quarter of its RAM)")
+    add("--helper", metavar="PROFILE|none", help="add a device that encodes for the others")
+    add("--no-encoder", action="store_true", default=None, help="run the encoder only on the helper")
+    _add_output_options(parser)
+
+
+def _add_plan(commands: Any) -> None:
+    parser = _add_command(
+        commands,
+        "plan",
+        "find the least memory, fewest replicas and slowest uplink that meet a latency target",
+        "--workload access.log --p95-ms 80",
+    )
+    add = parser.add_argument_group("target").add_argument
+    add("--p95-ms", type=float, required=True, metavar="MS", help="95th percentile of latency after warmup")
+    add("--seeds", type=int, default=DEFAULT_SEEDS, metavar="N", help="seeds that must meet it (default: %(default)s)")
+    _add_scenario_options(parser, devices="8", hours=f"{PLAN_HOURS:g}")
+    _add_output_options(parser, plot=False)
+
+
+def _add_sweep(commands: Any) -> None:
+    parser = _add_command(
+        commands,
+        "sweep",
+        "simulate every combination in a parameter grid, resuming after an interruption",
+        "grid.toml --out results.csv --plot results.png",
+    )
+    parser.add_argument("grid", type=Path, metavar="GRID.toml", help="a scenario with lists of values under [grid]")
+    add = parser.add_argument_group("parallelism").add_argument
+    add("--jobs", type=_parse_jobs, default=os.cpu_count() or 1, metavar="N", help="processes (default: one per core)")
+    add("--dask", metavar="tcp://HOST:PORT", help="run on the workers of a Dask cluster instead")
+    add = parser.add_argument_group("output").add_argument
+    add("--out", type=Path, default=Path("sweep.csv"), metavar="FILE", help=".csv or .parquet (default: sweep.csv)")
+    add("--plot", type=Path, metavar="FILE", help="save a plot as .png, .pdf or .svg")
+
+
+def _add_record(commands: Any) -> None:
+    parser = _add_command(
+        commands,
+        "record",
+        "record the distances between a video's frames, without the pixels, for the video workload",
+        "porch.mp4 --out porch.npz",
+    )
+    add = parser.add_argument
+    add("source", metavar="SOURCE", help="a video file or camera; a running node encodes every sampled frame")
+    add("--out", type=Path, required=True, metavar="FILE.npz", help="output file")
+    add("--url", default=os.environ.get("EDGECACHE_URL"), help="node URL (default: same as edgecache)")
+    add = parser.add_argument_group("sampling").add_argument
+    add("--fps", type=float, default=5.0, metavar="N", help="frames per second (default: 5)")
+    add("--minutes", type=float, default=10.0, metavar="M", help="maximum duration (default: 10)")
+
+
+def _add_policies(commands: Any) -> None:
+    parser = _add_command(
+        commands,
+        "policies",
+        "compare the hit ratios of eviction policies on traces, admitting every miss",
+        "--trace access.log --policy lru s3-fifo",
+    )
+    parser.add_argument("--jobs", type=_parse_jobs, metavar="N", help="processes (default: up to one per core)")
+    names = list(policies.POLICY_FACTORIES)
+    add = parser.add_argument_group("experiment").add_argument
+    add("--trace", type=Path, nargs="+", required=True, metavar="FILE", help=f"logs, or keys in {traces.U64_SUFFIX}")
+    add("--policy", type=_parse_policy, nargs="+", default=names, metavar="NAME", help=f"any of {', '.join(names)}")
+    add = parser.add_argument_group("cache size").add_mutually_exclusive_group().add_argument
+    add("--size", type=_parse_percentages, default="1%,5%,10%", metavar="P%,...", help="relative to the footprint")
+    add("--lru-at", type=_parse_percentage, metavar="P%", help="the size at which LRU reaches this hit ratio")
+    _add_output_options(parser)
+
+
+def _add_soak(commands: Any) -> None:
+    parser = _add_command(
+        commands,
+        "soak",
+        "check invariants under random crashes, partitions, joins, delays and invalidations",
+        "--seeds 200",
+        "--seeds 1 --first 137",
+    )
+    add = parser.add_argument_group("runs").add_argument
+    add("--seeds", type=int, default=20, metavar="N", help="number of seeds (default: 20)")
+    add("--first", type=int, default=0, metavar="S", help="first seed, to reproduce a failure (default: 0)")
+    add("--minutes", type=float, default=2.0, metavar="M", help="virtual minutes per seed (default: 2)")
+
+
+def _parse_policy(name: str) -> str:
+    if name not in policies.POLICY_FACTORIES:
+        raise argparse.ArgumentTypeError(
+            f"unknown policy {name!r}; choose from {', '.join(policies.POLICY_FACTORIES)}"
+            f"{suggest_closest(name, policies.POLICY_FACTORIES)}"
+        )
+    return name
+
+
+def _parse_jobs(text: str) -> int:
+    jobs = int(text) if text.isascii() and text.isdigit() and len(text) < 10 else 0
+    if not 1 <= jobs <= JOBS_MAX:
+        raise argparse.ArgumentTypeError(f"{text!r} is not an integer from 1 to {JOBS_MAX}")
+    return jobs
+
+
+def _parse_percentages(text: str) -> list[float]:
+    return [_parse_percentage(part.strip()) for part in text.split(",")]
+
+
+def _parse_percentage(text: str) -> float:
+    """Parse a percentage such as "5%" into a fraction in (0, 1]."""
+    try:
+        percent = float(text.removesuffix("%")) if text.endswith("%") else 0.0
+    except ValueError:
+        percent = 0.0
+    if not 0 < percent <= 100:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a percentage above 0% and up to 100%, such as 5%")
+    return percent / 100

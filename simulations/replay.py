@@ -1,0 +1,79 @@
+"""Turns a scenario into requests. A log determines the devices and the duration unless the user has set them."""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from ..protocol.errors import InvalidValue
+from .scenario import DEVICES_MAX, HOURS_MAX, SCENARIOS, Scenario
+from .workloads.catalog import create_workload
+from .workloads.log import read_log
+from .workloads.requests import HOUR_S, Requests
+
+
+def fit_to_log(scenario: Scenario) -> Scenario:
+    """Return `scenario` with the device count and duration of its log, if it has one. Explicit settings win.
+
+    Raises `InvalidValue` if the log is unreadable or exceeds a limit.
+    """
+    if not scenario.is_log:
+        return scenario
+    path = Path(scenario.workload)
+    log = _load_log(path)
+    devices = scenario.devices if "devices" in scenario.explicit else len(log.device_names)
+    hours = (math.floor(log.times[-1]) + 1) / HOUR_S
+    if "hours" in scenario.explicit:
+        hours = min(hours, scenario.hours)
+    if devices > (limit := DEVICES_MAX - bool(scenario.helper)):
+        raise InvalidValue(f"{path} has {devices:,} devices; the limit is {limit:,}. Merge them with --devices N.")
+    if hours > HOURS_MAX:
+        raise InvalidValue(
+            f"{path} spans {hours:,.0f} hours; the limit is {HOURS_MAX:,.0f}. Check its timestamps, or set --hours."
+        )
+    name = path.name if scenario.name in SCENARIOS else scenario.name
+    return replace(scenario, name=name, devices=devices, hours=hours)
+
+
+def load_requests(scenario: Scenario) -> Requests:
+    """Generate the scenario's requests, or read them from its log with a warning for each deviation from the file."""
+    if not scenario.is_log:
+        generator = create_workload(scenario.workload, scenario.parameters)
+        return generator.requests(scenario.devices, scenario.hours, np.random.default_rng([scenario.seed, 1]))
+    log = _load_log(Path(scenario.workload))
+    names, devices, warnings = log.device_names, scenario.devices, list(log.warnings)
+    kept = int(np.searchsorted(log.times, scenario.hours * HOUR_S))
+    if kept < len(log):
+        warnings.append(f"dropped {len(log) - kept:,} of {len(log):,} requests after the first {scenario.hours:g} h")
+    if len(names) > devices:
+        warnings.append(f"merged the log's {len(names):,} devices into {devices:,}, so they share caches and encoders")
+        groups = (names[index::devices] for index in range(devices))
+        names = [f"{first} +{len(others)}" if others else first for first, *others in groups]
+    elif len(names) < devices:
+        warnings.append(f"the log has only {len(names):,} of the {devices:,} devices; the others just store replicas")
+    return replace(
+        log,
+        times=log.times[:kept],
+        devices=log.devices[:kept] % devices,
+        images=log.images[:kept],
+        device_names=names,
+        warnings=warnings,
+    )
+
+
+def _load_log(path: Path) -> Requests:
+    """Read a log, reusing the previous result if the file is unchanged. Plans and sweeps replay one log many times."""
+    try:
+        status = path.stat()
+    except OSError as error:
+        raise InvalidValue(f"{path}: {error.strerror}") from error
+    return _read_version(path, (status.st_ino, status.st_size, status.st_mtime_ns))
+
+
+@functools.lru_cache(maxsize=1)
+def _read_version(path: Path, version: tuple[int, ...]) -> Requests:
+    return read_log(path)

@@ -1,0 +1,55 @@
+"""Decides which setup is worth running, and says so in one sentence."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+
+SETUPS: Mapping[str, str] = MappingProxyType(
+    {"no_cache": "no cache", "local": "local cache", "cluster": "cluster", "cluster_cloud": "cluster + cloud"}
+)
+"""The key and label of each setup, from the simplest to the most complex."""
+GAIN_MIN = 0.10
+"""The reduction in mean latency that justifies a more complex setup."""
+FAILURE_RATE_MARGIN = 0.01
+"""Latency covers only the requests that succeed, so a larger difference in failure rate takes precedence."""
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """The figures by which setups are ranked. `mean_ms` is None if no request was served."""
+
+    mean_ms: float | None
+    failure_rate: float = 0.0
+
+    def beats(self, other: Score) -> bool:
+        """Return whether this score is clearly better than `other`."""
+        if abs(self.failure_rate - other.failure_rate) > FAILURE_RATE_MARGIN:
+            return self.failure_rate < other.failure_rate
+        return self.mean_ms is not None and other.mean_ms is not None and self.mean_ms <= (1 - GAIN_MIN) * other.mean_ms
+
+    def __str__(self) -> str:
+        latency = "unknown" if self.mean_ms is None else f"{self.mean_ms:,.1f} ms"
+        return f"{latency} ({self.failure_rate:.1%} of requests fail)" if self.failure_rate else latency
+
+
+def worthwhile_clusters(scores: Mapping[str, Score]) -> list[str]:
+    """Return the cluster setups that clearly beat both a local cache per device and no cache."""
+    baselines = scores["local"], scores["no_cache"]
+    return [setup for setup in ("cluster", "cluster_cloud") if all(map(scores[setup].beats, baselines))]
+
+
+def conclude(scores: Mapping[str, Score], *, has_helper: bool = False) -> str:
+    """Return a sentence that says whether a cluster is worth it, with the figures behind the verdict."""
+    no_cache, local, cluster, cloud = (scores[setup] for setup in SETUPS)
+    subject = "A cluster with a helper" if has_helper else "A cluster"
+    baseline = f"against {local} with a local cache per device"
+    if not (worthwhile := worthwhile_clusters(scores)):
+        if local.beats(no_cache):
+            return f"{subject} is not worth it: mean latency is {cluster}, {baseline}."
+        return f"{subject} is not worth it: mean latency is {cluster}, {baseline} and {no_cache} with no cache at all."
+    if "cluster" not in worthwhile:
+        return f"{subject} is worth it only with a cloud tier: mean latency is {cloud}, {baseline}."
+    tier = f"improves it to {cloud}" if cloud.beats(cluster) else "is not needed"
+    return f"{subject} is worth it: mean latency is {cluster}, {baseline}, and a cloud tier {tier}."

@@ -1,0 +1,74 @@
+"""A log determines the simulation, and every deviation from it is reported."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from edgecache.protocol.errors import InvalidValue
+from edgecache.simulations import cli
+from edgecache.simulations.replay import fit_to_log, load_requests
+from edgecache.simulations.results import sweep
+from edgecache.simulations.scenario import Scenario, load_scenario
+
+
+def write_log(directory: Path, devices: int, gap_s: float) -> Path:
+    """Write a log with one request per device."""
+    path = directory / "log.csv"
+    path.write_text("time_s,device,image\n" + "".join(f"{n * gap_s},cam-{n},a.jpg\n" for n in range(devices)))
+    return path
+
+
+def fitted(log: Path, **overrides: object) -> Scenario:
+    return fit_to_log(load_scenario("retail", {"workload": str(log), **overrides}))
+
+
+def test_log_determines_duration_devices_and_names(tmp_path: Path) -> None:
+    scenario = fitted(write_log(tmp_path, 23, 36_000))
+    requests = load_requests(scenario)
+    assert (scenario.name, scenario.devices, round(scenario.hours)) == ("log.csv", 23, 220)
+    assert (len(requests), requests.device_name(22), requests.warnings) == (23, "cam-22", [])
+
+
+def test_duration_never_exceeds_the_log(tmp_path: Path) -> None:
+    assert fitted(write_log(tmp_path, 1, 0), hours=24).hours == 1 / 3600
+
+
+def test_merged_and_idle_devices_are_named(tmp_path: Path) -> None:
+    log = write_log(tmp_path, 3, 1)
+    assert load_requests(fitted(log, devices=2)).device_names == ["cam-0 +1", "cam-1"]
+    padded = load_requests(fitted(log, devices=4))
+    assert padded.device_name(3) == "n3"
+    assert "only 3 of the 4 devices" in padded.warnings[0]
+
+
+def test_log_beyond_a_limit_needs_an_override(tmp_path: Path) -> None:
+    log = write_log(tmp_path, 1025, 36_000)
+    with pytest.raises(InvalidValue, match="1,025 devices; the limit is 1,024"):
+        fitted(log)
+    with pytest.raises(InvalidValue, match="10,240 hours; the limit is 8,784"):
+        fitted(log, devices=8)
+    assert len(load_requests(fitted(log, devices=8, hours=24))) == 3
+
+
+def test_sweep_follows_the_log(tmp_path: Path) -> None:
+    grid = tmp_path / "grid.toml"
+    grid.write_text(f"workload = '{write_log(tmp_path, 11, 36_000)}'\ngrid.seed = [1]")
+    assert [(each.devices, round(each.hours)) for each in sweep.load_grid(grid)] == [(11, 100)]
+
+
+@pytest.mark.parametrize("command", ["cluster", "plan", "sweep"])
+def test_every_command_reports_deviations(command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    log, grid = write_log(tmp_path, 3, 7200), tmp_path / "grid.toml"
+    grid.write_text(f"workload = '{log}'\nhours = 1\ngrid.devices = [1]")
+    flags = ["--workload", str(log), "--devices", "1", "--hours", "1"]
+    arguments = {
+        "cluster": flags,
+        "plan": [*flags, "--p95-ms", "500", "--seeds", "1"],
+        "sweep": [str(grid), "--out", str(tmp_path / "out.csv")],
+    }
+    assert cli.main([command, *arguments[command], "--quiet"]) == 0
+    shown = capsys.readouterr().out
+    for text in ("dropped 2 of 3 requests", "merged the log's 3 devices into 1", "best possible", "rpi5, estimated"):
+        assert text in shown
+    assert shown.splitlines()[-1].startswith("A cluster is not worth it")
