@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterable
-from datetime import datetime, timezone
+from datetime import timezone
 
 import numpy as np
 from numpy.typing import NDArray
+
+from ..compat import parse_datetime
 
 # Seconds per unit, for headers such as `time_ms` or `Time (ms)`.
 UNITS = {
@@ -199,9 +201,9 @@ class TimeParser:
         iso = self._reorder_date(_TWELVE_HOUR.sub(_to_24_hours, text))
         try:
             try:
-                date = datetime.fromisoformat(iso)
+                date = parse_datetime(iso)
             except ValueError:
-                date = datetime.fromisoformat(iso := _to_iso_8601(iso))
+                date = parse_datetime(iso := _to_iso_8601(iso))
         except ValueError:
             raise ValueError(
                 f"time {text[:80]!r} is not a number of seconds, or a date such as 2026-12-18T09:00:00Z"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 import zlib
 from array import array
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -25,7 +25,7 @@ class Trace:
     name: str
     keys: list[int]
     sizes: list[int]
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = field(default=(), compare=False)
 
 
 def read(path: Path) -> Trace:

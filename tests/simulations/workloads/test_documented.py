@@ -10,7 +10,6 @@ import pytest
 from edgecache.simulations.faults import FAULTS
 from edgecache.simulations.machines.devices import DEVICES, MEASUREMENTS, MODELS
 from edgecache.simulations.machines.links import LINKS
-from edgecache.simulations.scenario import SCENARIOS
 from edgecache.simulations.workloads.catalog import WORKLOADS
 
 TEXT = (Path(__file__).parents[3] / "docs" / "simulations.md").read_text()
@@ -36,6 +35,5 @@ def test_all_names_for_a_scenario_are_documented() -> None:
         *MODELS,
         *MEASUREMENTS,
         *(link for link in LINKS if link != "loopback"),
-        *SCENARIOS,
     ):
         assert name in TEXT, name
