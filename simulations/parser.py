@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ..common.command_line import OneLineParser, suggest_closest
+from ..common.command_line import Commands, OneLineParser, add_command, suggest_closest
 from .machines.devices import DEVICES, MODELS
 from .machines.links import LINKS
 from .policies import policies, traces
@@ -27,19 +27,13 @@ def build_parser() -> argparse.ArgumentParser:
         examples=["edgecache-sim cluster --workload access.log", "edgecache-sim cluster --scenario retail --hours 1"],
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for add_command in (_add_cluster, _add_plan, _add_sweep, _add_record, _add_policies, _add_soak):
-        add_command(commands)
+    for add in (_add_cluster, _add_plan, _add_sweep, _add_record, _add_policies, _add_soak):
+        add(commands)
     return parser
 
 
-def _add_command(commands: Any, name: str, summary: str, *examples: str, **options: Any) -> argparse.ArgumentParser:
-    parser: argparse.ArgumentParser = commands.add_parser(
-        name,
-        help=summary,
-        description=f"{summary[0].upper()}{summary[1:]}.",
-        examples=[f"edgecache-sim {name} {example}" for example in examples],
-        **options,
-    )
+def _add_command(commands: Commands, name: str, summary: str, *examples: str) -> argparse.ArgumentParser:
+    parser = add_command(commands, name, summary, *examples)
     parser.add_argument("--quiet", action="store_true", help="do not show progress")
     return parser
 
@@ -69,7 +63,7 @@ def _add_output_options(parser: argparse.ArgumentParser, *, plot: bool = True) -
         add("--plot", type=Path, metavar="FILE", help="save a plot as .png, .pdf or .svg")
 
 
-def _add_cluster(commands: Any) -> None:
+def _add_cluster(commands: Commands) -> None:
     scenarios = "\n".join(f"  {scenario.name:16} {scenario.about}" for scenario in SCENARIOS.values())
     parser = _add_command(
         commands,
@@ -77,8 +71,8 @@ def _add_cluster(commands: Any) -> None:
         "compare no cache, a local cache per device, a cluster, and a cluster with a cloud tier",
         "--workload access.log --model dinov2-small --encode-ms 120",
         "--scenario retail --hours 1 --plot retail.png",
-        epilog=f"Scenarios, which bring their own defaults:\n{scenarios}",
     )
+    parser.epilog = f"Scenarios, which bring their own defaults:\n{scenarios}"
     parser.add_argument("--jobs", type=_parse_jobs, metavar="N", help="processes (default: up to 3)")
     workload, hardware = _add_scenario_options(parser, devices="the scenario's", hours="the scenario's")
     workload.add_argument("--scenario", metavar="NAME|FILE.toml", help="a built-in scenario (see below) or a file")
@@ -89,7 +83,7 @@ def _add_cluster(commands: Any) -> None:
     _add_output_options(parser)
 
 
-def _add_plan(commands: Any) -> None:
+def _add_plan(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "plan",
@@ -103,7 +97,7 @@ def _add_plan(commands: Any) -> None:
     _add_output_options(parser, plot=False)
 
 
-def _add_sweep(commands: Any) -> None:
+def _add_sweep(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "sweep",
@@ -119,7 +113,7 @@ def _add_sweep(commands: Any) -> None:
     add("--plot", type=Path, metavar="FILE", help="save a plot as .png, .pdf or .svg")
 
 
-def _add_record(commands: Any) -> None:
+def _add_record(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "record",
@@ -135,7 +129,7 @@ def _add_record(commands: Any) -> None:
     add("--minutes", type=float, default=10.0, metavar="M", help="maximum duration (default: 10)")
 
 
-def _add_policies(commands: Any) -> None:
+def _add_policies(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "policies",
@@ -153,7 +147,7 @@ def _add_policies(commands: Any) -> None:
     _add_output_options(parser)
 
 
-def _add_soak(commands: Any) -> None:
+def _add_soak(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "soak",
