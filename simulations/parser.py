@@ -5,15 +5,18 @@ from __future__ import annotations
 import argparse
 import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ..common.command_line import Commands, OneLineParser, add_command, suggest_closest
+from ..common.command_line import OneLineParser, add_command, suggest_closest
 from .machines.devices import DEVICES, MODELS
 from .machines.links import LINKS
 from .policies import policies, traces
 from .results.plan import DEFAULT_SEEDS
 from .scenario import SCENARIOS
 from .workloads.catalog import WORKLOADS
+
+if TYPE_CHECKING:
+    from ..common.command_line import Commands
 
 JOBS_MAX = 1024
 PLAN_HOURS = 4.0

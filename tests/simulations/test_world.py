@@ -120,7 +120,7 @@ def test_faults_of_devices_break_no_invariant(name: str) -> None:
 def test_each_scenario_runs(name: str) -> None:
     # The longer ways round take half an hour, and chats begin six minutes apart.
     brisk = {"warehouse": {"waypoints": 60}, "drones": {"length": 6}, "chat": {"per_hour": 60, "turn_s": 5}}
-    brisk["video"] = {"frames_per_s": 0.5, "promise": 0.8}
+    brisk["video"] = {"frames_per_s": 0.5}
     result = measure.summarize(simulate(short(name, hours=0.15, **brisk.get(name, {}))))
     assert result["requests"] > 50
     assert result["failed"] == 0
