@@ -119,7 +119,7 @@ class Client:
         self._options = OptionResolver(encoder, version, scope, self._warnings, has_local_encoder=encode is not None)
         self._read_through = ReadThroughEncoder(self._pipeline, self._warnings)
         self._read_through.uploads_eagerly = not self._http.is_read_only
-        self._streams: dict[tuple[str, float], Stream] = {}
+        self._streams: dict[tuple[str, float, bool], Stream] = {}
 
     async def __aenter__(self) -> Self:
         return self
@@ -531,30 +531,35 @@ class Client:
 
     # -- frames -------------------------------------------------------------------------------------------------
 
-    def stream(self, name: str, *, promise: float = PROMISE) -> Stream:
+    def stream(self, name: str, *, promise: float = PROMISE, whole_frame: bool = False) -> Stream:
         """Return the stream for one camera, game or screen, which reuses features across near-identical frames.
 
         `promise` is the cosine similarity that reused features should have to the encoder's real output. Calls with the
         same `name` and `promise` return the same stream, and devices that use the same name share its latest key
         frames. The stream uses this client's `encoder`, as `Client.encode` does.
+
+        With `whole_frame`, frames are squeezed into the encoder's center crop, so that it also sees their edges.
         """
         return self._get_or_create_stream(
-            name, promise, SharedKeyFrames(name, KeyFrameStore(self._pipeline, self._options.for_read))
+            name, promise, whole_frame, SharedKeyFrames(name, KeyFrameStore(self._pipeline, self._options.for_read))
         )
 
-    def _get_or_create_stream(self, name: str, promise: float, shared: SharedKeyFrames | None) -> Stream:
+    def _get_or_create_stream(
+        self, name: str, promise: float, whole_frame: bool, shared: SharedKeyFrames | None
+    ) -> Stream:
         """Return the cached stream for `name` and `promise`, creating it and evicting the least recently used if
         needed.
         """
         is_labeled = shared is not None and self._options.namespace is None
-        stream = self._streams.pop((name, promise), None) or Stream(
+        stream = self._streams.pop((name, promise, whole_frame), None) or Stream(
             self.encode,
             promise,
             probe_crop=self._encode is None,
+            whole_frame=whole_frame,
             shared=shared,
             labeler=FrameLabeler(name, self._send_label) if is_labeled else None,
         )
-        self._streams[name, promise] = stream
+        self._streams[name, promise, whole_frame] = stream
         if len(self._streams) > STREAMS_MAX:
             del self._streams[next(iter(self._streams))]
         return stream
@@ -567,6 +572,7 @@ class Client:
         promise: float = PROMISE,
         name: str | None = None,
         links: bool = False,
+        whole_frame: bool = False,
     ) -> Watch:
         """Return an iterator over the frames of a video, camera, live stream or image folder, with their features.
 
@@ -576,10 +582,12 @@ class Client:
 
         With `links`, other devices can find a reused frame's features by its own digest with `get(reuse=...)`.
         """
+        if links and whole_frame:
+            raise InvalidValue("links cannot be combined with whole_frame, whose features belong to a resized image")
         if name is None:
-            stream = self._get_or_create_stream(f"watch {os.fspath(source)}", promise, None)
+            stream = self._get_or_create_stream(f"watch {os.fspath(source)}", promise, whole_frame, None)
         else:
-            stream = self.stream(name, promise=promise)
+            stream = self.stream(name, promise=promise, whole_frame=whole_frame)
         link = partial(self._put_link, self._options.resolve(), promise, FILL_HEADERS)
         return Watch(source, fps, stream, link if links else None)
 

@@ -334,9 +334,9 @@ class SyncClient:
         """Delete an image's features from every node, and return whether any had them. See `Client.forget`."""
         return self._run_on_loop(self._get_client().forget(digest, encoder=encoder, version=version))
 
-    def stream(self, name: str, *, promise: float = PROMISE) -> Stream:
+    def stream(self, name: str, *, promise: float = PROMISE, whole_frame: bool = False) -> Stream:
         """Return a stream that reuses features across near-identical frames. See `Client.stream`."""
-        return Stream(self, name, promise)
+        return Stream(self, name, promise, whole_frame)
 
     def watch(
         self,
@@ -346,11 +346,12 @@ class SyncClient:
         promise: float = PROMISE,
         name: str | None = None,
         links: bool = False,
+        whole_frame: bool = False,
     ) -> Watch:
         """Return a blocking iterator over the frames of `source` and their features. See `Client.watch`."""
 
         async def begin(client: Client) -> watches.Watch:
-            return client.watch(source, fps=fps, promise=promise, name=name, links=links)
+            return client.watch(source, fps=fps, promise=promise, name=name, links=links, whole_frame=whole_frame)
 
         return Watch(self, self._run_on_loop(begin(self._get_client())))
 

@@ -1,7 +1,7 @@
 """Detects an encoder's center crop by encoding test images that differ only outside it.
 
-Most vision models receive only the central square of a frame, and many only 7/8 of that square, which is half of a
-camera's view. Changes outside the crop need not trigger inference. The test images are cached like any others, so each
+Most vision models receive only the central square of a frame, and many only 7/8 of that square, which is 43% of a
+16:9 frame. Changes outside the crop need not trigger inference. The test images are cached like any others, so each
 encoder processes them once per cluster.
 """
 
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 CenterCrop: TypeAlias = float | None
 """The side of the central square as a fraction of the image's shorter side, or None for the whole image."""
 
-_SQUARES = 7 / 8, 1.0
+SMALLEST_CROP = 7 / 8
+_SQUARES = SMALLEST_CROP, 1.0
 CROPS: tuple[CenterCrop, ...] = (None, *_SQUARES)
 _HEIGHT, _WIDTH = 270, 480
 # Resampling can blend pixels this close to the square into it.

@@ -1,83 +1,86 @@
-"""A distance between thumbnails that predicts whether most encoders would produce the same features.
+"""Compares thumbnails. A local change rules out reuse, and any other difference gets a distance.
 
-The distance is the largest RMS difference of any block, scaled by an absolute threshold or by the scene's contrast.
-Contrast matters because a shadow changes the features of an empty floor but not those of a busy street.
+A small object barely moves the mean cosine of a frame's tokens, so no threshold learned from cosines can protect it.
+It is detected in the pixels instead, as a cell that changed much more than the rest of the frame.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
-SIDE = 32
-_BLOCK = 4
+# With 64 cells per side, a changed digit 2.5% of the frame high is no stronger than compression noise.
+SIDE = 128
+_BLOCK = 8
 # Multiplying by these weights computes means several times faster than `numpy.mean` does over such short axes.
-_MEAN_WEIGHTS = np.full(SIDE * SIDE, 1 / SIDE**2, np.float32)
 _BLOCK_WEIGHTS = np.kron(np.eye(SIDE // _BLOCK, dtype=np.float32), np.full(_BLOCK, 1 / _BLOCK, np.float32))
-# Calibrated with DINOv2 ViT-S/14 on a static camera and a camera above a road: within distance 1 by either threshold,
-# no two frames up to 10 s apart had a cosine distance above 0.02.
-_ABSOLUTE_THRESHOLD, _RELATIVE_THRESHOLD = 0.02, 0.25
-_CONTRAST_MIN = 0.02
-# The thresholds apply at a mean brightness of 0.35 or more. In the dark, the same change yields a smaller difference.
-_BRIGHT, _LIGHT_MIN = 0.35, 0.05
+
+# A small object touches at most four blocks, so the block with the sixth largest change shows the noise.
+_NOISE_RANK, _NOISE_FACTOR = 6, 1.5
+# How many of 255 levels a cell may change without noise, and at most in the dark and in daylight. Each of 700 figures
+# 5% of the frame high changed some cell by more than 20.
+_TOLERANCE_MIN, _TOLERANCE_DARK, _TOLERANCE_MAX = 3, 8, 20
+_DAYLIGHT = 60
+
+# Encoders react more to texture than to brightness, and more on a blank wall than on a bookshelf. This weighting
+# predicted both presets' cosines better than the plain, the absolute or the worst block's difference.
+_BRIGHTNESS_DISCOUNT, _VARIANCE_MIN = 0.9, 25
+_UNIT = 0.4  # Puts the noise of heavily compressed video just below a distance of 1.
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, eq=False)
 class Thumbnail:
-    """A downscaled frame with precomputed statistics for change detection."""
+    """A frame averaged over a grid of cells."""
 
-    pixels: NDArray[np.float32]
-    """Values from 0 to 1, with shape (SIDE, SIDE, channels)."""
+    pixels: NDArray[np.uint8]
+    """(channels, SIDE, SIDE)"""
     kind: Hashable
     """Identifies the source format, such as its size. Only thumbnails of the same kind are compared."""
-    mean: float = field(init=False)
-    contrast: float = field(init=False)
-    """The standard deviation of its pixels."""
-    blocks: NDArray[np.float32] = field(init=False)
-    """The mean of each block, (rows of blocks, columns of blocks, channels)."""
 
-    def __post_init__(self) -> None:
-        """Precompute the block means, the brightness and the contrast."""
-        rows = _BLOCK_WEIGHTS @ self.pixels.reshape(SIDE, -1)
-        object.__setattr__(self, "blocks", _BLOCK_WEIGHTS @ rows.reshape(SIDE // _BLOCK, SIDE, -1))
-        flat = self.pixels.reshape(SIDE * SIDE, -1)
-        means = _MEAN_WEIGHTS @ flat
-        deviations = np.sqrt(np.maximum(_MEAN_WEIGHTS @ (flat * flat) - means * means, 0))
-        object.__setattr__(self, "mean", float(means.mean()))
-        object.__setattr__(self, "contrast", float(deviations.mean()))
+    @cached_property
+    def blocks(self) -> NDArray[np.float32]:
+        """The mean of each block: (channels, rows, columns)."""
+        return _block_means(self.pixels.astype(np.float32))
 
+    @cached_property
+    def _variances(self) -> NDArray[np.float32]:
+        squares = _block_means(np.square(self.pixels, dtype=np.float32))
+        return np.asarray((squares - self.blocks**2).mean(0) + _VARIANCE_MIN)
 
-class ThumbnailBatch:
-    """Thumbnails of one kind, stacked for vectorized comparison."""
+    @cached_property
+    def _tolerance_max(self) -> float:
+        return max(_TOLERANCE_DARK, _TOLERANCE_MAX * min(1.0, float(self.blocks[:3].mean()) / _DAYLIGHT))
 
-    def __init__(self, thumbnails: Sequence[Thumbnail]) -> None:
-        """Stack `thumbnails`, which must not be empty."""
-        self._thumbnails = thumbnails
-        self._blocks = np.stack([thumbnail.blocks for thumbnail in thumbnails])
-        self._means = np.array([thumbnail.mean for thumbnail in thumbnails])
-        self._contrasts = np.array([thumbnail.contrast for thumbnail in thumbnails])
+    def distance(self, other: Thumbnail) -> float:
+        """Return the RMS difference relative to the local contrast, or infinity if anything has visibly changed."""
+        if self.kind != other.kind or self.pixels.shape != other.pixels.shape:
+            return math.inf
+        change = np.maximum(self.pixels, other.pixels) - np.minimum(self.pixels, other.pixels)
+        peaks = np.sort(change.max(0).reshape(-1, _BLOCK, SIDE).max(1).reshape(-1, _BLOCK).max(1))
+        if peaks[-1] > min(self._tolerance_max, _TOLERANCE_MIN + _NOISE_FACTOR * int(peaks[-_NOISE_RANK])):
+            return math.inf
+        energy = _block_means(np.square(change, dtype=np.float32))
+        energy -= _BRIGHTNESS_DISCOUNT * (self.blocks - other.blocks) ** 2
+        return math.sqrt((energy / self._variances).mean()) / _UNIT
 
-    def distances(self, thumbnail: Thumbnail, cutoff: float = math.inf) -> NDArray[np.float64]:
-        """Return the distance from `thumbnail` to each stored thumbnail. Most encoders see no change up to 1.
+    def distances(self, others: Sequence[Thumbnail], candidates: int | None = None) -> NDArray[np.float64]:
+        """Return the distance to each of `others`, which must have this thumbnail's shape.
 
-        Distances above `cutoff` may be lower bounds. They come from the block means, which never differ more than the
-        pixels do, so the per-pixel comparison can be skipped.
+        If `candidates` is given, only that many with the closest block means are compared. The rest get infinity.
         """
-        light = np.clip((self._means + thumbnail.mean) / (2 * _BRIGHT), _LIGHT_MIN, 1)
-        contrast = (self._contrasts + thumbnail.contrast) / 2 + _CONTRAST_MIN * light
-        threshold = np.maximum(_ABSOLUTE_THRESHOLD * light, _RELATIVE_THRESHOLD * contrast)
-        difference = self._blocks - thumbnail.blocks
-        squares = np.einsum("krcx,krcx->krc", difference, difference).max((1, 2)) / difference.shape[-1]
-        distances: NDArray[np.float64] = np.sqrt(squares) / threshold
-        if len(near := np.flatnonzero(distances <= cutoff)):
-            difference = np.stack([self._thumbnails[index].pixels for index in near.tolist()]) - thumbnail.pixels
-            difference = difference.reshape(len(near), SIDE // _BLOCK, _BLOCK, SIDE // _BLOCK, -1)
-            squares = np.einsum("krpcq,krpcq->krc", difference, difference).max((1, 2)) / (
-                _BLOCK * difference.shape[-1]
-            )
-            distances[near] = np.sqrt(squares) / threshold[near]
+        distances = np.full(len(others), math.inf)
+        if others:
+            coarse = np.abs(np.stack([other.blocks for other in others]) - self.blocks).reshape(len(others), -1)
+            near = np.flatnonzero(coarse.max(1) <= self._tolerance_max)  # Blocks never differ more than their cells.
+            for index in near[coarse[near].sum(1).argsort(kind="stable")][:candidates].tolist():
+                distances[index] = self.distance(others[index])
         return distances
+
+
+def _block_means(cells: NDArray[np.float32]) -> NDArray[np.float32]:
+    return _BLOCK_WEIGHTS @ cells @ _BLOCK_WEIGHTS.T

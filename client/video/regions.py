@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import sys
-from collections import deque
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import numpy as np
 
 from ...protocol.errors import InvalidValue
+from .thumbnails import make_thumbnail
 
 if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..images.snapshot import ImageLike
+    from .distance import Thumbnail
     from .reuse import ReuseStats
 
 Box: TypeAlias = tuple[int, int, int, int]
@@ -40,7 +42,8 @@ class Region:
         self.box: Box | None = None
         """The box used for the last frame. This is an earlier box if the requested one was nearly identical."""
         self._stream = stream
-        self._boxes: deque[Box] = deque(maxlen=_BOXES_MAX)
+        # Recent boxes, least recently used first, and what their surroundings looked like at first.
+        self._boxes: dict[Box, Thumbnail | None] = {}
 
     @property
     def stats(self) -> ReuseStats:
@@ -52,22 +55,38 @@ class Region:
 
         Features are reused as in `Stream.encode`. Raises `InvalidValue` if the box lies outside the image.
         """
-        width, height = _image_size(image)
-        crop = requested = _clip_box(box, width, height)
-        earlier = max(
-            self._boxes, key=lambda candidate: intersection_over_union(candidate, requested), default=requested
-        )
-        if intersection_over_union(earlier, requested) >= _IOU_MIN and earlier == _clip_box(earlier, width, height):
-            crop = earlier
-        if crop in self._boxes:
-            self._boxes.remove(crop)  # Move it to the most recently used position.
-        self._boxes.append(crop)
+        requested = _clip_box(box, *_image_size(image))
+        crop = max(self._boxes, key=lambda earlier: intersection_over_union(earlier, requested), default=requested)
+        if crop != requested and not await self._can_substitute(image, crop, requested):
+            if intersection_over_union(crop, requested) >= _IOU_MIN:
+                del self._boxes[crop]
+            crop = requested
+        self._boxes[crop] = self._boxes.pop(crop, None) or await _view_surroundings(image, crop)
+        if len(self._boxes) > _BOXES_MAX:
+            del self._boxes[next(iter(self._boxes))]
         self.box = crop
-        left, top, right, bottom = crop
-        frame: Any = image
-        return await self._stream.encode(
-            frame[top:bottom, left:right] if isinstance(image, np.ndarray) else frame.crop(crop)
-        )
+        return await self._stream.encode(_crop(image, crop))
+
+    async def _can_substitute(self, image: ImageLike, earlier: Box, requested: Box) -> bool:
+        """Return whether two boxes differ only by jitter. A box may also have grown because something appeared."""
+        width, height = _image_size(image)
+        if intersection_over_union(earlier, requested) < _IOU_MIN or earlier[2] > width or earlier[3] > height:
+            return False
+        before, now = self._boxes[earlier], await _view_surroundings(image, earlier)
+        return before is not None and now is not None and math.isfinite(now.distance(before))
+
+
+async def _view_surroundings(image: ImageLike, box: Box) -> Thumbnail | None:
+    """Return a thumbnail that covers every box for which `box` could be substituted."""
+    left, top, right, bottom = box
+    across, down = ((1 / _IOU_MIN - 1) * side for side in (right - left, bottom - top))
+    around = _clip_box((left - across, top - down, right + across, bottom + down), *_image_size(image))
+    return await make_thumbnail(_crop(image, around))
+
+
+def _crop(image: Any, box: Box) -> ImageLike:
+    left, top, right, bottom = box
+    return image[top:bottom, left:right] if isinstance(image, np.ndarray) else image.crop(box)
 
 
 def intersection_over_union(one: Box, other: Box) -> float:

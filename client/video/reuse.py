@@ -1,8 +1,7 @@
 """Decides when a frame can reuse the features of an earlier key frame. This module does no I/O.
 
-A vision transformer's features change abruptly. In a static scene they agree to three decimals, but when a car appears,
-every token of the road changes. Features are therefore never patched or motion-compensated: a frame either reuses them
-unchanged or is encoded.
+A vision transformer's features change abruptly: when a car appears, every token of the road changes. Features are
+therefore never patched or motion-compensated. A frame either reuses them unchanged or is encoded.
 
 The *promise* is the target cosine similarity between reused features and the frame's own. The thumbnail distance
 (`distance.py`) that meets it depends on the encoder and the scene, so the threshold is learned by comparing each
@@ -11,8 +10,9 @@ encoded frame with recent key frames. A few reusable frames are encoded anyway, 
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -21,19 +21,23 @@ from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
 from ..defaults import PROMISE as PROMISE
-from .distance import Thumbnail, ThumbnailBatch
+from .distance import Thumbnail
 
 KEY_FRAMES = 32
 _KEYS_BYTES_MAX = 64 << 20  # Bounds the key frames' features. Only one array of 4,096 × 4,096 fits.
-# The first reusable frame is always checked, because some encoders never produce similar enough features (plain DINOv2
-# gives 0.95 in a static scene). Further checks follow after 4 and 16 frames, then every 32. A failed check restarts
-# this schedule.
+CANDIDATES = 6  # The number of key frames with which a frame is compared cell by cell.
+# Nothing is reused before a check has passed. Further checks follow after 4 and 16 frames, then every 32. A failed
+# check restarts this schedule.
 _CHECK_INTERVAL_GROWTH, CHECK_INTERVAL_MAX = 4, 32
-_EVIDENCE_MAX = 25  # The number of recent encoded frames that determine the threshold.
-_MARGIN = 0.8  # The threshold is this fraction of the smallest distance that violated the promise.
-# A pair passes only if it uses at most this fraction of the allowed error. Without this slack, a dark and noisy scene
-# passed 3 checks and then violated the promise for a tenth of its frames.
-_SLACK = 0.5
+_EVIDENCE_MAX = 16  # The number of recent comparisons that determine the threshold.
+_THRESHOLD_MAX = 1.0
+_MARGIN = 0.8  # The threshold is at most this fraction of the smallest distance that violated the promise,
+_REACH = 1.5  # and at most this multiple of the largest distance that kept it.
+_CUTOFF = _THRESHOLD_MAX / _MARGIN  # More distant key frames cannot affect the threshold.
+# The loss, 1 - cosine, is modeled as gain * distance ** _EXPONENT with a log-normal gain. For the presets on seven
+# clips, exponents were mostly 0.7 to 2, and the standard deviation of the log gain was 0.1 to 0.5.
+_EXPONENT, _PRIOR_DEVIATION = 1.5, 0.4
+_DEVIATIONS = 2.6  # A normal distribution has 0.5% beyond this.
 _ROUNDING = 1e-6
 _TOKENS_MAX = 1024  # Larger features are subsampled for comparison.
 
@@ -112,12 +116,11 @@ class AdaptiveThreshold:
         if not 0 < promise <= 1:
             raise InvalidValue(f"promise {promise}: expected a cosine above 0, at most 1")
         self.promise = promise
-        # For each encoded frame, the least distance to a key frame at which the promise would have been broken.
-        self._evidence: deque[float] = deque(maxlen=_EVIDENCE_MAX)
-        # For small changes, the cosine distance grows with the square of the thumbnail distance. A threshold of 1 was
-        # calibrated for a promise of 0.99.
-        self._threshold_max = min(1.0, ((1 - promise) / 0.01) ** 0.5) if promise < 1 else -1.0
-        self._threshold = self._threshold_max
+        self._samples: deque[tuple[float, float]] = deque(maxlen=_EVIDENCE_MAX)  # (distance, loss)
+        # For each compared frame, the least distance to a key frame at which the promise would have been broken.
+        self._violations: deque[float] = deque(maxlen=_EVIDENCE_MAX)
+        self._threshold = self._fit_threshold()
+        self._is_scene_new = False
         self._since_check, self._check_after = 0, 1
         self._has_adopted = False
         self._frames = self._reused = self._checks = self._broken = 0
@@ -132,11 +135,6 @@ class AdaptiveThreshold:
         """The current distance threshold. It is negative if reuse is disabled."""
         return self._threshold
 
-    @property
-    def cutoff(self) -> float:
-        """The distance beyond which a key frame cannot affect the threshold."""
-        return self._threshold_max / _MARGIN
-
     def choose(self, distances: NDArray[np.floating[Any]]) -> ThresholdDecision:
         """Count a frame and decide, from its `distances` to the key frames, whether to reuse one or to encode."""
         self._frames += 1
@@ -146,7 +144,8 @@ class AdaptiveThreshold:
         distance = float(distances[nearest])
         if distance > self._threshold:
             return ThresholdDecision(None, distance)
-        if self._since_check + 1 >= self._check_after:
+        is_unmeasured = distance > 0 and (self._is_scene_new or not self._samples)
+        if is_unmeasured or self._since_check + 1 >= self._check_after:
             return ThresholdDecision(None, distance, is_check=True)
         self._since_check += 1
         self._reused += 1
@@ -167,26 +166,49 @@ class AdaptiveThreshold:
         self, distances: NDArray[np.floating[Any]], cosines: NDArray[np.floating[Any]], *, is_check: bool
     ) -> None:
         """Update the threshold from an encoded frame's thumbnail distance and feature cosine to each key frame."""
-        passed = 1 - cosines <= _SLACK * (1 - self.promise) + _ROUNDING
-        self._evidence.append(min(distances[~passed], default=float("inf")))
-        if is_check and len(distances):
-            nearest = int(distances.argmin())
-            self._record_check(bool(passed[nearest]), is_broken=cosines[nearest] < self.promise - _ROUNDING)
-        self._threshold = min(self._threshold_max, _MARGIN * float(min(self._evidence)))
+        # What was learned may not hold once the lights are off or the camera has turned.
+        self._is_scene_new = not len(distances) or bool(distances.min() > _CUTOFF)
+        if self._is_scene_new:
+            return
+        losses = np.fmin(1 - cosines, 2.0)  # NaN counts as the worst case.
+        is_broken = losses > 1 - self.promise + _ROUNDING
+        nearest = int(distances.argmin())
+        self._violations.append(float(distances[is_broken].min(initial=math.inf)))
+        if distances[nearest] > 0:
+            self._samples.append((float(distances[nearest]), max(float(losses[nearest]), _ROUNDING)))
+        if is_check:
+            self._record_check(is_broken=bool(is_broken[nearest]))
+        self._threshold = self._fit_threshold()
 
     def reset(self) -> None:
         """Restore the initial threshold and check schedule. The statistics are kept."""
-        self._evidence.clear()
-        self._threshold = self._threshold_max
+        self._samples.clear()
+        self._violations.clear()
+        self._threshold = self._fit_threshold()
         self._check_after = 1
         self._has_adopted = False
 
-    def _record_check(self, passed: bool, *, is_broken: bool) -> None:
+    def _fit_threshold(self) -> float:
+        """Return the largest distance at which the upper prediction bound of the loss still keeps the promise."""
+        allowed_loss = 1 - self.promise
+        ceiling = _MARGIN * min([_CUTOFF, *self._violations])
+        if allowed_loss == 0 or ceiling == 0:
+            return -1.0
+        if not (count := len(self._samples)):
+            return ceiling
+        log_gains = [math.log(loss / distance**_EXPONENT) for distance, loss in self._samples]
+        mean = sum(log_gains) / count
+        variance = (sum((gain - mean) ** 2 for gain in log_gains) + _PRIOR_DEVIATION**2) / count
+        bound = mean + _DEVIATIONS * math.sqrt(variance * (1 + 1 / count))
+        verified = max((distance for distance, loss in self._samples if loss <= allowed_loss), default=0.0)
+        return min(ceiling, _REACH * verified, math.exp((math.log(allowed_loss) - bound) / _EXPONENT))
+
+    def _record_check(self, *, is_broken: bool) -> None:
         """Count a spot check. Lengthen the interval to the next one if it passed, otherwise reset the interval."""
         self._checks += 1
-        self._broken += bool(is_broken)
+        self._broken += is_broken
         self._since_check = 0
-        self._check_after = min(CHECK_INTERVAL_MAX, _CHECK_INTERVAL_GROWTH * self._check_after) if passed else 1
+        self._check_after = 1 if is_broken else min(CHECK_INTERVAL_MAX, _CHECK_INTERVAL_GROWTH * self._check_after)
 
 
 class ReusePolicy(Generic[_T]):
@@ -197,8 +219,7 @@ class ReusePolicy(Generic[_T]):
         self.promise = promise
         self._threshold = AdaptiveThreshold(promise)
         self._key_frames: deque[_KeyFrame[_T]] = deque(maxlen=KEY_FRAMES)
-        # Cached until the key frames change: a batch for each kind, and the last comparison, which `learn` reuses.
-        self._batches: dict[Hashable, tuple[list[_KeyFrame[_T]], ThumbnailBatch]] = {}
+        # Kept for `learn` until the key frames change.
         self._last_comparison: tuple[Thumbnail, NDArray[np.float64]] | None = None
 
     @property
@@ -232,7 +253,7 @@ class ReusePolicy(Generic[_T]):
         near = [
             index
             for index, distance in enumerate(distances)
-            if distance <= self._threshold.cutoff and keys[index].tokens.shape == new.tokens.shape
+            if distance <= _CUTOFF and keys[index].tokens.shape == new.tokens.shape
         ]
         cosines = np.array([_mean_cosine(keys[index], new) for index in near])
         self._threshold.learn(distances[near], cosines, is_check=decision.is_check)
@@ -241,7 +262,7 @@ class ReusePolicy(Generic[_T]):
     def reset(self) -> None:
         """Discard the key frames and the learned threshold. Call this when the encoder changes."""
         self._key_frames.clear()
-        self._batches, self._last_comparison = {}, None
+        self._last_comparison = None
         self._threshold.reset()
 
     def _decide(
@@ -258,18 +279,13 @@ class ReusePolicy(Generic[_T]):
         self._key_frames.append(key)
         while len(self._key_frames) * nbytes > _KEYS_BYTES_MAX and len(self._key_frames) > 1:
             self._key_frames.popleft()
-        self._batches, self._last_comparison = {}, None
+        self._last_comparison = None
 
     def _compare(self, thumbnail: Thumbnail) -> tuple[list[_KeyFrame[_T]], NDArray[np.float64]]:
         """Return the key frames of the same kind as `thumbnail` and the distance to each."""
-        if thumbnail.kind not in self._batches:
-            keys = [key for key in self._key_frames if key.thumbnail.kind == thumbnail.kind]
-            if not keys:
-                return [], np.zeros(0)
-            self._batches[thumbnail.kind] = keys, ThumbnailBatch([key.thumbnail for key in keys])
-        keys, batch = self._batches[thumbnail.kind]
+        keys = [key for key in self._key_frames if key.thumbnail.kind == thumbnail.kind]
         if self._last_comparison is None or self._last_comparison[0] is not thumbnail:
-            self._last_comparison = thumbnail, batch.distances(thumbnail, self._threshold.cutoff)
+            self._last_comparison = thumbnail, thumbnail.distances([key.thumbnail for key in keys], CANDIDATES)
         return keys, self._last_comparison[1]
 
 

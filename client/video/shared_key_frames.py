@@ -19,23 +19,22 @@ import numpy as np
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ...protocol.keys import UNNAMED
-from .distance import Thumbnail, ThumbnailBatch
+from .distance import Thumbnail
+from .reuse import CANDIDATES
 
 if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
     from ...protocol.features import Features
     from ...protocol.keys import EncoderIdentity
     from .key_frames import KeyFrameStore
 
-KEYS_MAX = 16  # Per record. Their thumbnails take 50 KB, half as much as one frame's features.
+KEYS_MAX = 16  # Per record. Each RGB thumbnail takes 48 KiB.
 # How often a device reads and updates the record while it has frames to encode.
 SYNC_INTERVAL_S = 10.0
 _CLOSE_TIMEOUT_S = 0.5
 _NAME = re.compile(r"([0-9a-f]{64}) (.{1,100})")
 
 Record: TypeAlias = Mapping[str, object]
-"""Maps `entry_name` to a uint8 thumbnail of shape (SIDE, SIDE, channels), newest first."""
+"""Maps `entry_name` to a uint8 thumbnail of shape (channels, SIDE, SIDE), newest first."""
 
 
 class KeyFrame(NamedTuple):
@@ -57,7 +56,7 @@ def select_comparable(record: Record, thumbnail: Thumbnail) -> list[KeyFrame]:
         match, pixels = _NAME.fullmatch(name), np.asarray(value)
         is_compatible = pixels.dtype == np.uint8 and pixels.shape == thumbnail.pixels.shape
         if is_compatible and match is not None and match[2] == str(thumbnail.kind):
-            candidate = Thumbnail(pixels * np.float32(1 / 255), thumbnail.kind)
+            candidate = Thumbnail(pixels, thumbnail.kind)
             keys.append(KeyFrame(bytes.fromhex(match[1]), candidate))
     return keys
 
@@ -93,12 +92,12 @@ class SharedKeyFrames:
 
         Each candidate that is tried is removed from the local copy of the record.
         """
-        if self._encoder is None or limit <= 0:
+        if self._encoder is None or limit < 0:
             return None
         if time.monotonic() - self._read_at >= SYNC_INTERVAL_S:
             self._record = await self._fetch_record(self._encoder)
         while keys := select_comparable(self._record, thumbnail):
-            distances = ThumbnailBatch([key.thumbnail for key in keys]).distances(thumbnail)
+            distances = thumbnail.distances([key.thumbnail for key in keys], CANDIDATES)
             nearest = keys[int(distances.argmin())]
             if distances.min() > limit:
                 break
@@ -111,8 +110,7 @@ class SharedKeyFrames:
     def add(self, digest: bytes, thumbnail: Thumbnail) -> None:
         """Queue a local key frame for publication."""
         if self._encoder is not None:
-            pixels: NDArray[np.uint8] = np.rint(255 * thumbnail.pixels).astype(np.uint8)
-            self._pending = merge_records({entry_name(KeyFrame(digest, thumbnail)): pixels}, self._pending)
+            self._pending = merge_records({entry_name(KeyFrame(digest, thumbnail)): thumbnail.pixels}, self._pending)
 
     def publish_if_due(self) -> None:
         """Publish queued key frames in the background, at most once every `SYNC_INTERVAL_S` seconds."""

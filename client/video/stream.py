@@ -9,6 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from ...common.tasks import offload_if_large
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Features, Source
@@ -17,9 +19,9 @@ from .distance import Thumbnail
 from .regions import Region, split_into_tiles
 from .reuse import PROMISE, ReuseDecision, ReusePolicy, ReuseStats
 from .thumbnails import make_thumbnail
+from .whole_frame import WholeFrameEncoder
 
 if TYPE_CHECKING:
-    import numpy as np
     from numpy.typing import NDArray
 
     from ..frame_labels import FrameLabeler
@@ -39,18 +41,22 @@ class Stream:
         promise: float = PROMISE,
         *,
         probe_crop: bool = False,
+        whole_frame: bool = False,
         shared: SharedKeyFrames | None = None,
         labeler: FrameLabeler | None = None,
     ) -> None:
         """Create a stream that calls `encode` for each frame that cannot reuse earlier features.
 
+        With `whole_frame`, frames and regions are squeezed into the encoder's center crop.
+
         With `probe_crop`, `encode` also receives a few test images to detect the encoder's center crop. `shared`
         provides the key frames of other devices, and `labeler` records when each key frame was seen.
         """
-        self._encode = encode
+        self._encode = WholeFrameEncoder(encode, probe_crop=probe_crop) if whole_frame else encode
+        self._whole_frame = whole_frame
         self._shared = shared
         self._labeler = labeler
-        self._probe_crop = probe_crop
+        self._probe_crop = probe_crop and not whole_frame
         self._policy: ReusePolicy[Features] = ReusePolicy(promise)
         self._regions: dict[str, Region] = {}
         self._encoder_key: object = None
@@ -62,6 +68,17 @@ class Stream:
         """The counts of frames, reuses and spot checks so far."""
         return self._policy.stats
 
+    def visible_fraction(self, width: int, height: int) -> float | None:
+        """Return how much of a frame of this size the encoder sees.
+
+        The result is None before the first frame, and for an `encode=` function of your own.
+        """
+        if self._whole_frame:
+            return 1.0
+        if self._encoder_key not in self._crops:
+            return None
+        return 1.0 if self._crop is None else (self._crop * min(width, height)) ** 2 / (width * height)
+
     async def encode(self, image: ImageLike) -> Features:
         """Return the features of `image`, or those of an earlier frame that looks the same.
 
@@ -70,7 +87,9 @@ class Stream:
         """
         signature = _file_signature(image)
         return await self.encode_lazily(
-            lambda crop: make_thumbnail(image, crop), lambda: image, lambda: signature == _file_signature(image)
+            lambda crop: make_thumbnail(image, crop),
+            lambda: image.copy() if isinstance(image, np.ndarray) else image,
+            lambda: signature == _file_signature(image),
         )
 
     def region(self, name: str) -> Region:
@@ -125,12 +144,17 @@ class Stream:
         thumbnails = {crop: await thumbnail(crop) for crop in crops}
         if (current := thumbnails[self._crop]) is None:
             return await self._encode(image())
+        if self._whole_frame:  # Devices that encode only the center must not share these key frames.
+            current = thumbnails[self._crop] = replace(current, kind=(current.kind, "whole"))
         decision = self._policy.decide(current)
-        if decision.reused is None and not decision.is_check:
+        if decision.reused is not None:
+            return _copy_as_reused(decision.reused)
+        frame = image()  # A camera may overwrite its buffer during the lookup below.
+        if not decision.is_check:
             decision = await self._try_shared_key_frames(decision)
         if decision.reused is not None:
             return _copy_as_reused(decision.reused)
-        features = await self._encode(image())
+        features = await self._encode(frame)
         if is_unchanged():
             await self._learn(decision, thumbnails, features)
         return features

@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 class StreamProvider(Protocol):
     """The part of `Client` that the wrappers use."""
 
-    def stream(self, name: str, *, promise: float) -> streams.Stream: ...
+    def stream(self, name: str, *, promise: float, whole_frame: bool) -> streams.Stream: ...
 
 
 class LoopRunner(Protocol):
@@ -39,16 +39,21 @@ class LoopRunner(Protocol):
 class Stream:
     """The blocking counterpart of the stream returned by `Client.stream`."""
 
-    def __init__(self, client: LoopRunner, name: str, promise: float) -> None:
+    def __init__(self, client: LoopRunner, name: str, promise: float, whole_frame: bool = False) -> None:
         self._client = client
         self._name = name
         self._promise = promise
+        self._whole_frame = whole_frame
         self._stream = client._run_on_loop(self._get_stream(client._get_client()))
 
     @property
     def stats(self) -> ReuseStats:
         """The counts of frames, reuses and spot checks so far."""
         return self._stream.stats
+
+    def visible_fraction(self, width: int, height: int) -> float | None:
+        """Return how much of a frame of this size the encoder sees, or None if that is not known."""
+        return self._stream.visible_fraction(width, height)
 
     def encode(self, image: ImageLike) -> Features:
         """Return the features of `image`, or those of a similar earlier frame whose digest is in `reused_from`."""
@@ -71,7 +76,7 @@ class Stream:
 
     async def _get_stream(self, client: StreamProvider) -> streams.Stream:
         """Return this process's asynchronous stream. This is a coroutine so that it runs on the client's thread."""
-        return client.stream(self._name, promise=self._promise)
+        return client.stream(self._name, promise=self._promise, whole_frame=self._whole_frame)
 
 
 class Region:

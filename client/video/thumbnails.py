@@ -1,12 +1,12 @@
-"""Makes thumbnails from any supported image type by sampling a sparse grid of pixels."""
+"""Makes thumbnails from any supported image type. Every pixel counts, so that thin objects and text do too."""
 
 from __future__ import annotations
 
 import io
+import math
 import os
 import sys
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,10 +22,8 @@ if TYPE_CHECKING:
     from ..images.snapshot import ImageLike
     from .center_crop import CenterCrop
 
-# Each thumbnail value averages 4 × 4 evenly spaced pixels, which takes 0.3 ms at any resolution. Averaging all pixels
-# takes 2 ms at 720p, and the additional noise reduction does not matter here.
-_STEP = 4
-SAMPLES = _STEP * SIDE
+SAMPLES = 224
+"""Downscaling a frame to this many pixels per side beforehand loses nothing that a thumbnail needs."""
 _MODES = ("L", "RGB", "RGBA")
 
 
@@ -62,10 +60,11 @@ def thumbnail_from_array(pixels: NDArray[Any], crop: CenterCrop = None, kind: ob
     ):
         return None
     height, width = pixels.shape[:2]
-    # Several times faster than indexing both axes at once and taking the mean over two axes.
-    sampled = pixels[_sample_indices(height, width, crop)].take(_sample_indices(width, height, crop), axis=1)
-    sums = _sum_rows(_sum_rows(sampled.reshape(SAMPLES, SAMPLES, -1).astype(np.uint16)).swapaxes(0, 1)).swapaxes(0, 1)
-    return Thumbnail(sums * np.float32(1 / (255 * _STEP**2)), (kind or pixels.shape, crop))
+    visible = pixels[_visible_span(height, width, crop), _visible_span(width, height, crop)]
+    rows, cell_height = _sum_rows(np.atleast_3d(visible))  # (SIDE, width, channels)
+    sums, cell_width = _sum_rows(np.ascontiguousarray(rows.transpose(1, 2, 0)))  # (SIDE, channels, SIDE)
+    means = np.rint(sums.astype(np.float32) / (cell_height * cell_width)).astype(np.uint8)
+    return Thumbnail(np.ascontiguousarray(means.transpose(1, 2, 0)), (kind or pixels.shape, crop))
 
 
 def thumbnail_from_file(
@@ -78,7 +77,7 @@ def thumbnail_from_file(
         data = Path(image).read_bytes() if isinstance(image, str | os.PathLike) else bytes(image)
         with Image.open(io.BytesIO(data)) as decoded:
             size = decoded.size
-            decoded.draft("RGB", (2 * SAMPLES, 2 * SAMPLES))  # Decode a JPEG at reduced resolution.
+            decoded.draft("RGB", (SAMPLES, SAMPLES))  # Decode a JPEG at reduced resolution.
             return _thumbnail_from_pillow(decoded, size, crop)
     return None
 
@@ -87,24 +86,22 @@ def _thumbnail_from_pillow(image: PILImage, size: tuple[int, int], crop: CenterC
     """Return a thumbnail of a Pillow image whose original size is `size`, or None if it has more than 8 bits."""
     if image.mode.startswith(("I", "F")):  # more than 8 bits
         return None
-    scale = 2 * SAMPLES / min(image.size)
-    # Nearest-neighbor resampling works in every mode.
-    small = image.resize([max(1, round(side * scale)) for side in image.size], resample=0)
-    return thumbnail_from_array(
-        np.asarray(small if small.mode in _MODES else small.convert("RGBA")), crop, (size, image.mode)
-    )
+    converted = image if image.mode in _MODES else image.convert("RGBA")
+    small = converted.reduce(max(1, min(image.size) // SAMPLES))
+    return thumbnail_from_array(np.asarray(small), crop, (size, image.mode))
 
 
-def _sum_rows(values: NDArray[np.uint16]) -> NDArray[np.uint16]:
-    """Return the sum of each group of `_STEP` consecutive rows."""
-    sums = values[::_STEP].copy()
-    for start in range(1, _STEP):
-        sums += values[start::_STEP]
-    return sums
+def _sum_rows(values: NDArray[Any]) -> tuple[NDArray[Any], int]:
+    """Sum `SIDE` equally high bands that together cover all rows, and return the sums and the bands' height."""
+    height = math.ceil(len(values) / SIDE)
+    starts = np.arange(SIDE) * (len(values) - height) // (SIDE - 1)
+    sums = values[starts].astype(np.min_scalar_type(height * np.iinfo(values.dtype).max))
+    for offset in range(1, height):
+        sums += values[starts + offset]
+    return sums, height
 
 
-@lru_cache(64)
-def _sample_indices(length: int, other_length: int, crop: CenterCrop) -> NDArray[np.int64]:
-    """Return `SAMPLES` evenly spaced indices within the crop, along an image axis of `length` pixels."""
-    extent = length if crop is None else crop * min(length, other_length)
-    return ((np.arange(SAMPLES) + 0.5) * (extent / SAMPLES) + (length - extent) / 2).astype(np.int64)
+def _visible_span(length: int, other_length: int, crop: CenterCrop) -> slice:
+    """Return the part of an image axis of `length` pixels that lies within the crop."""
+    margin = 0 if crop is None else int((length - crop * min(length, other_length)) / 2)
+    return slice(margin, length - margin)

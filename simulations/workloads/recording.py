@@ -18,7 +18,7 @@ from ...client.client import Client
 from ...client.images.files import Unreadable
 from ...client.images.snapshot import ImageLike
 from ...client.video.center_crop import CenterCrop, detect_crop
-from ...client.video.distance import Thumbnail, ThumbnailBatch
+from ...client.video.distance import Thumbnail
 from ...client.video.reuse import AdaptiveThreshold
 from ...client.video.stream import Stream
 from ...client.video.watch import Watch
@@ -52,11 +52,7 @@ class Recorder:
         tokens = (features / np.maximum(norms, 1e-12)).ravel()
         if self._window and (self._window[0][0].kind, self._window[0][1].shape) != (thumbnail.kind, tokens.shape):
             self._window.clear()
-        distances = (
-            ThumbnailBatch([earlier for earlier, _ in self._window]).distances(thumbnail)
-            if self._window
-            else np.zeros(0)
-        )
+        distances = thumbnail.distances([earlier for earlier, _ in self._window])
         cosines = np.array([other @ tokens for _, other in self._window], np.float64) / len(features)
         self._distances.append(quantize_distances(distances))
         self._cosine_distances.append(quantize_cosines(cosines))

@@ -92,8 +92,8 @@ def read(path: Path) -> VideoTrace:
 
 
 def quantize_distances(distances: NDArray[np.float64]) -> NDArray[np.uint8]:
-    """Quantize frame distances to one byte each on a linear scale."""
-    return _round_to_uint8(distances * 200)
+    """Quantize frame distances to one byte each on a linear scale. Only identical thumbnails get 0."""
+    return _round_to_uint8(np.maximum(distances * 200, distances > 0))
 
 
 def quantize_cosines(cosines: NDArray[np.float64]) -> NDArray[np.uint8]:

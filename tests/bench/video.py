@@ -1,40 +1,34 @@
-"""What a stream saves: processor time of encoding each frame wholly, over that of a stream that reuses features.
+"""Measures the CPU time that frame reuse saves, and checks each reused frame against its own features.
 
-    python -m tests.bench.video DIRECTORY [--encoder SPEC] [--whole SPEC] [--fps N] [--promise C] [--seconds S]
+    python -m tests.bench.video [CLIP ...] [--encoder SPEC ...] [--promise C ...] [--frames N]
 
-Each film is seen once. For every frame that is looked at, the encoder runs, and its time counts for "each encoded"; for
-the stream it counts where the stream asked for it, beside the stream's own time. So both have the same load, and each
-reused feature is compared with what the encoder made of that very frame. Decoding is the same for both.
+Every frame is encoded once. A stream is charged that time if it requests the frame, in addition to its own time. Both
+sides are charged for decoding.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 from edgecache.client.images.pixel_files import iter_bmp_chunks, pack_bmp_rows
 from edgecache.client.images.snapshot import hash_pixels
 from edgecache.client.video.center_crop import detect_crop
-from edgecache.client.video.decoding import read_frames
-from edgecache.client.video.reuse import PROMISE, ReuseStats
-from edgecache.client.video.sampling import FPS
-from edgecache.client.video.sources import parse_source
+from edgecache.client.video.reuse import PROMISE
 from edgecache.client.video.stream import Stream
 from edgecache.encoder.load import load
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import FeatureKey
 
 from .report import Table, processor
-
-FILMS = (".mp4", ".mkv", ".mov", ".avi", ".webm", ".ts")
+from .scenes import make_clips, read_clip
 
 
 class Encoder:
@@ -76,97 +70,68 @@ class Encoder:
 
 
 @dataclass
-class Result:
-    """One film."""
+class Trial:
+    """One stream's results on one clip."""
 
-    name: str
-    stats: ReuseStats | None = None
-    each_s: float = 0.0
-    stream_s: float = 0.0
-    decoding_s: float = 0.0
-    cosines: list[float] = field(default_factory=list)
+    promise: float
+    stream: Stream
+    cpu_s: float = 0.0
+    reused_cosines: list[float] = field(default_factory=list)
 
-    def row(self, promise: float) -> list[str]:
-        assert self.stats is not None
-        cosines = np.array(self.cosines)
-        return [
-            self.name,
-            f"{len(cosines)}",
-            f"{1000 * self.each_s / len(cosines):.0f}, {1000 * self.stream_s / len(cosines):.0f} ms",
-            f"**{self.each_s / self.stream_s:.2f} ×**",
-            f"{(self.each_s + self.decoding_s) / (self.stream_s + self.decoding_s):.2f} ×",
-            f"{self.stats.reused / self.stats.frames:.0%}",
-            f"{cosines.mean():.4f}, {cosines.min():.3f}",
-            f"{(cosines < promise).mean():.1%}, {(cosines < 0.98).mean():.1%}",
-            f"{self.stats.broken} of {self.stats.checks}",
-        ]
+    def summarize(self, baseline_s: float, best_cosines: list[float]) -> list[str]:
+        broken = sum(cosine < self.promise for cosine in self.reused_cosines)
+        possible = sum(cosine >= self.promise for cosine in best_cosines)
+        return [f"**{baseline_s / self.cpu_s:.1f}×**", f"{possible} / {len(self.reused_cosines)} / {broken}"]
 
 
-HEADINGS = [
-    *("film", "frames", "processor time a frame: each encoded, stream", "saves", "with decoding", "reused"),
-    *("tokens' cosine: mean, least", "below the promise, below .98", "checks that broke it"),
-]
-
-
-class Taker:
-    """Takes whatever comes, on this thread."""
-
-    latest_only = False
-
-    def wait(self, seconds: float) -> bool:
-        return False
-
-
-async def measure(film: Path, encoder: Encoder, whole: Encoder, fps: float, promise: float, seconds: float) -> Result:
-    """See `film` once, by a stream with `encoder`, and each frame by `whole`."""
-    result, stream = Result(film.stem), Stream(encoder.asked, promise, probe_crop=True)
-    frames: Iterator[Any] = read_frames(parse_source(film), fps, Taker())  # type: ignore[arg-type]
-    while True:
+async def measure(clip: Path, encoder: Encoder, promises: list[float], count: int) -> list[str]:
+    """Return the table row for the first `count` frames of `clip`."""
+    trials = [Trial(promise, Stream(encoder.asked, promise, probe_crop=True)) for promise in promises]
+    frames, baseline_s, earlier, best_cosines = read_clip(clip), 0.0, [], []
+    for _ in range(count):
         started = time.process_time()
-        shot = next(frames, None)
-        result.decoding_s += time.process_time() - started
-        if shot is None or shot.time > seconds:
+        if (frame := next(frames, None)) is None:
             break
-        own, took_s = whole.frame(shot)
-        result.each_s += took_s
-        if encoder is not whole:
-            encoder.frame(shot)
-        encoder.asked_s = 0.0
-        started = time.process_time()
-        given = await stream.encode_lazily(shot.thumbnail, shot.encoder_input)
-        result.stream_s += time.process_time() - started + encoder.asked_s
-        a, b = own.array, given.array
-        lengths = np.linalg.norm(a, axis=1) * np.linalg.norm(b, axis=1)
-        result.cosines.append(float(((a * b).sum(1) / np.maximum(lengths, 1e-12)).mean()))
-    result.stats = stream.stats
-    return result
+        decoding_s = time.process_time() - started
+        features, encoding_s = encoder.frame(frame)
+        baseline_s += decoding_s + encoding_s
+        own = _normalize(features)
+        best_cosines.append(max((float((own * other).sum()) for other in earlier), default=-1))
+        earlier.append(own)
+        for trial in trials:
+            encoder.asked_s, started = 0.0, time.process_time()
+            given = await trial.stream.encode_lazily(frame.thumbnail, frame.encoder_input)
+            trial.cpu_s += time.process_time() - started + encoder.asked_s + decoding_s
+            if given.reused_from is not None:
+                trial.reused_cosines.append(float((own * _normalize(given)).sum()))
+    cells = [cell for trial in trials for cell in trial.summarize(baseline_s, best_cosines)]
+    return [clip.stem, str(len(earlier)), f"{1000 * baseline_s / len(earlier):.0f} ms", *cells]
+
+
+def _normalize(features: Features) -> Any:
+    """Scale the tokens so that the inner product of two frames is their mean cosine."""
+    return features.array / np.linalg.norm(features.array, axis=1, keepdims=True) / len(features.array) ** 0.5
 
 
 def main() -> None:
-    """Read the command line, measure, print the table."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.video", description=__doc__.partition("\n")[0])
     add = parser.add_argument
-    add("directory", type=Path, help="films, such as your own cameras'")
-    add("--encoder", default="edgecache/tiny", metavar="SPEC", help="as of edgecache-node (edgecache/tiny)")
-    add("--whole", metavar="SPEC", help="what to compare with, if ENCODER takes short cuts (the same)")
-    add("--fps", type=float, default=FPS)
-    add("--promise", type=float, default=PROMISE)
-    add("--seconds", type=float, default=60.0, metavar="S", help="of each film (60)")
+    add("clips", type=Path, nargs="*", help="videos to measure in addition to the built-in ones")
+    add("--encoder", nargs="+", default=["dinov2-small", "siglip-base"], metavar="SPEC")
+    add("--promise", nargs="+", type=float, default=[PROMISE, 0.95, 0.8], metavar="C")
+    add("--frames", type=int, default=60, metavar="N", help="per clip (default: 60)")
     options = parser.parse_args()
-    films = sorted(path for path in options.directory.iterdir() if path.suffix.lower() in FILMS)
-    if not films:
-        parser.error(f"{options.directory}: no films in there ({' '.join(FILMS)})")
-    encoder, rows = Encoder(options.encoder), []
-    whole = encoder if options.whole is None else Encoder(options.whole)
-    asyncio.run(detect_crop(encoder.asked))  # a cluster encodes these few pictures once, not for each camera
-    for film in films:
-        result = asyncio.run(measure(film, encoder, whole, options.fps, options.promise, options.seconds))
-        rows.append(result.row(options.promise))
-        print(" | ".join(rows[-1]), flush=True)
-    against = "" if whole is encoder else f", compared with {whole.identity}"
-    title = f"{encoder.identity}{against}, {options.fps:g} frames a second, promise {options.promise:g}"
-    print("\n" + Table(title, HEADINGS, rows).markdown())
-    print(f"On {processor()}, {len(os.sched_getaffinity(0))} cores, load {os.getloadavg()[0]:.0f}.")
+    headings = ["Clip", "Frames", "CPU per frame"]
+    headings += [
+        text for promise in options.promise for text in (f"Saving at {promise:g}", "Possible / reused / below")
+    ]
+    with TemporaryDirectory() as directory:
+        clips = make_clips(Path(directory), options.frames, np.random.default_rng(100)) + options.clips
+        for spec in options.encoder:
+            encoder = Encoder(spec)
+            asyncio.run(detect_crop(encoder.asked))  # A cluster encodes the test images once, not for each camera.
+            rows = [asyncio.run(measure(clip, encoder, options.promise, options.frames)) for clip in clips]
+            print(Table(f"{spec}, one thread of {processor()}", headings, rows).markdown(), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What tiles, boxes and moved tokens gain on films, beside the streams of `tests.bench.video`.
 
-    python -m tests.bench.video_options DIRECTORY [--encoder SPEC] [--fps N] [--promise C] [--seconds S]
+    python -m tests.bench.video_options CLIP ... [--encoder SPEC] [--promise C] [--seconds S]
 
 - 2 × 2 tiles of each frame, and a box in its middle that trembles as a detector's does, by 2 % of its sides: processor
   time of encoding each, over that of their streams; and the cosine of what these give to what the encoder makes.
@@ -23,11 +23,9 @@ from typing import Any
 import numpy as np
 from edgecache.client.images.snapshot import hash_pixels
 from edgecache.client.video.center_crop import CROPS, make_probe_image
-from edgecache.client.video.decoding import read_frames
 from edgecache.client.video.regions import Box, Region, split_into_tiles
 from edgecache.client.video.reuse import PROMISE
 from edgecache.client.video.sampling import FPS
-from edgecache.client.video.sources import parse_source
 from edgecache.client.video.stream import Stream
 from edgecache.encoder.experimental.motion import PATCH, warp_features
 from edgecache.protocol.features import Features
@@ -35,7 +33,8 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from .report import Table, processor
-from .video import FILMS, Encoder, Taker
+from .scenes import read_clip
+from .video import Encoder
 
 _TREMBLE = 0.02
 _SEEN = 7 / 8  # of a picture's shorter side, by most encoders
@@ -154,21 +153,20 @@ def main() -> None:
     """Read the command line, measure, print the tables."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.video_options", description=__doc__.partition("\n")[0])
     add = parser.add_argument
-    add("directory", type=Path, help="films, such as your own cameras'")
-    add("--encoder", default="edgecache/tiny", metavar="SPEC", help="as of edgecache-node (edgecache/tiny)")
-    add("--fps", type=float, default=FPS)
+    add("clips", type=Path, nargs="+", help="films, such as your own cameras'")
+    add("--encoder", default="dinov2-small", metavar="SPEC", help="as of edgecache-node (dinov2-small)")
     add("--promise", type=float, default=PROMISE)
     add("--seconds", type=float, default=10.0, metavar="S", help="of each film (10)")
     options = parser.parse_args()
     encoder = Encoder(options.encoder)
     parts, tokens = [], []
-    for film in sorted(path for path in options.directory.iterdir() if path.suffix.lower() in FILMS):
-        seen = read_frames(parse_source(film), options.fps, Taker())  # type: ignore[arg-type]
+    for film in options.clips:
+        seen = read_clip(film)
         frames = [shot.pixels() for shot in takewhile(lambda shot: shot.time < options.seconds, seen)]
         parts += asyncio.run(regions(film.stem, frames, encoder, options.promise))
         tokens.append(motion(film.stem, frames, encoder))
         print(*parts[-2:], tokens[-1], sep="\n", flush=True)
-    title = f"{encoder.identity}, {options.fps:g} frames a second, promise {options.promise:g}"
+    title = f"{encoder.identity}, {FPS:g} frames a second, promise {options.promise:g}"
     headings = ["film", "what", "processor time: each encoded, streams", "saves", "reused", "cosine: mean, least"]
     print("\n" + Table(title, headings, parts).markdown())
     headings = ["film", "tokens as they were", "moved along", "and the worst quarter true", "processor time of moving"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from edgecache.client.video.distance import SIDE, Thumbnail
-from edgecache.client.video.reuse import CHECK_INTERVAL_MAX, KEY_FRAMES, ReuseDecision, ReusePolicy
+from edgecache.client.video.reuse import CHECK_INTERVAL_MAX, KEY_FRAMES, AdaptiveThreshold, ReuseDecision, ReusePolicy
 from edgecache.protocol.errors import InvalidValue
 
-SCENE = np.random.default_rng(1).random((SIDE, SIDE, 3), dtype=np.float32)
+SCENE = np.random.default_rng(1).integers(0, 128, (3, SIDE, SIDE), np.uint8)
 FEATURES = np.random.default_rng(2).standard_normal((16, 8)).astype(np.float32)
 OTHERS = np.random.default_rng(3).standard_normal((16, 8)).astype(np.float32)
 
@@ -16,7 +16,7 @@ OTHERS = np.random.default_rng(3).standard_normal((16, 8)).astype(np.float32)
 def frame(changed: float = 0.0, kind: object = "720p", scene: np.ndarray = SCENE) -> Thumbnail:
     """The scene with one block of it `changed` by so much."""
     pixels = scene.copy()
-    pixels[8:12, 8:12] += changed
+    pixels[:, 32:64, 32:64] += round(127 * changed)
     return Thumbnail(pixels, kind)
 
 
@@ -110,7 +110,7 @@ def test_features_of_a_different_shape_are_not_compared() -> None:
 def test_key_frames_are_bounded() -> None:
     rule = settled()
     for step in range(1, KEY_FRAMES + 1):
-        shown(rule, frame(scene=np.roll(SCENE, (step, 1), (0, 1))), step, OTHERS)
+        shown(rule, frame(scene=np.roll(SCENE, (step, 1), (1, 2))), step, OTHERS)
     assert shown(rule, frame()).reused is None
 
 
@@ -123,3 +123,40 @@ def test_violation_bound_falls_with_each_check() -> None:
         shares.append(rule.stats.broken_share_max)
     assert shares == sorted(shares, reverse=True)
     assert shares[-1] < 0.2
+
+
+def replay(losses: np.ndarray, distance: float = 0.2, limit: AdaptiveThreshold | None = None) -> list[float]:
+    """Present frames at one distance from a key frame, and return the losses of those that are reused."""
+    limit, reused, distances = limit or AdaptiveThreshold(), [], np.array([distance])
+    for loss in losses:
+        if (choice := limit.choose(distances)).nearest is None:
+            limit.learn(distances, np.array([1 - loss]), is_check=choice.is_check)
+        else:
+            reused.append(loss)
+    return reused
+
+
+@pytest.mark.parametrize(("median", "deviation"), [(0.001, 0.5), (0.003, 0.4), (0.006, 0.1)])
+def test_noise_safely_within_the_promise_is_reused(median: float, deviation: float) -> None:
+    reused = np.array(replay(median * np.random.default_rng(1).lognormal(0, deviation, 2000)))
+    assert len(reused) > 1500
+    assert (reused > 0.01).mean() <= 0.01
+
+
+@pytest.mark.parametrize("median", [0.009, 0.05, float("nan")])
+def test_noise_near_or_beyond_the_promise_is_not_reused(median: float) -> None:
+    assert replay(median * np.random.default_rng(1).lognormal(0, 0.2, 500)) == []
+
+
+@pytest.mark.parametrize("verified", [0.0, 0.02])
+def test_small_differences_do_not_vouch_for_large_ones(verified: float) -> None:
+    limit = AdaptiveThreshold()
+    assert replay(np.zeros(30), verified, limit)
+    assert replay(np.full(30, 0.03), 0.2, limit) == []
+
+
+def test_new_scene_is_checked_before_reuse() -> None:
+    limit = AdaptiveThreshold()
+    assert replay(np.full(30, 0.001), 0.2, limit)
+    replay(np.ones(1), float("inf"), limit)
+    assert replay(np.full(30, 0.03), 0.2, limit) == []

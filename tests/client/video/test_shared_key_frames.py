@@ -102,19 +102,20 @@ async def test_stream_works_without_a_node() -> None:
         assert (await watched(cache.stream("corridor"))).count("reused") > len(SCENES)
 
 
-def thumbnail(value: float = 0.5, channels: int = 3) -> Thumbnail:
-    return Thumbnail(np.full((SIDE, SIDE, channels), value, np.float32), ((1280, 720), 0.875))
+def thumbnail(channels: int = 3) -> Thumbnail:
+    return Thumbnail(np.full((channels, SIDE, SIDE), 128, np.uint8), ((1280, 720), 0.875))
 
 
 def test_record_keeps_the_newest_entries_and_ignores_malformed_ones() -> None:
-    pixels = np.zeros((SIDE, SIDE, 3), np.uint8)
+    pixels = np.zeros((3, SIDE, SIDE), np.uint8)
     names = [entry_name(KeyFrame(bytes([number]) * 32, thumbnail())) for number in range(2 * KEYS_MAX)]
     record = merge_records(dict.fromkeys(names[:3], pixels), dict.fromkeys(names, pixels))
     assert list(record) == names[:KEYS_MAX]
     assert [key.digest[0] for key in select_comparable(record, thumbnail())] == list(range(KEYS_MAX))
     assert select_comparable(record, thumbnail(channels=1)) == []
     nonsense: Any = {
-        "": pixels, "a b": pixels, names[0][1:]: pixels, names[1]: "text", names[2]: pixels[:5],
+        "": pixels, "a b": pixels, names[0][1:]: pixels, names[1]: "text", names[2]: pixels[:, :5],
         names[3]: pixels.astype(np.float32), names[4] + " ": pixels,
+        names[5]: np.zeros((32, 32, 3), np.uint8),  # From an earlier release: too coarse to show small changes.
     }  # fmt: skip
     assert select_comparable(nonsense, thumbnail()) == []

@@ -34,13 +34,11 @@ async def test_all_image_types_give_nearly_the_same_thumbnail(tmp_path: Path) ->
     ]
     expected = await make_thumbnail(PIXELS)
     assert expected is not None
-    assert expected.pixels.shape == (32, 32, 3)
-    assert expected.pixels.min() >= 0
-    assert expected.pixels.max() <= 1
+    assert expected.pixels.shape == (3, 128, 128)
     for form in forms:
         made = await make_thumbnail(form)
         assert made is not None, form
-        assert np.abs(made.pixels - expected.pixels).max() < 0.02, form
+        assert np.abs(made.pixels.astype(int) - expected.pixels).max() <= 5, form
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "LA", "RGBA", "CMYK", "YCbCr"])
@@ -60,4 +58,18 @@ async def test_unsupported_input_has_no_thumbnail(tmp_path: Path) -> None:
 async def test_smallest_image_has_a_thumbnail() -> None:
     made = await make_thumbnail(np.full((1, 1, 3), 255, np.uint8))
     assert made is not None
-    assert made.pixels.min() == pytest.approx(1)
+    assert made.pixels.min() == 255
+
+
+@pytest.mark.parametrize("width", [127, 129, 300])
+async def test_every_column_counts(width: int) -> None:
+    for line in 255 * np.eye(width, dtype=np.uint8):
+        made = await make_thumbnail(line[None])
+        assert made is not None
+        assert made.pixels.any()
+
+
+async def test_large_cells_do_not_overflow() -> None:
+    made = await make_thumbnail(np.full((40_000, 2), 255, np.uint8))
+    assert made is not None
+    assert made.pixels.min() == 255

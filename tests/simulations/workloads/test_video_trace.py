@@ -21,13 +21,13 @@ from tests.client.video.films import CORRIDOR, STREET, film
 def test_replay_matches_decisions_on_real_frames() -> None:
     """A scene in which something comes and goes, and features that change where it is large enough."""
     rng = np.random.default_rng(1)
-    scene, tokens = rng.random((SIDE, SIDE, 3), np.float32), rng.standard_normal((16, 8)).astype(np.float32)
+    scene, tokens = rng.integers(0, 40, (1, SIDE, SIDE), np.uint8), rng.standard_normal((16, 8)).astype(np.float32)
     rule: ReusePolicy[int] = ReusePolicy()
     recorder, given = Recorder(), []
-    for number in range(300):
+    for number in range(150):
         size = max(0.0, np.sin(number / 20) * 0.6)
-        pixels = scene + rng.normal(0, 0.002, scene.shape).astype(np.float32)
-        pixels[8:16, 8:16] += size
+        pixels = scene + rng.integers(0, 3, scene.shape, np.uint8)
+        pixels[:, 32:64, 32:64] += 60 * round(5 * size)
         features = tokens + (size > 0.1) * np.roll(tokens, 1, 0) + rng.normal(0, 0.01, tokens.shape).astype(np.float32)
         thumbnail = Thumbnail(pixels, "360p")
         recorder.add(thumbnail, features)
@@ -35,8 +35,8 @@ def test_replay_matches_decisions_on_real_frames() -> None:
         if look.reused is None:
             rule.learn(look, features, number)
         given.append(number if look.reused is None else look.reused)
-    limit, numbers = AdaptiveThreshold(), np.arange(300)
-    is_encoded = recorder.build_trace(5).replay(range(300), limit) == numbers
+    limit, numbers = AdaptiveThreshold(), np.arange(150)
+    is_encoded = recorder.build_trace(5).replay(range(150), limit) == numbers
     assert 0.05 < is_encoded.mean() < 0.5
     assert np.mean(is_encoded == (given == numbers)) > 0.98  # distances are rounded
     assert limit.stats.broken == rule.stats.broken

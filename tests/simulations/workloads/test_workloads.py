@@ -79,11 +79,11 @@ def test_request_limit_is_checked_before_generation(name: str) -> None:
 
 
 def test_camera_requests_new_image_only_for_key_frames() -> None:
-    """`edgecache watch` reuses 60 % of the frames of one film, 48 % of the other, and none where the camera moves."""
-    requests = made("video", devices=4, hours=0.1, still=0.5, frames_per_s=5)
+    """`edgecache watch` reuses 41% of one static clip at this promise, 30% of the other, and no moving frames."""
+    requests = made("video", devices=4, hours=0.1, still=0.5, frames_per_s=5, promise=0.8)
     images = [requests.images[requests.devices == device] for device in range(4)]
     reused = [1 - len(np.unique(seen)) / len(seen) for seen in images]
-    assert reused == pytest.approx([0.6, 0.48, 0, 0], abs=0.05)
+    assert reused == pytest.approx([0.41, 0.3, 0, 0], abs=0.05)
     careful = made("video", devices=1, hours=0.1, frames_per_s=5, promise=0.9999)
     assert len(np.unique(careful.images)) > 1.5 * len(np.unique(images[0]))
 
