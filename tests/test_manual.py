@@ -33,9 +33,9 @@ def _rows(page: str) -> dict[str, str]:
 def test_http_reference_matches_openapi() -> None:
     common = set(re.findall(r"\d{3}", re.search(r"Every call may answer .*", HTTP)[0]))
     told = {f"GET {path}": (set(), set()) for path in re.findall(r"^\| `GET (\S+)`", HTTP, re.M)}
-    for call, text in re.findall(r"^### `(\S+ \S+)`\n(.*?)(?=^##)", HTTP, re.M | re.S):
-        parameters, answers = re.search(r"^Parameters: (.*)<br>\nAnswers: (.*)$", text, re.M).groups()
-        told[call] = (set(re.findall(r"`(\w+)`", parameters)), set(answers.split(", ")))
+    shared = re.search(r"^The common \[parameters.*", HTTP, re.M)[0]
+    for call, parameters, answers in re.findall(r"^\| `(\w+ \S+)` \| .* \| (.*) \| ([\d, ]+) \|$", HTTP, re.M):
+        told[call] = (set(re.findall(r"`(\w+)`", parameters.replace("Common", shared))), set(answers.split(", ")))
     there = {}
     for path, methods in CALLS["paths"].items():
         for method, call in methods.items():

@@ -98,7 +98,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 async def test_every_route_is_classified() -> None:
     routes = {(route.method, route.resource.canonical) for route in http_app(FakeNode()).router.routes()}
-    assert routes <= REQUIRED.keys()
+    assert routes == REQUIRED.keys()
 
 
 @pytest.mark.parametrize("origin", ["local", "remote", "proxied"])

@@ -72,11 +72,6 @@ class PackCatalog:
         """The number of features in all known packs."""
         return sum(len(index) for packs in self._by_encoder.values() for index in packs.indexes.values())
 
-    @property
-    def nbytes(self) -> int:
-        """The memory used by the cached indexes."""
-        return sum(index.nbytes for packs in self._by_encoder.values() for index in packs.indexes.values())
-
     def find(self, key: bytes) -> PackLocation | None:
         """Return the location of `key` without any I/O, or None if it is deleted or in no cached index."""
         digest, packs = key[:DIGEST_BYTES], self._by_encoder.get(key[DIGEST_BYTES:])
