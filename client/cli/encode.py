@@ -21,7 +21,7 @@ from ...protocol.names import PREFIX, digest_of_name, is_name
 from ...protocol.notes import EMPTY_NOTE
 from ...protocol.tensor_files import NPY_MAGIC, is_safetensors, parse_npy, parse_safetensors
 from ..errors import Refused
-from ..images.files import Unreadable, are_all_missing, find_images
+from ..images.files import STANDARD_INPUT, Unreadable, are_all_missing, find_images
 from .concurrency import RetryPolicy, map_concurrently
 from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features, sanitize
 from .inputs import OversizedFile, read_file
@@ -40,6 +40,8 @@ _BAD_IMAGE_STATUSES = (413, 415, 422)
 
 async def put(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache put`: encode images and store their features, or store precomputed features."""
+    if arguments.label:
+        _check_labelable(arguments)
     if arguments.features is not None:
         return await _put_features(cache, arguments)
     if arguments.name is not None:
@@ -75,8 +77,11 @@ async def _encode_all(cache: Client, arguments: argparse.Namespace, files: Direc
         if isinstance(image, Unreadable):
             return image.path, image, 0.0
         started = time.perf_counter()
+        result: Features | Unreadable | Refused
         try:
-            result: Features | Unreadable | Refused = await _encode_file(cache, retry, image, exact=arguments.exact)
+            result = await _encode_file(cache, retry, image, exact=arguments.exact)
+            if files is None and arguments.label:
+                await _label(cache, retry, result, image)
         except (Unreadable, Refused) as error:
             result = error
         return image, result, (time.perf_counter() - started) * 1000
@@ -108,6 +113,22 @@ async def _encode_all(cache: Client, arguments: argparse.Namespace, files: Direc
             return SUCCESS
         status = USAGE_ERROR if are_all_missing(paths) else NOT_FOUND
         return fail(status, reporter.summarize("image")) if reporter.done + reporter.failed > 1 else status
+
+
+def _check_labelable(arguments: argparse.Namespace) -> None:
+    """Raise `InvalidValue` if `--label` cannot apply, before anything is stored."""
+    if arguments.namespace is not None:
+        raise InvalidValue("--label: features in a namespace are not searchable, so they take no labels")
+    if STANDARD_INPUT in arguments.images:
+        raise InvalidValue("--label stores file names, and standard input has none")
+
+
+async def _label(cache: Client, retry: RetryPolicy, image: Features | bytes, path: str) -> None:
+    """Label `image` with its file name. Raises `Unreadable`, which affects only this file, on failure."""
+    try:
+        await retry.run(lambda: cache.label(image, name=path))
+    except (InvalidValue, Refused) as error:
+        raise Unreadable(path, f"cached, but not labeled: {error}") from None
 
 
 def _summarize(sources: Counter[str], elapsed_s: float) -> str:
@@ -202,6 +223,8 @@ async def _put_named(cache: Client, arguments: argparse.Namespace) -> int:
         features = await _encode_file(cache, retry, image, exact=arguments.exact)
     ms = (time.perf_counter() - started) * 1000
     copies = await retry.run(lambda: cache.put(name, features))
+    if arguments.label:
+        await _label(cache, retry, features, image)
     row = {"image": image, "name": name, **features_to_dict(features), "copies": copies, "ms": round(ms, 3)}
     if arguments.json:
         print(json.dumps([row]))
@@ -222,11 +245,16 @@ async def _put_features(cache: Client, arguments: argparse.Namespace) -> int:
             raise
         data = await read_file(image)
         digest = data.digest if isinstance(data, OversizedFile) else digest_of(data)
+    else:
+        if arguments.label:
+            raise InvalidValue("--label stores file names; pass the image's file instead of its digest")
     features = await read_file(arguments.features, BODY_BYTES_MAX)
     if isinstance(features, OversizedFile):
         raise features.to_error(arguments.features)
     tensor, metadata = parse_safetensors(features) if is_safetensors(features) else (parse_npy(features), EMPTY_NOTE)
     copies = await cache.put(digest, tensor, exact=arguments.exact, note=metadata)
+    if arguments.label:
+        await _label(cache, RetryPolicy(cache), digest, image)
     fields = {"digest": format_digest(digest), "copies": copies}
     print(json.dumps(fields) if arguments.json else f"{fields['digest']}  stored on {copies} node(s)")
     return SUCCESS

@@ -247,3 +247,25 @@ async def test_exact_features_are_lossless(run: Run, folder: Path) -> None:
     status, _, _ = await run("encode", "--exact", path, "-o", str(folder))
     assert status == 0
     assert np.array_equal(np.load(folder / "1.npy"), features_of(photo("1.jpg")))
+
+
+async def test_labels_name_new_cached_and_precomputed_images(run, folder, node):
+    np.save("3.npy", features_of(photo("deep/3.jpg")))
+    for arguments in (
+        "photos/1.jpg",
+        "--label photos/1.jpg",
+        "--label photos/2.jpg --name two",
+        f"--label photos/deep/3.jpg --features 3.npy --encoder {node.encoder.identity.name}",
+    ):
+        assert (await run("put", *arguments.split()))[::2] == (0, "")
+    (folder / "query.jpg").write_bytes(photo("query"))
+    matches = json.loads((await run("similar", "query.jpg", "--json"))[1])["similar"]
+    names = {label["name"] for match in matches for label in match["labels"]}
+    assert names == {"photos/1.jpg", "photos/2.jpg", "photos/deep/3.jpg"}
+
+
+@pytest.mark.parametrize("arguments", [["-"], ["--features", "x.npy", "ab" * 32]])
+async def test_label_requires_a_file_name(run, arguments):
+    status, _, errors = await run("put", "--label", *arguments)
+    assert status == 2
+    assert "--label stores file names" in errors
