@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import os
 import signal
 import sys
@@ -24,3 +26,12 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 settings.register_profile("repeatable", derandomize=True, deadline=None, print_blob=True)
 settings.load_profile("repeatable")
+
+
+def pytest_collection_finish():
+    """Keep the garbage collector from rescanning torch, transformers and every test item on each full collection."""
+    gc.freeze()
+    # The simulator tunes the allocator and the collector of its whole process, which would slow down later tests.
+    if world := sys.modules.get("edgecache.simulations.world"):
+        world.use_mmap_for_buffers = world.freeze_heap = lambda: None
+        world.reduce_gc_frequency = contextlib.nullcontext

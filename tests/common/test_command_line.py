@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import re
+import shlex
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -176,3 +177,13 @@ def test_option_of_another_command_is_rejected_and_not_suggested(command, messag
     with pytest.raises(SystemExit):
         client.build_parser().parse_args(command.split())
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("parser", EVERY_PARSER, ids=lambda parser: parser.prog.replace(" ", "-"))
+def test_help_has_grouped_options_and_valid_examples(parser):
+    assert len(parser._optionals._group_actions) <= 6
+    examples = re.findall(r"^  (edgecache[^>\n]*)", parser.format_help().partition("Examples:")[2], re.M)
+    assert examples
+    for example in examples:
+        name, *arguments = shlex.split(example, comments=True)
+        COMMANDS[name]().parse_args(arguments)

@@ -95,7 +95,7 @@ async def test_a_path_with_dots_is_400_and_not_resolved(client: Client) -> None:
         ("encoder=a%0D%0AX-Evil:1&version=1", "1 to 200 visible ASCII characters"),
         ("encoder=mine&version=%00", "1 to 64 visible ASCII characters"),
         ("encoder=mine&encoder=yours", "2 times"),
-        ("url=http%3A%2F%2F169.254.169.254%2F", "expected encoder, version"),
+        ("url=http%3A%2F%2F127.0.0.1%3A1%2F", "expected encoder, version"),
         ("url=file%3A%2F%2F%2Fetc%2Fpasswd", "expected encoder, version"),
     ],
 )
@@ -111,7 +111,7 @@ async def test_a_query_parameter_out_of_range_is_400(client: Client, query: str,
 @pytest.mark.parametrize(
     "body",
     [b"", b"{", b"[]", b"null", b"{}", b'{"digests": []}', b'{"digests": "abc"}', b'{"digests": [1]}',
-     b'{"digests": ["abc"]}', b'{"url": "http://169.254.169.254/"}', b'{"digests": ["http://example.com/a.jpg"]}',
+     b'{"digests": ["abc"]}', b'{"url": "http://127.0.0.1:1/"}', b'{"digests": ["http://127.0.0.1:1/a.jpg"]}',
      b'{"digests": ["\xff"]}', b"[" * 100_000, b'{"digests": ' + json.dumps(["0" * 64] * 1025).encode() + b"}"],
     ids=lambda body: body[:24],
 )  # fmt: skip
