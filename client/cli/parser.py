@@ -173,10 +173,16 @@ def _add_deletion(commands: Commands) -> None:
 
 def _add_watch(commands: Commands) -> None:
     summary = "get features for the frames of a video, camera or directory"
-    watch = _add_command(commands, "watch", "watch.watch", summary, "/dev/video0 --name door")
-    add = watch.add_argument_group("stream").add_argument
-    add("source", metavar="SOURCE", help="a file, a directory, /dev/video0, rtsp://, rtmp://, http(s)://")
+    examples = "corridor.mp4 --out frames.jsonl", "/dev/video0 --name door", "--config cameras.toml"
+    watch = _add_command(commands, "watch", "watch.watch", summary, *examples)
+    add = watch.add_argument_group("sources").add_argument
+    add("source", nargs="?", metavar="SOURCE", help="a file, a directory, /dev/video0, rtsp://, rtmp://, http(s)://")
+    add("--config", metavar="FILE", help="watch every camera in this TOML file instead of SOURCE")
+    add("--name", metavar="NAME", help="camera name for search results; devices with the same name share key frames")
     add("--fps", type=float, default=FPS, metavar="N", help=f"frames to sample per second (default: {FPS:g})")
+    add("--whole-frame", action="store_true", help="show the model the whole frame instead of its center crop")
+
+    add = watch.add_argument_group("frame reuse").add_argument
     add(
         "--promise",
         type=float,
@@ -184,9 +190,10 @@ def _add_watch(commands: Commands) -> None:
         metavar="C",
         help=f"target cosine similarity of reused features to a frame's own; 1 disables reuse (default: {PROMISE:g})",
     )
-    add("--name", metavar="NAME", help="share key frames with devices that use the same stream name")
-    add("--out", metavar="FILE", help="append one JSON line per frame to FILE, or - for standard output")
     add("--links", action="store_true", help="let clients that pass reuse= look up a reused frame by its own digest")
+
+    add = watch.add_argument_group("output").add_argument
+    add("--out", metavar="FILE", help="append one JSON line per frame to FILE, or - for standard output")
     add("--plot", metavar="FILE.png", help="plot the reused, encoded and fetched frames on exit")
     _add_encoder_options(watch)
 

@@ -1,120 +1,185 @@
-"""`edgecache watch`: processes a video, camera or directory and reports how each frame got its features."""
+"""`edgecache watch`: processes videos, cameras or directories and reports how each frame got its features."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import logging
+import os
+import signal
 import sys
-from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import ExitStack, aclosing, closing, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...common.progress import ProgressBar
+from msgspec.structs import asdict
+
+from ...common.escaping import echo
+from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..images.files import Unreadable, are_all_missing
+from ..video.camera import BACKOFF_INITIAL_S, BACKOFF_MAX_S
+from ..video.containers import import_av
 from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail
 from .json_lines import JsonLinesWriter
 from .outputs import STANDARD_OUTPUT
+from .watch_config import CameraConfig, WatchSettings, read_cameras
 from .watch_plot import Plot
+from .watch_status import StatusLine, Tally, message_prefix
 
 if TYPE_CHECKING:
     from ..client import Client
     from ..video.watch import Frame, Watch
 
-_REFRESH_INTERVAL_S = 0.5
+_log = logging.getLogger(__name__)
 
 
 async def watch(cache: Client, arguments: argparse.Namespace) -> int:
-    """Run `edgecache watch` until the source ends or the user presses Ctrl-C, and return the exit status."""
-    frames = cache.watch(
-        arguments.source, fps=arguments.fps, promise=arguments.promise, name=arguments.name, links=arguments.links
-    )
+    """Run `edgecache watch` until every source ends or a signal arrives, and return the exit status."""
+    is_service = arguments.config is not None
+    watchers = [_Watcher(cache, camera, is_service=is_service) for camera in _select_cameras(arguments)]
+    tallies = [watcher.tally for watcher in watchers]
+    title = "" if is_service else watchers[0].open().name  # Rejects invalid arguments before any file is created.
     out = arguments.out or (STANDARD_OUTPUT if arguments.json else None)
-    writer = None if out is None else JsonLinesWriter(out)
-    plot = None if arguments.plot is None else Plot(arguments.plot)
-    progress = _StatusLine(frames)
-    try:
-        async for frame in frames:
-            if writer is not None:
-                writer.write(frame_to_dict(frame))
-            if plot is not None:
-                plot.add(frame)
-            progress.add(frame)
-        progress.clear()
-        print(progress.summarize(), file=sys.stderr if out == STANDARD_OUTPUT else sys.stdout)
-        return SUCCESS
-    except asyncio.CancelledError:  # Ctrl-C
-        progress.clear()
-        return fail(INTERRUPTED, f"interrupted: {progress.summarize()}")
-    except Unreadable as error:
-        progress.clear()
-        is_mistyped = "://" not in error.path and are_all_missing([error.path])
-        return fail(USAGE_ERROR if is_mistyped else NOT_FOUND, f"{error.path}: {error}")
-    finally:
-        progress.close()
-        frames.close()
+
+    def report(frame: Frame, camera: str | None) -> None:
         if writer is not None:
-            writer.close()
+            writer.write(frame_to_dict(frame, camera))
         if plot is not None:
-            plot.write(frames.name)
+            plot.add(frame)
+        status_line.schedule_refresh()
+
+    try:
+        with ExitStack() as stack:
+            writer = None if out is None else stack.enter_context(closing(JsonLinesWriter(out)))
+            if (plot := None if arguments.plot is None else Plot(arguments.plot)) is not None:
+                stack.callback(plot.write, title)
+            status_line = stack.enter_context(closing(StatusLine(tallies)))
+            status = await _run_until_terminated([watcher.run(report) for watcher in watchers])
+    except asyncio.CancelledError:  # Ctrl-C
+        for tally in tallies:
+            fail(INTERRUPTED, f"interrupted: {tally.summarize()}")
+        return INTERRUPTED
+    if status == SUCCESS or is_service:
+        for tally in tallies:
+            echo(tally.summarize(), file=sys.stderr if out == STANDARD_OUTPUT else sys.stdout)
+    return status
 
 
-def frame_to_dict(frame: Frame) -> dict[str, Any]:
+def frame_to_dict(frame: Frame, camera: str | None = None) -> dict[str, Any]:
     """Return the JSON record of `frame`. For a reused frame, `from` is the digest of its key frame."""
-    line = {"time": round(frame.time, 3), "digest": frame.digest, "how": frame.how}
-    if frame.features.reused_from is not None:
-        line["from"] = frame.features.reused_from
-    return line if frame.file is None else line | {"file": frame.file}
+    record = {
+        "camera": camera,
+        "time": round(frame.time, 3),
+        "digest": frame.digest,
+        "how": frame.how,
+        "from": frame.features.reused_from,
+        "file": frame.file,
+        "offset_s": None if frame.offset_s is None else round(frame.offset_s, 3),
+    }
+    return {key: value for key, value in record.items() if value is not None}
 
 
-class _StatusLine(logging.Handler):
-    """Counts frames by outcome. On a terminal, it keeps a status line below any warnings that are logged."""
+def _select_cameras(arguments: argparse.Namespace) -> list[CameraConfig]:
+    """Return the camera on the command line or those in the configuration file. Raises `InvalidValue`."""
+    settings = WatchSettings(arguments.fps, arguments.promise, arguments.whole_frame, arguments.links)
+    if (arguments.source is None) == (arguments.config is None):
+        raise InvalidValue("watch needs either a SOURCE or --config FILE")
+    if arguments.config is None:
+        return [CameraConfig(arguments.name, arguments.source, settings)]
+    if arguments.name is not None or arguments.plot is not None:
+        raise InvalidValue("--name and --plot apply to a single SOURCE and cannot be combined with --config")
+    cameras = read_cameras(Path(arguments.config), settings)
+    if not all(os.path.isdir(camera.source) for camera in cameras):
+        import_av()  # Retrying would not install it.
+    return cameras
 
-    def __init__(self, frames: Watch) -> None:
-        super().__init__(logging.WARNING)
-        self._frames = frames
-        self._counts: Counter[str] = Counter()
-        self._is_terminal = sys.stderr.isatty()
-        self._bar = ProgressBar(total=None)
-        self._timer: asyncio.TimerHandle | None = None
-        self._log = logging.getLogger("edgecache")
-        self._log.addHandler(self)
 
-    def add(self, frame: Frame) -> None:
-        """Count `frame` and schedule a refresh of the status line."""
-        self._counts[frame.how] += 1
-        if self._is_terminal and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_REFRESH_INTERVAL_S, self._refresh)
+async def _run_until_terminated(runs: list[Coroutine[Any, Any, int]]) -> int:
+    """Run `runs` concurrently and return their worst exit status, or success if SIGTERM stops them."""
+    loop, tasks = asyncio.get_running_loop(), [asyncio.create_task(run) for run in runs]
+    is_terminated = False
 
-    def _refresh(self) -> None:
-        self._timer = None
-        self._bar.update(status=self.summarize())
+    def terminate() -> None:
+        nonlocal is_terminated
+        is_terminated = True
+        for task in tasks:
+            task.cancel()
 
-    def summarize(self) -> str:
-        """Return the totals, such as `50 frames: 41 reused, 9 encoded; the promise held in 4 of 4 checks`."""
-        frames, stats = self._counts.total(), self._frames.stats
-        if not frames:
-            return "no frames"
-        parts = [f"{self._counts[how]:,} {how}" for how in ("reused", "encoded")]
-        parts += [f"{count:,} from {how}" for how, count in self._counts.items() if how not in ("reused", "encoded")]
-        if self._frames.dropped:
-            parts.append(f"{self._frames.dropped:,} dropped")
-        checks = f"; the promise held in {stats.checks - stats.broken} of {stats.checks} checks" if stats.checks else ""
-        return f"{frames:,} {'frame' if frames == 1 else 'frames'}: {', '.join(parts)}{checks}"
+    with ExitStack() as stack:
+        with suppress(RuntimeError):  # Windows and threads other than the main one have no signal handlers.
+            loop.add_signal_handler(signal.SIGTERM, terminate)
+            stack.callback(loop.remove_signal_handler, signal.SIGTERM)
+        try:
+            return max(await asyncio.gather(*tasks))
+        except asyncio.CancelledError:
+            if is_terminated:
+                return SUCCESS
+            raise
+        finally:
+            terminate()
+            await asyncio.wait(tasks)
 
-    def clear(self) -> None:
-        """Remove the status line and stop refreshing it."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self._bar.close()
 
-    def emit(self, record: logging.LogRecord) -> None:
-        """Print a log record above the status line, formatted like the command's other messages."""
-        with self._bar.suspend():
-            fail(0, record.getMessage())
+class _Watcher:
+    """Watches one camera. As part of a service, it starts over after a failure instead of ending the command."""
 
-    def close(self) -> None:
-        """Remove the status line and detach this handler from the logger."""
-        self.clear()
-        self._log.removeHandler(self)
-        super().close()
+    def __init__(self, cache: Client, camera: CameraConfig, *, is_service: bool) -> None:
+        self._cache, self._camera, self._is_service = cache, camera, is_service
+        self.tally = Tally(f"{camera.name}: " if is_service else "")
+
+    def open(self) -> Watch:
+        return self._cache.watch(self._camera.source, name=self._camera.name, **asdict(self._camera.settings))
+
+    async def run(self, report: Callable[[Frame, str | None], None]) -> int:
+        """Pass each frame to `report`, whose errors propagate, and return the exit status."""
+        message_prefix.set(self.tally.prefix)
+        try:
+            async with aclosing(self._read_with_retries()) as frames:
+                async for frame in frames:
+                    self.tally.counts[frame.how] += 1
+                    report(frame, self._camera.name)
+        except Unreadable as error:
+            _log.error("%s", _describe(error))
+            return USAGE_ERROR if "://" not in error.path and are_all_missing([error.path]) else NOT_FOUND
+        return SUCCESS
+
+    async def _read_with_retries(self) -> AsyncGenerator[Frame, None]:
+        backoff_s, outage = BACKOFF_INITIAL_S, ""
+        while True:
+            try:
+                with closing(self.open()) as frames:
+                    self.tally.watch = frames
+                    async for frame in frames:
+                        if outage:
+                            _log.warning("%s: receiving frames", frames.name)
+                        if not self.tally.counts:
+                            self._report_crop(frames, frame)
+                        backoff_s, outage = BACKOFF_INITIAL_S, ""
+                        yield frame
+                return
+            except Exception as error:
+                if not self._is_service or (isinstance(error, Unreadable) and os.path.isfile(error.path)):
+                    raise
+                if (reason := _describe(error)) != outage:
+                    _log.warning("%s; trying again", outage := reason)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+
+    def _report_crop(self, frames: Watch, frame: Frame) -> None:
+        """Tell the user if the model ignores the edges of `frame`."""
+        if (size := frame.size) is not None and (fraction := frames.visible_fraction(*size) or 1) < 0.99:
+            _log.warning(
+                "%s sees only the center %.0f%% of this %d × %d frame. %s to include the edges.",
+                frame.features.key.encoder.name,
+                100 * fraction,
+                *size,
+                "Set whole_frame = true" if self._is_service else "Use --whole-frame",
+            )
+
+
+def _describe(error: Exception) -> str:
+    """Describe a camera's failure. The message of an unexpected error is omitted, since it could quote the URL."""
+    if isinstance(error, Unreadable):
+        return f"{error.path}: {error}"
+    return str(error) if isinstance(error, EdgeCacheError) else f"unexpected {type(error).__name__}"

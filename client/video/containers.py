@@ -7,6 +7,7 @@ from typing import Any
 
 from ...common.extras import install_command
 from ...protocol.errors import InvalidValue
+from ..images.files import has_image_extension
 from .sources import SourceKind, VideoSource
 
 NOT_A_VIDEO = "not a video or an image"
@@ -23,17 +24,20 @@ def import_av() -> Any:
 
 def open_container(source: VideoSource, timeout_s: float | None = None, *, scan_for_jpegs: bool = False) -> Any:
     """Open `source`. With `scan_for_jpegs`, find frames by their JPEG markers and ignore everything between them."""
+    address = source.address
     demuxer = "v4l2" if source.kind is SourceKind.DEVICE else None
-    options = {"pattern_type": "none"}  # Otherwise `%20d` in the address of an image stands for a frame number.
+    options = {"pattern_type": "none"}  # Otherwise `%20d` in the name of an image stands for a frame number.
     if source.address.startswith("rtsp"):
         options["rtsp_flags"] = "prefer_tcp"  # UDP loses packets.
     if source.kind is SourceKind.WEB:
         options["live_start_index"] = "-1"  # Join HLS at its newest segment.
+        options["formatprobesize"] = "65536"  # The default of 1 MiB takes a slow MJPEG camera many seconds.
+        # Hide the extension behind an empty fragment. It would select FFmpeg's image2 demuxer, which can request a URL
+        # twice and leaks the connection if the response has no length.
+        address += "#" if has_image_extension(address) else ""
     if scan_for_jpegs:
         demuxer, options["probesize"] = "mjpeg", "32"
-    return import_av().open(
-        source.address, format=demuxer, options=options, timeout=timeout_s, metadata_errors="replace"
-    )
+    return import_av().open(address, format=demuxer, options=options, timeout=timeout_s, metadata_errors="replace")
 
 
 def is_image_sequence(container: Any) -> bool:

@@ -113,6 +113,10 @@ class Watch:
         """The name of the source, without credentials."""
         return self._source.name
 
+    def visible_fraction(self, width: int, height: int) -> float | None:
+        """Return the share of a frame of this size that the model sees, or None if that is not known yet."""
+        return self._stream.visible_fraction(width, height)
+
     def __aiter__(self) -> Self:
         return self
 
@@ -161,7 +165,7 @@ class Watch:
         backoff_s = _BACKOFF_INITIAL_S
         while True:
             try:
-                features = await self._stream.encode_lazily(raw.thumbnail, raw.encoder_input)
+                features = await self._stream.encode_lazily(raw.thumbnail, raw.encoder_input, time=raw.captured_at)
                 self._has_started = True
                 return Frame(raw.time, features, raw)
             except (Refused, UndecodableImage) as error:

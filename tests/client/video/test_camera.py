@@ -74,8 +74,10 @@ def test_imperfect_mjpeg_gives_intact_frames(flaw: str, path: str, caplog: pytes
 @pytest.mark.parametrize("path", ["/snapshot", "/snap.jpg", "/snap.jpg?channel=1"])
 @pytest.mark.parametrize("has_length", [True, False])
 def test_snapshot_url_is_polled(path: str, has_length: bool, caplog: pytest.LogCaptureFixture) -> None:
-    with web_camera(lambda _: JPEG if has_length else [JPEG], "image/jpeg") as url:
+    body, requests = JPEG if has_length else [JPEG], []
+    with web_camera(lambda path: requests.append(path) or body, "image/jpeg") as url:
         frames = read(url + path, 3, 0.001, reader := Reader())
+    assert requests == [path] * 3
     assert frames[0].time > 1e9
     assert reader.waits == pytest.approx([1000, 1000], abs=60)
     assert not caplog.text

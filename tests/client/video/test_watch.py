@@ -363,6 +363,7 @@ async def test_an_rtmp_stream_is_watched_through_an_interruption(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(cameras, "BACKOFF_INITIAL_S", 0.05)
+    pytest.importorskip("av", minversion="18")  # Earlier releases can read RTMP but cannot serve it.
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         url = f"rtmp://127.0.0.1:{free.getsockname()[1]}/live/hunter2"
