@@ -159,7 +159,7 @@ class _Watcher:
                         yield frame
                 return
             except Exception as error:
-                if not self._is_service or (isinstance(error, Unreadable) and os.path.isfile(error.path)):
+                if not self._is_service or _is_invalid_file(error):
                     raise
                 if (reason := _describe(error)) != outage:
                     _log.warning("%s; trying again", outage := reason)
@@ -176,6 +176,10 @@ class _Watcher:
                 *size,
                 "Set whole_frame = true" if self._is_service else "Use --whole-frame",
             )
+
+
+def _is_invalid_file(error: Exception) -> bool:
+    return isinstance(error, Unreadable) and os.path.isfile(error.path)
 
 
 def _describe(error: Exception) -> str:

@@ -28,12 +28,16 @@ def encodes(*nodes: RunningNode) -> int:
 
 
 def test_second_camera_reuses_the_first_cameras_frames(nodes: Nodes, tmp_path: Path) -> None:
-    one, two = nodes.start_cluster(2)
+    flags = "--no-mdns", "--peer-listen", "127.0.0.1:0"
+    one = nodes.start(*flags)
+    two = nodes.start(*flags, "--seed", one.peer)
+    one.until_members(2)
     counts = [0]
     for number, node in enumerate((one, two)):
         path = filmed(tmp_path / f"{number}.mkv", number)
         watched = edgecache("watch", str(path), "--name", "corridor", "--promise", ".95", url=node.url)
-        assert (watched.returncode, watched.stderr) == (0, "")
+        assert (watched.returncode, watched.stderr.count("\n")) == (0, 1)
+        assert "sees only the center 75% of this 160 × 120 frame. Use --whole-frame" in watched.stderr
         assert watched.stdout.startswith("40 frames: ")
         counts.append(encodes(one, two))
     first, second = np.diff(counts)

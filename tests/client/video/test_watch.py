@@ -74,7 +74,9 @@ async def test_frame_digest_matches_the_digest_of_its_image(connect: Connect, co
         assert (await cache.encode(frame.image)).key.digest.hex() == frame.digest
 
 
-async def test_other_clients_find_reused_frames_through_links(connect: Connect, corridor: Path) -> None:
+async def test_other_clients_find_reused_frames_through_links(connect: Connect, tmp_path: Path) -> None:
+    noise = np.random.default_rng(1).integers(0, 2, (20, *CORRIDOR.shape), np.uint8)  # Every frame gets its own digest.
+    corridor = film(tmp_path / "noisy.mkv", CORRIDOR + noise, 5, codec="ffv1", pixels="bgr0")
     node = _node()
     cache, other = await connect(node, **MINE), await connect(node, encoder="mine", version="1")
     reused = 0
