@@ -273,6 +273,7 @@ class Client:
         exact: bool = False,
         note: Mapping[str, object] | None = None,
         fill: bool = False,
+        deferred: bool = False,
     ) -> int:
         """Store features of shape (tokens, dim) and return the number of nodes that now hold them.
 
@@ -286,13 +287,17 @@ class Client:
 
         A put replaces the previous value on every node. Pass `fill=True` if the digest and the encoder determine the
         features, so that there is nothing to replace. A fill contacts only the replicas. It has no effect on names.
+        Add `deferred=True` to a fill sent in the background, which must not replace a later write. It is dropped, and
+        the result is 0, if the key has ever been put, deleted or cleared.
 
         Raises:
             InvalidValue: If the array or the note cannot be stored.
             Refused: If the cluster rejects the features or cannot store them durably as requested.
             NoNodeAnswers: If no node responds.
         """
-        request = self._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
+        request = self._build_put(
+            digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill, deferred=deferred
+        )
         await ON_LOOP.compute(request.input_bytes, request.prepare)
         return (await self._pipeline.run(request)).copies
 

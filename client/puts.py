@@ -51,6 +51,7 @@ class PutRequest(Request[Stored]):
     durable: bool = False
     exact: bool = False
     fill: bool = False
+    deferred: bool = False
     fidelity: float = 1.0
     """The fidelity of `tensor` itself, which is below 1 if it was read from the cache in a lossy format."""
     warnings: WarningLog | None = None
@@ -64,6 +65,8 @@ class PutRequest(Request[Stored]):
     def prepare(self) -> None:
         """Quantize the features into `body`. Raises `InvalidValue` if they cannot be stored."""
         is_named, namespace = isinstance(self.digest, str) and is_name(self.digest), self.options.namespace
+        if self.deferred and (is_named or not self.fill):
+            raise InvalidValue("deferred=True: expected fill=True and a digest, not a name")
         key = UNBOUND_KEY if is_named or namespace is not None else UNBOUND_OPEN_KEY
         payload = payloads.encode(self.tensor, key, exact=self.exact, note=self.note)
         if self.fidelity < 1.0:
@@ -74,13 +77,14 @@ class PutRequest(Request[Stored]):
         )
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
-        return _build_exchanges((self,), transport, lambda _, response: _record_response((self,), response))
+        return _build_exchanges(
+            (self,), transport, lambda _, response: _record_response((self,), response), deferred=self.deferred
+        )
 
     async def send_http(self, http: HttpTransport) -> None:
+        fill = {FILL_HEADER: "deferred"} if self.deferred else FILL_HEADERS if self.item.fill else {}
         try:
-            await self._upload(
-                http, self.body, {"Content-Type": UNBOUND} | (FILL_HEADERS if self.item.fill else {}), {}
-            )
+            await self._upload(http, self.body, {"Content-Type": UNBOUND} | fill, {})
         except Refused as error:
             if error.status != 415:
                 raise
@@ -187,7 +191,7 @@ def _build_exchanges(
     if not transport.serves_all_tiers or first.durable or first.item.size > messages.PUT_BYTES_MAX:
         return ()
     items = [request.item for request in requests]
-    message = messages.ClientPut(items, first.options.encoder or "", first.options.version or "", deferred)
+    message = messages.ClientPut(items, first.options.encoder or "", first.options.version or "", bool(deferred))
     return ((message, [request.body for request in requests], handle),)
 
 

@@ -234,11 +234,21 @@ class SyncClient:
         exact: bool = False,
         note: Mapping[str, object] | None = None,
         fill: bool = False,
+        deferred: bool = False,
     ) -> int:
         """Store features and return the number of nodes that now hold them. See `Client.put`."""
         client = self._get_client()
         request = client._build_put(
-            digest, array, encoder, version, note, copy=False, durable=durable, exact=exact, fill=fill
+            digest,
+            array,
+            encoder,
+            version,
+            note,
+            copy=False,
+            durable=durable,
+            exact=exact,
+            fill=fill,
+            deferred=deferred,
         )
         request.prepare()
         return client._pipeline.run_blocking(request, self._run_on_loop).copies

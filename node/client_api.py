@@ -76,17 +76,29 @@ class ClientApi:
 
         if access_log is not None:
             access_log.record_requests([request.digest])
+        wait_s, unresolved = 0.0 if request.no_wait else None, None
         try:
-            async with deadline(_DEFAULT_QUERY):
-                candidates = await self._selector.find_candidates(_parse_query(request.encoder, request.version))
-                _, response = await find_first(candidates.encoders, attempt, 0.0 if request.no_wait else None)
+            query = _parse_query(request.encoder, request.version)
+            if (encoder := self._try_resolve(query)) is not None:
+                response = await attempt(encoder, wait_s)  # Each of its steps has a timeout.
+            else:
+                async with deadline(_DEFAULT_QUERY):
+                    encoders, unresolved = await self._selector.find_candidates(query)
+                    _, response = await find_first(encoders, attempt, wait_s)
         except Exception as error:
             return _describe_failure(error)
         if response is not None:
             return response
         if access_log is not None:
             access_log.record_misses([request.digest])
-        return MISSING if candidates.error is None else _describe_failure(candidates.error)
+        return MISSING if unresolved is None else _describe_failure(unresolved)
+
+    def _try_resolve(self, query: FeatureQuery) -> EncoderIdentity | None:
+        """Return the encoder that `query` names, or None if finding it may involve waiting."""
+        try:
+            return self._node.versions.resolver.resolve(query.encoder, query.version) if query.encoder else None
+        except EdgeCacheError:
+            return None
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
         """Store routine puts on a node without peers. After None, nothing has been stored and `put` must be used."""

@@ -29,6 +29,7 @@ TIMEOUT_S: Final = 10.0
 # Bounds the puts that are waiting for a slow node. Further puts are dropped.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 PENDING_ENTRIES_MAX: Final = 1024
+FIRST_PUT_WAIT_S: Final = 0.25
 
 # The fetch timeout until this process has measured its vision tower.
 FETCH_TIMEOUT_S: Final = 10.0
@@ -68,6 +69,7 @@ class ModelCache:
     def __init__(self, client: SyncClient | SavedClient | None, *, exact: bool) -> None:
         self.statistics = CacheStatistics()
         self._exact = exact
+        self._may_defer = self._is_first_put = True
         self._is_responsive: bool | None = None
         self._pending: dict[tuple[bytes, str, str], PackedResult] = {}
         self._warned: set[str] = set()
@@ -175,14 +177,16 @@ class ModelCache:
             return
         self._pending.update({(digest, encoder, version): entry for digest, entry in entries.items()})
 
-        def send() -> None:
+        def send(deferred: bool) -> None:
             try:
                 for digest, entry in entries.items():
                     exact = self._exact or entry.must_be_exact
                     features, note = entry
-                    self._client.put(
-                        digest, features, encoder=encoder, version=version, exact=exact, note=note, fill=True
-                    )
+                    if not self._client.put(
+                        digest, features, encoder=encoder, version=version, exact=exact, note=note,
+                        fill=True, deferred=deferred,
+                    ):  # fmt: skip
+                        self._may_defer = False
             except (EdgeCacheError, RuntimeError) as error:
                 self.statistics.record_bypass(_PUT_FAILED, warn=False)
                 self._warn_once(_PUT_FAILED, error)
@@ -190,7 +194,16 @@ class ModelCache:
                 for digest in entries:
                     self._pending.pop((digest, encoder, version), None)
 
-        threading.Thread(target=send, name="edgecache vlm put", daemon=False).start()
+        # A background fill must lose to every put and delete, since any of them may be newer. Only a fill that the
+        # caller waits for can refill such a key. Waiting for the first fill reveals an encoder that has been cleared.
+        if self._may_defer:
+            thread = threading.Thread(target=send, args=(True,), name="edgecache vlm put", daemon=False)
+            thread.start()
+            if self._is_first_put:
+                self._is_first_put = False
+                thread.join(FIRST_PUT_WAIT_S)
+        if not self._may_defer:
+            send(deferred=False)
 
     def _start_request(self, request: Callable[[], object]) -> threading.Thread:
         """Run `request` on a daemon thread that records whether the node responded, and return the thread."""

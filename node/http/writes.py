@@ -58,7 +58,8 @@ class WritesApi:
         """Store features that the client computed, or a link to the features of an earlier image."""
         digest, query = parse_path_digest(request), FeatureQuery.from_request(request, PUT_PARAMETERS)
         is_named = is_name(request.match_info["digest"])
-        is_fill = request.headers.get(FILL_HEADER) == "true" and not is_named
+        fill = None if is_named else request.headers.get(FILL_HEADER)
+        is_fill, is_deferred = fill in ("true", "deferred"), fill == "deferred"
         if query.reused_from is not None or query.reuse is not None:
             return await self._put_link(digest, query, is_fill)
         query = replace(query, is_named=is_named)
@@ -66,9 +67,9 @@ class WritesApi:
             started = time.perf_counter()
             stored, warning = await store_upload(
                 self._node, self._features.selector, content_type(request), body, digest, query,
-                stream=stream_name(request, query), is_fill=is_fill,
+                stream=stream_name(request, query), is_fill=is_fill, is_deferred=is_deferred,
             )  # fmt: skip
-            if query.durable:
+            if query.durable and stored.copies:
                 await self._features.make_durable(stored.payload)
         payload = stored.payload
         encoder, version = payload.key.encoder.name, self._node.versions.registry.version_of(payload.key.encoder)

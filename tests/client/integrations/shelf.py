@@ -41,6 +41,7 @@ class Shelf:
         exact: bool,
         note: Mapping[str, object],
         fill: bool = False,
+        deferred: bool = False,
     ) -> int:
         self._answer()
         key = FeatureKey(digest, EncoderIdentity.declared(encoder, version))
