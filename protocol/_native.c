@@ -272,6 +272,7 @@ static PyObject *pack_bmp(PyObject *self, PyObject *const *args, Py_ssize_t coun
 #include "_received.h"
 #include "_search.h"
 #include "_shared.h"
+#include "_slots.h"
 
 /* -- The module ------------------------------------------------------------------------------------------------------ */
 
@@ -296,6 +297,7 @@ static PyMethodDef functions[] = {
     FUNCTION(quantize_embedding, "(values, type, tokens, dim, body, /)", "Encode one token as INT8 and return its error."),
     FUNCTION(is_body_valid, "(body, codec, tokens, dim, /)", "Return True if a body is certainly valid."),
     FUNCTION(pack_arrow_bmp, "(array, start, end, width, /)", "Pack the pixels of a Pillow RGB image as BMP rows."),
+    FUNCTION(scan_slots, "(descriptor, offset, slot_bytes, count, prefixes, is_intact, /)", "Read the headers of disk slots."),
     FUNCTION(convert, "(values, type, out, out_type, /)", "Convert values to another float type."),
     FUNCTION(pack_bmp, "(pixels, height, width, /)", "Pack RGB pixels as BMP rows."),
     {NULL, NULL, 0, NULL},

@@ -96,6 +96,11 @@ def is_body_valid(body: Buffer, codec: int, tokens: int, dim: int, /) -> bool:
 def pack_arrow_bmp(array: object, start: int, end: int, width: int, /) -> bytes:
     """Do what `pack_bmp` does for the rows `[start:end]` of a Pillow RGB image's Arrow array capsule."""
 
+def scan_slots(
+    descriptor: int, offset: int, slot_bytes: int, count: int, prefixes: Buffer, is_intact: Buffer, /
+) -> bool:
+    """Read the prefixes of consecutive disk slots and verify their header checksums. Return False if a read fails."""
+
 def convert(values: Buffer, type: int, out: Buffer, out_type: int, /) -> None:
     """Convert `values` from one `FloatType` to another, rounding to nearest, and write the result to `out`."""
 

@@ -23,6 +23,7 @@ __all__ = [
     "read_payloads",
     "read_shared",
     "scan_codes",
+    "scan_slots",
     "store_release",
 ]
 
@@ -44,6 +45,7 @@ if os.environ.get("EDGECACHE_NATIVE") != "0":
             read_payloads,
             read_shared,
             scan_codes,
+            scan_slots,
             store_release,
         )
 

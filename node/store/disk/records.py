@@ -62,13 +62,20 @@ def read_header(record: bytes | memoryview) -> Header | None:
     return Header(key, sequence, data_bytes, checksum)
 
 
-def read_prefixes(prefixes: NDArray[np.uint8], slot_bytes: int) -> tuple[NDArray[np.bool_], NDArray[Any]]:
+def verify_headers(prefixes: NDArray[np.uint8]) -> NDArray[np.bool_]:
+    """Return a mask of the slots whose headers match their checksums, given their first `PREFIX_BYTES`."""
+    checked = prefixes[:, : _HEADER.size].view(f"V{_HEADER.size}")[:, 0]
+    checksums = np.fromiter(map(xxhash.xxh3_64_intdigest, checked.tolist()), np.uint64)
+    return np.asarray(checksums == prefixes.view(_PREFIX)["checksum"][:, 0])
+
+
+def read_prefixes(
+    prefixes: NDArray[np.uint8], is_intact: NDArray[np.bool_], slot_bytes: int
+) -> tuple[NDArray[np.bool_], NDArray[Any]]:
     """Parse the first `PREFIX_BYTES` of many slots. Return a mask of the valid headers, and their fields and labels."""
     fields = prefixes.view(_PREFIX)[:, 0]
-    checked = prefixes[:, : _HEADER.size].view(f"V{_HEADER.size}")[:, 0]
-    is_valid = (fields["magic"] == _MAGIC) & (fields["data_bytes"] <= slot_bytes - HEADER_BYTES)
-    is_valid &= np.fromiter(map(xxhash.xxh3_64_intdigest, checked.tolist()), np.uint64) == fields["checksum"]
-    records = prefixes[is_valid].view(_PREFIX)[:, 0]
+    is_valid = is_intact & (fields["magic"] == _MAGIC) & (fields["data_bytes"] <= slot_bytes - HEADER_BYTES)
+    records = fields if is_valid.all() else prefixes[is_valid].view(_PREFIX)[:, 0]
     has_no_label = records["payload_magic"] != PAYLOAD_MAGIC
     records["stamp"][has_no_label] = records["created_s"][has_no_label] = 0
     return is_valid, records

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
 
 from .entry_table import EntryTable
 from .files import Directory
 from .index import DiskIndex, IndexLimits
-from .segments import SegmentFiles
-from .slots import SlotLocation
+from .segments import SegmentFiles, SegmentScan
+from .slots import Segment, SlotLocation
+
+SCAN_THREADS = 2
+PARALLEL_SLOTS_MIN = 100_000
 
 
 def recover(open_directory: Callable[[], Directory], limits: IndexLimits) -> tuple[SegmentFiles, DiskIndex]:
@@ -28,9 +35,11 @@ def recover(open_directory: Callable[[], Directory], limits: IndexLimits) -> tup
 def _build_index(files: SegmentFiles, limits: IndexLimits) -> DiskIndex:
     segments = files.open_segments(limits.capacity_bytes)
     index = DiskIndex(limits, rows_min=sum(segment.slots for segment in segments))
-    for segment in segments:
-        if (scan := files.scan(segment)) is not None:
-            index.slots.add(segment, scan.slots)
+    for segment, scans in zip(segments, _scan_all(files, segments), strict=True):
+        if scans is None:
+            continue
+        index.slots.add(segment, np.concatenate([scan.slots for scan in scans]))
+        for scan in scans:
             index.entries.append_records(segment.number, scan.slots, scan.records)
             index.schedule_erasure(SlotLocation(segment.number, slot) for slot in scan.remnants.tolist())
     # After kill -9, records may exist only in the page cache. Sync them before their predecessors are erased.
@@ -42,6 +51,19 @@ def _build_index(files: SegmentFiles, limits: IndexLimits) -> DiskIndex:
             index.entries.remove(row)
     index.finish_loading(files.load_history())
     return index
+
+
+def _scan_all(files: SegmentFiles, segments: list[Segment]) -> Iterator[list[SegmentScan] | None]:
+    """Scan `segments` in order. In a large store, threads read a few segments ahead."""
+    if sum(segment.slots for segment in segments) < PARALLEL_SLOTS_MIN:
+        yield from map(files.scan, segments)
+        return
+    with ThreadPoolExecutor(SCAN_THREADS, "disk-scan") as pool:
+        ahead = deque(pool.submit(files.scan, segment) for segment in segments[:SCAN_THREADS])
+        for segment in segments[SCAN_THREADS:]:
+            ahead.append(pool.submit(files.scan, segment))
+            yield ahead.popleft().result()
+        yield from (scan.result() for scan in ahead)
 
 
 def _select_newest(rows: list[int], table: EntryTable, files: SegmentFiles) -> int:

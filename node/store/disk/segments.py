@@ -1,4 +1,4 @@
-"""Blocking I/O on segment files. Any thread may read, but all other calls must come from the writer thread.
+"""Blocking I/O on segment files. Any thread may read or scan, but other calls must come from the writer thread.
 
 A segment file is named `segment-` plus eight hexadecimal digits. It starts with a page that holds its number and slot
 size, followed by the slots. An unreadable file is quarantined as `segment.corrupt`, replacing any earlier one.
@@ -19,10 +19,10 @@ import xxhash
 from numpy.typing import NDArray
 
 from ....protocol import native
-from .entry_table import WINDOW_ROWS, Entry, Extents
+from .entry_table import Entry, Extents
 from .files import Directory, File
 from .history import ACCESS_BYTES_MAX, ACCESSES_MAX, unpack_history
-from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, pack_header, read_data, read_prefixes
+from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, pack_header, read_data, read_prefixes, verify_headers
 from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Segment, SlotLocation
 
 _HEADER = struct.Struct("<8sIIQ")
@@ -35,6 +35,7 @@ _HISTORY, _NEW_HISTORY = "history", "history.new"
 # Small records share pages, so their segments are read in full. Otherwise only the headers are read.
 _SCAN_WHOLE_SLOT_BYTES_MAX = 8192
 _SCAN_CHUNK_BYTES = 240 * 1024  # Larger buffers are mapped, and faulted in, for each read (`tune_allocator`).
+_SCAN_SLOTS = _SCAN_CHUNK_BYTES // PREFIX_BYTES
 _RUN_RECORDS_MAX = 256  # A record has three parts, and pwritev accepts 1,024.
 _ZERO_CHUNK_BYTES = 1024 * 1024
 
@@ -51,7 +52,7 @@ class Write(NamedTuple):
 
 
 class SegmentScan(NamedTuple):
-    """The `slots` of a segment that hold `records`, and the slots that have data but no valid header."""
+    """The `slots` in part of a segment that hold `records`, and those that have data but no valid header."""
 
     slots: NDArray[np.intp]
     records: NDArray[Any]
@@ -92,7 +93,7 @@ class SegmentFiles:
             self._handles[segment.number] = segment, file
         return sorted(segment for segment, _ in self._handles.values())
 
-    def scan(self, segment: Segment) -> SegmentScan | None:
+    def scan(self, segment: Segment) -> list[SegmentScan] | None:
         """Read the record headers of an open segment. If it has a bad block, quarantine it and return None."""
         try:
             return _scan(*self._handles[segment.number])
@@ -289,29 +290,35 @@ def is_disk_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-def _scan(segment: Segment, file: File) -> SegmentScan:
+def _scan(segment: Segment, file: File) -> list[SegmentScan]:
     """Parse the start of every slot. Raises `ValueError` if the file is truncated or has no slots."""
     parts = []
-    for start in range(0, segment.slots, WINDOW_ROWS):
-        prefixes = _read_slot_prefixes(segment, file, start, min(WINDOW_ROWS, segment.slots - start))
-        is_valid, records = read_prefixes(prefixes, segment.slot_bytes)
+    for start in range(0, segment.slots, _SCAN_SLOTS):
+        prefixes, is_intact = _read_slot_prefixes(segment, file, start, min(_SCAN_SLOTS, segment.slots - start))
+        is_valid, records = read_prefixes(prefixes, is_intact, segment.slot_bytes)
         empty = np.flatnonzero(~is_valid)
         parts.append(SegmentScan(start + np.flatnonzero(is_valid), records, start + empty[prefixes[empty].any(axis=1)]))
     if not parts:
         raise ValueError("the segment has no slots")
-    return parts[0] if len(parts) == 1 else SegmentScan(*map(np.concatenate, zip(*parts, strict=True)))
+    return parts
 
 
-def _read_slot_prefixes(segment: Segment, file: File, start: int, count: int) -> NDArray[np.uint8]:
-    """Return the first bytes of `count` consecutive slots, with shape (count, PREFIX_BYTES)."""
+def _read_slot_prefixes(
+    segment: Segment, file: File, start: int, count: int
+) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
+    """Return the first bytes of `count` consecutive slots, (count, PREFIX_BYTES), and a mask of the intact headers."""
     prefixes = np.empty((count, PREFIX_BYTES), np.uint8)
     is_small = segment.slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX
+    if is_small and native.is_built and (descriptor := file.fileno()) >= 0:
+        is_intact = np.empty(count, np.bool_)
+        if native.scan_slots(descriptor, segment.offset(start), segment.slot_bytes, count, prefixes, is_intact):
+            return prefixes, is_intact
     step, width = (_SCAN_CHUNK_BYTES // segment.slot_bytes, segment.slot_bytes) if is_small else (1, PREFIX_BYTES)
     for at in range(0, count, step):
         slots = min(step, count - at)
         chunk = np.frombuffer(file.read(slots * width, segment.offset(start + at)), np.uint8)
         prefixes[at : at + slots] = chunk.reshape(slots, width)[:, :PREFIX_BYTES]
-    return prefixes
+    return prefixes, verify_headers(prefixes)
 
 
 def _segment_file_name(number: int) -> str:

@@ -62,7 +62,7 @@ async def test_bulk_fill_with_backpressure_loses_nothing_and_keeps_no_objects(mo
 @in_virtual_time
 async def test_restart_restores_keys_and_labels_across_windows(monkeypatch):
     monkeypatch.setattr(entry_table, "WINDOW_ROWS", 64)
-    monkeypatch.setattr(segments, "WINDOW_ROWS", 50)
+    monkeypatch.setattr(segments, "_SCAN_SLOTS", 50)
     directory, expected = MemoryDirectory(), {}
     store = await open_store(directory)
     for number in range(400):  # The last quarter overwrites, and the digests end in zero bytes.
