@@ -174,7 +174,7 @@ _PARAMETERS: _Json = {
         "name": "EdgeCache-Fill",
         "in": "header",
         "description": "The digest and the encoder determine these features, so only the replicas need to be contacted",
-        "schema": {"type": "string", "enum": ["true", "false", "deferred"]},
+        "schema": {"type": "string", "enum": ["true", "deferred"]},
     },
     "prefer": {
         "name": "Prefer",
