@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _ROUNDING = 1e-6  # Tolerance for storing the similarity as float32.
 _PSEUDO_ENCODER_PREFIX = "reuse/"
+LABEL_ENCODER_PREFIX = f"{_PSEUDO_ENCODER_PREFIX}labels/"
 _TARGET_STAMP = "target stamp"
 
 
@@ -35,7 +36,7 @@ def thumbnail_identity(encoder: EncoderIdentity) -> EncoderIdentity:
 @lru_cache(256)
 def label_encoder(encoder_digest: bytes) -> EncoderIdentity:
     """Return the pseudo-encoder under which the labels of an encoder's images are stored."""
-    return EncoderIdentity.declared(f"{_PSEUDO_ENCODER_PREFIX}labels/{encoder_digest.hex()}", "1")
+    return EncoderIdentity.declared(LABEL_ENCODER_PREFIX + encoder_digest.hex(), "1")
 
 
 def with_derived(encoder: EncoderIdentity) -> tuple[EncoderIdentity, ...]:

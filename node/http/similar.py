@@ -55,7 +55,7 @@ class SimilarApi:
                 "Supply the candidates with edgecache similar --names DIR, or among= in Python."
             )
         async with deadline(query):
-            found, headers = await self._features.find(request, digest, query)
+            found, headers = await self._features.find(request, digest, query, peek=True)
             pooling = resolve_pooling(found.payload.key.encoder, found.payload.tokens, request.query.get("pooling"))
             wait_s = min(INDEXING_WAIT_S, query.timeout_s / 2)
             similar = await self._node.lookup.find_similar(

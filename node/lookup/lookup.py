@@ -526,7 +526,7 @@ class Lookup:
 
     async def fetch(self, key: FeatureKey, scope: LookupScope) -> Payload | None:
         """Return an entry for the node's own use, without counting a request. Raises `InconclusiveMiss`."""
-        found = await self._get_coalesced(key, None, scope, -1.0, None, False, Requester.USER)
+        found = self.peek(key) or await self._get_coalesced(key, None, scope, -1.0, None, False, Requester.USER)
         return None if found is None else found.payload
 
     async def current_stamp(self, key: FeatureKey) -> int:
