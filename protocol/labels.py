@@ -11,6 +11,7 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
+from ..compat import parse_datetime
 from .errors import InvalidValue
 
 LABELS_MAX = 16  # Per image. The oldest are dropped.
@@ -118,7 +119,7 @@ def _to_unix_time(value: object, now_s: float) -> float:
         text = value.strip()
         if age := _AGE.fullmatch(text):
             return max(0.0, now_s - float(age[1]) * _UNIT_S[age[2]])
-        value = float(text) if _UNIX_TIME.fullmatch(text) else datetime.fromisoformat(text.replace("Z", "+00:00"))
+        value = float(text) if _UNIX_TIME.fullmatch(text) else parse_datetime(text)
     if isinstance(value, timedelta):
         return max(0.0, now_s - value.total_seconds())
     if isinstance(value, datetime):
