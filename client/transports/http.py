@@ -438,7 +438,7 @@ class HttpTransport:
             cluster = response.json()
             others = list_member_urls(cluster, url)
             endpoint = Endpoint.from_cluster(url, cluster, has_key=bool(self._keys))
-        except (aiohttp.ClientError, OSError, CorruptPayload):
+        except (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, CorruptPayload):
             return
         if self.socket is None or self.socket.endpoint != endpoint:
             self._close_socket()
