@@ -52,7 +52,8 @@ def read_cameras(path: Path, defaults: WatchSettings) -> list[CameraConfig]:
             raise InvalidValue(_EXAMPLE)
         if len(tables) > CAMERAS_MAX:
             raise InvalidValue(f"{len(tables)} cameras; the limit is {CAMERAS_MAX}. Split them between processes.")
-        defaults, cameras = _override(defaults, document), []
+        defaults = _override(defaults, document)
+        cameras: list[CameraConfig] = []
         for name, table in tables.items():
             if not 0 < len(name) <= _NAME_CHARS_MAX or not name.isprintable() or "://" in name:
                 place = f"{path}, camera {len(cameras) + 1}"
