@@ -37,7 +37,10 @@ def open_container(source: VideoSource, timeout_s: float | None = None, *, scan_
         address += "#" if has_image_extension(address) else ""
     if scan_for_jpegs:
         demuxer, options["probesize"] = "mjpeg", "32"
-    return import_av().open(address, format=demuxer, options=options, timeout=timeout_s, metadata_errors="replace")
+    av = import_av()
+    # PyAV 19 accepts metadata that is not UTF-8 by itself, and no longer has the argument.
+    lenient = {"metadata_errors": "replace"} if int(av.__version__.partition(".")[0]) < 19 else {}
+    return av.open(address, format=demuxer, options=options, timeout=timeout_s, **lenient)
 
 
 def is_image_sequence(container: Any) -> bool:
