@@ -26,9 +26,11 @@ class InferenceTimes:
             del self._measured[next(iter(self._measured))]
 
     def adopt(self, times_s: Mapping[bytes, float]) -> None:
-        """Use `times_s` for the encoders whose time is still unknown."""
-        unknown = {encoder: seconds for encoder, seconds in times_s.items() if self.get(encoder) is None}
-        self._adopted = dict([*self._adopted.items(), *unknown.items()][-INFERENCE_TIMES_MAX:])
+        """Use `times_s` for the encoders that this node has not measured since it started."""
+        self._adopted = dict(list({**self._adopted, **times_s}.items())[-INFERENCE_TIMES_MAX:])
+
+    def is_adopted(self, encoder: bytes) -> bool:
+        return encoder in self._adopted and encoder not in self._measured
 
     def get(self, encoder: bytes) -> float | None:
         if encoder not in self._measured:

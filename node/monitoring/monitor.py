@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ..store.tiered_store import TieredStore
 
 SAMPLE_INTERVAL_S = 1.0
-# While hits have no price, the members are asked for inference times at intervals that double up to this one.
+# While hits have no price or a borrowed one, the members are asked at intervals that double up to this one.
 SURVEY_INTERVAL_S_MAX = 600.0
 # A time is saved again only when it has changed by this fraction, which spares SD cards.
 SAVE_TOLERANCE = 0.1
@@ -58,6 +58,7 @@ class Monitor:
         self._disk, self._disk_error = DiskHealth(), disk_error
         self._started_at = self._save_at = now()
         self._history = TrafficHistory(now())
+        self._borrowed: set[bytes] = set()  # A member's first measurement includes warm-up, so these are refreshed.
         self._path = path
         self._saving: asyncio.Future[None] | None = None
         self._saved_times: InferenceTimes = {}
@@ -76,7 +77,7 @@ class Monitor:
             self.meter.savings.settle()
             if (unpriced := self.meter.savings.unsettled) - surveyed:
                 survey_at, interval_s = 0.0, SAMPLE_INTERVAL_S
-            if unpriced and self._now() >= survey_at:
+            if (unpriced or self._borrowed) and self._now() >= survey_at:
                 interval_s, surveyed = min(2 * interval_s, SURVEY_INTERVAL_S_MAX), unpriced
                 survey_at = self._now() + interval_s
                 self.learn_from(await survey())
@@ -85,10 +86,13 @@ class Monitor:
 
     def learn_from(self, activities: Mapping[str, Activity]) -> None:
         """Adopt the members' inference times for unpriced hits. The fastest member's time is the cautious choice."""
+        self.meter.savings.settle()
         tables = [activity.report.inference_s for activity in activities.values() if activity.report is not None]
-        for encoder in self.meter.savings.unsettled:
+        for encoder in self.meter.savings.unsettled | self._borrowed:
             if times_s := [table[encoder] for table in tables if encoder in table]:
                 self.meter.times.adopt({encoder: min(times_s)})
+                self._borrowed.add(encoder)
+        self._borrowed = set(filter(self.meter.times.is_adopted, self._borrowed))
 
     def poll_issues(self) -> list[Issue]:
         """Sample this node's own components and return their issues."""

@@ -60,6 +60,20 @@ def test_fills_of_a_batch_share_its_time(filled_at: float, expected_s: float | N
     assert meter.times.get(MINE) == expected_s
 
 
+async def test_borrowed_time_follows_the_member_that_measures_it(node: FakeNode, bare_node: FakeNode) -> None:
+    bare_node.monitor.meter.on_hit(entry(1))
+    for started, ended, mean_s in ((0, 9, 9), (10, 11, 5)):
+        node.monitor.meter.times.record(MINE, started, ended)
+        bare_node.monitor.learn_from(await node.activities())
+        assert bare_node.monitor.meter.times.get(MINE) == mean_s
+
+
+async def test_search_does_not_count_as_a_hit(node: FakeNode, client) -> None:
+    digest = (await client.post("/v1/features", data=b"1")).headers["EdgeCache-Digest"]
+    assert (await client.get(f"/v1/features/{digest}/similar")).ok
+    assert node.stats.hit_ratio() == 0
+
+
 def test_tables_are_bounded() -> None:
     meter = RequestMeter({}.get)
     meter.on_miss(entry(0).key.packed)
