@@ -73,6 +73,7 @@ async def build_machine(
         disk, no_disk = None, disk
     elif disk is not None:
         disk.start()
+        await asyncio.sleep(0)  # Let its thread read the index while this one replays the write log.
     host = settings.peer_listen[0]
     return Machine(
         network=network,

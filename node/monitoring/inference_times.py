@@ -19,7 +19,7 @@ class InferenceTimes:
 
     def record(self, encoder: bytes, started: float, ended: float) -> None:
         """Record one inference. Time that overlaps the previous one was spent in a queue or a batch, and is skipped."""
-        samples, busy_until = self._measured.pop(encoder, None) or (deque(maxlen=WINDOW), started)
+        samples, busy_until = self._measured.pop(encoder, (deque[float](maxlen=WINDOW), started))
         samples.append(min(ended - max(started, busy_until), INFERENCE_S_MAX))
         self._measured[encoder] = samples, ended
         if len(self._measured) > INFERENCE_TIMES_MAX:

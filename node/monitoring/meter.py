@@ -12,7 +12,7 @@ from ...protocol.keys import DIGEST_BYTES
 from ...protocol.links import is_pseudo_encoder
 from ...protocol.monitoring import OUTCOMES, Traffic
 from .inference_times import WINDOW, InferenceTimes
-from .savings import SAMPLES_MAX, SavingsMeter
+from .savings import BACKLOG_MAX, SavingsMeter
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
@@ -38,10 +38,12 @@ class RequestMeter(RequestObserver):
         self.savings.record(payload.key.packed, 1, payload)
 
     def on_memory_hits(self, keys: Sequence[bytes], count: int) -> None:
-        if len(keys) > SAMPLES_MAX:
-            keys = keys[:: len(keys) // SAMPLES_MAX | 1]  # An even stride would skip one of two alternating models.
-        for key in keys:
-            self.savings.record(key, count / len(keys))
+        if count != len(keys):
+            self.savings.record_sample(keys, count)
+        else:
+            self.savings.backlog += keys
+            if len(self.savings.backlog) > BACKLOG_MAX:
+                self.savings.drain()
 
     def on_miss(self, key: bytes) -> None:
         self._missed_at[key] = self._clock()

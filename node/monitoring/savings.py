@@ -6,7 +6,7 @@ its encoder. Parsing a note costs more than serving a hit, so only the first hit
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from .inference_times import InferenceTimes
 
 SAMPLES_MAX = 32
+BACKLOG_MAX = 4096
+KEYS_MAX = 256  # The number of keys examined to divide a backlog among its encoders.
 
 
 @dataclass(slots=True)
@@ -36,6 +38,8 @@ class SavingsMeter:
     """Prices hits. Those of an encoder whose time is unknown are credited once it is known."""
 
     def __init__(self, times: InferenceTimes, peek: Callable[[bytes], Payload | None]) -> None:
+        self.backlog: list[bytes] = []
+        """The keys of memory hits, which the fast paths only append."""
         self._times = times
         self._peek = peek
         self._saved_s = 0.0
@@ -55,8 +59,19 @@ class SavingsMeter:
                 if seconds is not None:
                     account.times_s.append(seconds)
 
+    def record_sample(self, keys: Sequence[bytes], hits: int) -> None:
+        """Record `hits` in memory, of which `keys` are representative."""
+        keys = keys[:: len(keys) // KEYS_MAX | 1]  # An even stride would skip one of two alternating models.
+        for key in keys:
+            self.record(key, hits / len(keys))
+
+    def drain(self) -> None:
+        self.record_sample(self.backlog, len(self.backlog))
+        self.backlog.clear()
+
     def settle(self) -> float:
         """Credit the hits that have a price, and return the total in seconds, which never decreases."""
+        self.drain()
         for encoder, account in list(self._accounts.items()):
             price_s = sum(account.times_s) / len(account.times_s) if account.times_s else self._times.get(encoder)
             account.sampled = 0

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from edgecache.node.monitoring.meter import FILL_S_MAX, MISSES_MAX, RequestMeter
 from edgecache.node.monitoring.monitor import Monitor
+from edgecache.node.monitoring.savings import BACKLOG_MAX
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.monitoring import INFERENCE_TIMES_MAX, compute_note, read_compute_s
@@ -79,11 +80,12 @@ def test_tables_are_bounded() -> None:
     meter.on_miss(entry(0).key.packed)
     for number in range(MISSES_MAX):
         meter.on_miss(key := number.to_bytes(64, "big"))
-        meter.on_memory_hits([key], 1)
+        meter.on_memory_hits([key] * 9, 9)
         meter.times.record(key[32:], 0, 1)
         meter.times.adopt({key: 1})
     meter.on_fill(entry(0))
     assert meter.times.get(MINE) is meter.times.get(bytes(32)) is meter.times.get(bytes(64)) is None
+    assert len(meter.savings.backlog) <= BACKLOG_MAX
     assert len(meter.times.snapshot()) == len(meter.savings.unsettled) == INFERENCE_TIMES_MAX
 
 
