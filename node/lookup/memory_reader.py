@@ -67,7 +67,10 @@ class MemoryReader(Generic[_ParsedT]):
 
         If `stream` is given, the hits also train the prefetcher.
         """
-        self._count_hits(len(keys), keys)
+        count = len(keys)
+        self._stats.requests += count
+        self._stats.hits[Source.MEMORY] += count
+        self._stats.observer.on_memory_hits(keys, count)
         self._store.memory.accesses.record_unchecked(keys)
         if stream is not None:
             for key in keys:
@@ -95,12 +98,8 @@ class MemoryReader(Generic[_ParsedT]):
 
     def record_shared_hits(self, count: int, recent_keys: Sequence[bytes]) -> None:
         """Record `count` reads that clients made through shared memory. `recent_keys` may have been evicted since."""
-        self._count_hits(count, recent_keys)
-        self._store.memory.accesses.record(recent_keys)
-        self._feed.report(LOCAL_STREAM, recent_keys)
-
-    def _count_hits(self, count: int, keys: Sequence[bytes]) -> None:
-        """Add `count` to both the request and the memory hit counters."""
         self._stats.requests += count
         self._stats.hits[Source.MEMORY] += count
-        self._stats.observer.on_memory_hits(keys, count)
+        self._stats.observer.on_memory_hits(recent_keys, count)
+        self._store.memory.accesses.record(recent_keys)
+        self._feed.report(LOCAL_STREAM, recent_keys)
