@@ -12,7 +12,7 @@ from .pressure import MemoryReading, PressureController
 # Indexes may use this share of the configured size on top of it. Beyond that, the store shrinks to make space for them.
 OVERHEAD_FREE_SHARE = 1 / 16
 OVERHEAD_STEPS = 64
-PAYLOAD_SHARE_MIN = 1 / 8
+PAYLOAD_SHARE_MIN = 1 / 16
 
 _log = logging.getLogger(__name__)
 
