@@ -38,7 +38,7 @@ def compared(rounds: int) -> Table:
         for name, both in steps.items():
             cells = [cell for step in both for cell in _compared(step, rounds)]
             rows.append((f"{tokens} × {dim}", name, *cells))
-    headings = ("features", "", "quantise: numpy", "C", "gain", "dequantise: numpy", "C", "gain")
+    headings = ("features", "", "quantize: numpy", "C", "gain", "dequantize: numpy", "C", "gain")
     return Table(f"{processor()}, numpy {np.__version__}", headings, rows)
 
 
