@@ -143,7 +143,7 @@ async def test_other_tasks_run_while_the_store_shrinks() -> None:
     assert turns > 4
 
 
-@pytest.mark.parametrize(("index_mib", "capacity_mib"), [(0.5, 8), (4.5, 4), (100, 1)])
+@pytest.mark.parametrize(("index_mib", "capacity_mib"), [(0.5, 8), (4.5, 4), (100, 0.5)])
 @in_virtual_time
 async def test_indexes_take_their_memory_from_the_store(index_mib: float, capacity_mib: int) -> None:
     device = Device()
