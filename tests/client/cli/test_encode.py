@@ -249,13 +249,13 @@ async def test_exact_features_are_lossless(run: Run, folder: Path) -> None:
     assert np.array_equal(np.load(folder / "1.npy"), features_of(photo("1.jpg")))
 
 
-async def test_labels_name_new_cached_and_precomputed_images(run, folder, node):
+async def test_labels_name_new_cached_and_precomputed_images(run, folder):
+    (cached,) = json.loads((await run("put", "photos/1.jpg", "--json"))[1])
     np.save("3.npy", features_of(photo("deep/3.jpg")))
     for arguments in (
-        "photos/1.jpg",
         "--label photos/1.jpg",
         "--label photos/2.jpg --name two",
-        f"--label photos/deep/3.jpg --features 3.npy --encoder {node.encoder.identity.name}",
+        f"--label photos/deep/3.jpg --features 3.npy --encoder {cached['encoder']}",
     ):
         assert (await run("put", *arguments.split()))[::2] == (0, "")
     (folder / "query.jpg").write_bytes(photo("query"))
