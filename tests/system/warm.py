@@ -68,7 +68,7 @@ def _answer(asking: socket.socket) -> None:
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = words
-    nodes.DEFAULT_URL = cli.DEFAULT_URL = environment[URL_VARIABLE]
+    nodes.DEFAULT_URL = parser.DEFAULT_URL = environment[URL_VARIABLE]
     try:
         status = _run(*words)
     except SystemExit as end:
@@ -124,6 +124,7 @@ def _run_blocks(page: dict[str, object]) -> int:
 if __name__ == "__main__":
     import edgecache
     from edgecache.client.cli import main as cli
+    from edgecache.client.cli import parser
     from edgecache.client.sync import SyncClient  # noqa: F401
     from edgecache.client.transports import http as nodes
     from edgecache.encoder.workbench import cli as workbench
