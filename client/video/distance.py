@@ -22,8 +22,8 @@ _BLOCK_WEIGHTS = np.kron(np.eye(SIDE // _BLOCK, dtype=np.float32), np.full(_BLOC
 
 # A small object touches at most four blocks, so the block with the sixth largest change shows the noise.
 _NOISE_RANK, _NOISE_FACTOR = 6, 1.5
-# How many of 255 levels a cell may change without noise, and at most in the dark and in daylight. Each of 700 figures
-# 5% of the frame high changed some cell by more than 20.
+# How many of 255 levels a cell may change beyond the noise, and at most in the dark and in daylight. Each of 700
+# figures 5% of the frame high changed some cell by more than 20.
 _TOLERANCE_MIN, _TOLERANCE_DARK, _TOLERANCE_MAX = 3, 8, 20
 _DAYLIGHT = 60
 
@@ -62,7 +62,8 @@ class Thumbnail:
             return math.inf
         change = np.maximum(self.pixels, other.pixels) - np.minimum(self.pixels, other.pixels)
         peaks = np.sort(change.max(0).reshape(-1, _BLOCK, SIDE).max(1).reshape(-1, _BLOCK).max(1))
-        if peaks[-1] > min(self._tolerance_max, _TOLERANCE_MIN + _NOISE_FACTOR * int(peaks[-_NOISE_RANK])):
+        noise = int(peaks[-_NOISE_RANK])  # A screen has none, so the faintest change on it is real.
+        if peaks[-1] > (min(self._tolerance_max, _TOLERANCE_MIN + _NOISE_FACTOR * noise) if noise else 0):
             return math.inf
         energy = _block_means(np.square(change, dtype=np.float32))
         energy -= _BRIGHTNESS_DISCOUNT * (self.blocks - other.blocks) ** 2

@@ -42,6 +42,12 @@ async def test_figures_and_digits_are_changes_but_noise_is_not(form: Any) -> Non
         assert await differ(*map(form, draw_counters((EMPTY[0], frame), 0.05, rng)))
 
 
+async def test_small_print_on_a_screen_is_a_change() -> None:
+    screen, rng = np.full((720, 1280, 3), 240, np.uint8), np.random.default_rng(4)
+    for _ in range(10):
+        assert await differ(*draw_counters((screen, screen), 10 / 720, rng))
+
+
 async def test_shared_key_frame_does_not_hide_a_person(connect: Connect, node: FakeNode) -> None:
     first, second = await connect(node, **BLIND), await connect(node, **BLIND)
     shared = await first.stream("yard").encode(EMPTY[0])
