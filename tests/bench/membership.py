@@ -1,6 +1,6 @@
 """Measures membership on virtual time: how soon a death is known, what gossip costs, how a split heals.
 
-    python -m tests.bench.membership [--seeds N] [FIGURE ...]
+    python -m tests.bench.membership [FIGURE ...] [--seeds N] [--nodes 5 50 200]
 
 Real nodes on the simulated network (`edgecache.simulations`); the same seeds give the same figures on every machine,
 but for the processor time. Each figure is the worst of its seeds.
@@ -49,16 +49,16 @@ async def _death(size: int, seed: int, how: Callable[[Cluster], None] | None) ->
         return first, first + rest
 
 
-def killed(seeds: int) -> None:
+def killed(seeds: int, sizes: list[int]) -> None:
     """kill -9: the kernel ends the connections."""
-    for size in (5, 50, 200):
+    for size in sizes:
         times = [run(_death(size, seed, None)) for seed in range(_fewer(seeds, size))]
         _show("killed", size, times)
 
 
-def unplugged(seeds: int) -> None:
+def unplugged(seeds: int, sizes: list[int]) -> None:
     """The power fails: nothing comes any more, not even the end of a connection."""
-    for size in (5, 50, 200):
+    for size in sizes:
         times = [
             run(_death(size, seed, lambda cluster: cluster.network.freeze("n0"))) for seed in range(_fewer(seeds, size))
         ]
@@ -89,9 +89,10 @@ async def _lossy(size: int, seed: int, minutes: float) -> tuple[int, int]:
         return deaths, suspicions // (size - 1)
 
 
-def lossy(seeds: int) -> None:
+def lossy(seeds: int, sizes: list[int]) -> None:
     """A tenth of all packets is lost, and nobody dies."""
-    for size, minutes in ((5, 60.0), (50, 10.0), (200, 5.0)):
+    for size in sizes:
+        minutes = 60.0 if size < 50 else 10.0 if size < 200 else 5.0
         results = [run(_lossy(size, seed, minutes)) for seed in range(max(1, _fewer(seeds, size) // 4))]
         deaths, suspicions = (sum(counts) for counts in zip(*results, strict=True))
         print(
@@ -115,9 +116,9 @@ async def _idle(size: int, minutes: float) -> tuple[float, float, int]:
         return sent / per_node, (sent + packets * IP_HEADERS_BYTES) / per_node, connections // 2
 
 
-def idle(seeds: int) -> None:
+def idle(seeds: int, sizes: list[int]) -> None:
     """What a node sends while nothing happens, and what simulating it costs."""
-    for size in (5, 50, 200):
+    for size in sizes:
         began = time.process_time()
         payload, on_the_wire, connections = run(_idle(size, 10.0))
         took_s = time.process_time() - began
@@ -140,9 +141,9 @@ async def _split(size: int, seed: int) -> float:
         return await cluster.wait_until(cluster.membership_converged, 120)
 
 
-def split(seeds: int) -> None:
+def split(seeds: int, sizes: list[int]) -> None:
     """Two halves for 60 s, then healed: until every node holds every other for alive."""
-    for size in (5, 50, 200):
+    for size in sizes:
         times = sorted(run(_split(size, seed)) for seed in range(_fewer(seeds, size)))
         print(
             f"healed split at {size} nodes: whole after {times[len(times) // 2]:.1f} s (median), {times[-1]:.1f} s "
@@ -162,10 +163,10 @@ async def _moved(size: int, seed: int, asleep_s: float) -> float:
         return await cluster.wait_until(lambda: cluster.membership_converged() and cluster.addresses_converged(), 120)
 
 
-def moved(seeds: int) -> None:
+def moved(seeds: int, sizes: list[int]) -> None:
     """A running device gets another address, or wakes up elsewhere: until all call it there, and it them."""
     for what, asleep_s in (("another address", 0.0), ("elsewhere after 600 s of sleep", 600.0)):
-        for size in (5, 50, 200):
+        for size in sizes:
             times = sorted(run(_moved(size, seed, asleep_s)) for seed in range(_fewer(seeds, size)))
             print(
                 f"{what} at {size} nodes: found after {times[len(times) // 2]:.1f} s (median), {times[-1]:.1f} s "
@@ -179,7 +180,7 @@ def _fewer(seeds: int, size: int) -> int:
     return seeds if size < 50 else max(1, seeds // (4 if size < 200 else 10))
 
 
-FIGURES: dict[str, Callable[[int], None]] = {
+FIGURES: dict[str, Callable[[int, list[int]], None]] = {
     "killed": killed, "unplugged": unplugged, "lossy": lossy, "idle": idle, "split": split, "moved": moved
 }  # fmt: skip
 
@@ -189,13 +190,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.membership", description=__doc__)
     parser.add_argument("figures", nargs="*", metavar="FIGURE", help=f"{', '.join(FIGURES)} (default: all)")
     parser.add_argument("--seeds", type=int, default=SEEDS, help=f"runs at 5 nodes, fewer at more (default: {SEEDS})")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[5, 50, 200])
     options = parser.parse_args()
     logging.disable()
     unknown = set(options.figures) - set(FIGURES)
     if unknown:
         parser.error(f"no figure {sorted(unknown)[0]!r}")
     for name in options.figures or FIGURES:
-        FIGURES[name](options.seeds)
+        FIGURES[name](options.seeds, options.nodes)
 
 
 if __name__ == "__main__":
