@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-SECTION = "## What may go wrong, and the test that has it go wrong"
+SECTION = "## Fault tests"
 ROWS = [
     line.strip("| ").split(" | ")
     for line in (ROOT / "docs/trust.md").read_text().partition(SECTION)[2].splitlines()
-    if line.startswith("| ") and "tests (below" not in line
+    if line.startswith("| ") and "Tests in `tests/`" not in line
 ]
 NAMED = sorted({name for row in ROWS for name in re.findall(r"`([\w/]+\.py::\w+)`", row[-1])})
 
