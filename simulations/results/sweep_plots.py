@@ -106,9 +106,11 @@ def _draw_panel(axis: Any, panel: _Panel, rows: Sequence[Row]) -> None:
     best = pareto_front(rows)
     axis.plot([panel.x_value(row) for row in best], [_hit_rate_percent(row) for row in best], linestyle="", marker="o",
               markersize=12, markerfacecolor="none", color=_GRAY, zorder=1, label=_PARETO_LABEL)  # fmt: skip
+    colors = {label: SETUP_COLORS[setup] for setup, label in SETUPS.items()}
     for number, (label, members) in enumerate(_group_series(rows, panel.setting).items()):
         points = sorted((panel.x_value(row), _hit_rate_percent(row)) for row in members)
-        axis.plot(*zip(*points, strict=True), color=f"C{number % 10}", marker=_MARKERS[number % len(_MARKERS)],
+        color = colors.get(label, f"C{number % 10}")
+        axis.plot(*zip(*points, strict=True), color=color, marker=_MARKERS[number % len(_MARKERS)],
                   markersize=5, linewidth=1.6 if panel.setting else 0, label=label, zorder=2)  # fmt: skip
     values = sorted({panel.x_value(row) for row in rows})
     if values[0] > 0 and values[-1] / values[0] > 3:

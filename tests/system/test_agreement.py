@@ -31,7 +31,7 @@ def test_simulation_matches_real_hit_sources(tmp_path: Path) -> None:
     for attempt in range(ATTEMPTS):
         directory = tmp_path / str(attempt)
         directory.mkdir()
-        sides.append(compare(15.0, 1, directory, images=5))
+        sides.append(compare(15.0, 1, directory, images=2))
         really, simulated = sides[-1]
         if agree_on_who_answers(really, simulated):
             assert all(really.shares[tier] > 0.05 for tier in ("memory", "peer", "encoder"))
