@@ -187,7 +187,8 @@ def _serialize(image: Image.Image, orientation: int = 1, description: str = "") 
 def _make_bmp_row_reader(image: Image.Image) -> RowReader:
     """Return a function that packs part of an RGB image as padded, bottom-up BGR rows."""
     width, row_bytes = image.width, bmp_row_bytes(image.width)
-    if native.is_built and _EXPORTS_ARROW and all(image.size) and Image.core.get_alignment() == 1:
+    has_padded_rows = Image.core.get_alignment() > 1  # type: ignore[attr-defined]
+    if native.is_built and _EXPORTS_ARROW and all(image.size) and not has_padded_rows:
         with suppress(ValueError):  # Pillow splits an image of more than 4 megapixels across memory blocks.
             _, array = image.__arrow_c_array__()
             return lambda start, end: native.pack_arrow_bmp(array, start, end, width)
