@@ -38,8 +38,8 @@ _NIBBLE_BITS = (np.arange(16) >> np.arange(4)[:, None] & 1).astype(np.float32)  
 
 
 def code_bytes(bits: int) -> int:
-    """Return the size of one row's code and its three float32 factors."""
-    return bits * COORDINATES // 8 + 12
+    """Return the size of one row's code and its float32 factors."""
+    return bits * COORDINATES // 8 + (12 if bits == 1 else 16)
 
 
 class Query:
@@ -57,10 +57,21 @@ class SignCodes:
         self._axis = axis
         self._rotated_axis = _rotate(axis[None])[0]
         self._planes = np.zeros((bits, -(-rows // GROUP_ROWS), COORDINATES // 8, GROUP_ROWS), np.uint8)
-        self._along, self._energy, self._scale = np.zeros((3, rows), np.float32)
+        self._along, self._energy, self._sign_scale = np.zeros((3, rows), np.float32)
+        self._set_precision(bits)
+
+    def coarsen(self) -> int:
+        """Keep only the signs, and return the number of bytes freed."""
+        if (bits := len(self._planes)) > 1:
+            self._planes = self._planes[:1].copy()
+            self._set_precision(1)
+        return len(self._scale) * (code_bytes(bits) - code_bytes(1))
+
+    def _set_precision(self, bits: int) -> None:
+        self._scale: NDArray[np.float32] = self._sign_scale if bits == 1 else np.zeros_like(self._sign_scale)
         self._middle = (2**bits - 1) / 2
         self._step, noise = _QUANTIZERS[bits]
-        folding_noise = 2.0 if len(axis) > COORDINATES else 0.0
+        folding_noise = 2.0 if len(self._axis) > COORDINATES else 0.0
         self._margin = DEVIATIONS * ((noise + folding_noise) / COORDINATES) ** 0.5
         self._error_share_min = 1.0 if folding_noise else _ERROR_SHARE_MIN
 
@@ -72,12 +83,12 @@ class SignCodes:
         self._energy[rows] = energy = np.einsum("ij,ij->i", residuals, residuals)
         if len(self._planes) == 1:
             levels = (residuals > 0).view(np.uint8)
-            overlap = np.einsum("ij->i", np.abs(residuals, out=residuals)) / 2
         else:
             steps = np.maximum(self._step * np.sqrt(energy / COORDINATES), 1e-30)
             levels = np.clip(residuals / steps[:, None] + (self._middle + 0.5), 0, 2 * self._middle).astype(np.uint8)
             overlap = np.einsum("ij,ij->i", residuals, levels.astype(np.float32) - self._middle)
-        self._scale[rows] = energy / np.maximum(overlap, 1e-30)
+            self._scale[rows] = energy / np.maximum(overlap, 1e-30)
+        self._sign_scale[rows] = 2 * energy / np.maximum(np.einsum("ij->i", np.abs(residuals, out=residuals)), 1e-30)
         for bit, plane in enumerate(self._planes[::-1]):
             plane[rows // GROUP_ROWS, :, rows % GROUP_ROWS] = np.packbits(levels & 1 << bit, axis=1, bitorder="little")
 

@@ -75,7 +75,8 @@ class VectorTable:
     """Stores vectors as precisely as its budgets allow.
 
     They are float32 while the table fits in `exact_bytes_max`, have several bits per coordinate while it fits in
-    `fine_bytes_max`, and one bit after that. With `expected_rows`, it skips precisions that it would outgrow.
+    `fine_bytes_max`, and one bit after that. At twice that size, earlier codes are cut to one bit too. With
+    `expected_rows`, the table skips precisions that it would outgrow.
     """
 
     def __init__(self, dim: int, exact_bytes_max: int, fine_bytes_max: int = 0, expected_rows: int = 0) -> None:
@@ -113,6 +114,9 @@ class VectorTable:
 
     def _grow(self, sample: Embeddings, bytes_max: int) -> _Block | None:
         """Append a block for rows like those in `sample`, or return None if the table has reached `bytes_max`."""
+        for block in self._blocks:
+            if self.nbytes > min(2 * self._fine_bytes_max, bytes_max / 2) and isinstance(block.vectors, SignCodes):
+                self.nbytes -= block.vectors.coarsen()
         attribute_type = np.dtype([]) if sample.attributes is None else sample.attributes.dtype
         fixed_bytes = _ROW_BYTES + attribute_type.itemsize
         missing = min(self._expected_rows - len(self), 8 * len(self))  # The first sample may be too small for an axis.

@@ -55,6 +55,16 @@ def test_bounds_hold_and_do_not_depend_on_the_extension(monkeypatch: pytest.Monk
     assert np.array_equal(codes.bound(query), bounds)
 
 
+def test_growing_table_gives_up_its_extra_bits() -> None:
+    vectors = normalize(np.random.default_rng(0).standard_normal((2000, 64), np.float32))
+    rows = Embeddings([row.to_bytes(32, "big") for row in range(2000)], vectors)
+    grown, coarse = VectorTable(64, 0, 100_000), VectorTable(64, 0)
+    for table in (grown, coarse):
+        table.add(rows, 1 << 20)
+    assert grown.nbytes == coarse.nbytes
+    assert measure_recall(grown, vectors, vectors[:5]) == measure_recall(coarse, vectors, vectors[:5])
+
+
 def test_spare_memory_saves_reranks() -> None:
     queries, vectors = np.split(normalize(np.random.default_rng(0).standard_normal((2005, 768), np.float32)), [5])
     coarse, fine = (measure_recall(build_table(vectors, spare), vectors, queries) for spare in (0, 1 << 20))
