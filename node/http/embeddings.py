@@ -24,9 +24,8 @@ from ...common.tasks import offload_if_large
 from ...protocol import api
 from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import EncoderIdentity, check_names, digest_of
-from ...protocol.pooling import pool_payload, resolve_pooling
+from ...protocol.pooling import normalize, pool_payload, resolve_pooling
 from ...protocol.texts import NO_TRUNCATION, TRUNCATE_TO_FIT, TRUNCATION_TOKENS_MAX, wrap_text
-from ..lookup.vectors import normalize
 from .bodies import check_json, defer_continue, parse_json
 from .encoder_selection import EncoderSelector
 from .problems import Problem

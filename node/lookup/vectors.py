@@ -190,7 +190,7 @@ class Shortlist:
 
     def record(self, digests: Sequence[bytes], cosines: NDArray[np.float32]) -> None:
         """Accept the exact cosines of some candidates."""
-        if len(rows := (cosines > self._threshold).nonzero()[0]):
+        if rows := (cosines > self._threshold).nonzero()[0].tolist():
             better = {digests[at]: min(1.0, max(-1.0, float(cosines[at]))) for at in rows}
             self.best = dict(select_best(self.best | better, self._count))
             if len(self.best) == self._count:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ...common.tasks import INLINE_BYTES_MAX
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
+from ...protocol.links import LABEL_ENCODER_PREFIX
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
 from .sweeps import SweepRunner
@@ -364,6 +365,8 @@ class TieredStore:
         else:
             is_stored = self._put_in_memory(payload, hints)
             skip_disk = is_stored and self._try_defer_write(key)
+            # Labels are rarely read, but unlike features they cannot be recomputed.
+            skip_disk = skip_disk and not payload.key.encoder.name.startswith(LABEL_ENCODER_PREFIX)
         if self.disk is not None and (is_durable or not skip_disk):
             self.disk.counters.puts += 1
             is_stored = self._write(self.disk, payload) or is_stored

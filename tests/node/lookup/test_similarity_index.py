@@ -15,11 +15,14 @@ from edgecache.node.lookup.similarity_index import SimilarityIndex, SimilarityRe
 from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.node.store.disk.files import RealDirectory
+from edgecache.node.store.doorkeeper import Doorkeeper
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
+from edgecache.protocol.label_records import pack_record
+from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.pooling import normalize
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -157,3 +160,10 @@ async def test_large_entries_are_read_a_few_at_a_time() -> None:
         library.store.put(payloads.encode(VECTORS + 9 * VECTORS[number], key(number), exact=True))
     assert len(await library.store.read_many([key(number).packed for number in range(400, 408)])) == 2
     assert await library.search(407) == SimilarityResult([(key(407).digest, pytest.approx(1, abs=0.01))], 408, 0)
+
+
+def test_labels_reach_the_disk_despite_a_doorkeeper() -> None:
+    store = TieredStore(MemoryStore(1 << 20, LRU()), disk=FakeTier(), doorkeeper=Doorkeeper())
+    record = pack_record(payloads.encode(VECTORS[:1], key(0)), [ImageLabel("cat.jpg")])
+    store.put(record)
+    assert store.is_on_disk(record.key.packed)
