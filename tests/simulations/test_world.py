@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.node.lookup.lookup import Lookup
-from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.store.sweeps import SweepRunner
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import world
 from edgecache.simulations.machines.links import LINKS
@@ -160,7 +160,7 @@ def test_fault_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_retained_outdated_features_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(TieredStore, "remove_outdated", lambda *arguments: 0)
+    monkeypatch.setattr(SweepRunner, "remove_outdated", lambda *arguments: 0)
     with pytest.raises(InvariantViolation, match=r"still holds .* \(--seed 1\)"):
         simulate(short("rolling-upgrade"))
 
