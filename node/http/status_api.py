@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import cache
 from typing import TYPE_CHECKING
 
 from aiohttp import hdrs, web
@@ -26,7 +28,7 @@ class StatusApi:
     def __init__(self, node: NodeApi, metrics: Metrics) -> None:
         self._node = node
         self._metrics = metrics
-        self._openapi = document()
+        self._openapi = cache(document)  # Building it at startup would stall the event loop.
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes to register with the application."""
@@ -80,7 +82,7 @@ class StatusApi:
 
     async def openapi(self, request: web.Request) -> web.StreamResponse:
         """Respond with the OpenAPI document."""
-        return web.json_response(self._openapi)
+        return web.json_response(await asyncio.to_thread(self._openapi))
 
 
 def _uncached_json_response(body: object) -> web.Response:
