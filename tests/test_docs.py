@@ -20,6 +20,38 @@ def test_referenced_files_exist(page: Path) -> None:
     assert [name for name in NAMED.findall(page.read_text()) if not (ROOT / name).exists()] == []
 
 
+def read_prose(page):
+    return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.M | re.S)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_links_resolve(page):
+    for link in re.findall(r"\]\((?!https?:)([^)]+)\)", read_prose(page)):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        assert target.exists(), link
+        if anchor:
+            headings = re.findall(r"^#+ (.*)", read_prose(target), re.M)
+            assert anchor in [re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-") for text in headings], link
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_pages_are_linked_rather_than_quoted(page):
+    assert re.findall(r"`docs/[\w-]+\.md`", read_prose(page)) == []
+
+
+def test_readme_lists_every_page_once():
+    listed = re.findall(r"\(docs/([\w-]+\.md)\)", (ROOT / "README.md").read_text().partition("## Manual")[2])
+    assert sorted(listed) == [page.name for page in PAGES[2:]]
+
+
+def test_nothing_suggests_installing_from_pypi():
+    packages = ("client", "common", "encoder", "node", "protocol", "simulations")
+    files = [*PAGES, *(file for package in packages for file in (ROOT / package).rglob("*.py"))]
+    by_name = re.compile(r"(?:pipx?|tool) install ['\"]?edgecache(?!\S* @ )")
+    assert [file.name for file in files if by_name.search(file.read_text())] == []
+
+
 def test_architecture_lists_every_package() -> None:
     packages = parse_toml((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     rows = dict(re.findall(r"^\| `(\w+)/` \|(.*)", (ROOT / "docs/architecture.md").read_text(), re.M))

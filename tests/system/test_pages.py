@@ -159,7 +159,7 @@ COMMANDS = {page: [block for block in _blocks(page) if not block.language] for p
 
 @pytest.mark.parametrize("page", [page for page in PAGES if COMMANDS[page]], ids=lambda page: page.stem)
 def test_documented_commands_run(page: Path, running: Running, folder: Path, request: pytest.FixtureRequest) -> None:
-    if page.stem == "README":  # It starts with the preset, whereas the manual uses the bundled model.
+    if page.stem == "quickstart":  # It starts with the preset, whereas the other pages use the bundled model.
         load("dinov2-small")  # Download outside the page's timeout.
         nodes = request.getfixturevalue("nodes")
         nodes.start("--name", "camera-1", "--no-mdns", "--encoder", "dinov2-small")
