@@ -90,7 +90,7 @@ def _disk_row(rivals: list[Store], tokens: int) -> Sequence[str]:
     memory = "1MiB" if tokens == 1 else "4MiB"
     with servers.node("--disk", "1GiB", "--eviction", "lru", memory=memory) as node, _connect(node) as ours:
         keys = _keys("disk", tokens)
-        ours.put_many(dict.fromkeys(keys + _keys("evicting", tokens, 2), _features(tokens)))
+        ours.put_many(dict.fromkeys(_keys("filler", tokens) + keys, _features(tokens)))  # `keys` bypass memory.
         ours.client.put("name:last", _features(tokens), durable=True)  # This drains the write queue.
         return _tier_row("disk", tokens, ours, rivals, keys)
 
