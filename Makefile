@@ -43,7 +43,7 @@ $(VENV)/encodes: $(BUILD_INPUTS) | $(BIN)/pip
 
 $(VENV)/ready: $(BUILD_INPUTS) | $(BIN)/pip
 	$(call install_torch,$(BIN)/$(INSTALL) --no-deps)
-	$(BIN)/$(INSTALL) --editable '.[dev]'
+	$(BIN)/$(INSTALL) --editable '.[dev]' '$(TORCH)'
 	@touch $@ $(VENV)/encodes
 
 install:  ## install the commands in ~/.edgecache (PREFIX=DIR, EXTRAS=video,hf)
