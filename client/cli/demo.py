@@ -22,6 +22,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...common.command_line import OneLineParser
+from ...common.escaping import echo, escape_controls
 from ...common.extras import install_command
 from ...compat import aio
 from ...encoder.models.preset_download import fetch_preset, show_progress
@@ -60,7 +61,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
     images = sorted(path for path in arguments.photos.glob("*") if path.suffix.lower() in (".jpg", ".jpeg", ".png"))
     if not images:
-        print(f"no JPEG or PNG in {arguments.photos}", file=sys.stderr)
+        echo(f"no JPEG or PNG in {arguments.photos}", file=sys.stderr)
         return 2
     try:
         return asyncio.run(
@@ -182,7 +183,9 @@ def _print_table(rows: Sequence[Row]) -> None:
     print(f"{'image':<24}{'digest':<14}{'node':<12}{'source':<10}{'ms':>8}")
     for row in rows:
         source = str(row.features.source) if row.features is not None else "missing"
-        print(f"{row.image[:22]:<24}{row.digest[:12]:<14}{row.node:<12}{source:<10}{row.elapsed_ms:8.1f}")
+        print(
+            f"{escape_controls(row.image)[:22]:<24}{row.digest[:12]:<14}{row.node:<12}{source:<10}{row.elapsed_ms:8.1f}"
+        )
 
 
 def _print_summary(rows: Sequence[Row]) -> bool:

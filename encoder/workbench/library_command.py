@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from ...common import system
+from ...common.escaping import escape_controls
 from ...common.extras import install_command
 from ...common.objectstore.factory import open_object_store
 from ...common.objectstore.pack import LIBRARY_FEATURES_MAX
@@ -48,7 +49,7 @@ def run(options: argparse.Namespace) -> None:
         stats = asyncio.run(library.build(images))
     print(json.dumps(asdict(stats)) if options.json else format_summary(stats))
     for failure in stats.failures:
-        print(failure, file=sys.stderr)
+        print(escape_controls(failure), file=sys.stderr)
     if (total := stats.encoded + stats.there) > LIBRARY_FEATURES_MAX:
         print(
             f"The library has {total:,} features, but a node loads only {LIBRARY_FEATURES_MAX:,}. "

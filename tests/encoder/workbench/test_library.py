@@ -314,3 +314,10 @@ def test_a_dask_cluster_builds_a_library_too(
 
 def test_size_limit_matches_nodes() -> None:
     assert library.IMAGE_BYTES_MAX == UPLOAD_IMAGE_BYTES_MAX
+
+
+@pytest.mark.soak
+def test_names_of_failed_images_are_escaped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (image := tmp_path / "\x1b[2J.jpg").write_text("broken")
+    cli.main(["library", "build", str(image), "--to", "memory://", "--encoder", "edgecache/tiny"])
+    assert r"\x1b[2J.jpg" in capsys.readouterr().err
