@@ -126,7 +126,7 @@ class Invalidator:
         others = [known for known in self._versions.registry.find(name, version) if known not in matches]
         self._versions.table.make_current(name, version, by)
         dropped = await self._apply_current(name)
-        if others:
+        if others := [each for other in others for each in with_derived(other)]:
             if self._cloud is not None:
                 self._cloud.remove_encoders(others)
             digests = [other.digest for other in others]
@@ -149,7 +149,8 @@ class Invalidator:
         )
         known = [known for known in self._versions.registry.known() if known.name == name]
         if self._cloud is not None:
-            self._cloud.remove_encoders(each for each in known if not self._versions.table.is_current(each))
+            outdated = (encoder for encoder in known if not self._versions.table.is_current(encoder))
+            self._cloud.remove_encoders(each for encoder in outdated for each in with_derived(encoder))
         await self._persistence.save_versions()
         self._gossip.announce_current(name)
         self._roster.gossip_now()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
 from ...protocol.keys import DIGEST_BYTES, EncoderIdentity
-from ...protocol.links import label_encoder
+from ...protocol.links import with_derived
 from .tier import in_batches
 
 if TYPE_CHECKING:
@@ -84,10 +84,11 @@ class SweepRunner:
         the remaining entries when they are read.
         """
         identities = (*known, *self._memory.identities.values())
-        outdated = frozenset(identity.digest for identity in identities if not is_current(identity))
-        if labels := frozenset(filter(self._count_of, (label_encoder(encoder).digest for encoder in outdated))):
-            self.start(Sweep(encoders=labels, reason="version"))
-        return self.start(Sweep(encoders=outdated, reason="version"))
+        outdated = {identity.digest: identity for identity in identities if not is_current(identity)}
+        derived = (each.digest for identity in outdated.values() for each in with_derived(identity)[1:])
+        if stored := frozenset(filter(self._count_of, derived)):
+            self.start(Sweep(encoders=stored, reason="version"))
+        return self.start(Sweep(encoders=frozenset(outdated), reason="version"))
 
     async def remove_encoder(self, *encoders: bytes) -> int:
         """Delete all local entries for the encoder digests, and return their number once that is durable.

@@ -3,8 +3,10 @@
 import asyncio
 
 import pytest
+from edgecache.common.objectstore.names import feature_name
 from edgecache.node.lookup.results import LookupScope
 from edgecache.protocol import messages
+from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.label_records import record_key
 from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.protocol.links import label_encoder, with_derived
@@ -96,3 +98,19 @@ async def test_member_that_cannot_filter_is_reported_instead_of_asked():
         search = cluster.nodes[0].lookup.find_similar
         result = await search(payload(0), 1, scope=LookupScope.ANY, wait_s=10, where=LabelQuery())
         assert (result.queried, result.responded) == (1, 0)
+
+
+@in_virtual_time
+async def test_invalidation_deletes_labels_links_and_thumbnails_from_every_tier():
+    async with (fleet := create_fleet(1, has_cloud=True)).cluster as cluster:
+        (node,) = cluster.nodes
+        keys = [FeatureKey(bytes(32), encoder) for encoder in with_derived(MINE)]
+        for key in keys:
+            await node.lookup.put(payload(1).with_key(key))
+            await node.announce_encoder(key.encoder)
+        await asyncio.sleep(10)
+        assert all(feature_name(key.packed) in fleet.bucket.objects for key in keys)
+        await node.invalidate(MINE.name, "2", immediately=True)
+        await asyncio.sleep(10)
+        assert [key.encoder.name for key in keys if key.packed in node.store] == []
+        assert [key.encoder.name for key in keys if feature_name(key.packed) in fleet.bucket.objects] == []
