@@ -25,6 +25,13 @@ class RequestObserver:
     def on_miss(self, key: bytes) -> None:
         """Observe a lookup that returned no features."""
 
+    def claim_miss(self, key: bytes) -> bool:
+        """Match an uploaded image with a recent miss of its key, and return whether there was one."""
+        return False
+
+    def on_encoded(self) -> None:
+        """Observe a request that has just been counted as a miss, and that an encoder served."""
+
     def on_fill(self, payload: Payload) -> None:
         """Observe features that a client computed after a miss."""
 

@@ -65,11 +65,15 @@ class ClientApi:
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
         """Respond as GET would or, with `locate`, as HEAD would."""
         lookup, access_log = self._node.lookup, None if request.locate else self._access_log
+        encoders: Sequence[EncoderIdentity] = ()
 
         async def attempt(encoder: EncoderIdentity, wait_s: float | None) -> PeerResponse | None:
             key = FeatureKey(request.digest, encoder)
             if not request.locate:
-                found = await lookup.get(key, min_fidelity=request.min_fidelity, stream=stream, wait_s=wait_s)
+                has_fallback = encoder in encoders[:-1]
+                found = await lookup.get(
+                    key, min_fidelity=request.min_fidelity, stream=stream, wait_s=wait_s, has_fallback=has_fallback
+                )
                 return None if found is None else build_located_response(found)
             place = await lookup.locate(key, wait_s=wait_s)
             return place and PeerResponse(messages.Located(*place, self._node.versions.registry.display_name(encoder)))

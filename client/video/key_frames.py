@@ -18,6 +18,7 @@ from ...protocol.input_tensor import InputTensor
 from ...protocol.keys import UNNAMED
 from ...protocol.links import thumbnail_identity
 from .. import tensors
+from ..requests import LocateRequest
 
 if TYPE_CHECKING:
     from ...protocol.features import Features
@@ -60,11 +61,17 @@ class KeyFrameStore:
         """Store a thumbnail, unless its frame has been deleted since it was encoded."""
         thumbnail_encoder = thumbnail_identity(encoder)
         options = self._options(thumbnail_encoder.name, thumbnail_encoder.version, None)
-        if await self.get_features(digest) is None:
+        if not await self._has_features(digest):
             return
         await self._put(digest, options, {entry: pixels}, fill=True)
-        if await self.get_features(digest) is None:  # A delete overtook the put.
+        if not await self._has_features(digest):  # A delete overtook the put.
             await self._put(digest, options, {}, fill=False)
+
+    async def _has_features(self, digest: bytes) -> bool:
+        """Return whether a key frame is cached. Reading it would count as a hit that saved an inference."""
+        with suppress(EdgeCacheError):
+            return await self._calls.run(LocateRequest(digest, self._options(None, None, None))) is not None
+        return False
 
     async def _get(self, digest: bytes, encoder: str | None, version: str | None) -> Features | None:
         """Look up a cache entry. Return None on a miss or an error."""

@@ -126,6 +126,7 @@ class FeaturesApi:
                 min_fidelity=query.min_fidelity,
                 stream=stream_name(request, query),
                 wait_s=wait_s,
+                has_fallback=encoder != candidates.encoders[-1],
             )
 
         encoder, found = await find_first(candidates.encoders, look_up, query.wait_s)
@@ -344,6 +345,7 @@ class FeaturesApi:
                         min_fidelity=query.min_fidelity,
                         stream=stream,
                         wait_s=wait_s,
+                        has_fallback=encoder != encoders[-1],
                     )
                 except InconclusiveBatch as error:
                     results, last_error = error.found, error

@@ -76,13 +76,14 @@ class BatchLookup:
         min_fidelity: float = -1.0,
         stream: str | None = None,
         wait_s: float | None = None,
+        has_fallback: bool = False,
     ) -> dict[FeatureKey, FoundFeatures]:
         """Return the features of the `keys` that are cached with at least `min_fidelity`, batching requests per peer.
 
+        With `has_fallback`, only hits are counted, because the caller tries another encoder for the other keys.
         Raises `InconclusiveBatch` if nodes that may hold the remaining keys have not responded after `wait_s`.
         """
         unique = list(dict.fromkeys(keys))
-        self._stats.requests += len(unique)
         found: dict[FeatureKey, FoundFeatures] = {}
         pending: Sequence[FeatureKey] = unique
         hints = self._streams.eviction_hints(stream)
@@ -103,10 +104,11 @@ class BatchLookup:
         except InconclusiveBatch as error:
             raise InconclusiveBatch(error, found, pending) from None
         finally:
+            self._stats.requests += len(found if has_fallback else unique)
             for entry in found.values():
                 self._stats.hits[entry.source] += 1
                 self._stats.observer.on_hit(entry.payload)
-        self._stats.misses += len(unique) - len(found)
+        self._stats.misses += 0 if has_fallback else len(unique) - len(found)
         for key in unique:
             if key not in found:
                 self._stats.observer.on_miss(key.packed)

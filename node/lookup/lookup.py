@@ -184,6 +184,7 @@ class Lookup:
         allow_conversion: bool = True,
         wait_s: float | None = None,
         requester: Requester = Requester.USER,
+        has_fallback: bool = False,
     ) -> FoundFeatures | None:
         """Return the features of `key`. On a miss, encode `image`, or return None if there is no image.
 
@@ -191,6 +192,7 @@ class Lookup:
             stream: The camera or client that sent the request.
             allow_conversion: Whether an older encoder's features may be converted (`FoundFeatures.converted_from`).
             wait_s: How long to wait for unresponsive nodes. None selects the default.
+            has_fallback: Whether the caller tries another encoder after a miss, which then does not count.
 
         Raises:
             ImageError: If `image` is needed but invalid.
@@ -198,16 +200,17 @@ class Lookup:
             InconclusiveMiss: If there is no image and a node that may hold the key has not responded after `wait_s`.
         """
         started = time.perf_counter()
-        self._stats.requests += 1
+        is_user = requester is Requester.USER  # A delegated image is counted by the member that received it.
+        follows_miss = is_user and image is not None and self._stats.observer.claim_miss(key.packed)
+        counts_miss = is_user and not follows_miss and not has_fallback
+        self._stats.requests += counts_miss
         if stream is not None:
             self._feed.report(stream, (key.packed,))
-        if (found := self._reader.read_memory(key, min_fidelity)) is not None:
-            return self._record_result(key, found, started)
-        allow_conversion = (
-            allow_conversion and self._has_conversions
-        )  # Normalize the flag so that equivalent requests coalesce.
-        attempt = partial(self._get_coalesced, key, image, scope, min_fidelity, stream, allow_conversion, requester)
-        return self._record_result(key, await retry_until_deadline(attempt, wait_s, self._now, self._back_off), started)
+        if (found := self._reader.read_memory(key, min_fidelity)) is None:
+            allow_conversion = allow_conversion and self._has_conversions  # Lets equivalent requests coalesce.
+            attempt = partial(self._get_coalesced, key, image, scope, min_fidelity, stream, allow_conversion, requester)
+            found = await retry_until_deadline(attempt, wait_s, self._now, self._back_off)
+        return self._record_result(key, found, started, counts_miss) if is_user else found
 
     async def _back_off(self, delay_s: float) -> None:
         """Wait before a retry, but only until the disk opens."""
@@ -468,15 +471,23 @@ class Lookup:
         if not task.cancelled():
             task.exception()  # Retrieve the exception, or asyncio would log it if all callers have canceled.
 
-    def _record_result(self, key: FeatureKey, found: FoundFeatures | None, started: float) -> FoundFeatures | None:
-        """Count `found` as a hit or a miss and return it. Newly encoded features count as a miss."""
+    def _record_result(
+        self, key: FeatureKey, found: FoundFeatures | None, started: float, counts_miss: bool = True
+    ) -> FoundFeatures | None:
+        """Count `found` as a hit or a miss and return it. Newly encoded features count as a miss.
+
+        Without `counts_miss`, another lookup accounts for the request unless this one is a hit.
+        """
         observer = self._stats.observer
         observer.on_latency("miss" if found is None else found.source, time.perf_counter() - started)
         if found is None:
             observer.on_miss(key.packed)
         if found is None or found.source is Source.ENCODER:
-            self._stats.misses += 1
+            self._stats.misses += counts_miss
+            if counts_miss and found is not None:
+                observer.on_encoded()
         else:
+            self._stats.requests += not counts_miss
             self._stats.hits[found.source] += 1
             observer.on_hit(found.payload)
         return found

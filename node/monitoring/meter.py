@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 MISSES_MAX = WINDOW
 # A fill that comes later than this after its miss probably waited for something other than the model.
 FILL_S_MAX = 120.0
+_NO_MISS = -math.inf, 0
 
 
 class RequestMeter(RequestObserver):
@@ -30,7 +32,8 @@ class RequestMeter(RequestObserver):
         self.times = InferenceTimes()
         self.savings = SavingsMeter(self.times, peek)
         self._clock = clock
-        self._missed_at: OrderedDict[bytes, float] = OrderedDict()
+        self._misses: OrderedDict[bytes, tuple[float, int]] = OrderedDict()  # The latest time and unclaimed count.
+        self._encoded = 0
         self._timed: Counter[str] = Counter()
         self._latency_s = dict.fromkeys(OUTCOMES, 0.0)
 
@@ -46,14 +49,23 @@ class RequestMeter(RequestObserver):
                 self.savings.drain()
 
     def on_miss(self, key: bytes) -> None:
-        self._missed_at[key] = self._clock()
-        if len(self._missed_at) > MISSES_MAX:
-            self._missed_at.popitem(last=False)
+        self._misses[key] = self._clock(), self._misses.get(key, _NO_MISS)[1] + 1
+        if len(self._misses) > MISSES_MAX:
+            self._misses.popitem(last=False)
+
+    def claim_miss(self, key: bytes) -> bool:
+        missed_at, count = self._misses.pop(key, _NO_MISS)
+        if count > 1:
+            self._misses[key] = missed_at, count - 1
+        return self._clock() - missed_at <= FILL_S_MAX
+
+    def on_encoded(self) -> None:
+        self._encoded += 1
 
     def on_fill(self, payload: Payload) -> None:
         key, now = payload.key.packed, self._clock()
-        missed_at = self._missed_at.pop(key, None)
-        if missed_at is not None and now - missed_at <= FILL_S_MAX and not is_pseudo_encoder(payload.key.encoder):
+        missed_at, _ = self._misses.pop(key, _NO_MISS)
+        if now - missed_at <= FILL_S_MAX and not is_pseudo_encoder(payload.key.encoder):
             self.times.record(key[DIGEST_BYTES:], missed_at, now)
 
     def on_latency(self, outcome: str, seconds: float) -> None:
@@ -62,9 +74,8 @@ class RequestMeter(RequestObserver):
 
     def total(self, stats: Stats) -> Traffic:
         """Return the traffic since startup."""
-        encoded = self._timed["encoder"]
         lookups = {str(source): count for source, count in stats.hits.items()}
-        lookups |= {"encoder": encoded, "miss": stats.misses - encoded}
+        lookups |= {"encoder": self._encoded, "miss": stats.misses - self._encoded}
         return Traffic(
             [lookups[outcome] for outcome in OUTCOMES],
             [self._timed[outcome] for outcome in OUTCOMES],

@@ -60,6 +60,7 @@ async def test_node_without_encoder_delegates_first_image() -> None:
         strong, weak = (node.counters() for node in cluster.nodes)
         assert (weak["delegated_out"], weak["delegated_in"]) == (1, 0)
         assert (strong["delegated_out"], strong["delegated_in"]) == (0, 1)
+        assert [(node["requests"], node["misses"]) for node in (strong, weak)] == [(0, 0), (1, 1)]
         assert (await put(cluster, 1)).source is Source.MEMORY  # it keeps what it got
 
 
