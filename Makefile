@@ -8,7 +8,7 @@ PREFIX ?= $(HOME)/.edgecache
 ARGS ?=
 SEEDS ?= 200
 MINUTES ?= 60
-EXTRAS ?= pictures
+EXTRAS ?= encoder
 CONDA ?= micromamba
 CONDA_ENVS ?= $(VENV)/conda
 
