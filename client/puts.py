@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
-from ..common.logs import escape_unprintable
+from ..common.escaping import escape_controls
 from ..protocol import messages
 from ..protocol import payload as payloads
 from ..protocol.api import Stored
@@ -118,7 +118,7 @@ class PutRequest(Request[Stored]):
         """Set `result` and log its warning."""
         self.result = result
         if self.result.warning and self.warnings is not None:
-            self.warnings.warn_once(f"put as {self.options.encoder}", escape_unprintable(self.result.warning))
+            self.warnings.warn_once(f"put as {self.options.encoder}", escape_controls(self.result.warning))
 
 
 class PutBatch(Request[list[int | Exception]]):

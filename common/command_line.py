@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from .escaping import echo
+
 USAGE_ERROR = 2
 
 
@@ -150,7 +152,7 @@ class _VersionAction(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
         from importlib import metadata  # Deferred to keep startup fast.
 
-        print("edgecache", metadata.version("edgecache"))
+        echo("edgecache", metadata.version("edgecache"))
         parser.exit()
 
 

@@ -9,8 +9,6 @@ import time
 
 from .escaping import escape_controls
 
-escape_unprintable = escape_controls
-
 REFUSALS_PERIOD_S = 60.0
 REFUSALS_MAX = 10  # Per period, so that a network scan cannot flood the log.
 # A neighbor with a different key retries forever. Its refusal is logged again after this interval.
@@ -24,11 +22,11 @@ class _TextFormatter(logging.Formatter):
         clock = time.strftime("%H:%M:%S", time.localtime(record.created))
         line = (
             f"{clock}.{record.msecs:03.0f} {record.levelname} {_module_name(record)}: "
-            f"{escape_unprintable(record.getMessage())}"
+            f"{escape_controls(record.getMessage())}"
         )
         if record.exc_info:
             trace = self.formatException(record.exc_info).splitlines()
-            line = "\n    ".join([line, *map(escape_unprintable, trace)])
+            line = "\n    ".join([line, *map(escape_controls, trace)])
         return line
 
 

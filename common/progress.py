@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from ..compat import Self
-from .escaping import escape_controls
+from .escaping import echo, escape_controls
 
 _COUNT_FORMAT = "{l_bar}{bar}| {n:,}/{total:,} [{remaining} left, {rate_fmt}{postfix}]"
 _FRACTION_FORMAT = "{l_bar}{bar}| [{remaining} left{postfix}]"
@@ -72,7 +72,7 @@ class ProgressBar:
             line = tqdm.format_meter(
                 done, self._total, elapsed_s, prefix=label, ascii=True, postfix=status, **self._style
             )
-            print(line, file=sys.stderr, flush=True)
+            echo(line, file=sys.stderr, flush=True)
 
     @contextmanager
     def suspend(self) -> Iterator[None]:

@@ -9,6 +9,8 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
+from ..common.escaping import echo, escape_controls
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
@@ -68,7 +70,6 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
 
 def _fail(status: int, error: Exception) -> int:
     """Print `error` to stderr and return the exit code `status`."""
-    from ..common import logs
 
-    print(f"edgecache-node: {logs.escape_unprintable(str(error))}", file=sys.stderr)
+    echo(f"edgecache-node: {escape_controls(str(error))}", file=sys.stderr)
     return status

@@ -18,6 +18,7 @@ from aiohttp import web
 
 from ..common.command_line import discard_stdout
 from ..common.discovery.interfaces import is_loopback
+from ..common.escaping import echo
 from ..common.network import local
 from ..common.network.base import format_address
 from ..common.network.cluster_key import ClusterKey, read_keys
@@ -274,7 +275,7 @@ class _ReadyAnnouncer:
                 ", not at the requested address" if self._log_level == logging.WARNING else "",
             )
         try:
-            print(f"edgecache-node {name} ready at {url} ({details})", flush=True)
+            echo(f"edgecache-node {name} ready at {url} ({details})", flush=True)
         except OSError as error:  # Keep serving if the disk is full or the pipe is closed.
             discard_stdout()
             _log.warning("ready at %s; standard output does not work: %s", url, error.strerror)

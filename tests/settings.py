@@ -29,7 +29,8 @@ MORE = {
     "retention": ("max_age",),
     "networks": ("advertise", "seed"), "security": ("cluster_key", "tls_cert"), "memory": ("memory", "share_with"),
     "disk": ("disk", "disk_admit"), "eviction": ("eviction",), "cloud": ("cloud", "role"),
-    "encoders": ("encoder", "device", "delegate", "convert"), "waiting": ("energy",), "simulations": ("access_log",),
+    "encoders": ("encoder", "device", "delegate"), "identities": ("convert",),
+    "waiting": ("energy",), "simulations": ("access_log",),
 }  # fmt: skip
 
 

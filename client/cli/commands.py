@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...common.logs import escape_unprintable
+from ...common.escaping import echo, escape_controls
 from ...common.network.cluster_key import create_key_file, read_keys, retire, rotate
 from ...compat import aio
 from ...protocol.errors import InvalidValue
@@ -46,7 +46,7 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
     message = (
         f"{arguments.encoder}: deleted {response['forgotten']} outdated feature(s) from this node and notified peers"
     )
-    print(json.dumps(response) if arguments.json else escape_unprintable(str(response.get("detail", message))))
+    echo(json.dumps(response) if arguments.json else escape_controls(str(response.get("detail", message))))
     return SUCCESS
 
 
@@ -55,21 +55,21 @@ async def clear(cache: Client, arguments: argparse.Namespace) -> int:
     name = arguments.encoder
     check_names(name, None)
     if not arguments.yes and not _confirm(f"Delete all features of {name} from every device and the cloud?"):
-        print("Nothing was deleted.", file=sys.stderr)
+        echo("Nothing was deleted.", file=sys.stderr)
         return NOT_FOUND
     dropped = await cache.clear(name, known=not arguments.new)
     done = f"Cleared {name}. Copies deleted: {dropped}. Devices that are off will delete theirs when they return."
-    print(json.dumps({"encoder": name, "forgotten": dropped}) if arguments.json else done)
+    echo(json.dumps({"encoder": name, "forgotten": dropped}) if arguments.json else done)
     return SUCCESS
 
 
 def _confirm(question: str) -> bool:
     """Prompt for yes or no and return True for yes. Raises `InvalidValue` if there is no input."""
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    echo(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin is not None and sys.stdin.isatty():
         signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's handler cannot interrupt a read.
     if sys.stdin is None or not (answer := sys.stdin.readline(80)):
-        print(file=sys.stderr)
+        echo(file=sys.stderr)
         raise InvalidValue("no confirmation on standard input; pass --yes to skip the question")
     return answer.strip().lower() in ("y", "yes")
 
@@ -78,14 +78,14 @@ async def status(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache status`: print the node's identity and counters."""
     cluster, stats = await cache.cluster(), await cache.stats()
     lines = [json.dumps({"cluster": cluster, "stats": stats})] if arguments.json else format_status(cluster, stats)
-    print("\n".join(lines))
+    echo("\n".join(lines))
     return SUCCESS
 
 
 async def peers(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache peers`: list the cluster members."""
     cluster = await cache.cluster()
-    print(json.dumps(cluster["members"]) if arguments.json else "\n".join(format_peers(cluster)))
+    echo(json.dumps(cluster["members"]) if arguments.json else "\n".join(format_peers(cluster)))
     return SUCCESS
 
 
@@ -99,15 +99,15 @@ async def top(cache: Client, arguments: argparse.Namespace) -> int:
         await asyncio.sleep(interval_s)
         now = await _take_snapshot(cache)
         rows = client_top.compute_rates(before, now)
-        print(json.dumps(rows) if arguments.json else "\n".join(client_top.format_table(rows)))
+        echo(json.dumps(rows) if arguments.json else "\n".join(client_top.format_table(rows)))
         if not arguments.cluster_key and client_top.needs_key(now):
-            print(f"edgecache: {client_top.NEEDS_KEY}", file=sys.stderr)
+            echo(f"edgecache: {client_top.NEEDS_KEY}", file=sys.stderr)
         return SUCCESS
     with capture_keys() as pressed:
         try:
             await _refresh_until_quit(pressed, cache, before, interval_s, has_key=bool(arguments.cluster_key))
         except asyncio.CancelledError:  # Ctrl-C
-            print()
+            echo()
     return SUCCESS
 
 
@@ -124,9 +124,9 @@ async def _refresh_until_quit(
                 lines += ["", client_top.NEEDS_KEY]
             before = now
         except NoNodeAnswers as error:  # Keep polling, because the node may recover.
-            lines = [escape_unprintable(str(error))]
+            lines = [escape_controls(str(error))]
         node = before.cluster["node"]
-        title = escape_unprintable(
+        title = escape_controls(
             f"cluster {node.get('cluster', '?')}, as seen by {node['name']}, {time.strftime('%H:%M:%S')}"
         )
         title += "; press q to quit"
@@ -160,7 +160,7 @@ async def bench(cache: Client, arguments: argparse.Namespace) -> int:
     from .bench import bench as measure
 
     times = await measure(cache, arguments.client_factory, arguments.count)
-    print(json.dumps(times.to_dict()) if arguments.json else "\n".join(times.format_lines()))
+    echo(json.dumps(times.to_dict()) if arguments.json else "\n".join(times.format_lines()))
     return SUCCESS
 
 
@@ -171,7 +171,7 @@ async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
     tokens, keys = load_credentials(arguments.cluster_key)
     url = normalize_url(arguments.url)
     checks = await run_checks(url, tokens, keys)
-    print("\n".join(format_checks(checks, as_json=arguments.json)))
+    echo("\n".join(format_checks(checks, as_json=arguments.json)))
     if all(check.ok is not False for check in checks):
         return SUCCESS
     return NO_NODE if isinstance(await fetch_cluster(url, tokens, keys), str) else NOT_FOUND
@@ -184,10 +184,10 @@ def key_new(arguments: argparse.Namespace) -> int:
     """Run `edgecache key new`: write a new cluster key to a file."""
     create_key_file(Path(arguments.file))
     if arguments.json:
-        print(json.dumps({"file": arguments.file}))
+        echo(json.dumps({"file": arguments.file}))
     else:
-        print(f"{arguments.file}: created a new cluster key. Copy it to every device (scp -p) and start each node with")
-        print(f"edgecache-node --cluster-key {arguments.file} --listen 0.0.0.0:7440")
+        echo(f"{arguments.file}: created a new cluster key. Copy it to every device (scp -p) and start each node with")
+        echo(f"edgecache-node --cluster-key {arguments.file} --listen 0.0.0.0:7440")
     return SUCCESS
 
 
@@ -195,10 +195,10 @@ def key_rotate(arguments: argparse.Namespace) -> int:
     """Run `edgecache key rotate`: add a new key to the key file while keeping the previous one valid."""
     rotate(Path(arguments.file))
     if arguments.json:
-        print(json.dumps({"file": arguments.file}))
+        echo(json.dumps({"file": arguments.file}))
     else:
-        print(f"{arguments.file}: added a new key; the previous key is still valid. Copy the file to every device")
-        print(f"(scp -p) and restart the nodes one at a time. Then run edgecache key retire {arguments.file}")
+        echo(f"{arguments.file}: added a new key; the previous key is still valid. Copy the file to every device")
+        echo(f"(scp -p) and restart the nodes one at a time. Then run edgecache key retire {arguments.file}")
     return SUCCESS
 
 
@@ -206,10 +206,10 @@ def key_retire(arguments: argparse.Namespace) -> int:
     """Run `edgecache key retire`: complete a rotation by removing the previous key from the key file."""
     retire(Path(arguments.file))
     if arguments.json:
-        print(json.dumps({"file": arguments.file}))
+        echo(json.dumps({"file": arguments.file}))
     else:
-        print(f"{arguments.file}: removed the previous key. Copy the file to every device (scp -p) and restart")
-        print("the nodes one at a time. After that, the previous key is rejected.")
+        echo(f"{arguments.file}: removed the previous key. Copy the file to every device (scp -p) and restart")
+        echo("the nodes one at a time. After that, the previous key is rejected.")
     return SUCCESS
 
 
@@ -217,5 +217,5 @@ def key_token(arguments: argparse.Namespace) -> int:
     """Run `edgecache key token`: print the bearer token derived from a cluster key."""
     key = read_keys(Path(arguments.file))[0]
     token = key.read_only_token if arguments.read_only else key.token
-    print(json.dumps({"token": token}) if arguments.json else token)
+    echo(json.dumps({"token": token}) if arguments.json else token)
     return SUCCESS

@@ -79,10 +79,10 @@ def _choose_encoder() -> str:
         with show_progress(DINOV2_SMALL) as on_progress:
             fetch_preset(PRESETS[DINOV2_SMALL], on_progress)
     except EdgeCacheError as error:
-        print(f"{DINOV2_SMALL} is unavailable: {error}")
+        echo(f"{DINOV2_SMALL} is unavailable: {error}")
         if find_spec("torch") is None:
             raise SystemExit(f"The bundled {TINY} needs torch: {install_command('encoder')}") from None
-        print(f"Using the bundled {TINY} instead.")
+        echo(f"Using the bundled {TINY} instead.")
         return TINY
     return DINOV2_SMALL
 
@@ -93,18 +93,18 @@ async def _run_demo(images: Mapping[str, bytes], encoder: str, *, keep_serving: 
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # Otherwise the nodes would be orphaned.
     async with contextlib.AsyncExitStack() as stack:
-        print(f"Starting {len(NAMES)} nodes with {encoder} ...", flush=True)
+        echo(f"Starting {len(NAMES)} nodes with {encoder} ...", flush=True)
         urls = await stack.enter_async_context(_run_nodes(encoder))
         clients = [await stack.enter_async_context(Client(url)) for url in urls]
         await _wait_for_cluster(clients)
-        print(f"The nodes found each other over mDNS. {NAMES[0]} encodes; the others receive only the digest.\n")
+        echo(f"The nodes found each other over mDNS. {NAMES[0]} encodes; the others receive only the digest.\n")
         await clients[0].encode(WARM_UP)
         rows = [row for name, image in images.items() for row in await _query_nodes(clients, name, image)]
         _print_table(rows)
         found = _print_summary(rows)
-        print(f"\nDashboard: {urls[0]}/", flush=True)
+        echo(f"\nDashboard: {urls[0]}/", flush=True)
         if keep_serving:
-            print("Still serving. Press Ctrl-C to stop.", flush=True)
+            echo("Still serving. Press Ctrl-C to stop.", flush=True)
             await asyncio.Event().wait()
     return 0 if found else 1
 
@@ -180,10 +180,10 @@ async def _query_nodes(clients: Sequence[Client], name: str, image: bytes) -> li
 
 
 def _print_table(rows: Sequence[Row]) -> None:
-    print(f"{'image':<24}{'digest':<14}{'node':<12}{'source':<10}{'ms':>8}")
+    echo(f"{'image':<24}{'digest':<14}{'node':<12}{'source':<10}{'ms':>8}")
     for row in rows:
         source = str(row.features.source) if row.features is not None else "missing"
-        print(
+        echo(
             f"{escape_controls(row.image)[:22]:<24}{row.digest[:12]:<14}{row.node:<12}{source:<10}{row.elapsed_ms:8.1f}"
         )
 
@@ -202,13 +202,13 @@ def _print_summary(rows: Sequence[Row]) -> bool:
     encode_ms = np.median([row.elapsed_ms for row in encoded.values()])
     fetch_ms = np.median([row.elapsed_ms for row in lookups])
     from_peers = sum(row.features is not None and row.features.source == "peer" for row in lookups)
-    print(f"\n{len(identical)} of {len(lookups)} lookups by digest returned bit-identical features:")
-    print(f"{from_peers} from a peer, the rest from a replica in the node's own memory.")
-    print(f"Median: {encode_ms:.1f} ms to encode, {fetch_ms:.1f} ms by digest.")
+    echo(f"\n{len(identical)} of {len(lookups)} lookups by digest returned bit-identical features:")
+    echo(f"{from_peers} from a peer, the rest from a replica in the node's own memory.")
+    echo(f"Median: {encode_ms:.1f} ms to encode, {fetch_ms:.1f} ms by digest.")
     stored = [row.features for row in encoded.values() if row.features is not None]
     codecs = " or ".join(sorted({features.codec for features in stored}))
     fidelity = min((features.fidelity for features in stored), default=0.0)
-    print(f"Stored as {codecs}, with a cosine similarity of at least {fidelity:.5f} to the encoder's output.")
+    echo(f"Stored as {codecs}, with a cosine similarity of at least {fidelity:.5f} to the encoder's output.")
     return len(identical) == len(lookups)
 
 

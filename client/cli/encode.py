@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING
 
-from ...common.escaping import echo
+from ...common.escaping import echo, escape_controls
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX
 from ...protocol.keys import digest_of, format_digest, parse_digest
@@ -23,7 +23,7 @@ from ...protocol.tensor_files import NPY_MAGIC, is_safetensors, parse_npy, parse
 from ..errors import Refused
 from ..images.files import STANDARD_INPUT, Unreadable, are_all_missing, find_images
 from .concurrency import RetryPolicy, map_concurrently
-from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features, sanitize
+from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features
 from .inputs import OversizedFile, read_file
 from .outputs import STANDARD_OUTPUT, DirectoryWriter, FileWriter, write_npy
 from .reporter import Reporter
@@ -192,7 +192,7 @@ def _report_result(
         if files is not None:
             path, has_default_name = files.write(image, result)
             fields["file"] = str(path)
-            line += "" if has_default_name else f", in {sanitize(str(path))}"
+            line += "" if has_default_name else f", in {escape_controls(str(path))}"
         reporter.add_success(fields, line)
     except (Unreadable, Refused) as error:
         status = error.status if isinstance(error, Refused) else None
@@ -227,9 +227,10 @@ async def _put_named(cache: Client, arguments: argparse.Namespace) -> int:
         await _label(cache, retry, features, image)
     row = {"image": image, "name": name, **features_to_dict(features), "copies": copies, "ms": round(ms, 3)}
     if arguments.json:
-        print(json.dumps([row]))
+        echo(json.dumps([row]))
     else:
-        print(format_features(features, image, ms), f"{sanitize(name)}  stored on {copies} node(s)", sep="\n")
+        echo(format_features(features, image, ms))
+        echo(f"{name}  stored on {copies} node(s)")
     return SUCCESS
 
 
@@ -256,5 +257,5 @@ async def _put_features(cache: Client, arguments: argparse.Namespace) -> int:
     if arguments.label:
         await _label(cache, RetryPolicy(cache), digest, image)
     fields = {"digest": format_digest(digest), "copies": copies}
-    print(json.dumps(fields) if arguments.json else f"{fields['digest']}  stored on {copies} node(s)")
+    echo(json.dumps(fields) if arguments.json else f"{fields['digest']}  stored on {copies} node(s)")
     return SUCCESS

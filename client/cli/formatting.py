@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...common.columns import format_columns
-from ...common.logs import escape_unprintable
+from ...common.escaping import echo, escape_controls
 from ...protocol.keys import format_digest
 
 if TYPE_CHECKING:
@@ -25,13 +25,8 @@ INTERRUPTED = 130
 
 def fail(status: int, message: str) -> int:
     """Print `message` as one line on standard error and return `status`."""
-    print(f"edgecache: {sanitize(message)}", file=sys.stderr)
+    echo(f"edgecache: {escape_controls(message)}", file=sys.stderr)
     return status
-
-
-def sanitize(text: str) -> str:
-    r"""Escape control characters in `text`, and show non-UTF-8 bytes in file names as `\xe9`."""
-    return escape_unprintable(text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace"))
 
 
 def features_to_dict(features: Features) -> dict[str, Any]:
@@ -61,14 +56,14 @@ def format_features(features: Features, name: str, ms: float | None) -> str:
     tokens, dim = features.array.shape
     parts = [format_digest(features.key.digest)]
     if name:
-        parts.append(sanitize(name))
+        parts.append(escape_controls(name))
     suffix = "" if ms is None else f", {ms:.1f} ms"
     if features.converted_from is not None:
-        suffix = f", converted from {escape_unprintable(features.converted_from)}{suffix}"
+        suffix = f", converted from {escape_controls(features.converted_from)}{suffix}"
     if features.entries:
-        suffix = f", with metadata {escape_unprintable(', '.join(features.entries))}{suffix}"
+        suffix = f", with metadata {escape_controls(', '.join(features.entries))}{suffix}"
     parts.append(
-        f"{tokens}×{dim} from {features.source} of {escape_unprintable(features.node)} by {features.key.encoder} "
+        f"{tokens}×{dim} from {features.source} of {escape_controls(features.node)} by {features.key.encoder} "
         f"({features.codec}, cosine {features.fidelity:.5f}){suffix}"
     )
     return "  ".join(parts)
@@ -83,11 +78,11 @@ def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[
     delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
     more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
     return [
-        escape_unprintable(
+        escape_controls(
             f"{node['name']} ({str(node['id'])[:8]}) at {node['http']}, cluster {node.get('cluster', '?')}"
         ),
-        escape_unprintable(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
-        escape_unprintable(
+        escape_controls(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
+        escape_controls(
             f"requests  {stats['requests']}: hits {sum(hits.values())} ({sources}), misses {stats['misses']}, "
             f"encoded here {stats['encodes']}{more}, shared {stats['coalesced']}"
         ),
@@ -106,7 +101,7 @@ def _format_health(node: Mapping[str, Any]) -> list[str]:
     lines = ["health    ok"] if node.get("issues") == [] else []
     for issue in node.get("issues") or ():
         lines += [f"degraded  {issue['summary']}: {issue['cause']}", f"          {issue['remedy']}"]
-    return list(map(sanitize, lines))
+    return list(map(escape_controls, lines))
 
 
 def _format_encoder(node: Mapping[str, Any]) -> list[str]:
@@ -114,7 +109,7 @@ def _format_encoder(node: Mapping[str, Any]) -> list[str]:
     if not (status := node.get("encoder_status")):
         return []
     runtime = " on ".join(filter(None, (status.get("runtime"), status.get("device"))))
-    return [escape_unprintable("encoder   " + ", ".join(filter(None, (node["encoder"], runtime, status["state"]))))]
+    return [escape_controls("encoder   " + ", ".join(filter(None, (node["encoder"], runtime, status["state"]))))]
 
 
 def _format_lower_tiers(tiers: Mapping[str, Any]) -> list[str]:
@@ -128,7 +123,7 @@ def _format_lower_tiers(tiers: Mapping[str, Any]) -> list[str]:
     if (cloud := tiers.get("cloud")) is not None:
         state = f"{cloud.get('trouble') or 'slow or unreachable'}: " if cloud.get("degraded") else ""
         uploads = f"{cloud.get('uploads', 0)} features uploaded, {cloud.get('queued', 0)} waiting"
-        lines.append(escape_unprintable(f"cloud     {state}{uploads}, {cloud['hits']} found there"))
+        lines.append(escape_controls(f"cloud     {state}{uploads}, {cloud['hits']} found there"))
     return lines
 
 
@@ -141,7 +136,7 @@ def format_peers(cluster: Mapping[str, Any]) -> list[str]:
         memory = f"{format_size(member['used_bytes'])} of {format_size(member['capacity_bytes'])}"
         name = f"{member['name']} (asked)" if member["id"] == own_id else str(member["name"])
         row = (name, str(member["id"])[:8], member["http"], member["peer"], member["state"], memory)
-        rows.append(tuple(escape_unprintable(str(cell)) for cell in row))
+        rows.append(tuple(escape_controls(str(cell)) for cell in row))
     return format_columns(rows)
 
 
@@ -151,9 +146,9 @@ def format_checks(checks: Iterable[Check], *, as_json: bool) -> list[str]:
         return [json.dumps([{"name": c.name, "ok": c.ok, "detail": c.detail, "hint": c.hint} for c in checks])]
     lines = []
     for check in checks:
-        lines.append(escape_unprintable(f"{_MARKS[check.ok]:<5} {check.name}: {check.detail}"))
+        lines.append(escape_controls(f"{_MARKS[check.ok]:<5} {check.name}: {check.detail}"))
         if check.hint:
-            lines.append(escape_unprintable(f"      {check.hint}"))
+            lines.append(escape_controls(f"      {check.hint}"))
     return lines
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from ...common.escaping import echo
 from .outputs import STANDARD_OUTPUT
 
 
@@ -27,7 +28,7 @@ class JsonLinesWriter:
         """Append `fields` as one JSON line. If the disk is full, raises `OSError` and leaves no partial line."""
         line = json.dumps(fields)
         if self._file is None:
-            print(line, flush=True)
+            echo(line, flush=True)
         else:
             self._append(line.encode() + b"\n")
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...common.columns import format_columns
-from ...common.logs import escape_unprintable
+from ...common.escaping import escape_controls
 from .formatting import format_size
 
 SOURCES = ("memory", "disk", "peer", "cloud")
@@ -152,8 +152,8 @@ def _format_row(member: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the table cells for one member, in the order of `_HEADER`."""
     ratio = member["hit_ratio"]
     return (
-        _truncate(escape_unprintable(str(member["name"]))),
-        escape_unprintable(str(member["state"])),
+        _truncate(escape_controls(str(member["name"]))),
+        escape_controls(str(member["state"])),
         _format_rate(member["requests_per_s"]),
         _ABSENT if ratio is None else f"{100 * ratio:.1f}",
         *(_format_rate(member["hits_per_s"][source]) for source in SOURCES),

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from ...common.escaping import echo
 from . import candidates
 from .trials import TrialRunner
 from .workload import LogFunction, Workload
@@ -24,7 +25,7 @@ def bench(
     minutes: float | None = None,
 ) -> tuple[TrialRunner, dict[str, Any]]:
     """Measure all applicable configurations, most promising first. Return the trials and the benchmark conditions."""
-    log: LogFunction = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
+    log: LogFunction = lambda line: echo(line, file=sys.stderr, flush=True)  # noqa: E731
     workload = Workload.prepare(spec, images, count=count, threads=threads, batch=batch, log=log, minutes=minutes)
     trials = TrialRunner(
         workload, cosine_min, token_cosine_min=token_cosine_min, with_memory=with_memory, minutes=minutes

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...common.escaping import escape_controls
+from ...common.escaping import echo, escape_controls
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..runtimes import Runtime, require_extra
 from . import outputs
@@ -28,10 +28,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with require_extra(options.extra):
             _COMMANDS[options.command](options)
     except (EdgeCacheError, OSError) as error:
-        print(f"edgecache-encoder: {escape_controls(str(error))}", file=sys.stderr)
+        echo(f"edgecache-encoder: {escape_controls(str(error))}", file=sys.stderr)
         return FAILED
     except KeyboardInterrupt:
-        print("edgecache-encoder: interrupted", file=sys.stderr)
+        echo("edgecache-encoder: interrupted", file=sys.stderr)
         return INTERRUPTED
     return DONE
 
@@ -47,10 +47,10 @@ def _run_download(options: argparse.Namespace) -> None:
     from ..load import load
     from ..models.preset_download import show_progress
 
-    print(f"Preparing {options.encoder} ...", flush=True)
+    echo(f"Preparing {options.encoder} ...", flush=True)
     with show_progress(options.encoder) as on_progress:
         encoder = load(options.encoder, on_progress=on_progress)
-    print(f"{encoder.identity} is ready for offline use.")
+    echo(f"{encoder.identity} is ready for offline use.")
 
 
 def _run_fit(options: argparse.Namespace) -> None:
@@ -64,7 +64,7 @@ def _run_fit(options: argparse.Namespace) -> None:
     images, _ = read_files(options.images, options.images_max)
     result = fit(load(options.source), load(options.target), images, options.min_cosine)
     conversion.save(result, options.out)
-    print(
+    echo(
         f"{options.out}: {result.source} to {result.target}, cosine {result.fidelity_mean:.4f} on average and at least "
         f"{result.fidelity:.4f} over {result.pairs} held-out images"
     )
@@ -85,7 +85,7 @@ def _run_bench(options: argparse.Namespace) -> None:
         with_memory=not options.no_memory,
         minutes=options.minutes,
     )
-    print(format_table(trials.get_results()))
+    echo(format_table(trials.get_results()))
     _write_reports(options, trials.get_results(), conditions)
     if trials.was_interrupted:
         raise KeyboardInterrupt
@@ -108,10 +108,10 @@ def _run_tune(options: argparse.Namespace) -> None:
         minutes=options.minutes,
         runtimes=options.runtime and [Runtime(name) for name in options.runtime],
     )
-    print(format_table(trials.get_results()))
-    print(f"\n{options.out}: {row.name}, {row.ms:.2f} ms, {row.speedup:.2f} × plain, {row.describe_fidelity()}")
-    print(describe_sharing(options.encoder, trials.is_best_lossless))
-    print(f"edgecache-node --encoder {options.out}")
+    echo(format_table(trials.get_results()))
+    echo(f"\n{options.out}: {row.name}, {row.ms:.2f} ms, {row.speedup:.2f} × plain, {row.describe_fidelity()}")
+    echo(describe_sharing(options.encoder, trials.is_best_lossless))
+    echo(f"edgecache-node --encoder {options.out}")
     _write_reports(options, trials.get_results(), conditions)
     if trials.was_interrupted:
         raise KeyboardInterrupt
@@ -149,7 +149,7 @@ def _run_export(options: argparse.Namespace) -> None:
     line, rows, conditions = export(
         options.encoder, options.out, options.precision, options.images, scales, threads=options.threads
     )
-    print(line)
+    echo(line)
     _write_reports(options, rows, conditions)
 
 
@@ -178,8 +178,8 @@ def _run_train(options: argparse.Namespace) -> None:
         count=options.images_max,
         threads=options.threads,
     )
-    print(line)
-    print(f"edgecache-node --encoder vit:{options.out}")
+    echo(line)
+    echo(f"edgecache-node --encoder vit:{options.out}")
     _write_reports(options, rows, conditions)
 
 

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from ...common.escaping import echo
 from ...protocol.errors import InvalidValue
 from ..images.image_set import ImageSet
 from ..load import load_reference
@@ -111,10 +112,10 @@ def _quantize(
 
     file, graph, fidelity = attempt(())
     if not fidelity.is_accurate:
-        print(f"all layers in INT8: {fidelity}; looking for layers to keep in float32", file=sys.stderr)
+        echo(f"all layers in INT8: {fidelity}; looking for layers to keep in float32", file=sys.stderr)
         file, graph, fidelity = attempt(find_sensitive_layers(model, inputs, is_static=is_static))
     if not fidelity.is_accurate:
-        print("warning: some tokens are inaccurate in INT8; use --precision float32 if they matter", file=sys.stderr)
+        echo("warning: some tokens are inaccurate in INT8; use --precision float32 if they matter", file=sys.stderr)
     return file, graph, fidelity
 
 

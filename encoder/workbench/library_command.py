@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from ...common import system
-from ...common.escaping import escape_controls
+from ...common.escaping import echo, escape_controls
 from ...common.extras import install_command
 from ...common.objectstore.factory import open_object_store
 from ...common.objectstore.pack import LIBRARY_FEATURES_MAX
@@ -47,11 +47,11 @@ def run(options: argparse.Namespace) -> None:
     ):
         library = LibraryBuilder(options.encoder, objects, workers, partial(show_progress, bar))
         stats = asyncio.run(library.build(images))
-    print(json.dumps(asdict(stats)) if options.json else format_summary(stats))
+    echo(json.dumps(asdict(stats)) if options.json else format_summary(stats))
     for failure in stats.failures:
-        print(escape_controls(failure), file=sys.stderr)
+        echo(escape_controls(failure), file=sys.stderr)
     if (total := stats.encoded + stats.there) > LIBRARY_FEATURES_MAX:
-        print(
+        echo(
             f"The library has {total:,} features, but a node loads only {LIBRARY_FEATURES_MAX:,}. "
             "Split it by site, with a --to prefix for each.",
             file=sys.stderr,

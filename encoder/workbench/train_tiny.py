@@ -21,6 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...common.command_line import OneLineParser
+from ...common.escaping import echo
 from ..images.decoding import decode_image
 from ..images.preprocessing import preprocess_image
 from ..models import vit_file
@@ -102,7 +103,7 @@ class Trainer:
                 recent.append(self._step(pixels, labels, progress))
                 if self.steps % 100 == 0:
                     epoch = self.steps * BATCH / len(data.labels)
-                    print(f"{progress:6.1%}  epoch {epoch:5.2f}  loss {np.mean(recent):.3f}", flush=True)
+                    echo(f"{progress:6.1%}  epoch {epoch:5.2f}  loss {np.mean(recent):.3f}", flush=True)
                     recent.clear()
                 if self._get_elapsed_s() - saved_s > CHECKPOINT_EVERY_S:
                     saved_s = self._get_elapsed_s()
@@ -189,12 +190,12 @@ def evaluate(weights: Path, train: LabeledImages, test: LabeledImages) -> None:
     train_features, test_features = compute_pooled_features(model, train), compute_pooled_features(model, test)
     with torch.inference_mode():
         top1 = float((model.head(test_features).argmax(dim=1) == test.labels).double().mean())
-    print(f"{weights.name}, {len(test.labels)} held-out images, top-1 of the head: {top1:.2%}")
-    print(
+    echo(f"{weights.name}, {len(test.labels)} held-out images, top-1 of the head: {top1:.2%}")
+    echo(
         f"ridge probe on mean tokens: "
         f"{evaluate_linear_probe(train_features, train.labels, test_features, test.labels):.2%}"
     )
-    print(
+    echo(
         f"k-NN on mean tokens: {evaluate_knn(train_features, train.labels, test_features, test.labels):.2%}",
         flush=True,
     )
@@ -220,7 +221,7 @@ def main() -> None:
         if options.resume:
             training.resume()
         training.run(train)
-        print(f"{training.steps} steps of {BATCH} images in {options.minutes:g} minutes")
+        echo(f"{training.steps} steps of {BATCH} images in {options.minutes:g} minutes")
         vit_file.save(model, options.out)
     evaluate(options.out, train, test)
 

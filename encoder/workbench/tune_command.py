@@ -11,6 +11,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
+from ...common.escaping import echo
 from ...common.extras import install_command
 from ...protocol.errors import InvalidValue
 from ..load import load
@@ -53,7 +54,7 @@ def tune(
         raise InvalidValue(f"--min-cosine {cosine_min}: expected above 0, at most 1")
     if out.suffix != PROFILE_SUFFIX:
         raise InvalidValue(f"{out}: expected a file name that ends in {PROFILE_SUFFIX}")
-    log: LogFunction = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
+    log: LogFunction = lambda line: echo(line, file=sys.stderr, flush=True)  # noqa: E731
     installed = candidates.find_installed_runtimes()
     for runtime in runtimes or []:
         if runtime not in installed:

@@ -18,6 +18,7 @@ from PIL import Image
 
 from ...common.columns import format_columns
 from ...common.command_line import OneLineParser
+from ...common.escaping import echo
 from ..spec import TINY
 from .worker import WAITING_IMAGES_MAX, EncoderWorker
 
@@ -32,14 +33,14 @@ async def measure(spec: str, threads: int | None, images: dict[str, bytes]) -> N
         started = time.perf_counter()
         first, *_ = images.values()
         tokens, dim = (await encoder.encode(first)).shape
-        print(f"{spec}: {tokens} × {dim}, first response after {time.perf_counter() - started:.2f} s")
+        echo(f"{spec}: {tokens} × {dim}, first response after {time.perf_counter() - started:.2f} s")
         rows = [("image", "kB", "median ms", "p90 ms", f"ms each of {WAITING_IMAGES_MAX}")]
         for name, image in images.items():
             idle_ms = [await _time_requests(encoder, image, 1) for _ in range(IDLE_RUNS)]
             loaded_ms = await _time_requests(encoder, image, WAITING_IMAGES_MAX) / WAITING_IMAGES_MAX
             p90 = quantiles(idle_ms, n=10)[-1]
             rows.append((name, str(len(image) // 1000), f"{median(idle_ms):.1f}", f"{p90:.1f}", f"{loaded_ms:.1f}"))
-        print("\n".join(format_columns(rows, numeric=True)))
+        echo("\n".join(format_columns(rows, numeric=True)))
     finally:
         await encoder.close()
 

@@ -22,6 +22,7 @@ from ...client.video.distance import Thumbnail
 from ...client.video.reuse import AdaptiveThreshold
 from ...client.video.stream import Stream
 from ...client.video.watch import Watch
+from ...common.escaping import echo
 from ...common.progress import ProgressBar
 from ...protocol.errors import InvalidValue
 from ...protocol.features import Features
@@ -111,7 +112,7 @@ def run(arguments: argparse.Namespace) -> int:
     limit = AdaptiveThreshold()
     trace.replay(range(len(trace)), limit)
     reused = limit.stats.reused / len(trace)
-    print(f"{out}: {len(trace):,} frames, {trace.fps:.3g} per second, of which {reused:.0%} would be reused")
+    echo(f"{out}: {len(trace):,} frames, {trace.fps:.3g} per second, of which {reused:.0%} would be reused")
     return 130 if was_interrupted else 0
 
 

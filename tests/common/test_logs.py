@@ -8,13 +8,14 @@ import logging
 import sys
 
 import pytest
+from edgecache.common.escaping import escape_controls
 from edgecache.common.logs import (
     REFUSAL_REPEAT_S,
     REFUSALS_MAX,
     REFUSALS_PERIOD_S,
     RefusalLogLimiter,
     create_formatter,
-    escape_unprintable,
+    escape_controls,
     should_log,
 )
 from edgecache.compat import aio
@@ -35,7 +36,7 @@ def test_control_characters_are_escaped(forged: str) -> None:
     line = create_formatter("text").format(record(f"node {forged} joined"))
     assert line.isprintable()
     assert "WARNING link_pool: node " in line
-    assert escape_unprintable(forged) in line
+    assert escape_controls(forged) in line
 
 
 def test_a_traceback_is_indented_below_its_line() -> None:
