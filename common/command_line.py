@@ -152,7 +152,7 @@ class _VersionAction(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
         from importlib import metadata  # Deferred to keep startup fast.
 
-        echo("edgecache", metadata.version("edgecache"))
+        echo(f"edgecache {metadata.version('edgecache')}")
         parser.exit()
 
 

@@ -15,7 +15,6 @@ from edgecache.common.logs import (
     REFUSALS_PERIOD_S,
     RefusalLogLimiter,
     create_formatter,
-    escape_controls,
     should_log,
 )
 from edgecache.compat import aio
