@@ -18,6 +18,7 @@ PLANES, TILE_WIDTH, TILE_HEIGHT, SUB_IFDS, SAMPLE_FORMAT, SUBSAMPLING = 284, 322
 DNG_VERSION = 50706
 
 WHITE_IS_ZERO = 0
+_YCBCR = 6
 UNSIGNED = 1
 _BYTE_COUNT_TAGS = frozenset({279, 325})  # StripByteCounts and TileByteCounts. Every image has one of them.
 _REDUCED_RESOLUTION = 1
@@ -44,6 +45,8 @@ def prepare_tiff(image: TiffImagePlugin.TiffImageFile, pixels_max: int) -> TiffI
     is_uncompressed = tags.get(COMPRESSION, 1) == 1  # Pillow uses libtiff only for compressed files.
     if is_uncompressed and image.mode == "YCbCr" and tags.get(SUBSAMPLING, (1, 1)) != (1, 1):
         raise UnsupportedImage("an uncompressed TIFF with chroma subsampling is not supported: save it as RGB")
+    if is_uncompressed and tags.get(PHOTOMETRIC) == _YCBCR and image.mode == "RGB":  # It would be read as RGBX.
+        raise UnsupportedImage("an uncompressed YCbCr TIFF needs Pillow 13 or later: save it as RGB")
     if is_uncompressed and tags.get(PLANES) == _SEPARATE_PLANES and max(tags[BITS]) > 8:
         raise UnsupportedImage(
             "separate 16-bit planes in an uncompressed TIFF are not supported: save them interleaved"

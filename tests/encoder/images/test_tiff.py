@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import PIL
 import pytest
 from edgecache.protocol.errors import ImageTooLarge, UnsupportedImage
 from PIL import Image, ImageCms
@@ -26,6 +27,10 @@ def of_mode(mode: str) -> Image.Image:
 @pytest.mark.parametrize("mode", ["RGB", "RGBX", "RGBA", "CMYK", "YCbCr", "LAB"])
 def test_color_modes_and_compressions_decode_identically(mode: str, compression: str | None) -> None:
     options = {} if compression is None else {"compression": compression}
+    if (mode, compression) == ("YCbCr", None) and int(PIL.__version__.partition(".")[0]) < 13:
+        with pytest.raises(UnsupportedImage, match="needs Pillow 13"):
+            pixels_of(saved(of_mode(mode), "TIFF"))
+        return
     seen = pixels_of(saved(of_mode(mode), "TIFF", **options)).astype(int)
     assert np.abs(seen - np.asarray(COLOURS)).mean() < (12 if compression == "jpeg" else 3)
 
