@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from functools import partial
@@ -75,10 +76,13 @@ def map_with_progress(
                     continue
                 yield futures.pop(future), future.result()
         except BaseException:
+            call_queue: Any = pool._call_queue
             pool.shutdown(wait=False, cancel_futures=True)
             for process in active_children():
                 if process not in existing_children:
                     process.terminate()
+            if sys.version_info < (3, 11, 5) and call_queue is not None:
+                call_queue._reader.close()  # Otherwise the pool blocks forever writing a large item to its full pipe.
             raise
 
 
