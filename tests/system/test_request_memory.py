@@ -26,6 +26,7 @@ PHOTO_BYTES = 4000 * 3000 * 3
 ENCODE, PUT = "POST /v1/features", "PUT /v1/features/{digest}?encoder=upload&version=1"
 BATCH, INVALIDATE = "POST /v1/features:batchGet?encoder=stored&version=1", "POST /v1/invalidations"
 EMBED = "POST /v1/embeddings"
+LABEL = "POST /v1/features/{digest}/labels?encoder=stored&version=1"
 STORED = [f"{number:064x}" for number in range(256)]
 
 
@@ -56,6 +57,8 @@ LOADS: dict[str, tuple[str, Callable[[], bytes], int]] = {
     "batch from disk": (BATCH, lambda: json.dumps({"digests": STORED[::8]}).encode(), 200),
     "oversized batch from disk": (BATCH, lambda: json.dumps({"digests": STORED}).encode(), 413),
     "oversized batch request": (BATCH, lambda: bytes(PHOTO_BYTES), 413),
+    "oversized label": (LABEL, lambda: bytes(PHOTO_BYTES), 413),
+    "label": (LABEL, lambda: json.dumps({"name": "x" * 1024}).encode(), 204),
     "oversized invalidation": (INVALIDATE, lambda: bytes(PHOTO_BYTES), 413),
     "invalidation": (INVALIDATE, lambda: json.dumps({"digests": ["f" * 64]}).encode().ljust(256 * 1024), 200),
 }

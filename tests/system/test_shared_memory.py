@@ -273,7 +273,7 @@ def test_forked_process_drops_the_mapping(node) -> None:
     [
         (("--no-shared-memory",), NODE),
         (("--access-log", "log.csv"), NODE),
-        ((), f"import os; del os.memfd_create; {NODE}"),  # as on systems that lack it
+        ((), f"from edgecache.common import system; system.create_memory_file = lambda *_, **__: open('/'); {NODE}"),
     ],
 )
 def test_client_falls_back_without_shared_memory(nodes: Processes, flags, program, tmp_path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.system.nodes import Nodes, edgecache, photo
+from tests.system.nodes import Nodes, edgecache, photo, until
 
 PHOTOS = [photo(number) for number in range(6)]
 
@@ -36,7 +36,7 @@ def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> Non
     assert [member["encoder"] for member in members] == ["edgecache/tiny@1"] * 3
     assert sorted(member["encodes"] for member in members) == [0, 0, len(PHOTOS)]
     assert all(member["requests"] >= len(PHOTOS) for member in members)
-    assert all(member["saved_ms"] > 0 for member in members if not member["encodes"])
+    until(lambda: sum(bool(row["saved_ms"]) for row in first.get("/v1/members").json()["members"]) == 2, "time saved")
 
     more = [photo(number) for number in range(100, 106)]
     acknowledged = [first.request("POST", "/v1/features", image) for image in more]

@@ -284,7 +284,7 @@ async def test_unreachable_node_prints_one_line_and_exits_3(run: Run, command: s
 async def test_doctor_prints_failures_with_hints(
     run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, ok: bool | None, url: str, expected: int
 ) -> None:
-    async def examine(url: str, token: str | None) -> list[Check]:
+    async def examine(url, *credentials) -> list[Check]:
         return [Check("first", True, "fine"), Check("second", ok, "so \x1b[31mso", "do this")]
 
     monkeypatch.setattr("edgecache.client.cli.doctor.run_checks", examine)

@@ -20,7 +20,7 @@ from edgecache.encoder.workbench import cli
         (["train", "--teacher", "edgecache/tiny", "--images", ".", "--depth", "-1"], "'-1': expected a whole number"),
         (["library", "build", ".", "--to", "memory://", "--processes", "0"], "--processes: '0': expected a whole"),
         (["train", "--images", "."], "--teacher/--encoder"),
-        (["fly"], "'fly' is not one of export"),
+        (["fly"], "'fly' is not one of download"),
     ],
 )
 def test_usage_error_prints_one_line(arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -52,6 +52,6 @@ def test_an_interrupt_ends_with_exit_status_130(
     def interrupted(options: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli, "_run_bench", interrupted)
+    monkeypatch.setitem(cli._COMMANDS, "bench", interrupted)
     assert cli.main(["bench"]) == cli.INTERRUPTED
     assert capsys.readouterr().err == "edgecache-encoder: interrupted\n"

@@ -332,7 +332,7 @@ async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
 @in_virtual_time
 async def test_long_delete_outlasts_the_idle_timeout_unless_the_node_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     async with harness() as at:
-        monkeypatch.setattr(at.cloud.store, "remove_encoder", lambda encoder: asyncio.sleep(200, 7))
+        monkeypatch.setattr(at.cloud.store.sweeps, "remove_encoder", lambda encoder: asyncio.sleep(200, 7))
         now = asyncio.get_running_loop().time
         tier = CloudTier(at.remote, now=now, rng=random.Random(0), queue=WriteQueue())
         tier.remove_encoder(ENCODER.digest)
