@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from hashlib import sha256
 from pathlib import Path
@@ -32,11 +31,15 @@ def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> Non
             assert found.headers["edgecache-source"] in ("memory", "peer")
             assert found.body == answer.body
 
-    members = json.loads(others[0].get("/v1/members").body)["members"]
+    def get_members():
+        return others[0].get("/v1/members").json()["members"]
+
+    # Nodes cache their peers' counters for a second, and learn inference times in the background.
+    until(lambda: all(member["requests"] >= len(PHOTOS) for member in get_members()), "all requests counted")
+    until(lambda: all(member["saved_ms"] or member["encodes"] for member in get_members()), "time saved")
+    members = get_members()
     assert [member["encoder"] for member in members] == ["edgecache/tiny@1"] * 3
     assert sorted(member["encodes"] for member in members) == [0, 0, len(PHOTOS)]
-    assert all(member["requests"] >= len(PHOTOS) for member in members)
-    until(lambda: sum(bool(row["saved_ms"]) for row in first.get("/v1/members").json()["members"]) == 2, "time saved")
 
     more = [photo(number) for number in range(100, 106)]
     acknowledged = [first.request("POST", "/v1/features", image) for image in more]
