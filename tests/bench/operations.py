@@ -20,7 +20,7 @@ from . import images, servers
 from .programs import wait_for_shared_memory
 from .report import Table
 
-DIM, BATCH, ROUNDS = 768, 32, 6  # The first round warms up.
+DIM, BATCH, ROUNDS = 768, 32, 22  # The first round warms up.
 CALLS = {1: 128, 196: 32}  # Per round, by the number of tokens.
 MODEL_S = 0.005
 
