@@ -76,7 +76,7 @@ def map_with_progress(
                     continue
                 yield futures.pop(future), future.result()
         except BaseException:
-            call_queue: Any = pool._call_queue
+            call_queue = getattr(pool, "_call_queue", None)
             pool.shutdown(wait=False, cancel_futures=True)
             for process in active_children():
                 if process not in existing_children:
