@@ -9,6 +9,7 @@ from typing import Any
 
 from ..images.files import Unreadable
 from .containers import import_av
+from .damage import LossFilter
 from .geometry import Geometry
 from .raw_frames import VideoFrame, downscale_frame
 from .sampling import Sampler, Timeline
@@ -17,7 +18,6 @@ _DEFAULT_FPS = 25.0  # For videos that do not declare a frame rate.
 # With at least this many source frames per sampled frame, non-reference frames are skipped, which saves up to half of
 # the decoding time. Full decoding resumes if that leaves too few frames.
 _SKIP_RATIO_MIN = 4
-_JPEG_SCAN, _JPEG_END = b"\xff\xda", b"\xff\xd9"
 
 _log = logging.getLogger(__name__)
 
@@ -40,9 +40,12 @@ class VideoTrack:
         self._reformatter = self._av.video.reformatter.VideoReformatter()
         self._geometry: dict[tuple[int, int, int], Geometry] = {}
         self._is_damaged = self._has_warned = False
-        self._expects_jpeg_end: bool = container.format.name == "mpjpeg"
+        codec = stream.codec_context
+        self._losses = LossFilter(codec.name, codec.extradata or b"", container.format.name)
+        if codec.name == "h264":
+            codec.thread_count = 1  # PyAV's default, slice threading, turns off the decoder's damage detection.
         if _SKIP_RATIO_MIN * fps * self.frame_s <= 1:
-            stream.codec_context.skip_frame = "NONREF"
+            codec.skip_frame = "NONREF"
 
     def read_to_end(self) -> Iterator[VideoFrame]:
         """Yield the sampled frames of a finite video, timed in seconds since its start."""
@@ -54,14 +57,7 @@ class VideoTrack:
 
     def decode(self, packet: Any) -> Iterator[tuple[float, Any]]:
         """Yield the intact PyAV frames of `packet`, each with its position in seconds."""
-        if self.stream.codec_context.name == "mjpeg" and packet.size and not self._accept_jpeg(bytes(packet)):
-            return
-        try:
-            frames = packet.decode()
-        except self._av.InvalidDataError:  # A live stream can start at any packet and can lose packets.
-            self._is_damaged = True
-            return
-        for frame in frames:
+        for frame in self._decode_unless_lost(packet):
             position_s = self._timeline.advance(frame.time)
             # Stop skipping if frames are too sparse, or if they lack timestamps and must be counted.
             if frame.time is None or position_s - self._previous_s > 1 / self._fps:
@@ -71,9 +67,32 @@ class VideoTrack:
             self._is_damaged = frame.is_corrupt or (self._is_damaged and not frame.key_frame)
             if not self._is_damaged:
                 yield position_s, frame
-            elif not self._has_warned:
-                self._has_warned = True
-                _log.warning("%s: skipping corrupt frames until the next key frame", self._name)
+            else:
+                self._warn_once()
+
+    def _decode_unless_lost(self, packet: Any) -> list[Any]:
+        """Decode `packet`. At a loss, return the frames that precede it and reset the decoder, as for a seek."""
+        was_skipping, codec = self._losses.is_skipping, self.stream.codec_context
+        frames: list[Any] = []
+        try:
+            if self._losses.accept(packet):
+                frames = packet.decode()
+            elif self._losses.is_skipping and not was_skipping:
+                self._warn_once()
+                end = self._av.Packet()
+                end.time_base = packet.time_base
+                try:
+                    frames = codec.decode(end)
+                finally:
+                    codec.flush_buffers()
+        except self._av.InvalidDataError:  # A live stream can start at any packet and can lose packets.
+            self._is_damaged = True
+        return frames
+
+    def _warn_once(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s: skipping corrupt frames until the next key frame", self._name)
 
     def wrap(self, frame: Any, time: float) -> VideoFrame:
         """Prepare a sampled PyAV frame for comparison and encoding."""
@@ -85,13 +104,3 @@ class VideoTrack:
             self._geometry = {layout: Geometry.from_frame(frame, float(described.sample_aspect_ratio or 1))}
         geometry = self._geometry[layout]
         return VideoFrame(time, frame, downscale_frame(self._reformatter, frame, geometry), geometry)
-
-    def _accept_jpeg(self, data: bytes) -> bool:
-        """Reject a truncated JPEG, which the decoder would not flag, unless the camera keeps omitting end markers."""
-        expected, self._expects_jpeg_end = self._expects_jpeg_end, _is_complete_jpeg(data)
-        return self._expects_jpeg_end or not expected
-
-
-def _is_complete_jpeg(data: bytes) -> bool:
-    """Return whether the last scan in the JPEG file `data` is followed by an end marker."""
-    return data.rfind(_JPEG_END) > data.rfind(_JPEG_SCAN) >= 0

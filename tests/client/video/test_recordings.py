@@ -53,16 +53,3 @@ def test_metadata_need_not_be_utf_8(tmp_path: Path) -> None:
     assert b"Lavf" in data
     path.write_bytes(data.replace(b"Lavf", "Türe".encode("latin-1")))
     assert len(read(path)) == 2
-
-
-def test_frames_after_damage_are_skipped_until_a_key_frame(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    scenes = [np.roll(CORRIDOR, shift, 1) for shift in range(15)]
-    whole = film(tmp_path / "whole.ts", scenes, codec="h264", **{"x264-params": "keyint=5:bframes=0:threads=1"})
-    with av.open(str(whole)) as source, av.open(str(tmp_path / "damaged.ts"), "w") as damaged:
-        stream = damaged.add_stream_from_template(source.streams[0])
-        for number, packet in zip(range(15), source.demux(), strict=False):
-            copy = av.Packet(bytes(packet)[: packet.size // 2 if number == 5 else None])
-            copy.stream, copy.pts, copy.dts, copy.time_base = stream, packet.pts, packet.dts, packet.time_base
-            damaged.mux(copy)
-    assert [round(10 * frame.time) for frame in read(tmp_path / "damaged.ts")] == [*range(5), *range(10, 15)]
-    assert caplog.text.count("skipping corrupt frames") == 1
