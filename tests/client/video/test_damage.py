@@ -10,21 +10,23 @@ import pytest
 from edgecache.client.video.h264 import GapDetector
 from edgecache.client.video.recordings import read_video
 from edgecache.client.video.sources import parse_source
+from PIL import Image
 
 from tests.client.video.films import CORRIDOR, film
 
 av = pytest.importorskip("av")
 
+DOCS = Path(__file__).parents[3] / "docs"
 FRAMES, GROUP, TS_BYTES, VIDEO_PID = 30, 10, 188, 0x100
 GRAIN = np.random.default_rng(1).integers(0, 64, (FRAMES, *CORRIDOR.shape), np.uint8)
 SCENES = [np.roll(CORRIDOR // 2, 3 * index, 1) + GRAIN[index] for index in range(FRAMES)]
 
 
-def record(path, codec="libx264", params="bframes=0", **options):
+def record(path, codec="libx264", params="bframes=0", scenes=SCENES, **options):
     params = f"keyint={GROUP}:scenecut=0:{params}" + (
         ":open-gop=0:log-level=none" if codec == "libx265" else ":threads=1"
     )
-    return film(path, SCENES, codec=codec, **{f"{codec[3:]}-params": params}, **options)
+    return film(path, scenes, codec=codec, **{f"{codec[3:]}-params": params}, **options)
 
 
 def read(path):
@@ -72,7 +74,8 @@ def test_h264_resumes_at_the_next_key_frame(tmp_path, caplog, position, edit, su
 
 
 def test_holes_inside_h264_frames_are_noticed(tmp_path):
-    whole = record(tmp_path / "whole.ts")
+    photo = np.asarray(Image.open(DOCS / "photos" / "coffee.jpg").resize((480, 240)))
+    whole = record(tmp_path / "whole.ts", scenes=[photo[:, 4 * index :][:, :320] for index in range(FRAMES)])
 
     def cut(data):
         return data[: len(data) * 6 // 10] + data[len(data) * 8 // 10 :]
@@ -82,7 +85,7 @@ def test_holes_inside_h264_frames_are_noticed(tmp_path):
 
 
 def test_parameter_sets_are_read_from_the_container():
-    with av.open(str(Path(__file__).parents[3] / "docs" / "corridor.mp4")) as container:
+    with av.open(str(DOCS / "corridor.mp4")) as container:
         detector = GapDetector(container.streams[0].codec_context.extradata)
         packets = [bytes(packet) for packet in container.demux()]
     assert not any(map(detector.advance, packets))
