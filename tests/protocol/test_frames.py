@@ -174,7 +174,8 @@ def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject
     frames: list[Frame] = []
     for start, end in zip([0, *cuts], [*cuts, len(wire)], strict=True):
         frames += reader.feed(wire[start:end])
-        assert reader.split() is None or len(wire) > size  # it can only be unpacked whole
+        if len(wire) <= size:  # A compressed frame can only be unpacked whole.
+            assert reader.split() is None
     assert _blobs(frames) == {7: blob}
     assert (bytes(frames[0].head), frames[0].blob_bytes) == (b"head", size)
     assert reader.is_between_frames
