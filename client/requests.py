@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 from ..protocol import messages
@@ -167,9 +168,16 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         return len(self._digests) * memory.estimate_bytes(self._options, copy=self._copy)
 
     def read_memory(self, memory: SharedMemoryTransport) -> bool:
-        read = memory.get_many if self._copy else memory.view_many
-        for batch in batches(self._digests):
-            self._hits.update(read(batch, self._options))
+        found: list[Any] = []
+        if self._copy:
+            for batch in batches(self._digests):
+                found += memory.get_many(batch, self._options)
+        else:
+            found += (memory.view(digest, self._options) for digest in self._digests)
+        if all(found):
+            self.result = BatchResult(zip(self._keys, found, strict=True))
+            return True
+        self._hits.update(compress(zip(self._digests, found, strict=True), found))
         return self._finish_if_complete()
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterator[Exchange]:

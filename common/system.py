@@ -10,11 +10,13 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import select
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Literal
 
 O_NONBLOCK: int = getattr(os, "O_NONBLOCK", 0)
@@ -159,6 +161,19 @@ def unix_socket() -> socket.socket:
     if not hasattr(socket, "AF_UNIX"):
         raise OSError(errno.EAFNOSUPPORT, "this system has no Unix sockets")
     return socket.socket(socket.AF_UNIX)
+
+
+def make_read_waiter(connection: socket.socket, timeout_s: float) -> Callable[[], object] | None:
+    """Return a function that waits for data and is falsy on a timeout, or None if a blocking read costs no more.
+
+    On a Unix socket, Linux also wakes a blocked `recv` when the peer consumes the request. `poll` ignores that wakeup,
+    which saves a context switch per round trip.
+    """
+    if sys.platform == "linux" and connection.family == socket.AF_UNIX and hasattr(select, "poll"):
+        poller = select.poll()
+        poller.register(connection, select.POLLIN)
+        return partial(poller.poll, 1000 * timeout_s)
+    return None
 
 
 def receive_descriptors(connection: socket.socket, count: int) -> list[int]:

@@ -283,6 +283,7 @@ static PyMethodDef functions[] = {
     FUNCTION(load_acquire, "(buffer, offset, /)", "Load a 64-bit integer with acquire ordering."),
     FUNCTION(store_release, "(buffer, offset, value, /)", "Store a 64-bit integer with release ordering."),
     {"fence", fence, METH_NOARGS, "fence()\n--\n\nIssue a full memory barrier."},
+    FUNCTION(has_shared, "(memory, key, /)", "Return whether shared memory has an entry for `key`."),
     FUNCTION(read_shared, "(memory, page, keys, min_fidelity, tokens, dim, out, facts, /)",
              "Decode the features of `keys` from shared memory and return the number of hits."),
     FUNCTION(read_payloads, "(payloads, digests, like, min_fidelity, out, /)",

@@ -19,6 +19,9 @@ def store_release(buffer: Buffer, offset: int, value: int, /) -> None:
 def fence() -> None:
     """Issue a full memory barrier for both the compiler and the CPU."""
 
+def has_shared(memory: Buffer, key: Buffer, /) -> bool:
+    """Return whether a node's shared `memory` has an entry for the packed `key`, without recording an access."""
+
 def read_shared(
     memory: Buffer,
     page: Buffer,

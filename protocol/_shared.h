@@ -6,6 +6,8 @@
 #define RING_WORD 8
 #define RING 512
 #define PAGE_BYTES 8192
+#define PREFETCH_KEYS 2
+#define PREFETCH_BYTES 1024
 
 struct entry {
     uint64_t seq, next, at, bytes;
@@ -26,17 +28,27 @@ static inline int is_same(const struct entry *entry, uint64_t seq) {
     return load(&entry->seq) == seq;
 }
 
-/* Find `key` and copy its metadata to `meta`, with the entry index in place of `next`. Return NULL on a miss. */
-static const struct entry *find_entry(const uint8_t *memory, size_t bytes, const uint8_t *key, struct entry *meta) {
-    const uint64_t *head = (const uint64_t *)memory;
-    uint64_t chains = head[1], entries_at = head[2], words[8], sum = 0;
+/* Return the head of the hash chain of `key`, or NULL if the header is invalid. */
+static const uint64_t *find_chain(const uint8_t *memory, size_t bytes, const uint8_t *key) {
+    uint64_t chains = ((const uint64_t *)memory)[1], words[8], sum = 0;
     memcpy(words, key, 64);
     for (int i = 0; i < 8; i++) sum += words[i];
-    if (!chains || chains > (bytes - CHAINS_AT) / 8 || entries_at > bytes || entries_at % 8) return NULL;
-    uint64_t number = load((const uint64_t *)(memory + CHAINS_AT) + sum % chains);
-    for (int i = 0; number && i < CHAIN_MAX; i++) {
-        if (number >= (bytes - entries_at) / sizeof *meta) return NULL;
-        const struct entry *entry = (const struct entry *)(memory + entries_at) + number;
+    return chains && chains <= (bytes - CHAINS_AT) / 8 ? (const uint64_t *)(memory + CHAINS_AT) + sum % chains : NULL;
+}
+
+/* Return the entry with this index, or NULL if there is none. */
+static const struct entry *entry_at(const uint8_t *memory, size_t bytes, uint64_t number) {
+    uint64_t entries_at = ((const uint64_t *)memory)[2];
+    if (!number || entries_at > bytes || entries_at % 8 || number >= (bytes - entries_at) / sizeof(struct entry)) return NULL;
+    return (const struct entry *)(memory + entries_at) + number;
+}
+
+/* Find `key` and copy its metadata to `meta`, with the entry index in place of `next`. Return NULL on a miss. */
+static const struct entry *find_entry(const uint8_t *memory, size_t bytes, const uint8_t *key, struct entry *meta) {
+    const uint64_t *chain = find_chain(memory, bytes, key);
+    uint64_t number = chain ? load(chain) : 0;
+    const struct entry *entry;
+    for (int i = 0; i < CHAIN_MAX && (entry = entry_at(memory, bytes, number)); i++) {
         uint64_t seq = load(&entry->seq);
         if (!(seq & 1) && !memcmp(entry->key, key, 64)) {
             memcpy(meta, entry, METADATA_BYTES);
@@ -69,10 +81,41 @@ static int read_one(
     return 0;
 }
 
+/* A lookup has three dependent cache misses: the chain, the entry and the payload. This overlaps them across a batch, by
+   running each step for a different one of the keys that follow `current`. */
+static void prefetch_ahead(const uint8_t *memory, size_t bytes, const uint8_t *keys, Py_ssize_t count, Py_ssize_t current) {
+    for (int step = 0; step < 3; step++) {
+        Py_ssize_t index = current + (3 - step) * PREFETCH_KEYS;
+        if (index < 0 || index >= count) continue;
+        const uint64_t *chain = find_chain(memory, bytes, keys + 64 * index);
+        const struct entry *entry = step && chain ? entry_at(memory, bytes, load(chain)) : NULL;
+        if (step == 0) {
+            __builtin_prefetch(chain);
+        } else if (step == 1 && entry) {
+            __builtin_prefetch(entry);
+            __builtin_prefetch(entry->key);
+        } else if (entry) {
+            uint64_t at = load(&entry->at), size = load(&entry->bytes);
+            for (uint64_t i = 0; at < bytes && i < size && i < PREFETCH_BYTES; i += 64) __builtin_prefetch(memory + at + i);
+        }
+    }
+}
+
 /* Record an access in this client's page, where the node reads it. */
 static void record_access(uint64_t *page, const struct entry *meta) {
     uint64_t count = __atomic_fetch_add(page, 1, __ATOMIC_RELAXED);
     page[RING_WORD + count % RING] = meta->next << 32 | (meta->seq & 0xffffffff);
+}
+
+static PyObject *has_shared(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    Py_buffer views[2];
+    struct entry meta;
+    if (!check_arg_count("has_shared", count, 2)) return NULL;
+    struct buffer_spec specs[] = {{args[0], "memory", PyBUF_SIMPLE, -1}, {args[1], "key", PyBUF_SIMPLE, 64}};
+    if (!acquire_buffers(specs, views, 2)) return NULL;
+    int is_found = views[0].len >= CHAINS_AT && find_entry(views[0].buf, views[0].len, views[1].buf, &meta);
+    release(views, 2);
+    return PyBool_FromLong(is_found);
 }
 
 static PyObject *read_shared(PyObject *self, PyObject *const *args, Py_ssize_t count) {
@@ -92,7 +135,9 @@ static PyObject *read_shared(PyObject *self, PyObject *const *args, Py_ssize_t c
     if (views[0].len < CHAINS_AT || views[2].len % 64 || views[3].len / 4 != keys * values || views[4].len != keys * METADATA_BYTES)
         PyErr_Format(PyExc_ValueError, "%zd keys and buffers of other sizes", keys);
     else
-        RUN(keys * values, for (Py_ssize_t i = 0; i < keys; i++) {
+        RUN(keys * values, for (Py_ssize_t i = keys > 1 ? -3 * PREFETCH_KEYS : 0; i < keys; i++) {
+            prefetch_ahead(views[0].buf, views[0].len, views[2].buf, keys, i);
+            if (i < 0) continue;
             struct entry meta = {0}; /* It stays zero if the key is absent. */
             const uint8_t *key = (const uint8_t *)views[2].buf + 64 * i;
             float *out = (float *)views[3].buf + i * values;

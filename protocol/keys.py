@@ -7,6 +7,7 @@ full SHA-256 digests: one of the image bytes, and one of everything that determi
 from __future__ import annotations
 
 import re
+from binascii import a2b_hex
 from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import sha256
@@ -56,9 +57,11 @@ def parse_digest(text: str) -> bytes:
 
     Raises `InvalidValue` for anything else.
     """
-    match = _DIGEST.fullmatch(text) if isinstance(text, str) else None
-    if match is not None:
-        return bytes.fromhex(match[1])
+    if isinstance(text, str) and len(digits := text.removeprefix("sha256:")) == 2 * DIGEST_BYTES:
+        try:
+            return a2b_hex(digits)
+        except ValueError:
+            pass
     if isinstance(text, str) and is_name(text):
         return digest_of_name(text)
     raise InvalidValue(f"digest {_safe_repr(text)}: expected {DIGEST_EXPECTED}, or name: and a name of your own")

@@ -68,6 +68,10 @@ class BufferPool:
             return np.empty((tokens, dim), np.float32)
         return np.frombuffer(self.allocate(size), np.float32).reshape(tokens, dim)
 
+    def allocate_batch(self, count: int, tokens: int, dim: int) -> NDArray[np.float32]:
+        """Return an uninitialized float32 array of shape (count, tokens, dim)."""
+        return self.allocate_array(count * tokens, dim).reshape(count, tokens, dim)
+
     def allocate(self, size: int) -> memoryview:
         """Return an uninitialized buffer of `size` bytes."""
         if size < SMALL_BYTES:

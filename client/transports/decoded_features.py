@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from itertools import count, repeat
+from itertools import repeat
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from ...protocol.features import Features
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     import numpy as np
     from numpy.typing import NDArray
@@ -18,6 +19,9 @@ class DecodedFeatures(Features):
     """Decoded features whose metadata is parsed on first access."""
 
     __slots__ = ("_index", "_load_metadata")
+
+    if not TYPE_CHECKING:
+        array = property(attrgetter("_array"), doc=Features.array.__doc__)  # This needs no Python frame.
 
     def __init__(
         self, array: NDArray[np.float32], load_metadata: Callable[[NDArray[np.float32], int], Features], index: int
@@ -41,6 +45,9 @@ class DecodedFeatures(Features):
 
 def wrap_batch(
     arrays: NDArray[np.float32], load_metadata: Callable[[NDArray[np.float32], int], Features]
-) -> Iterable[Features]:
-    """Wrap each item of a (count, tokens, dim) array as `DecodedFeatures`, avoiding the cost of a Python loop."""
-    return map(DecodedFeatures, arrays, repeat(load_metadata), count())
+) -> list[Features]:
+    """Wrap each item of a (count, tokens, dim) array as `DecodedFeatures`."""
+    batch: list[Any] = [*map(object.__new__, repeat(DecodedFeatures, len(arrays)))]
+    for index, features in enumerate(batch):  # This takes half the time of calling `__init__`.
+        features._array, features._load_metadata, features._index = arrays[index], load_metadata, index
+    return batch

@@ -112,13 +112,11 @@ class PayloadDecoder:
             digests if options.namespace is None else [storage_digest(digest, options.namespace) for digest in digests]
         )
         min_fidelity = -1.0 if options.min_fidelity is None else options.min_fidelity
-        values = self._buffers.allocate_array(count * template.tokens, template.dim).reshape(
-            count, template.tokens, template.dim
-        )
+        values = self._buffers.allocate_batch(count, template.tokens, template.dim)
         valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
         load_metadata = partial(self._parse_metadata, blob, digests, options, origin)
-        return list(wrap_batch(values[:valid_count], load_metadata))
+        return wrap_batch(values[:valid_count], load_metadata)
 
     def _parse_metadata(
         self,

@@ -60,7 +60,6 @@ HEARTBEAT_TIMEOUT_NS = 3_000_000_000
 RESOLVED_ENCODERS_MAX = 64
 READ_ATTEMPTS_MAX = 3
 _METADATA_BYTES = FIELDS_AT + ENTRY_METADATA.size
-_ABSENT = bytes(_METADATA_BYTES)
 
 
 class _ResolvedEncoder:
@@ -166,19 +165,19 @@ class SharedMemoryTransport:
             return None
         packed = storage_digest(digest, options.namespace) + resolved.encoder.digest
         tokens, dim = resolved.shape
+        if native.is_built and not native.has_shared(self._map, packed):  # A miss need not allocate an array.
+            return None
         if native.is_built and tokens:
             values = self._buffers.allocate_array(tokens, dim)
             min_fidelity, metadata = (
                 -1.0 if options.min_fidelity is None else options.min_fidelity,
                 bytearray(_METADATA_BYTES),
             )
-            if native.read_shared(self._map, self._page, packed, min_fidelity, tokens, dim, values.data, metadata):
+            if native.read_shared(self._map, self._page, packed, min_fidelity, tokens, dim, values, metadata):
                 values.setflags(write=False)  # This is faster than assigning to `flags.writeable`.
                 return DecodedFeatures(
                     values, partial(_build_features, [digest], metadata, resolved.encoder, self._node), 0
                 )
-            if metadata == _ABSENT:
-                return None
         return self._get_slow(digest, packed, options, resolved)
 
     def view(self, digest: bytes, options: RequestOptions) -> Features | None:
@@ -208,32 +207,26 @@ class SharedMemoryTransport:
                 return Features(payload, key, fidelity, payload.codec.label, Source.MEMORY, self._node)
         return None
 
-    def view_many(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
-        """Return a zero-copy `view` of each hit among `digests`, keyed by digest."""
-        return {digest: features for digest in digests if (features := self.view(digest, options)) is not None}
-
     def _copy_range(self, offset: int, size: int) -> memoryview:
         """Copy a range of the node's memory. The copy may be torn, so the caller must check the seqlock."""
         copy = self._buffers.allocate(size)
         copy[:] = memoryview(self._map)[offset : offset + size]
         return copy.toreadonly()
 
-    def get_many(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
-        """Return a decoded copy of each hit among `digests`, keyed by digest."""
-        hits = self.get_many_native(digests, options)
-        if len(hits) < len(digests):
-            for digest in digests:
-                if digest not in hits and (features := self.get(digest, options)) is not None:
-                    hits[digest] = features
-        return hits
+    def get_many(self, digests: Sequence[bytes], options: RequestOptions) -> Sequence[Features | None]:
+        """Return what `get` would for each of `digests`."""
+        found = self.get_many_native(digests, options) or [None] * len(digests)
+        if all(found):
+            return found
+        return [features or self.get(digest, options) for digest, features in zip(digests, found, strict=True)]
 
-    def get_many_native(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
-        """Decode a batch of small features with one call to the C extension, and return them keyed by digest.
+    def get_many_native(self, digests: Sequence[bytes], options: RequestOptions) -> Sequence[Features | None]:
+        """Decode a batch of small features with one call to the C extension, or return nothing if that cannot work.
 
-        This fast path may omit some or all of the hits, such as those with an unexpected shape.
+        This fast path may also return None for a hit, such as one with an unexpected shape.
         """
         if (resolved := self._get_resolved(options)) is None:
-            return {}
+            return ()
         (tokens, dim), count = resolved.shape, len(digests)
         if (
             not native.is_built
@@ -241,26 +234,24 @@ class SharedMemoryTransport:
             or not can_share_buffer(count, tokens, dim)
             or options.min_fidelity is not None
         ):
-            return {}
+            return ()
         encoder = resolved.encoder.digest
         stored_digests = (
             digests if options.namespace is None else [storage_digest(digest, options.namespace) for digest in digests]
         )
         packed = encoder.join(stored_digests) + encoder
         if len(packed) != count * PACKED_KEY_BYTES:
-            return {}
-        values = self._buffers.allocate_array(count * tokens, dim).reshape(count, tokens, dim)
+            return ()
+        values = self._buffers.allocate_batch(count, tokens, dim)
         metadata = bytearray(count * _METADATA_BYTES)
-        hit_count = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values.data, metadata)
+        hit_count = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values, metadata)
         values.setflags(write=False)
         load_metadata = partial(_build_features, digests, metadata, resolved.encoder, self._node)
-        if hit_count < count:
-            numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _METADATA_BYTES // WORD_BYTES]  # 0 marks a miss.
-            return {
-                digests[index]: DecodedFeatures(values[index], load_metadata, index)
-                for index in np.flatnonzero(numbers).tolist()
-            }
-        return dict(zip(digests, wrap_batch(values, load_metadata), strict=True))
+        found = wrap_batch(values, load_metadata)
+        if hit_count == count:
+            return found
+        numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _METADATA_BYTES // WORD_BYTES]  # 0 marks a miss.
+        return [features if number else None for features, number in zip(found, numbers.tolist(), strict=True)]
 
     def _get_slow(
         self, digest: bytes, packed: bytes, options: RequestOptions, resolved: _ResolvedEncoder

@@ -19,6 +19,7 @@ from weakref import WeakSet
 import msgspec
 from yarl import URL
 
+from ...common import system
 from ...common.discovery.interfaces import get_local_addresses
 from ...common.network.base import Address
 from ...common.network.link import Link, dial
@@ -118,6 +119,7 @@ class BlockingConnection:
         self._timeout_s = timeout_s
         self._socket = sockets.connect_blocking(address, check_interval_s(timeout_s))
         try:
+            self._wait_readable = system.make_read_waiter(self._socket, check_interval_s(timeout_s))
             self._connection = Connection(
                 _build_hello(endpoint, sockets.id),
                 time.monotonic(),
@@ -193,6 +195,8 @@ class BlockingConnection:
 
     def _read(self, buffer: memoryview) -> int:
         """Read into `buffer` and return the byte count, which is 0 if nothing arrived within the check interval."""
+        if self._wait_readable is not None and not self._wait_readable():
+            return 0
         try:
             count = self._socket.recv_into(buffer)
         except (TimeoutError, BlockingIOError):  # The kernel's own timeout raises the latter.

@@ -55,7 +55,7 @@ class IsolationDetector:
 
     def is_isolated(self, now: float) -> bool:
         """Return whether no member is reachable and several became unresponsive at the same time."""
-        if now - self._last_message_at <= CONTACT_TIMEOUT_S:
+        if now - self._last_message_at <= CONTACT_TIMEOUT_S or self._membership.known_count < UNRESPONSIVE_MIN:
             return False
         members = self._membership.all()
         self._refused_boots = {peer.id: peer.boot for peer in members if self._refused_boots.get(peer.id) == peer.boot}

@@ -138,6 +138,11 @@ class Membership:
 
     # Queries
 
+    @property
+    def known_count(self) -> int:
+        """The number of members that `all` returns."""
+        return len(self._members)
+
     def all(self) -> list[Member]:
         """Return all other members sorted by ID, including those that died or left within the last hour."""
         return [self._members[node] for node in sorted(self._members)]

@@ -113,7 +113,7 @@ class ClientHandler:
             self._cache_request(request, encoder)
             response = self._read_memory(client, host, request.digest + encoder.digest, request)
             if response is None and is_admitted:
-                response = self._read_without_waiting(host, FeatureKey(request.digest, encoder), request)
+                response = self._read_without_waiting(host, request.digest + encoder.digest, encoder, request)
         return response if isinstance(request, messages.ClientLookup) else response or MISSING
 
     def try_fast_path(self, protocol: PeerProtocol, frame: bytes) -> Sequence[Buffer]:
@@ -134,10 +134,12 @@ class ClientHandler:
             return _serialize(stream, _FOUND, (payload.buffer,), size, _FOUND_HEAD)
         if not self._is_admitted(protocol):
             return ()
-        response = self._read_without_waiting(host, FeatureKey(digest, encoder), request)
+        response = self._read_without_waiting(host, key, encoder, request)
         if response is None:
             self._passed_on = digest
             return ()
+        if response is MISSING:
+            return (_MISSING_FRAME[:STREAM_AT] + frame[STREAM_AT:STREAM_END] + _MISSING_FRAME[STREAM_END:],)
         return _serialize(stream, *response, messages.encode(response.message))
 
     def _read_memory(self, client: Hello, host: str, key: bytes, request: messages.ClientGet) -> PeerResponse | None:
@@ -153,20 +155,23 @@ class ClientHandler:
         payload = None if type(request) is messages.ClientLookup and request.locate else self._memory.peek(key)
         return payload if payload is not None and payload.fidelity >= request.min_fidelity else None
 
-    def _read_without_waiting(self, host: str, key: FeatureKey, request: messages.ClientGet) -> PeerResponse | None:
+    def _read_without_waiting(
+        self, host: str, packed: bytes, encoder: EncoderIdentity, request: messages.ClientGet
+    ) -> PeerResponse | None:
         """Return a local entry's location, a disk hit in the page cache or a certain miss. Otherwise return None."""
         if not isinstance(request, messages.ClientLookup):
             return None
-        if request.encoder and self._lookup.is_certain_miss(key.packed):  # Without a name, unnamed features may match.
+        if request.encoder and self._lookup.is_certain_miss(packed):  # Without a name, unnamed features may match.
             if not request.locate:
-                self._memory.record_misses((key.packed,), host)
+                self._memory.record_misses((packed,), host)
             return MISSING
         if request.locate:
-            place = self._lookup.locate_locally(key.packed)
-            return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(key.encoder)))
+            place = self._lookup.locate_locally(packed)
+            return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(encoder)))
+        key = FeatureKey(packed[:DIGEST_BYTES], encoder)
         if (found := self._lookup.get_from_disk_nowait(key, request.min_fidelity, host)) is None:
             return None
-        self._memory.log_requests((key.packed,))
+        self._memory.log_requests((packed,))
         return build_located_response(found)
 
     async def _respond_later(
@@ -293,6 +298,9 @@ def _serialize(stream: int, message: messages.Message, blob: Sequence[Any], size
     head_bytes = len(head)
     head = HEADER.pack(head_bytes + size, message.kind, PLAIN, head_bytes, stream, size) + head
     return (b"".join((head, *blob)),) if size <= SHORT_BYTES_MAX else (head, memoryview(blob[0]))
+
+
+_MISSING_FRAME = b"".join(_serialize(0, *MISSING, messages.encode(MISSING.message)))
 
 
 def _frame_template(frame: bytes) -> bytes:

@@ -1,6 +1,7 @@
 """Tests for the fallbacks of platform calls."""
 
 import os
+import socket
 import sys
 from pathlib import Path
 
@@ -26,3 +27,17 @@ def test_temporary_path_is_private_and_removed(platform, monkeypatch):
         assert Path(path).read_bytes() == b"content"
         assert Path(path).parent.stat().st_mode & 0o077 == 0
     assert not os.path.exists(path)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems read directly")
+def test_read_waiter_reports_data_and_a_closed_peer_but_not_silence():
+    ours, theirs = socket.socketpair()
+    with ours, theirs, socket.socket() as tcp:
+        wait = system.make_read_waiter(ours, 0.001)
+        assert not wait()
+        theirs.send(b"x")
+        assert wait()
+        assert ours.recv(1) == b"x"
+        theirs.close()
+        assert wait()
+        assert system.make_read_waiter(tcp, 1) is None

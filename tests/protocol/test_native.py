@@ -248,7 +248,9 @@ def test_corrupt_index_causes_no_out_of_bounds_read(seed: int, entries_at: int) 
         if at + 16 <= len(memory):
             memory[at + 8 : at + 16] = np.frombuffer(key, np.uint64)
     page, out, facts = np.zeros(1024, np.uint64), np.zeros((2, 3), np.float32), bytearray(64)
-    assert native.read_shared(memory, page, key, -1.0, 2, 3, out, facts) in (0, 1)
+    assert native.read_shared(memory, page, key, -1.0, 2, 3, out, facts) <= native.has_shared(memory, key)
+    out, facts = np.zeros((16, 2, 3), np.float32), bytearray(16 * 64)  # A batch also prefetches.
+    assert native.read_shared(memory, page, 16 * key, -1.0, 2, 3, out, facts) in (0, 16)
 
 
 def test_release_store_publishes_earlier_writes() -> None:

@@ -120,14 +120,14 @@ def test_batch_read(node: Node, way: str) -> None:
     assert node.get(0) is not None
     assert all(
         np.array_equal(found.array, one.array()) and found.key == one.key
-        for found, one in zip(node.program.get_many(images, ASK).values(), kept, strict=True)
+        for found, one in zip(node.program.get_many(images, ASK), kept, strict=True)
     )
     node.shared.heartbeat()
     together = node.program.get_many_native(images, ASK)
     if way == "Python":
-        assert together == {}
+        assert not together
         return
-    assert list(together) == images
+    together = dict(zip(images, together, strict=True))
     assert all(np.array_equal(together[name].array, one.array()) for name, one in zip(images, kept, strict=True))
     assert (together[images[3]].key, together[images[3]].codec) == (kept[3].key, "int8")
     with pytest.raises(AttributeError, match="no attribute 'colour'"):
@@ -135,14 +135,14 @@ def test_batch_read(node: Node, way: str) -> None:
     node.store.remove(kept[3].key.packed)
     node.put(4, (5, 64))  # of another shape than the others
     uses = node.recent_accesses()
-    some = node.program.get_many_native(images, ASK)
+    some = {name: hit for name, hit in zip(images, node.program.get_many_native(images, ASK), strict=True) if hit}
     assert list(some) == images[:3] + images[5:]
     assert all(np.array_equal(found.array, kept[images.index(name)].array()) for name, found in some.items())
     assert some[images[7]].key == kept[7].key
     assert node.recent_accesses() == uses + 18
-    assert node.program.get_many(images, ASK).keys() == {*images} - {images[3]}
+    assert [index for index, hit in enumerate(node.program.get_many(images, ASK)) if hit is None] == [3]
     for wrong in ([images[0][:-1]], []):
-        assert node.program.get_many_native(wrong, ASK) == {}
+        assert not node.program.get_many_native(wrong, ASK)
 
 
 def test_entry_must_match_the_request_options(node: Node) -> None:
