@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -72,8 +73,10 @@ def _local_rows(stores: list[Store], tokens: int) -> Iterator[Sequence[str]]:
     def batches(keys: list[str]) -> list[list[str]]:
         return [keys[start : start + BATCH] for start in range(0, len(keys), BATCH)]
 
+    _touch_free_memory()
     yield _measure("Put", tokens, stores, lambda store, key: store.put(key, array), keys)
     items = [dict.fromkeys(batch, array) for batch in batches(_keys("bulk", tokens))]
+    _touch_free_memory()
     yield _measure(f"{BATCH} puts", tokens, stores, lambda store, batch: store.put_many(batch), items)
     assert all(len(store.get_many(keys)) == len(keys) for store in stores)
     yield _measure("Memory hit", tokens, stores, lambda store, key: store.get(key), keys)
@@ -84,6 +87,11 @@ def _local_rows(stores: list[Store], tokens: int) -> Iterator[Sequence[str]]:
         yield _measure("Miss", tokens, stores, lambda store, key: store.get(key), absent)
         yield _measure("`has`, present", tokens, stores, lambda store, key: store.has(key), keys)
         yield _measure("`has`, absent", tokens, stores, lambda store, key: store.has(key), absent)
+
+
+def _touch_free_memory() -> None:
+    """Make a hypervisor back the pages that puts will need. Its faults would penalize whoever stores more bytes."""
+    np.ones(min(4 << 30, os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2), np.uint8)
 
 
 def _disk_row(rivals: list[Store], tokens: int) -> Sequence[str]:
