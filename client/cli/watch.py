@@ -29,7 +29,10 @@ from .watch_status import StatusLine, Tally, message_prefix
 
 if TYPE_CHECKING:
     from ..client import Client
+    from ..video.reuse import ReuseStats
     from ..video.watch import Frame, Watch
+
+NOISY_FRAMES_MIN = 30
 
 _log = logging.getLogger(__name__)
 
@@ -127,6 +130,7 @@ class _Watcher:
     def __init__(self, cache: Client, camera: CameraConfig, *, is_service: bool) -> None:
         self._cache, self._camera, self._is_service = cache, camera, is_service
         self.tally = Tally(f"{camera.name}: " if is_service else "")
+        self._may_report_noise = camera.settings.promise < 1  # Otherwise, the user has turned reuse off.
 
     def open(self) -> Watch:
         return self._cache.watch(self._camera.source, name=self._camera.name, **asdict(self._camera.settings))
@@ -155,6 +159,7 @@ class _Watcher:
                             _log.warning("%s: receiving frames", frames.name)
                         if not self.tally.counts:
                             self._report_crop(frames, frame)
+                        self._report_noise(frames.stats)
                         backoff_s, outage = BACKOFF_INITIAL_S, ""
                         yield frame
                 return
@@ -175,6 +180,17 @@ class _Watcher:
                 100 * fraction,
                 *size,
                 "Set whole_frame = true" if self._is_service else "Use --whole-frame",
+            )
+
+    def _report_noise(self, stats: ReuseStats) -> None:
+        """Tell the user once if noise, rather than activity, is what keeps frames from being reused."""
+        if self._may_report_noise and stats.noisy >= NOISY_FRAMES_MIN and stats.noisy > stats.reused:
+            self._may_report_noise = False
+            _log.warning(
+                "few frames are reused, because noise alone takes their features below the promise of %g. "
+                "A lower %s saves more, and local changes still force an encode.",
+                self._camera.settings.promise,
+                "promise" if self._is_service else "--promise",
             )
 
 

@@ -81,6 +81,8 @@ class ReuseStats:
     """The number of checks in which the cosine similarity was below the promise."""
     limit: float
     """The current distance threshold for reuse, at most 1."""
+    noisy: int = 0
+    """The number of encoded frames that looked unchanged, but whose features differed more than the promise allows."""
 
     @property
     def broken_share_max(self) -> float:
@@ -123,12 +125,14 @@ class AdaptiveThreshold:
         self._is_scene_new = False
         self._since_check, self._check_after = 0, 1
         self._has_adopted = False
-        self._frames = self._reused = self._checks = self._broken = 0
+        self._frames = self._reused = self._checks = self._broken = self._noisy = 0
 
     @property
     def stats(self) -> ReuseStats:
         """The counts of frames, reuses and spot checks so far."""
-        return ReuseStats(self._frames, self._reused, self._checks, self._broken, max(self._threshold, 0.0))
+        return ReuseStats(
+            self._frames, self._reused, self._checks, self._broken, max(self._threshold, 0.0), self._noisy
+        )
 
     @property
     def distance(self) -> float:
@@ -173,6 +177,7 @@ class AdaptiveThreshold:
         losses = np.fmin(1 - cosines, 2.0)  # NaN counts as the worst case.
         is_broken = losses > 1 - self.promise + _ROUNDING
         nearest = int(distances.argmin())
+        self._noisy += bool(is_broken[nearest])
         self._violations.append(float(distances[is_broken].min(initial=math.inf)))
         if distances[nearest] > 0:
             self._samples.append((float(distances[nearest]), max(float(losses[nearest]), _ROUNDING)))

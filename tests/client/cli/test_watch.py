@@ -10,9 +10,11 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
 import pytest
 from edgecache.client.cli.json_lines import JsonLinesWriter
 
+from tests.bench.scenes import expose
 from tests.client.video.films import CORRIDOR, film
 from tests.client.video.web_camera import REFUSING
 
@@ -39,6 +41,15 @@ async def test_video_produces_json_lines(run: Run, tmp_path: Path) -> None:
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
     assert len(printed.splitlines()) == 20
     assert "20 frames: " in errors
+
+
+async def test_noise_that_prevents_reuse_is_reported_once(run: Run, tmp_path: Path) -> None:
+    frames = expose(CORRIDOR, 50, np.random.default_rng(1))
+    path = film(tmp_path / "noisy.mkv", frames, codec="ffv1", pixels="bgr0")
+    _, printed, errors = await run("watch", path, "--fps", 10, "--promise", 0.99)
+    assert printed.startswith("50 frames: 0 reused")
+    assert errors.count("noise alone takes their features below the promise of 0.99. A lower --promise") == 1
+    assert (await run("watch", path, "--fps", 10, "--promise", 1))[2] == ""
 
 
 @pytest.mark.parametrize(
