@@ -31,14 +31,28 @@ _ONE_GROUP = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}", re.ASCII)
 _GROUPED = re.compile(r"[+-]?\d{1,3}(?:[.,]\d{3})+", re.ASCII)
 _BLANK_IN_NUMBER = re.compile(r"(?<=\d)[ \u00a0\u2009\u202f'’](?=\d{3}(?!\d))")
 _EXPONENT = re.compile(r"[+-]?\d+(?:[.,](\d*))?[eE]\+?(\d+)", re.ASCII)
-# Unambiguous date formats other than ISO 8601: 18/Dec/2026 (access logs), 2026/12/18 and 18.12.2026.
-_SERVER_DATE = re.compile(r"(\d\d)/([A-Z][a-z]{2})/(\d{4}):([\d:]{8}) ?([+-]\d{4})", re.ASCII)
-_YEAR_FIRST = re.compile(r"(\d{4})/(\d\d)/(\d\d)(?!\d)", re.ASCII)
-_DAY_FIRST = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4}),? +(\d{1,2})(?=:)", re.ASCII)
+_MONTHS = (
+    *("january", "february", "march", "april", "may", "june"),
+    *("july", "august", "september", "october", "november", "december"),
+)
+_MONTH_NUMBERS = {name[:letters]: number for number, name in enumerate(_MONTHS, 1) for letters in (3, 4, None)}
+# Unambiguous date formats other than ISO 8601, each with an optional weekday.
+_CLEAR_DATES = tuple(
+    re.compile(
+        rf"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?{date}(?:,? +(?:@ |at )?|[:T])(?P<hour>\d\d?)(?P<rest>:.*)",
+        re.ASCII | re.IGNORECASE,
+    )
+    for date in (
+        r"(?P<day>\d\d?)[ /-](?P<month>[a-z]+)\.?[ /-](?P<year>\d{4})",  # 18/Dec/2026, as in access logs
+        r"(?P<month>[a-z]+)\.? (?P<day>\d\d?),? (?P<year>\d{4})",  # Dec 18, 2026
+        r"(?P<year>\d{4})[/.-](?P<month>\d\d?)[/.-](?P<day>\d\d?)",  # 2026/12/18
+        r"(?P<day>\d\d?)\.(?P<month>\d\d?)\.(?P<year>\d{4})",  # 18.12.2026
+    )
+)
+_ZONE = re.compile(r" ?(?:(?:UTC|GMT)?([+-][\d:]+)|UTC|GMT)$", re.ASCII)
 # 12/18/2026 or 18-12-2026. The order of day and month depends on the region.
 _REGIONAL_DATE = re.compile(r"\s*(\d{1,2})[/-](\d{1,2})[/-](\d{4}),? +(\d{1,2})(?=:)", re.ASCII)
 _TWELVE_HOUR = re.compile(r"(?<=[T ])(0?[1-9]|1[0-2])(:[\d:.,]+)\s?([AP])M\b", re.IGNORECASE)
-_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _DATE_WITH_SECONDS = re.compile(r"\d{4}-?\d\d-?\d\d[T ]\d\d:?\d\d:?\d\d", re.ASCII)
 
 
@@ -229,11 +243,11 @@ def _to_24_hours(match: re.Match[str]) -> str:
 
 def _to_iso_8601(text: str) -> str:
     """Rewrite a date in one of the other supported formats as ISO 8601. Return any other text unchanged."""
-    if (match := _SERVER_DATE.fullmatch(text)) is not None and match[2] in _MONTHS:
-        return f"{match[3]}-{_MONTHS.index(match[2]) + 1:02}-{match[1]}T{match[4]}{match[5]}"
-    if (match := _DAY_FIRST.match(text)) is not None:
-        return f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}T{match[4]:0>2}{text[match.end() :]}"
-    return _YEAR_FIRST.sub(r"\1-\2-\3", text)
+    if (match := next(filter(None, (pattern.fullmatch(text) for pattern in _CLEAR_DATES)), None)) is None:
+        return text
+    month = _MONTH_NUMBERS.get(match["month"].lower(), match["month"])
+    rest = _ZONE.sub(lambda zone: zone[1] or "Z", match["rest"])
+    return f"{match['year']}-{month:0>2}-{match['day']:0>2}T{match['hour']:0>2}{rest}"
 
 
 def is_time(text: str) -> bool:
