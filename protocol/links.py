@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from . import payload as payloads
-from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey
+from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey, is_digest, parse_digest
 
 if TYPE_CHECKING:
     from .payload import Payload
@@ -37,6 +37,12 @@ def thumbnail_identity(encoder: EncoderIdentity) -> EncoderIdentity:
 def label_encoder(encoder_digest: bytes) -> EncoderIdentity:
     """Return the pseudo-encoder under which the labels of an encoder's images are stored."""
     return EncoderIdentity.declared(LABEL_ENCODER_PREFIX + encoder_digest.hex(), "1")
+
+
+def labeled_encoder(encoder: EncoderIdentity) -> bytes | None:
+    """Return the digest of the encoder whose labels `encoder` stores, or None if it is not a `label_encoder`."""
+    digits = encoder.name.removeprefix(LABEL_ENCODER_PREFIX)
+    return parse_digest(digits) if digits != encoder.name and is_digest(digits) else None
 
 
 def with_derived(encoder: EncoderIdentity) -> tuple[EncoderIdentity, ...]:
@@ -70,5 +76,5 @@ def link_target(payload: Payload, min_similarity: float) -> bytes | None:
     if values.shape != (1, DIGEST_BYTES + 1) or not values[0, -1] >= min_similarity - _ROUNDING:
         return None
     digest = values[0, :-1]
-    is_digest = bool(((digest >= 0) & (digest <= 255) & (digest == np.floor(digest))).all())
-    return bytes(digest.astype(np.uint8)) if is_digest else None
+    is_valid = bool(((digest >= 0) & (digest <= 255) & (digest == np.floor(digest))).all())
+    return bytes(digest.astype(np.uint8)) if is_valid else None

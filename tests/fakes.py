@@ -178,6 +178,7 @@ class FakeTier:
         self.withdrawn: list[bytes] = []
         self.touched: list[bytes] = []
         self.last_error: str | None = None
+        self.reprieve: Callable[[bytes], bool] = lambda key: False
         self.on_drop: Callable[[bytes], None] | None = None
         self.evictions = 0
         self.written_bytes = 0

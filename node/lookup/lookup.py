@@ -40,6 +40,7 @@ from .cluster_similarity import ClusterSimilarity
 from .conversion_fallback import ConversionFallback
 from .coordinator import Persistence, WriteCoordinator
 from .inconclusive import LISTED_NODES_MAX, RETRY_S, ConcurrentWrite, InconclusiveMiss, retry_until_deadline
+from .label_retention import LabelRetention
 from .label_store import LabelStore
 from .memory_reader import MemoryReader
 from .prefetch_feed import PrefetchFeed
@@ -165,6 +166,10 @@ class Lookup:
             stats=stats,
         )
         self.labels = LabelStore(self.fetch, coordinator, validity)
+        retention = LabelRetention(
+            self._versions.registry.get, lambda key: key in store or bool(selector.peers.reported_holders(key))
+        )
+        store.set_reprieve(retention.reprieve)
         self.find_similar = ClusterSimilarity(self.similarity, selector, self.labels).search
         self.get_many = batch.get
         self.put, self.delete = coordinator.put, coordinator.delete

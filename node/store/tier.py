@@ -170,6 +170,9 @@ class DiskTier(Tier, Protocol):
     def label_of(self, key: bytes) -> Label | None:
         """Return the label of an entry without any I/O, or None if there is no such entry."""
 
+    reprieve: Callable[[bytes], bool]
+    """Called with the key of each eviction victim. If it returns True, the entry is queued again."""
+
     on_drop: Callable[[bytes], None] | None
     """Called with the key of each entry that is evicted or lost. It may also be called once a `remove` is applied."""
 

@@ -136,6 +136,12 @@ class TieredStore:
         if self.disk is not None:
             self.disk.tier.on_drop = listener
 
+    def set_reprieve(self, reprieve: Callable[[bytes], bool]) -> None:
+        """Ask `reprieve` before evicting a key's last local copy. It must not keep every victim."""
+        self.memory.reprieve = lambda key: not self.is_on_disk(key) and reprieve(key)
+        if self.disk is not None:
+            self.disk.tier.reprieve = reprieve
+
     @property
     def is_disk_readable(self) -> bool:
         """Whether lookups may use the disk. While its contents may be stale, it only accepts writes."""

@@ -150,6 +150,9 @@ class EncoderRegistry:
         """Return all identities, including retired ones, whose retirement must also be gossiped."""
         return sorted(self._known.values(), key=lambda known: (known.name, known.version, known.fingerprint))
 
+    def get(self, digest: bytes) -> EncoderIdentity | None:
+        return self._known.get(digest)
+
     def has_name(self, name: str) -> bool:
         """Return whether an encoder named `name` is known."""
         return any(known.name == name for known in self.known())

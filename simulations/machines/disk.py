@@ -96,6 +96,7 @@ class ModeledDisk:
         self.index_bytes = 0
         self.written_bytes = 0
         self.last_error: str | None = None
+        self.reprieve: Callable[[bytes], bool] = lambda key: False  # Unused, because no workload has labels.
         self.on_drop: Callable[[bytes], None] | None = None
         self._payloads = PayloadTable(bodies)
         self._device = device

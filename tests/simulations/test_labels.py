@@ -2,14 +2,20 @@
 
 import asyncio
 
+import numpy as np
 import pytest
 from edgecache.common.objectstore.names import feature_name
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.lookup.label_retention import REPRIEVES_MAX, REPRIEVES_PER_EVICTION, LabelRetention
 from edgecache.node.lookup.results import LookupScope
+from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.protocol import messages
-from edgecache.protocol.keys import FeatureKey
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import FeatureKey, OpenKey, digest_of
 from edgecache.protocol.label_records import record_key
 from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.protocol.links import label_encoder, with_derived
+from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -49,6 +55,38 @@ async def test_labels_survive_a_full_restart_and_the_loss_of_their_writer():
         for node in cluster.nodes[:3]:
             assert await find(node, LabelQuery(LABEL.camera)) == {2: [LABEL]}
             assert await find(node) == {1: [], 2: [LABEL]}
+
+
+@pytest.mark.parametrize(("size", "has_disk"), [(1, False), (3, False), (1, True)])
+@in_virtual_time
+async def test_labels_outlast_their_features_in_a_full_cache(size, has_disk):
+    options = {"copies": 1, "memory": lambda index: MemoryStore(1 << 20, LRU())}
+    cluster = (
+        create_fleet(size, **options).cluster if has_disk else Cluster(size, encoder=lambda index: None, **options)
+    )
+    rng, keys = np.random.default_rng(1), [OpenKey(digest_of(b"%d" % number), MINE) for number in range(300)]
+    async with cluster:
+        node = cluster.nodes[0]
+        for count, key in enumerate(keys):
+            for encoder in MINE, label_encoder(MINE.digest):
+                await node.announce_encoder(encoder)
+            features = payloads.encode(rng.standard_normal((15_000, 3), np.float32), key)
+            await node.lookup.labels.add((await node.lookup.put(features)).payload, LABEL)
+            for holder in cluster.nodes:
+                holder.store.get(keys[count % 3].packed)  # These features stay hot, but their labels do not.
+            await asyncio.sleep(1)
+        held = [key for key in keys if any(key.packed in holder.store for holder in cluster.nodes)]
+        assert held[:3] == keys[:3]
+        assert len(held) < len(keys) / 3
+        labels = await node.lookup.labels.get_many([key.digest for key in held], MINE, LookupScope.CLUSTER, 10)
+        assert list(labels.values()) == [[LABEL]] * len(held)
+
+
+def test_eviction_proceeds_when_every_victim_is_a_needed_label():
+    retention = LabelRetention(lambda digest: label_encoder(MINE.digest), lambda key: True)
+    kept = [retention.reprieve(bytes(64)) for _ in range(10 * REPRIEVES_MAX)]
+    assert all(kept[:REPRIEVES_MAX])
+    assert kept[-100:].count(False) == 100 // (REPRIEVES_PER_EVICTION + 1)
 
 
 @pytest.mark.parametrize("how", ["image", "key", "clear", "invalidate", "expire", "race"])

@@ -98,6 +98,7 @@ class DiskStore:
         accesses_max = history_bytes // (2 * ACCESS_BYTES_MAX)
         self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
         self._index = DiskIndex(self._limits._replace(entries_max=0))  # A placeholder until the disk has been read.
+        self.reprieve: Callable[[bytes], bool] = lambda key: False
         self.on_drop: Callable[[bytes], None] | None = None
         """Called with each key that is evicted or lost, and once a queued delete is applied."""
         self._counts: Counter[bytes] = Counter()  # Entries by encoder digest, taking queued writes into account.
@@ -158,6 +159,7 @@ class DiskStore:
         )  # fmt: skip
         self._files, self.last_error = files, None
         self._index.on_drop, self._counts = self._on_index_drop, self._index.entries.counts.copy()
+        self._index.reprieve = lambda key: self.reprieve(key)
         _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
 
     # Queries that need no I/O

@@ -84,7 +84,7 @@ class EvictionQueues:
         self._sizes[self._flags[row] >> _QUEUE_SHIFT] -= self._size_at(row)
         self._length -= 1
 
-    def try_evict(self) -> int:
+    def try_evict(self, reprieve: Callable[[bytes], bool] = lambda key: False) -> int:
         """Remove and return the next victim, or return 0 after `STEPS_MAX` reinsertions. There must be an entry."""
         sparse_rows = min(ROWS_PER_GHOST * GHOST_SHARE * self._length, SPARSE_GHOST_ROWS_MAX)
         self._ghosts.reserve(max(sparse_rows, self._length))
@@ -93,13 +93,12 @@ class EvictionQueues:
             row = self._newer[self._sentinels[queue]]
             hits = self._flags[row] & FREQUENCY_MAX
             self.remove(row)
-            if queue == _SMALL and hits < PROMOTION_HITS:
-                self._ghost_since[self._ghosts.put(xxh3_64_intdigest(self._key_at(row)))] = self._ghost_clock
-                self._ghost_clock += self._size_at(row)
+            if hits < (PROMOTION_HITS if queue == _SMALL else 1) and not reprieve(key := self._key_at(row)):
+                if queue == _SMALL:
+                    self._ghost_since[self._ghosts.put(xxh3_64_intdigest(key))] = self._ghost_clock
+                    self._ghost_clock += self._size_at(row)
                 return row
-            if not hits:
-                return row
-            self._push(_MAIN, row, hits - 1 if queue == _MAIN else 0)
+            self._push(_MAIN, row, max(hits - 1, 0) if queue == _MAIN else 0)
         return 0
 
     def check(self, rows: list[int]) -> None:

@@ -44,6 +44,8 @@ class DiskIndex:
         self.evictions = 0
         self.on_drop: Callable[[bytes], None] | None = None
         """Called with each key that is evicted or dropped."""
+        self.reprieve: Callable[[bytes], bool] = lambda key: False
+        """Called with the key of each eviction victim. If it returns True, the entry moves to the main queue."""
         self.to_erase: list[SlotLocation] = []
         """Free slots whose headers must still be wiped."""
         self.to_zero: dict[SlotLocation, None] = {}
@@ -153,7 +155,7 @@ class DiskIndex:
         """Do a bounded amount of eviction work, which usually frees one entry. Returns False if the index is empty."""
         if not len(self.entries):
             return False
-        if row := self._queues.try_evict():
+        if row := self._queues.try_evict(self.reprieve):
             self._remove_entry(self.entries.key_at(row), row)
             self.evictions += 1
         return True

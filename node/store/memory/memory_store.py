@@ -89,6 +89,8 @@ class MemoryStore:
         """Removal counts by reason: `capacity`, or the reason passed to `resize` or `remove`."""
         self.on_evict: Callable[[Payload], None] | None = None
         """Called with each evicted payload."""
+        self.reprieve: Callable[[bytes], bool] = lambda key: False
+        """Called with the key of each eviction victim. If it returns True, the policy admits the entry again."""
         self.on_change: Callable[[bytes], None] | None = None
         """Called with each key after it is added or removed."""
         self.hidden_by: list[Callable[[bytes, Label], bool]] = []
@@ -366,7 +368,10 @@ class MemoryStore:
     def _evict(self, reason: str) -> None:
         """Evict the policy's next victim, count it under `reason` and pass it to `on_evict`."""
         self.accesses.flush()
-        evicted = self._drop(self._policy.evict())
+        while self.reprieve(key := self._policy.evict()):
+            self._policy.admit(key, self._allocator.footprint(self._payloads[key]) + self._allocator.entry_bytes)
+            self._policy.hit(key)  # A policy may pick a new entry as its next victim.
+        evicted = self._drop(key)
         self.evicted[reason] += 1
         if self.on_evict is not None:
             self.on_evict(evicted)
