@@ -3,7 +3,7 @@
     python -m tests.bench.capacity 10000 100000 1000000
 
 The embeddings are seeded random vectors of shape (1, 768), so each read can be verified. Search recall on real features
-is measured by `tests.bench.similar`. The disk is in the page cache. A million entries need 1.3 GB in the temporary
+is measured by `tests.bench.similar`. The page cache is not dropped. A million entries need 1.3 GB in the temporary
 directory.
 
 Each result goes to stderr as soon as it is known, and the table to stdout at the end, even after a failure or Ctrl-C.

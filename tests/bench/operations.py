@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import tempfile
 import time
@@ -52,6 +53,7 @@ class Store:
 
 def compare(directory: Path = images.BUNDLED) -> list[Table]:
     """Measure every operation, with the contenders taking turns in short bursts."""
+    _retain_freed_memory()
     photo = min(directory.glob("*.jpg"), key=lambda path: path.stat().st_size)
     with tempfile.TemporaryDirectory() as folder, _rivals(folder) as rivals:
         with servers.node("--disk", "1GiB") as node, _connect(node) as ours:
@@ -92,6 +94,13 @@ def _local_rows(stores: list[Store], tokens: int) -> Iterator[Sequence[str]]:
 def _touch_free_memory() -> None:
     """Make a hypervisor back the pages that puts will need. Its faults would penalize whoever stores more bytes."""
     np.ones(min(4 << 30, os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2), np.uint8)
+
+
+def _retain_freed_memory() -> None:
+    """Stop glibc from returning memory to the kernel, which can cost redis-py 400 page faults per large value."""
+    trim_threshold, mmap_threshold = -1, -3  # mallopt(3)
+    for option, nbytes in (trim_threshold, 1 << 30), (mmap_threshold, 32 << 20):
+        ctypes.CDLL(None).mallopt(option, nbytes)
 
 
 def _disk_row(rivals: list[Store], tokens: int) -> Sequence[str]:
