@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 import time
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from ..protocol.features import Features, Source
@@ -40,6 +40,7 @@ WRITE_BEHIND_MODEL_MAX_S = 0.05
 
 # The output of an unnamed function gets a random identity, so that two processes never share it by mistake.
 _ANONYMOUS_ENCODER = EncoderIdentity(UNNAMED, "0", secrets.token_bytes(DIGEST_BYTES))
+_declared_encoder = lru_cache(TRACKED_FUNCTIONS_MAX)(EncoderIdentity.declared)
 
 
 class ReadThroughEncoder:
@@ -127,7 +128,7 @@ class ReadThroughEncoder:
             if queue is None or not queue.offer(image.digest, request):
                 version = await self._try_store(request, executor) or version
         version = VERSION_USUAL if version is None else without_fingerprint(version)
-        return _wrap_output(tensor, note, FeatureKey(image.digest, EncoderIdentity.declared(options.encoder, version)))
+        return _wrap_output(tensor, note, FeatureKey(image.digest, _declared_encoder(options.encoder, version)))
 
     async def _try_store(self, request: PutRequest, executor: Executor) -> str | None:
         """Run a best-effort put. Return the encoder version that the node used, or None if the put failed."""

@@ -255,4 +255,6 @@ def _read_with_signature(path: str | os.PathLike[str]) -> tuple[bytes, tuple[int
         info = os.fstat(file.fileno())
         is_file = stat.S_ISREG(info.st_mode)
         signature = (info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns) if is_file else ()
-        return file.read(), signature
+        # Asking for one more byte finds the end without the three system calls that an unsized read adds.
+        data = file.read(info.st_size + 1) if is_file else b""
+        return data if is_file and len(data) == info.st_size else data + file.read(), signature
