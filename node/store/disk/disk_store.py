@@ -45,6 +45,7 @@ from .index import DiskIndex, IndexLimits
 from .queue import PutQueue
 from .records import HEADER_BYTES
 from .recovery import recover
+from .scrubber import Scrubber
 from .segments import SegmentFiles, Write, is_disk_full
 from .slots import SEGMENT_HEADER_BYTES, segment_bytes_for, slot_bytes_for
 
@@ -94,6 +95,7 @@ class DiskStore:
         self._now = now
         self._files: SegmentFiles | None = None
         self._allocator: SlotAllocator | None = None
+        self._scrubber: Scrubber | None = None
         history_bytes = capacity_bytes // HISTORY_SHARE
         accesses_max = history_bytes // (2 * ACCESS_BYTES_MAX)
         self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
@@ -157,6 +159,7 @@ class DiskStore:
             self._index, files, self._threads, self.stats,
             on_error=self._record_failure, on_deleted=lambda segment: self._dirty.pop(segment, None),
         )  # fmt: skip
+        self._scrubber = Scrubber(self._index, files, self._threads)
         self._files, self.last_error = files, None
         self._index.on_drop, self._counts = self._on_index_drop, self._index.entries.counts.copy()
         self._index.reprieve = lambda key: self.reprieve(key)
@@ -423,6 +426,8 @@ class DiskStore:
             written = self._queue.completed_number
             if self._has_slots_to_zero:
                 await self._zero_freed_slots()
+            elif self._scrubber is not None and self._can_scrub and not self._flush_waiters:
+                await self._scrubber.step()
             if self._dirty and (self._flush_waiters or self._is_closing or self._now() - self._synced_at >= SYNC_S):
                 await self._sync(written)
             elif not self._dirty:
@@ -459,6 +464,15 @@ class DiskStore:
         return bool(self._index.to_zero) and (self.last_error is None or self._is_full)
 
     @property
+    def _is_scrubbed(self) -> bool:
+        return self._scrubber is None or self._scrubber.is_done
+
+    @property
+    def _can_scrub(self) -> bool:
+        """Whether free slots remain to be checked. A shutdown leaves them to the next start."""
+        return not (self._is_scrubbed or self._is_closing) and self.last_error is None
+
+    @property
     def _is_backlogged(self) -> bool:
         """Whether the writer should run without pausing, and bulk operations should wait for it."""
         if len(self._queue) > BACKLOG_MAX or self._queue.nbytes >= BATCH_BYTES:
@@ -467,8 +481,8 @@ class DiskStore:
 
     @property
     def _has_work(self) -> bool:
-        """Whether anything remains to be written, zeroed or synced."""
-        return bool(self._dirty or self._has_writes or self._has_slots_to_zero)
+        """Whether anything remains to be written, zeroed, scrubbed or synced."""
+        return bool(self._dirty or self._has_writes or self._has_slots_to_zero or self._can_scrub)
 
     async def _wait_for_work(self) -> None:
         """Sleep until a batch is ready, a sync is due or requested, or a failed disk should be retried."""
@@ -506,6 +520,8 @@ class DiskStore:
             batch.append((key, entry))
             writes.append(Write(location, entry.sequence, key, put.data))
         reused = self._index.cancel_erasure(write.location for write in writes)
+        if not self._is_scrubbed:  # Any free slot may still contain data.
+            reused = {write.location for write in writes}
         erase, self._index.to_erase = self._index.to_erase, []
         self._dirty.update(
             dict.fromkeys(location.segment for location in (*(write.location for write in writes), *erase))

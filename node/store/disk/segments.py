@@ -221,6 +221,17 @@ class SegmentFiles:
             for at in reversed(range(0, nbytes, _ZERO_CHUNK_BYTES)):
                 self._write(file, [bytes(min(_ZERO_CHUNK_BYTES, nbytes - at))], segment.offset(run[0].slot) + at)
 
+    def find_nonzero(self, locations: Iterable[SlotLocation]) -> list[SlotLocation]:
+        """Return the slots that are not all zero, possibly with their neighbors. Raises OSError."""
+        found = []
+        for run in self._runs(locations):
+            segment, file = self._handles[run[0].segment]
+            start, end = segment.offset(run[0].slot), segment.offset(run[-1].slot + 1)
+            chunks = (file.read(min(_SCAN_CHUNK_BYTES, end - at), at) for at in range(start, end, _SCAN_CHUNK_BYTES))
+            if any(np.frombuffer(chunk, np.uint8).any() for chunk in chunks):
+                found += run
+        return found
+
     def _runs(self, locations: Iterable[SlotLocation]) -> Iterator[list[SlotLocation]]:
         """Group adjacent small slots. After each system call, this thread may wait milliseconds to regain the GIL."""
         run: list[SlotLocation] = []

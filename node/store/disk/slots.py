@@ -201,6 +201,13 @@ class SlotTable:
         is_used = np.frombuffer(self._segments[number].is_used, np.bool_)
         return [SlotLocation(number, slot) for slot in np.flatnonzero(is_used).tolist()]
 
+    def find_free(self, number: int, start: int, budget_bytes: int) -> list[SlotLocation]:
+        """Return about `budget_bytes` of a segment's free slots from `start` on, or none if it has been deleted."""
+        if (segment := self._segments.get(number)) is None:
+            return []
+        slots = start + np.flatnonzero(~np.frombuffer(segment.is_used, np.bool_)[start:])
+        return [SlotLocation(number, slot) for slot in slots[: budget_bytes // segment.layout.slot_bytes + 1].tolist()]
+
     def check(self) -> None:
         """Assert that the bookkeeping is consistent."""
         assert self.allocated_bytes == sum(segment.layout.nbytes for segment in self._segments.values())

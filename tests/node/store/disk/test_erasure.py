@@ -1,8 +1,10 @@
 """Freed slots are overwritten, however they were freed."""
 
+import asyncio
 import random
 
 import pytest
+from edgecache.node.store.disk.records import HEADER_BYTES
 from edgecache.node.store.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -47,3 +49,27 @@ async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_rest
     assert contains(contents, value)
     await (await open_store(directory)).close()
     assert not contains(contents, value)
+
+
+@pytest.mark.parametrize("nbytes", [700, 150_000, 3 * MIB])
+@pytest.mark.parametrize("is_reused", [False, True])
+@in_virtual_time
+async def test_slot_that_a_power_cut_left_half_zeroed_is_erased_after_a_restart(nbytes, is_reused):
+    directory, values = MemoryDirectory(), [data(number, nbytes) for number in range(3)]
+    store = await open_store(directory)
+    for number, value in enumerate(values):
+        store.put(key(number), value)
+    await store.close()
+    contents = [directory.open(name).content for name in directory.names()]
+    for content in contents:
+        if (at := content.find(values[1])) > 0:
+            content[at - HEADER_BYTES : at + 400] = bytes(HEADER_BYTES + 400)
+    assert contains(contents, values[1])
+    store = await open_store(directory)
+    if is_reused:
+        store.put(key(9), data(9, nbytes - 16))
+    await asyncio.sleep(5)
+    assert not contains(contents, values[1])
+    assert [await store.get(key(number)) for number in range(3)] == [values[0], None, values[2]]
+    store.check()
+    await store.close()
