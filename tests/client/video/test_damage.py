@@ -47,7 +47,7 @@ def rewrite(whole, position, edit):
             if data := edit(bytes(packet)) if number == position else bytes(packet):
                 copy = av.Packet(data)
                 copy.stream, copy.pts, copy.dts, copy.time_base = stream, packet.pts, packet.dts, packet.time_base
-                copy.is_keyframe = packet.is_keyframe
+                copy.is_keyframe, copy.duration = packet.is_keyframe, packet.duration
                 damaged.mux(copy)
     return path
 
