@@ -48,6 +48,6 @@ def wrap_batch(
 ) -> list[Features]:
     """Wrap each item of a (count, tokens, dim) array as `DecodedFeatures`."""
     batch: list[Any] = [*map(object.__new__, repeat(DecodedFeatures, len(arrays)))]
-    for index, features in enumerate(batch):  # This takes half the time of calling `__init__`.
+    for index, features in enumerate(batch):  # This avoids a Python call to `__init__` per item.
         features._array, features._load_metadata, features._index = arrays[index], load_metadata, index
     return batch

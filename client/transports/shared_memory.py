@@ -214,7 +214,7 @@ class SharedMemoryTransport:
         return copy.toreadonly()
 
     def get_many(self, digests: Sequence[bytes], options: RequestOptions) -> Sequence[Features | None]:
-        """Return what `get` would for each of `digests`."""
+        """Return a decoded copy of the features of each digest, in order, with None for each miss."""
         found = self.get_many_native(digests, options) or [None] * len(digests)
         if all(found):
             return found

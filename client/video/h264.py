@@ -20,7 +20,7 @@ class GapDetector:
     """Follows the frame numbers of one stream. It reports nothing while it cannot parse the stream's headers."""
 
     def __init__(self, extradata: bytes) -> None:
-        """`extradata` holds the container's parameter sets, as an `avcC` record or with start codes."""
+        """Create a detector from the container's parameter sets, in `avcC` or Annex B format."""
         self._number_bits = 0  # 0 if unknown, or if the stream allows gaps.
         self._expected: set[int] = set()
         self._length_bytes = 0
@@ -78,7 +78,7 @@ class _BitReader:
 
 
 def _parse_number_bits(fields: _BitReader) -> int:
-    """Return the width of `frame_num` from a sequence parameter set (section 7.3.2.1.1), or 0 if gaps mean nothing."""
+    """Parse the width of `frame_num` from an SPS (section 7.3.2.1.1). Return 0 if gaps cannot indicate a loss."""
     profile = fields.read(24) >> 16
     if fields.read_golomb():  # A stream with several parameter sets may have several widths.
         return 0

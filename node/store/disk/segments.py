@@ -222,7 +222,7 @@ class SegmentFiles:
                 self._write(file, [bytes(min(_ZERO_CHUNK_BYTES, nbytes - at))], segment.offset(run[0].slot) + at)
 
     def find_nonzero(self, locations: Iterable[SlotLocation]) -> list[SlotLocation]:
-        """Return the slots that are not all zero, possibly with their neighbors. Raises OSError."""
+        """Return each run of adjacent `locations` that contains a nonzero byte. Raises `OSError` on failure."""
         found = []
         for run in self._runs(locations):
             segment, file = self._handles[run[0].segment]

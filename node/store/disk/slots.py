@@ -202,7 +202,7 @@ class SlotTable:
         return [SlotLocation(number, slot) for slot in np.flatnonzero(is_used).tolist()]
 
     def find_free(self, number: int, start: int, budget_bytes: int) -> list[SlotLocation]:
-        """Return about `budget_bytes` of a segment's free slots from `start` on, or none if it has been deleted."""
+        """Return a segment's free slots from `start` on, totaling about `budget_bytes`. A deleted segment has none."""
         if (segment := self._segments.get(number)) is None:
             return []
         slots = start + np.flatnonzero(~np.frombuffer(segment.is_used, np.bool_)[start:])
