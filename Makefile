@@ -84,7 +84,7 @@ soak: $(VENV)/ready  ## run the slow fault-injection tests (SEEDS=N)
 	$(BIN)/python -m pytest -m soak $(ARGS)
 
 soak-memory: $(VENV)/ready  ## check two loaded nodes for memory and descriptor leaks (MINUTES=60)
-	$(BIN)/python -m tests.bench.mixed_load --minutes $(MINUTES) $(ARGS)
+	$(BIN)/python -m benchmarks.mixed_load --minutes $(MINUTES) $(ARGS)
 
 $(VENV)/vllm/ready: tests/system/vllm_environment.sh
 	rm -rf $(VENV)/vllm
@@ -105,14 +105,14 @@ format: $(VENV)/ready  ## format the code and sort imports
 	$(BIN)/ruff check --fix .
 
 bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md
-	$(BIN)/python -m tests.bench.miss
-	$(BIN)/python -m tests.bench $(ARGS)
+	$(BIN)/python -m benchmarks.miss
+	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-restart: $(VENV)/ready  ## measure the hit ratio across a restart (ARGS=--kill uses SIGKILL)
-	$(BIN)/python -m tests.bench.restart $(ARGS)
+	$(BIN)/python -m benchmarks.restart $(ARGS)
 
 agreement: $(VENV)/ready  ## compare the simulator with five real nodes
-	$(BIN)/python -m tests.bench.agreement $(ARGS)
+	$(BIN)/python -m benchmarks.agreement $(ARGS)
 
 clean:  ## remove .venv and build artifacts
 	rm -rf $(VENV) build dist *.egg-info protocol/*.so encoder/native/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -12,7 +12,7 @@ from edgecache.compat import parse_toml
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").glob("*.md"))]
-NAMED = re.compile(r"`((?:client|common|docs|encoder|node|protocol|simulations|tests)/[\w./-]*)`")
+NAMED = re.compile(r"`((?:benchmarks|client|common|docs|encoder|node|protocol|simulations|tests)/[\w./-]*)`")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -1,7 +1,7 @@
 """Weight compression that preserves tensor shapes: INT4 quantization and sparsity masks.
 
 Grouped INT4 shrinks files to about an eighth. Sparsity gives no speedup on a CPU, because a dense matmul does not skip
-zeros. `python -m tests.bench.sparse` measures this.
+zeros. `python -m benchmarks.sparse` measures this.
 """
 
 from __future__ import annotations

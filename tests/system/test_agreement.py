@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.agreement import Side, compare
+from benchmarks.agreement import Side, compare
 
 POINTS_MAX = 0.01
 TIMES_MAX = 0.2

@@ -131,5 +131,5 @@ if __name__ == "__main__":
     from edgecache.node import config
     from edgecache.simulations import cli as simulations
 
-    sys.path.insert(0, str(Path(__file__).parents[2]))  # for python -m tests.bench.…
+    sys.path.insert(0, str(Path(__file__).parents[2]))  # for python -m benchmarks.…
     _serve(sys.argv[1])

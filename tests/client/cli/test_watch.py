@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from edgecache.client.cli.json_lines import JsonLinesWriter
 
-from tests.bench.scenes import expose
+from benchmarks.scenes import expose
 from tests.client.video.films import CORRIDOR, film
 from tests.client.video.web_camera import REFUSING
 

@@ -12,7 +12,7 @@ from edgecache import Client
 from edgecache.client.video.thumbnails import make_thumbnail
 from PIL import Image
 
-from tests.bench.scenes import draw_counters, draw_person, expose, load_photo
+from benchmarks.scenes import draw_counters, draw_person, expose, load_photo
 from tests.client.video.films import bmp
 from tests.client.video.test_stream import NOWHERE
 

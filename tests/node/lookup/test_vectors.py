@@ -10,7 +10,7 @@ from edgecache.node.lookup.vectors import Embeddings, VectorTable
 from edgecache.protocol import native
 from edgecache.protocol.pooling import normalize
 
-from tests.bench.similar_recall import build_table, finish, measure_recall, search
+from benchmarks.similar_recall import build_table, finish, measure_recall, search
 
 
 @pytest.mark.parametrize("exact_bytes", [0, 500, 1 << 20])

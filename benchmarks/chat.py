@@ -1,0 +1,138 @@
+"""A chat of five turns about two photographs with a vision-language model: without edgecache, with, on a second device.
+
+    python -m benchmarks.chat [--model NAME_OR_FOLDER] [--edge PIXELS]
+    python -m benchmarks.chat --model MODEL.gguf --mmproj FILE.gguf        # with llama-cpp-python
+
+Each turn sends the whole conversation again, as chats do. Both nodes run on this machine, and each chat is a process of
+its own with a new copy of the model. The seconds are those of `generate`, and include naming the model's weights;
+processor seconds are nearly the same where other work runs beside.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from tests.client.integrations.layer_calls import layer_calls
+from tests.system.nodes import Nodes
+
+from . import chat_llama
+from .report import Table, provenance
+
+MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
+PHOTOS = Path(__file__).parents[1] / "docs" / "photos"
+# Each turn's photograph, if it brings one, and its question.
+TURNS = [
+    ("astronaut.jpg", "Who is this?"),
+    ("coffee.jpg", "And what is this?"),
+    (None, "What colour is the first picture's background?"),
+    (None, "Would the two go together?"),
+    (None, "Thank you. Describe both in one word each."),
+]
+WORDS = 12
+
+
+def talk(name: str, asked: list[tuple[str | None, str]], edge: int, url: str | None) -> list[dict[str, Any]]:
+    """What each turn took, how many pictures went through the tower, and the answer."""
+    import edgecache
+    import torch
+    from PIL import Image
+    from transformers import AutoModelForImageTextToText, AutoProcessor
+
+    processor = AutoProcessor.from_pretrained(name)
+    model = AutoModelForImageTextToText.from_pretrained(name, dtype=torch.float32).eval()
+    if url is not None:
+        edgecache.cached(model, client=edgecache.SyncClient(url))
+    conversation: list[dict[str, Any]] = []
+    photos: list[Any] = []
+    turns = []
+    for photo, question in asked:
+        content: list[dict[str, str]] = [{"type": "text", "text": question}]
+        if photo is not None:
+            photos.append(Image.open(PHOTOS / photo).convert("RGB"))
+            content.insert(0, {"type": "image"})
+        conversation.append({"role": "user", "content": content})
+        text = processor.apply_chat_template(conversation, add_generation_prompt=True)
+        given = processor(text=text, images=photos, return_tensors="pt", size={"longest_edge": edge})
+        each = given["pixel_values"].shape[1] // len(photos)
+        began, used = time.perf_counter(), time.process_time()
+        with layer_calls(model.base_model.vision_model) as crops:
+            words = model.generate(**given, max_new_tokens=WORDS, do_sample=False)[0, given["input_ids"].shape[1] :]
+        took, used = time.perf_counter() - began, time.process_time() - used
+        answer = processor.decode(words, skip_special_tokens=True)
+        conversation.append({"role": "assistant", "content": [{"type": "text", "text": answer}]})
+        turns.append({"s": took, "processor_s": used, "encodes": sum(crops) / each, "answer": answer})
+    return turns
+
+
+def main() -> None:
+    """Run the chats, one after another."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default=MODEL, help="of SmolVLM's kind (default: %(default)s)")
+    parser.add_argument("--mmproj", metavar="FILE", help="the vision tower, for a model of llama.cpp")
+    parser.add_argument("--edge", type=int, default=1024, help="pixels of a picture's longer side (%(default)s)")
+    parser.add_argument("--turns", type=int, default=len(TURNS), help="how many (%(default)s)")
+    parser.add_argument("--talk", metavar="URL", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.talk is not None:
+        url, asked = options.talk or None, TURNS[: options.turns]
+        if options.mmproj is None:
+            print(json.dumps(talk(options.model, asked, options.edge, url)))
+        else:
+            turns = [(photo and PHOTOS / photo, question) for photo, question in asked]
+            print(json.dumps(chat_llama.talk(options.model, options.mmproj, turns, WORDS, url)))
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        nodes = Nodes(Path(directory))
+        try:
+            usual = ("--no-encoder", "--no-mdns", "--memory", "256MiB")
+            one = nodes.start(*usual)
+            two = nodes.start(*usual, "--seed", one.peer)
+            two.until_members(2)
+            chats = {}
+            for title, url in {"without edgecache": "", "with it": one.url, "second device": two.url}.items():
+                command = [sys.executable, "-m", "benchmarks.chat", "--model", options.model, "--talk", url]
+                command += ["--edge", str(options.edge), "--turns", str(options.turns)]
+                command += [] if options.mmproj is None else ["--mmproj", options.mmproj]
+                run = subprocess.run(command, stdout=subprocess.PIPE, check=True)
+                chats[title] = json.loads(run.stdout)
+        finally:
+            nodes.kill_all()
+    plain = chats["without edgecache"]
+    rows = [
+        [
+            title,
+            ", ".join(f"{turn['encodes']:g}" for turn in turns),
+            ", ".join(f"{turn['s']:.1f}" for turn in turns),
+            f"{sum(turn['s'] for turn in turns):.0f}",
+            f"{sum(turn['processor_s'] for turn in turns):.0f}",
+            f"{sum(turn['answer'] == it['answer'] for turn, it in zip(turns, plain, strict=True))} of {len(plain)}",
+        ]
+        for title, turns in chats.items()
+    ]
+    encoded = "pictures" if options.mmproj is None else "tiles"
+    headings = [
+        "",
+        f"{encoded} encoded in each turn",
+        "seconds of each turn",
+        "together",
+        "processor s",
+        "same answers",
+    ]
+    title = f"{options.model}, {options.edge} pixels" if options.mmproj is None else Path(options.model).name
+    print(Table(title, headings, rows).markdown())
+    print(provenance(f"python -m benchmarks.chat {' '.join(sys.argv[1:])}".strip(), time.strftime("%Y-%m-%d"), {}))
+    print(f"load when it ended: {os.getloadavg()[0]:.1f}")
+    for (_, question), turn in zip(TURNS, plain, strict=False):
+        print(f"{question} {turn['answer'].strip()}")
+
+
+if __name__ == "__main__":
+    main()

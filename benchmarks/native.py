@@ -1,0 +1,73 @@
+"""What the part in C gains over numpy: a payload from features, its fidelity measured, and features from a payload.
+
+python -m benchmarks.native [--rounds N]
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Callable
+from statistics import median
+
+import numpy as np
+from edgecache.protocol import native
+from edgecache.protocol.input_tensor import FloatType, InputTensor, cast_floats
+from edgecache.protocol.keys import FeatureKey, digest_of
+from edgecache.protocol.payload import encode
+
+from .features import ENCODER
+from .report import Table, processor, seconds
+
+SHAPES = ((1, 768), (196, 768), (1100, 8192))
+ROUND_S = 0.01
+KEY = FeatureKey(digest_of(b""), ENCODER)
+
+
+def compared(rounds: int) -> Table:
+    """Both ways take turns; the gain is the median of the ratios within each round."""
+    rows = []
+    for tokens, dim in SHAPES:
+        array = np.random.default_rng(0).standard_normal((tokens, dim), np.float32)
+        unequal = array * np.where(np.arange(dim) % 100, np.float32(1), np.float32(300))
+        half = InputTensor(cast_floats(unequal, FloatType.BFLOAT16), FloatType.BFLOAT16)
+        steps: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
+            "normally distributed": (lambda array=array: encode(array, KEY), encode(array, KEY).array),
+            "bfloat16, a few large channels": (lambda half=half: encode(half, KEY), encode(half, KEY).array),
+        }
+        for name, both in steps.items():
+            cells = [cell for step in both for cell in _compared(step, rounds)]
+            rows.append((f"{tokens} × {dim}", name, *cells))
+    headings = ("features", "", "quantize: numpy", "C", "gain", "dequantize: numpy", "C", "gain")
+    return Table(f"{processor()}, numpy {np.__version__}", headings, rows)
+
+
+def _compared(step: Callable[[], object], rounds: int) -> tuple[str, str, str]:
+    """Seconds of one call by numpy and in C, and how many times quicker C is."""
+    native.is_built = True
+    started = time.thread_time()
+    step()
+    calls = max(1, int(ROUND_S / (time.thread_time() - started)))
+    took: dict[bool, list[float]] = {False: [], True: []}
+    for number in range(rounds):
+        for native.is_built in (False, True) if number % 2 else (True, False):
+            started = time.thread_time()
+            for _ in range(calls):
+                step()
+            took[native.is_built].append((time.thread_time() - started) / calls)
+    gain = median(slow / fast for slow, fast in zip(took[False], took[True], strict=True))
+    return seconds(median(took[False])), seconds(median(took[True])), f"{gain:.1f} ×"
+
+
+def main() -> None:
+    """Read the command line, measure, and print."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.native", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=25, help="rounds of each way (default: 25)")
+    options = parser.parse_args()
+    if not native.is_built:
+        parser.exit(1, "The part in C was not built here: docs/install.md says what it takes.\n")
+    print(compared(options.rounds).markdown())
+
+
+if __name__ == "__main__":
+    main()
