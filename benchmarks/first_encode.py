@@ -22,7 +22,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from edgecache.node import encoder_manager as known_encoders
+from edgecache.node.encoders import manager as known_encoders
 
 PHOTOS = sorted((Path(__file__).parents[1] / "docs" / "photos").glob("*.jpg"))
 COMES_AFTER_S = (0.0, 1.0, 10.0)

@@ -41,7 +41,7 @@ def _all(knows: Callable[[Node], bool], cluster: Cluster) -> bool:
 
 
 async def _tell(node: Node) -> None:
-    await asyncio.gather(node.invalidate("mine", "2"), node.lookup.delete([IMAGE]))
+    await asyncio.gather(node.invalidator.invalidate("mine", "2"), node.writes.delete([IMAGE]))
 
 
 async def _spread(size: int, seed: int, loss: float, split: bool) -> tuple[float, float]:

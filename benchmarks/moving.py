@@ -58,7 +58,7 @@ async def _join(size: int) -> None:
     async with Cluster(size, encoder=lambda index: None) as cluster:
         await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes))
         for number, payload in enumerate(made):
-            await cluster.nodes[number % size].lookup.put(payload)
+            await cluster.nodes[number % size].writes.put(payload)
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         before = cluster.network.bytes_sent

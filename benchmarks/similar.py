@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 from edgecache.common.resources import tune_allocator
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup.similarity_index import SimilarityIndex
+from edgecache.node.similarity.index import SimilarityIndex
 from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.store.disk.executors import ThreadedExecutor
 from edgecache.node.store.disk.files import RealDirectory

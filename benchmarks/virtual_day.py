@@ -39,12 +39,12 @@ async def _day(hours: int) -> None:
                 key = FeatureKey(sha256(b"%d" % number).digest(), EncoderIdentity.declared("mine", str(version)))
                 if rng.random() < 0.0005:
                     version += 1
-                    await node.invalidate("mine", str(version))
+                    await node.invalidator.invalidate("mine", str(version))
                 elif rng.random() < 0.02:
-                    await node.lookup.delete([key.digest])
+                    await node.writes.delete([key.digest])
                 elif await node.lookup.get(key) is None:
                     array = np.random.default_rng(number).standard_normal((4, 256), dtype=np.float32)
-                    await node.lookup.put(payloads.encode(array, key))
+                    await node.writes.put(payloads.encode(array, key))
             index = rng.randrange(3)
             await cluster.crash(index)
             await asyncio.sleep(5)

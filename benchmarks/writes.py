@@ -31,7 +31,7 @@ async def measure(node, label, keys, rng, **options):
         for number in range(PUTS):
             key = FeatureKey(digest_of(f"{keys} {number}".encode()), ENCODER)
             started = now()
-            await node.lookup.put(payloads.encode(rng.standard_normal(SHAPE, np.float32), key), **options)
+            await node.writes.put(payloads.encode(rng.standard_normal(SHAPE, np.float32), key), **options)
             latencies_ms.append(1000 * (now() - started))
             await asyncio.sleep(PAUSE_S)
     print(
@@ -45,11 +45,11 @@ async def run(size):
     print(f"{size} nodes")
     async with Cluster(size, encoder=lambda index: None) as cluster:
         node, rng = cluster.nodes[0], np.random.default_rng(0)
-        await node.announce_encoder(ENCODER, SHAPE[1])
+        await node.encoders.announce(ENCODER, SHAPE[1])
         await asyncio.sleep(20)
         await measure(node, "first put", "put", rng)
         await measure(node, "overwrite", "put", rng)
-        if "is_fill" in inspect.signature(node.lookup.put).parameters:
+        if "is_fill" in inspect.signature(node.writes.put).parameters:
             await measure(node, "fill", "fill", rng, is_fill=True)
         cluster.network.freeze("n1")
         await measure(node, "overwrite, 1 member hung", "put", rng)

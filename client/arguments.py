@@ -5,14 +5,11 @@ from __future__ import annotations
 from binascii import a2b_hex
 from collections.abc import Callable, Iterable
 from operator import index
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar
+from typing import Any, TypeAlias, TypeGuard, TypeVar
 
 from ..protocol.errors import InvalidValue
 from ..protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, EncoderIdentity, is_digest, parse_digest
 from ..protocol.names import is_name
-
-if TYPE_CHECKING:
-    pass
 
 BATCH_DIGESTS_MAX = 256
 

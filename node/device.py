@@ -20,6 +20,7 @@ from ..common.network.tcp import TcpNetwork
 from ..common.stats import Stats
 from ..encoder.devices import AUTO, resolve_device
 from ..encoder.worker.worker import EncoderWorker
+from .catalog.version_store import VersionStore
 from .config import Config, default_disk_bytes
 from .identity import Identity
 from .machine import Machine
@@ -32,7 +33,6 @@ from .store.disk.index import ENTRY_MEMORY_BYTES
 from .store.memory.monitor import MemoryMonitor
 from .store.memory.shared import SharedMemory
 from .validity.legacy import read_removals_file
-from .validity.version_store import VersionStore
 from .validity.write_log import WriteLog
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from ..common.discovery.address_book import AddressBook
 from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
+from .catalog.version_store import VersionStore
 from .validity.retention import uptime_s
-from .validity.version_store import VersionStore
 
 if TYPE_CHECKING:
     from ..common.discovery.candidates import Discovery

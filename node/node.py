@@ -7,7 +7,6 @@ time.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 from collections.abc import Callable, Coroutine, Mapping
@@ -19,22 +18,18 @@ from ..common.discovery.interfaces import LocalAddresses, is_loopback
 from ..common.network.base import Address, Server
 from ..common.network.partial_transfers import PartialTransfers
 from ..common.tasks import TaskSet
-from ..compat import aio
 from ..protocol import messages
 from . import status
-from .client_api import ClientApi, http_admits
-from .encoder_manager import EncoderManager
+from .catalog.versions import Versions
+from .encoders.invalidator import Invalidator
+from .encoders.manager import EncoderManager
+from .encoders.selector import EncoderSelector
+from .encoders.survey import EncoderSurvey
 from .eviction.policies import POLICIES
-from .invalidator import Invalidator
 from .lookup.delegation import Delegator
-from .lookup.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
-from .lookup.local_writer import LocalWriter
 from .lookup.lookup import Lookup
-from .lookup.prefetching import PrefetchRunner
 from .machine import Machine
 from .members.advertiser import Advertiser
-from .members.encoder_survey import EncoderSurvey
-from .members.isolation_detector import REJOIN_GRACE_S
 from .members.membership import MemberState
 from .members.ring import Ring
 from .members.ring_history import RingHistory
@@ -47,18 +42,27 @@ from .peers.lease_coordinator import LeaseCoordinator
 from .peers.peer_client import PeerClient
 from .peers.peer_selector import PeerSelector
 from .peers.stream_history import StreamHistory
-from .peers.write_sender import WriteSender
+from .peers.stream_ids import StreamIds
 from .persistent_state import PersistentState
 from .placement.cloud_repair import CloudRepair
 from .placement.handover import hand_over
 from .placement.rebalancer import Rebalancer
 from .placement.replicator import Replicator
+from .prefetch.feed import PrefetchFeed
+from .prefetch.runner import PrefetchRunner
+from .reachability import Reachability
+from .requests.uploads import Uploads
+from .serving.client_api import ClientApi, http_admits
 from .serving.client_handler import ClientHandler
 from .serving.delegated import DelegationHandler
 from .serving.inbound import InboundConnections
 from .serving.responder import Responder
 from .serving.shared_memory_server import SharedMemoryServer
 from .settings import Settings
+from .similarity.cluster_search import ClusterSimilarity
+from .similarity.index import SimilarityIndex
+from .similarity.label_retention import LabelRetention
+from .similarity.label_store import LabelStore
 from .store.doorkeeper import Doorkeeper
 from .store.memory.arena import Arena
 from .store.memory.memory_store import MemoryStore
@@ -69,8 +73,10 @@ from .validity.admission import ValidityChecker
 from .validity.conversions import ConversionTable
 from .validity.retention import Retention
 from .validity.sweeper import Sweeper
-from .validity.versions import Versions
 from .validity.write_order import WriteOrder
+from .writes.coordinator import WriteCoordinator
+from .writes.local_writer import LocalWriter
+from .writes.sender import WriteSender
 
 if TYPE_CHECKING:
     from .identity import Identity
@@ -98,7 +104,7 @@ def _create_memory_tier(settings: Settings, shared: SharedMemory | None) -> Memo
 
 
 class Node:
-    """One cluster member, from `start` to `leave`. The HTTP layer uses it through `NodeApi`."""
+    """One cluster member, from `start` to `leave`. Its components are attributes, such as `lookup` and `writes`."""
 
     def __init__(self, settings: Settings, identity: Identity, machine: Machine) -> None:
         """Create the components in dependency order. Nothing runs until `start` is called."""
@@ -107,8 +113,30 @@ class Node:
         self.stats = machine.stats
         self._settings = settings
         self._machine = machine
+        self._data_dir = identity.data_dir
+        self._now = now
+        self._expects_others = machine.discovery is not None or bool(settings.seeds)
+        self._build_storage()
+        self._build_membership()
+        self._build_peers()
+        self._build_request_path()
+        self._build_encoders()
+        self._build_serving()
 
-        # Validity and storage.
+        # Runtime state: sockets, timers and tasks.
+        self._addresses = LocalAddresses()
+        self._server: Server | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._background: TaskSet[None] = TaskSet()
+        self._jobs: dict[Callable[[], Coroutine[Any, Any, None]], asyncio.Task[None]] = {}
+        self._housekeeping: asyncio.TimerHandle | None = None
+        self._is_leaving = False
+        self._rng = random.Random(f"{machine.seed}:{self.id}:remembered")
+        self._reconnect_at = now() + RECONNECT_INTERVAL_S
+
+    def _build_storage(self) -> None:
+        """Create the tiers, the rules that decide what they may serve, and the state that survives a restart."""
+        settings, machine, now = self._settings, self._machine, self._now
         memory = machine.memory  # An empty store is falsy, so compare with None.
         if memory is None:
             memory = _create_memory_tier(settings, machine.shared)
@@ -116,32 +144,34 @@ class Node:
         rng = random.Random(f"{machine.seed}:{self.id}:{self.boot}:writer")
         self.order = WriteOrder(rng, settings.tombstones_max, has_cloud=machine.cloud is not None)
         retention = Retention(settings.max_age_s, machine.wall, machine.uptime)
-        validity = ValidityChecker(self.versions, self.order, ConversionTable(machine.conversions), retention)
+        self.validity = ValidityChecker(self.versions, self.order, ConversionTable(machine.conversions), retention)
         self.store = TieredStore(
             memory,
             disk=machine.disk,
             cloud=machine.cloud,
-            is_servable=validity.may_store,
-            is_servable_from_cloud=validity.may_store_from_cloud,
+            is_servable=self.validity.may_store,
+            is_servable_from_cloud=self.validity.may_store_from_cloud,
             hour=machine.hour,
             doorkeeper=Doorkeeper() if settings.spares_disk else None,
         )
         if machine.cloud is not None:
             machine.cloud.set_fallback_encoders(self.versions.registry.known)
-        self._sweep = Sweeper(validity, self.store)
-        expects_others = machine.discovery is not None or bool(settings.seeds)
+        self._sweep = Sweeper(self.validity, self.store)
         self.persistence = PersistentState(
             store=self.store,
             sweep=self._sweep,
-            validity=validity,
+            validity=self.validity,
             version_store=machine.version_store,
             write_log=machine.write_log,
             address_book=machine.address_book,
-            expects_others=expects_others,
+            expects_others=self._expects_others,
             now=now,
         )
 
-        # Membership. All nodes must build the same ring, so the announced capacity is fixed at startup.
+    def _build_membership(self) -> None:
+        """Create this node's view of the cluster."""
+        settings, machine, now = self._settings, self._machine, self._now
+        # All nodes must build the same ring, so the announced capacity is fixed at startup.
         ring_capacity_bytes = self.store.capacity_bytes
         self._introduction = Advertiser(
             self.id,
@@ -157,7 +187,7 @@ class Node:
             self._introduction,
             machine.network,
             store=self.store,
-            validity=validity,
+            validity=self.validity,
             sweep=self._sweep,
             listener=self,
             stats=self.stats,
@@ -172,16 +202,19 @@ class Node:
         )
         self.roster.sync.was_long_offline = self.persistence.had_long_downtime
         self._rings = RingHistory(self.membership, ring_capacity_bytes, settings.replicas, now)
+        self.reachability = Reachability(
+            self.name, self.store, self.roster, self.persistence, now, is_cloud=settings.is_cloud
+        )
 
-        # Peer lookups and replication.
-        streams = StreamHistory()
-        self._sender = WriteSender(self.roster.links, self.roster.sync)
+    def _build_peers(self) -> None:
+        """Create the components that fetch from peers and replicate to them."""
+        settings, machine, now = self._settings, self._machine, self._now
+        self._history = StreamHistory()
         self.peers = PeerClient(
             self.roster,
             self.stats,
-            self._sender,
-            PartialTransfers.for_memory_size(memory.capacity_bytes),
-            streams,
+            PartialTransfers.for_memory_size(self.store.memory.capacity_bytes),
+            self._history,
             self.store.peek,
         )
         self._activities = ActivityCollector(self.peers, now)
@@ -195,69 +228,99 @@ class Node:
             now=now,
         )
         self.leases = LeaseCoordinator(self.peer_selector, peek=self.store.peek, now=now)
-        replicator = Replicator(self.peer_selector, now)
+        self.replicator = Replicator(self.peer_selector, now)
         self.rebalancer = Rebalancer(
-            self.peer_selector, store=self.store, replicator=replicator, stats=self.stats, now=now
+            self.peer_selector, store=self.store, replicator=self.replicator, stats=self.stats, now=now
         )
         self._cloud_repair = None
         if machine.cloud is not None:
-            self._cloud_repair = CloudRepair(machine.cloud, self.store, validity, self.peer_selector, self.roster, now)
+            self._cloud_repair = CloudRepair(
+                machine.cloud, self.store, self.validity, self.peer_selector, self.roster, now
+            )
 
+    def _build_request_path(self) -> None:
+        """Create the components that monitor, write, read, prefetch and search features."""
+        settings, machine, now = self._settings, self._machine, self._now
         self.monitor = Monitor(
             self.stats,
             self.store,
             now,
             encoder=machine.encoder,
             disk_error=machine.disk_error,
-            path=identity.data_dir / "inference-times.msgpack" if identity.data_dir and machine.is_monitored else None,
+            path=self._data_dir / "inference-times.msgpack" if self._data_dir and machine.is_monitored else None,
         )
         if machine.is_monitored:
             self.stats.observer = self.monitor.meter
-
-        # The request path.
         self.local_writer = LocalWriter(
-            self.store, validity, self._sweep, self.leases, replicator, now, is_cloud=settings.is_cloud
+            self.store, self.validity, self._sweep, self.leases, self.replicator, now, is_cloud=settings.is_cloud
         )
-        self._prefetcher = PrefetchRunner(self.store, self.peer_selector, self.local_writer, now=now, hour=machine.hour)
-        self.resizer = MemoryResizer(memory, machine.pressure, self._prefetcher.set_capacity)
+        streams = StreamIds()
+        self._sender = WriteSender(self.roster.links, self.roster.sync)
+        self.writes = WriteCoordinator(
+            store=self.store,
+            selector=self.peer_selector,
+            replicator=self.replicator,
+            writer=self.local_writer,
+            validity=self.validity,
+            sender=self._sender,
+            persistence=self.persistence,
+            streams=streams,
+            reachability=self.reachability,
+            now=now,
+            stats=self.stats,
+        )
+        self.prefetcher = PrefetchRunner(self.store, self.peer_selector, self.local_writer, now=now, hour=machine.hour)
+        self.resizer = MemoryResizer(self.store.memory, machine.pressure, self.prefetcher.set_capacity)
+        self._feed = PrefetchFeed(self._history.record_request, self.prefetcher.on_request)
+        self._delegator = Delegator(
+            self.peer_selector,
+            policy=settings.delegate,
+            is_secured=settings.is_secured,
+            accepts=self.validity.may_serve,
+            now=now,
+            stats=self.stats,
+        )
         self.lookup = Lookup(
             name=self.name,
             store=self.store,
             selector=self.peer_selector,
             leases=self.leases,
-            replicator=replicator,
+            replicator=self.replicator,
             streams=streams,
             writer=self.local_writer,
-            validity=validity,
-            persistence=self.persistence,
+            validity=self.validity,
+            reachability=self.reachability,
+            feed=self._feed,
             encoder=self.monitor.encoder if machine.is_monitored else machine.encoder,
-            delegator=Delegator(
-                self.peer_selector,
-                policy=settings.delegate,
-                is_secured=settings.is_secured,
-                accepts=validity.may_serve,
-                now=now,
-                stats=self.stats,
-            ),
+            delegator=self._delegator,
             now=now,
             stats=self.stats,
             pack=machine.pack,
-            on_request=self._prefetcher.on_request,
-            isolation_error=self._inconclusive_reason,
         )
+        self.labels = LabelStore(self.lookup, self.writes, self.validity)
+        retention = LabelRetention(
+            self.versions.registry.get, lambda key: key in self.store or bool(self.peers.reported_holders(key))
+        )
+        self.store.set_reprieve(retention.reprieve)
+        index = SimilarityIndex(self.store, self.order.stamp_of_packed)
+        self.similarity = ClusterSimilarity(index, self.peer_selector, self.labels)
+
+    def _build_encoders(self) -> None:
+        """Create the components that load, select and invalidate encoders."""
+        settings, machine = self._settings, self._machine
         uses = EncoderSurvey(self.versions, self.store, self.roster.links)
-        self._encoders = EncoderManager(
+        self.encoders = EncoderManager(
             machine.encoder,
             versions=self.versions,
             store=self.store,
             roster=self.roster,
             uses=uses,
             peer_selector=self.peer_selector,
-            expects_others=expects_others,
+            expects_others=self._expects_others,
             strict_width=settings.strict_width,
         )
-        self._invalidator = Invalidator(
-            self._encoders.local_identity,
+        self.invalidator = Invalidator(
+            self.encoders,
             versions=self.versions,
             store=self.store,
             roster=self.roster,
@@ -265,23 +328,30 @@ class Node:
             sweep=self._sweep,
             persistence=self.persistence,
             cloud=self._cloud_repair,
-            lookup=self.lookup,
+            writes=self.writes,
             sender=self._sender,
         )
-        self.own_encoder, self.announce_encoder = self._encoders.local_identity, self._encoders.announce
-        self.fetch_cloud_encoders, self.refresh_encoder_usage = (
-            self._encoders.fetch_cloud_encoders,
-            self._encoders.refresh_usage,
-        )
-        self.invalidate, self.clear = self._invalidator.invalidate, self._invalidator.clear
+        self.encoder_selector = EncoderSelector(self.versions, self.encoders, self.persistence, self.reachability)
 
-        # Handlers for peer and client connections.
+    def _build_serving(self) -> None:
+        """Create the handlers for peer and client connections."""
+        settings, machine, now, memory = self._settings, self._machine, self._now, self.store.memory
+        self.uploads = Uploads(self.versions, self.encoders, self.encoder_selector, self.writes)
+        api = ClientApi(
+            lookup=self.lookup,
+            selector=self.encoder_selector,
+            uploads=self.uploads,
+            writes=self.writes,
+            versions=self.versions,
+            persistence=self.persistence,
+            access_log=machine.access_log,
+        )
         self.client_handler = ClientHandler(
             self.lookup,
             self.versions,
             self._introduction.hello,
             machine.access_log,
-            api=ClientApi(self, self.persistence.wait_for_backlog, machine.access_log),
+            api=api,
             admits=partial(http_admits, settings.http[0], settings.is_secured),
         )
         self.shared_memory_server = None
@@ -304,7 +374,7 @@ class Node:
             now=now,
             on_state=self.roster.merge_state,
             activity=self.activity,
-            similarity=self.lookup.similarity,
+            similarity=self.similarity.index,
             delegated=DelegationHandler(
                 self.lookup, versions=self.versions, costs=self._costs, stats=self.stats, now=now
             ),
@@ -321,18 +391,6 @@ class Node:
             on_leave=self.roster.handle_leave,
             on_lost=self.leases.revoke_all,
         )
-
-        # Runtime state: sockets, timers and tasks.
-        self._addresses = LocalAddresses()
-        self._server: Server | None = None
-        self._tasks: list[asyncio.Task[None]] = []
-        self._background: TaskSet[None] = TaskSet()
-        self._jobs: dict[Callable[[], Coroutine[Any, Any, None]], asyncio.Task[None]] = {}
-        self._housekeeping: asyncio.TimerHandle | None = None
-        self._is_leaving = False
-        self._rng = random.Random(f"{machine.seed}:{self.id}:remembered")
-        self._reconnect_at = now() + RECONNECT_INTERVAL_S
-        self._bootstrap_deadline = now() + REJOIN_GRACE_S
 
     # -- start --------------------------------------------------------------------------------------------------
 
@@ -356,7 +414,7 @@ class Node:
                 http_port=self._settings.http[1],
             )
             await self._machine.discovery.start(me, self.roster.add_candidate)
-        self._tasks.append(asyncio.ensure_future(self._encoders.load()))
+        self._tasks.append(asyncio.ensure_future(self.encoders.load()))
         self._housekeeping = asyncio.get_running_loop().call_later(HOUSEKEEPING_S, self._run_housekeeping)
         self._tasks.append(asyncio.ensure_future(self.persistence.catch_up(lambda: self.roster.sync.is_catching_up)))
         self._tasks.append(asyncio.ensure_future(self._sweep.expire_forever()))
@@ -396,12 +454,12 @@ class Node:
             if now >= self._reconnect_at:
                 self._reconnect_at = now + RECONNECT_INTERVAL_S
                 self._background.start(self._reconnect_lost_peer())
-            if self._encoders.poll(now):
-                self._start_job(self._encoders.retire_unused)
+            if self.encoders.poll(now):
+                self._start_job(self.encoders.retire_unused)
         self.inbound.close_idle(now)
         self.store.report_accesses()
-        if self._invalidator.has_promotion_candidates():
-            self._start_job(self._invalidator.promote_pending)
+        if self.invalidator.has_promotion_candidates():
+            self._start_job(self.invalidator.promote_pending)
         if self.lookup.has_pending_reencodes:
             self._start_job(self.lookup.reencode_pending)
         if self.persistence.needs_save(now):
@@ -469,40 +527,14 @@ class Node:
         """Mark the initial sync as complete, which allows the disk tier to serve reads."""
         self.persistence.mark_caught_up()
 
-    # -- the HTTP API, together with the methods bound in `__init__` ------------------------------------------------
-
-    async def wait_for_initial_sync(self) -> None:
-        """Wait after startup, up to a timeout, until the encoders of the members and of the disk are known."""
-        if not (self.persistence.has_caught_up.is_set() and self.persistence.is_restored.is_set()):
-            with contextlib.suppress(TimeoutError):
-                async with aio.timeout(WAIT_DEFAULT_S):
-                    await self.persistence.has_caught_up.wait()
-                    await self.persistence.is_restored.wait()
+    # -- status ----------------------------------------------------------------------------------------------------
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
         """Return whether this node accepts requests, and the status of each component."""
         parts = status.component_states(
-            self.membership.all(), self.store, encoder=self._encoders.state, issues=self.monitor.poll_issues()
+            self.membership.all(), self.store, encoder=self.encoders.state, issues=self.monitor.poll_issues()
         )
         return not self._is_leaving, {"node": "leaving" if self._is_leaving else "serving", **parts}
-
-    def _inconclusive_reason(self) -> InconclusiveMiss | None:
-        """Return the reason why a miss is inconclusive if this node is starting or isolated, otherwise None."""
-        if not self.store.is_disk_readable and self.persistence.has_caught_up.is_set():
-            return InconclusiveMiss(f"the disk of {self.name} is not open yet")
-        if self._settings.is_cloud:  # it has no members
-            return None
-        contact, now = self.roster.isolation, asyncio.get_running_loop().time()
-        is_bootstrapping = (
-            now < self._bootstrap_deadline and self.membership.size == 1 and bool(self.persistence.peers())
-        )
-        if is_bootstrapping or not self.persistence.has_caught_up.is_set():
-            return InconclusiveMiss(f"{self.name} has just started, and no other node has responded yet")
-        if contact.is_offline(now):
-            return InconclusiveMiss(f"{self.name} has no network", is_persistent=True)
-        if contact.is_isolated(now):
-            return InconclusiveMiss(f"no other node responds to {self.name}", is_persistent=self.membership.size == 1)
-        return None
 
     def cluster(self) -> dict[str, Any]:
         """Return the cluster status: this node, its view of all members, and the hash ring."""
@@ -521,7 +553,7 @@ class Node:
             is_secured=settings.is_secured,
             listens=settings.peer_listen,
             has_mdns=self._machine.discovery is not None,
-            encoder_status=self._encoders.status,
+            encoder_status=self.encoders.status,
             issues=self.monitor.poll_issues() + ([unreachable] if unreachable else []),
         )
 
@@ -546,7 +578,7 @@ class Node:
     def counters(self) -> dict[str, Any]:
         """Return this node's counters and storage statistics."""
         connections = len(self.inbound.protocols) + self.roster.links.open_count
-        prefetch = self._prefetcher.counters()
+        prefetch = self.prefetcher.counters()
         given_bytes = self.resizer.pressure.configured_bytes
         return status.collect_stats(
             self.stats,
@@ -588,8 +620,12 @@ class Node:
         self._is_leaving = True
         await self.client_handler.drain(0)
         await self.rebalancer.close()
-        await self._prefetcher.close()
-        await self.lookup.close()
+        await self.prefetcher.close()
+        self._feed.close()
+        await self.similarity.index.close()
+        await self.writes.close()
+        await self.replicator.close()
+        await self._delegator.close()
         if self._housekeeping is not None:
             self._housekeeping.cancel()
         tasks = [*self._tasks, *self._background]

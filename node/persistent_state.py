@@ -19,11 +19,11 @@ from .store.warm_start import warm_memory
 from .validity.legacy import LEGACY_TOMBSTONE_TTL_S
 
 if TYPE_CHECKING:
+    from .catalog.version_store import VersionStore
     from .members.membership import Member
     from .store.tiered_store import TieredStore
     from .validity.admission import ValidityChecker
     from .validity.sweeper import Sweeper
-    from .validity.version_store import VersionStore
     from .validity.write_log import WriteLog
 
 # How long to wait at startup for a member to send the known encoders and versions. mDNS finds one in 1.1 s.

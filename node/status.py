@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from ..common.network.base import Address
     from ..common.stats import Stats
     from ..protocol.monitoring import Issue, Report
+    from .catalog.versions import Versions
     from .members.membership import Member
     from .members.ring import Ring
     from .store.tier import DiskTier
     from .store.tiered_store import TieredStore
-    from .validity.versions import Versions
 
 
 def describe_member(

@@ -66,7 +66,7 @@ RUNS: Final = 2
 
 
 class DimensionRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """An encoder's feature dimension, if known. The greater record wins (`node/validity/feature_dimensions.py`)."""
+    """An encoder's feature dimension, if known. The greater record wins (`node/catalog/feature_dimensions.py`)."""
 
     ends: Annotated[int, Meta(ge=0, le=2**53)] = 0
     weight: Annotated[int, Meta(ge=0, le=63)] = 0

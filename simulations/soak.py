@@ -24,13 +24,13 @@ import numpy as np
 
 from ..common.tasks import TaskSet
 from ..compat import aio
-from ..node.lookup.inconclusive import InconclusiveMiss
+from ..node.catalog.errors import StaleVersion
+from ..node.inconclusive import InconclusiveMiss
 from ..node.lookup.results import FoundFeatures
 from ..node.members.membership import MemberState
 from ..node.node import HOUSEKEEPING_S, Node
 from ..node.store.disk.disk_store import DiskStore
 from ..node.store.disk.executors import InlineExecutor
-from ..node.validity.errors import StaleVersion
 from ..protocol import payload as payloads
 from ..protocol.errors import EncoderUnavailable
 from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of
@@ -183,7 +183,7 @@ class SoakRunner:
     async def _put(self, index: int, image: bytes) -> None:
         """Put client-computed features through node `index` and track whether they were replicated."""
         version = self._rng.choice([self._version, self._version, max(1, self._version - 1)])  # Some clients lag.
-        stored = await self._cluster.nodes[index].lookup.put(_external_payload(image, version), stream=CLIENT_STREAM)
+        stored = await self._cluster.nodes[index].writes.put(_external_payload(image, version), stream=CLIENT_STREAM)
         if stored.copies > 1:
             self._replicated_keys.add(stored.payload.key.packed)
 
@@ -194,8 +194,8 @@ class SoakRunner:
             return
         number = self._events.get("durable put", 0)
         self._count_event("durable put")
-        stored = await node.lookup.put(_external_payload(b"kept %d" % number, 1, DURABLE_ENCODER))
-        is_durable = await node.lookup.make_durable(stored.payload)
+        stored = await node.writes.put(_external_payload(b"kept %d" % number, 1, DURABLE_ENCODER))
+        is_durable = await node.writes.make_durable(stored.payload)
         if is_durable and self._cluster.nodes[index] is node and self._cluster.is_running(index):
             self._durable.append(stored.payload)  # The client received the acknowledgment.
 
@@ -317,12 +317,12 @@ class SoakRunner:
         if (index := self._pick_running_node()) is not None:
             self._count_event("invalidation")
             self._version += 1
-            await self._cluster.nodes[index].invalidate(EXTERNAL_ENCODER, str(self._version))
+            await self._cluster.nodes[index].invalidator.invalidate(EXTERNAL_ENCODER, str(self._version))
 
     async def _delete_random_image(self) -> None:
         if (index := self._pick_running_node()) is not None:
             self._count_event("removal")
-            await self._cluster.nodes[index].lookup.delete([digest_of(b"image %d" % self._rng.randrange(IMAGES))])
+            await self._cluster.nodes[index].writes.delete([digest_of(b"image %d" % self._rng.randrange(IMAGES))])
 
     def _pick_running_node(self, spare: int = 0) -> int | None:
         """Return the index of a random running node, or None unless at least `spare` others are running."""

@@ -386,7 +386,7 @@ class World:
         """Invalidate every encoder version except `version`, through a random node or on every standalone node."""
         chosen = await self.any_running_device()
         for device in filter(self.cluster.is_running, range(self.devices) if self._scenario.standalone else [chosen]):
-            await self.cluster.nodes[device].invalidate(self._model(version).identity.name, version)
+            await self.cluster.nodes[device].invalidator.invalidate(self._model(version).identity.name, version)
 
     def cut_into_halves(self) -> None:
         """Partition the devices into two random halves."""

@@ -13,9 +13,11 @@ import msgspec
 import numpy as np
 from edgecache.common.stats import Stats
 from edgecache.node import status
+from edgecache.node.catalog.version_table import InvalidationResult
+from edgecache.node.catalog.versions import Versions
+from edgecache.node.encoders.selector import EncoderSelector
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import EvictionPolicy
-from edgecache.node.lookup.local_writer import LocalWriter
 from edgecache.node.lookup.lookup import Lookup
 from edgecache.node.members.membership import Membership
 from edgecache.node.members.ring import Ring
@@ -27,17 +29,22 @@ from edgecache.node.peers.lease_coordinator import LeaseCoordinator
 from edgecache.node.peers.lease_table import LeaseGrant
 from edgecache.node.peers.peer_selector import PeerSelector
 from edgecache.node.peers.peers import Reply
-from edgecache.node.peers.stream_history import StreamHistory
+from edgecache.node.peers.stream_ids import StreamIds
 from edgecache.node.placement.replicator import Replicator
+from edgecache.node.prefetch.feed import PrefetchFeed
+from edgecache.node.requests.uploads import Uploads
+from edgecache.node.similarity.cluster_search import ClusterSimilarity
+from edgecache.node.similarity.index import SimilarityIndex
+from edgecache.node.similarity.label_store import LabelStore
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.node.validity.admission import ValidityChecker
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.retention import Retention
 from edgecache.node.validity.sweeper import Sweeper
-from edgecache.node.validity.version_table import InvalidationResult
-from edgecache.node.validity.versions import Versions
 from edgecache.node.validity.write_order import WriteOrder, clear_name
+from edgecache.node.writes.coordinator import WriteCoordinator
+from edgecache.node.writes.local_writer import LocalWriter
 from edgecache.protocol import messages
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.errors import EncoderUnavailable
@@ -112,7 +119,7 @@ class FakePeers:
     ) -> messages.SimilarResult | None:
         return None
 
-    async def apply(self, node, write):
+    async def send(self, node, write):
         if node in self.unresponsive:
             return None
         gone = [key for key in self.entries[node] if key in write.names or key[:32] in write.names]
@@ -319,7 +326,7 @@ class FakeTier:
 
 
 class FakeNode:
-    """A `NodeApi` that exposes its components to tests."""
+    """A node that exposes its components to tests."""
 
     def __init__(
         self,
@@ -365,22 +372,47 @@ class FakeNode:
         self.replicator = Replicator(self.selector, time.monotonic)
         self.writer = LocalWriter(self.store, validity, self.sweep, self.leases, self.replicator, time.monotonic)
         self.streams: list[str] = []
+        streams = StreamIds()
+        self.encoders = self.invalidator = self.reachability = self
+        self.has_caught_up = self.is_restored = asyncio.Event()
+        self.is_restored.set()
         self.lookup = Lookup(
             name=name,
             store=self.store,
             selector=self.selector,
             leases=self.leases,
             replicator=self.replicator,
-            streams=StreamHistory(),
+            streams=streams,
             writer=self.writer,
             validity=validity,
-            persistence=self,
+            reachability=self,
             encoder=None if own is None else self.encoder,
             delegator=delegation,
             now=time.monotonic,
             stats=self.stats,
-            on_request=lambda stream, key: self.streams.append(stream),
+            feed=PrefetchFeed(lambda stream, key: self.streams.append(stream)),
         )
+        self.writes = WriteCoordinator(
+            store=self.store,
+            selector=self.selector,
+            replicator=self.replicator,
+            writer=self.writer,
+            validity=validity,
+            sender=self.peers,
+            persistence=self,
+            streams=streams,
+            reachability=self,
+            now=time.monotonic,
+            stats=self.stats,
+        )
+        self.labels = LabelStore(self.lookup, self.writes, validity)
+        index = SimilarityIndex(self.store, self.order.stamp_of_packed)
+        self.similarity = ClusterSimilarity(index, self.selector, self.labels)
+        self.encoder_selector = EncoderSelector(self.versions, self, self, self)
+        self.uploads = Uploads(self.versions, self, self.encoder_selector, self.writes)
+
+    def miss_error(self):
+        return None
 
     is_writable = True
 
@@ -391,9 +423,9 @@ class FakeNode:
         return True
 
     async def clear(self, name, *, by):
-        return await self.lookup.delete([clear_name(name)], by)
+        return await self.writes.delete([clear_name(name)], by)
 
-    async def own_encoder(self) -> EncoderIdentity | None:
+    async def local_identity(self) -> EncoderIdentity | None:
         if self.own_error is not None:
             raise self.own_error
         if self.own is not None:
@@ -406,10 +438,10 @@ class FakeNode:
     async def wait_for_initial_sync(self) -> None:
         pass
 
-    async def refresh_encoder_usage(self) -> None:
+    async def refresh_usage(self) -> None:
         pass
 
-    async def announce_encoder(self, encoder: EncoderIdentity, dim: int = 0) -> None:
+    async def announce(self, encoder: EncoderIdentity, dim: int = 0) -> None:
         self.versions.registry.register_put(encoder, dim)
 
     async def invalidate(self, name: str, version: str, *, immediately: bool, by: str) -> InvalidationResult:

@@ -22,11 +22,11 @@ from .writes import WritesApi
 
 if TYPE_CHECKING:
     from ..access_log import AccessLog
-    from .node_api import NodeApi
+    from ..node import Node
 
 
 def http_app(
-    node: NodeApi,
+    node: Node,
     *,
     body_bytes_max: int = BODY_BYTES_MAX,
     bodies_bytes_max: int = BUDGET_BYTES_MAX,

@@ -26,16 +26,16 @@ from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import EncoderIdentity, check_names, digest_of
 from ...protocol.pooling import normalize, pool_payload, resolve_pooling
 from ...protocol.texts import NO_TRUNCATION, TRUNCATE_TO_FIT, TRUNCATION_TOKENS_MAX, wrap_text
+from ..lookup.query import FeatureQuery, deadline
 from .bodies import check_json, defer_continue, parse_json
-from .encoder_selection import EncoderSelector
 from .problems import Problem
-from .query import FeatureQuery, deadline
+from .query import parse_query
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+    from ..node import Node
     from .features import FeaturesApi
-    from .node_api import NodeApi
 
 # During parsing, an image is in memory three times: as JSON, as base64 and decoded.
 BYTES_MAX = 64 * 1024 * 1024
@@ -62,10 +62,9 @@ _TOKEN_IDS_ERROR = (
 class EmbeddingsApi:
     """Handles /v1/embeddings and /v1/models."""
 
-    def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
+    def __init__(self, node: Node, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
-        self._selector = EncoderSelector(node)
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes to register with the application."""
@@ -88,13 +87,13 @@ class EmbeddingsApi:
         return web.json_response(_describe_model(name))
 
     async def _list_encoders(self) -> list[EncoderIdentity]:
-        own = await self._selector.wait_for_own_encoder()
+        own = await self._node.encoder_selector.wait_for_own_encoder()
         known = [identity for identity in self._node.versions.registry.known() if not identity.is_declared]
         return known if own is None else [own, *known]
 
     async def embed(self, request: web.Request) -> web.StreamResponse:
         """Respond with a unit-length embedding for each image or text in the request."""
-        query = FeatureQuery.from_request(request, ())
+        query = parse_query(request, ())
         check_json(request)
         async with deadline(query), self._features.bodies.read(request, BYTES_MAX) as body:
             options, files = await offload_if_large(len(body), _parse_request, body)

@@ -21,9 +21,10 @@ from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Source
 from ...protocol.http import BatchMediaType, MediaType
 from ...protocol.keys import DIGEST_BYTES, parse_digest
+from ..lookup.query import FeatureQuery
 from .bodies import check_json, parse_json
 from .problems import COMMON_HEADERS, Problem
-from .query import GET_PARAMETERS, PARAMETERS, FeatureQuery
+from .query import GET_PARAMETERS, PARAMETERS, parse_query
 from .responses import (
     accepts_version_2,
     body_size,
@@ -39,10 +40,10 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
     from ..lookup.memory_reader import MemoryReader
+    from ..node import Node
     from .access_guard import AccessGuard
     from .load_shedding import LoadShedder
     from .metrics import Metrics
-    from .node_api import NodeApi
 
 Buffer = bytes | memoryview
 
@@ -100,7 +101,7 @@ class HttpFastPath:
     """Builds responses to raw HTTP requests directly from the memory tier."""
 
     def __init__(
-        self, node: NodeApi, guard: AccessGuard, shedder: LoadShedder, metrics: Metrics, access_log: AccessLog | None
+        self, node: Node, guard: AccessGuard, shedder: LoadShedder, metrics: Metrics, access_log: AccessLog | None
     ) -> None:
         self._node = node
         self._guard = guard
@@ -222,7 +223,7 @@ class HttpFastPath:
             self._guard.check(request)
             if is_batch:
                 check_json(request)
-            query = FeatureQuery.from_request(request, PARAMETERS if is_batch else GET_PARAMETERS)
+            query = parse_query(request, PARAMETERS if is_batch else GET_PARAMETERS)
             media_type = negotiate_media_type(request, BatchMediaType if is_batch else MediaType)
             if query.encoder is None and versions.registry.own is None:  # Resolving the encoder requires other nodes.
                 return None

@@ -25,20 +25,20 @@ from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
+from ..encoders.selector import find_first
 from ..lookup.batch import InconclusiveBatch
+from ..lookup.query import FeatureQuery, deadline
 from ..lookup.results import FoundFeatures, LookupScope
 from .bodies import BodyReader, content_type, defer_continue, transfer_timeout_s
-from .encoder_selection import EncoderSelector, find_first
 from .image_checks import check_image_body, check_image_type
 from .problems import Problem
 from .query import (
     GET_PARAMETERS,
     WRITE_PARAMETERS,
-    FeatureQuery,
-    deadline,
     describe_image,
     elapsed_ms,
     parse_path_digest,
+    parse_query,
     stream_name,
 )
 from .request_memory import BUDGET_BYTES_MAX
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
-    from .node_api import NodeApi
+    from ..node import Node
 
 # Copying a small batch takes less time than writing its parts one by one.
 JOINED_BYTES_MAX = 256 * 1024
@@ -72,14 +72,13 @@ class FeaturesApi:
 
     def __init__(
         self,
-        node: NodeApi,
+        node: Node,
         body_bytes_max: int = BODY_BYTES_MAX,
         bodies_bytes_max: int = BUDGET_BYTES_MAX,
         access_log: AccessLog | None = None,
     ) -> None:
         self._node = node
         self._access_log = access_log
-        self.selector = EncoderSelector(node)
         self.bodies = BodyReader(body_bytes_max, bodies_bytes_max)
 
     def routes(self) -> list[web.RouteDef]:
@@ -98,7 +97,7 @@ class FeaturesApi:
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Respond with the features of the image whose digest is in the path."""
-        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, GET_PARAMETERS)
+        digest, query = parse_path_digest(request), parse_query(request, GET_PARAMETERS)
         media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
         async with deadline(query):
@@ -113,7 +112,7 @@ class FeaturesApi:
         With `peek`, features in memory do not count as a hit. A search passes it, because it saves no inference.
         """
         self._log_requests(query, [digest])
-        candidates = await self.selector.find_candidates(query)
+        candidates = await self._node.encoder_selector.find_candidates(query)
         headers: dict[str, str] = {}
 
         async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> FoundFeatures | None:
@@ -145,12 +144,12 @@ class FeaturesApi:
         The ETag, size, codec and fidelity depend on the payload, so those headers are present only if this node holds
         it (RFC 9110, 9.3.2).
         """
-        digest, query = parse_path_digest(request), FeatureQuery.from_request(request)
+        digest, query = parse_path_digest(request), parse_query(request)
         media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
         lookup = self._node.lookup
         async with deadline(query):
-            candidates = await self.selector.find_candidates(query)
+            candidates = await self._node.encoder_selector.find_candidates(query)
 
             async def look_up(
                 encoder: EncoderIdentity, wait_s: float | None
@@ -184,7 +183,7 @@ class FeaturesApi:
         """Respond with the features of the image in the body, encoding it on a miss."""
         check_image_type(content_type(request), request)
         query, media_type = (
-            FeatureQuery.from_request(request, WRITE_PARAMETERS),
+            parse_query(request, WRITE_PARAMETERS),
             negotiate_media_type(request, MediaType),
         )
         async with deadline(query), self.bodies.read(request, UPLOAD_IMAGE_BYTES_MAX) as image:
@@ -207,7 +206,7 @@ class FeaturesApi:
         """Return the features of `image`, encoding it on a miss. `image` may also contain a text."""
         if self._access_log is not None:
             self._access_log.record_upload(query.storage_digest(digest))
-        encoder = await self.selector.resolve_for_image(query)
+        encoder = await self._node.encoder_selector.resolve_for_image(query)
         key = FeatureKey(query.storage_digest(digest), encoder) if is_text(image) else query.key(digest, encoder)
         try:
             lookup = self._node.lookup.get(
@@ -231,13 +230,13 @@ class FeaturesApi:
             return await self._send_batch(request, reservation)
 
     async def _send_batch(self, request: web.Request, reservation: AsyncExitStack) -> web.StreamResponse:
-        query, media_type = FeatureQuery.from_request(request), negotiate_media_type(request, BatchMediaType)
+        query, media_type = parse_query(request), negotiate_media_type(request, BatchMediaType)
         async with deadline(query):
             requested = dict.fromkeys((await self.bodies.read_json(request, api.Digests)).digests)
             digests = {name: parse_digest(name) for name in requested}
             started = time.perf_counter()
             self._log_requests(query, digests.values())
-            candidates = await self.selector.find_candidates(query)
+            candidates = await self._node.encoder_selector.find_candidates(query)
             if needed_bytes := self._estimate_batch_bytes(candidates.encoders, digests.values(), query):
                 await reservation.enter_async_context(self.bodies.reserve(needed_bytes))
             found, inconclusive = await self._find_many(
@@ -360,7 +359,7 @@ class FeaturesApi:
 
     async def make_durable(self, payload: Payload) -> None:
         """Wait until `payload` is durable on this node's disk. Raises `Problem` (507) on failure."""
-        if not await self._node.lookup.make_durable(payload):
+        if not await self._node.writes.make_durable(payload):
             raise Problem(507, f"durable: these {payload.nbytes} bytes are stored, but not on this node's disk")
 
     def _not_found_error(

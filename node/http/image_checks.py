@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from .bodies import GENERIC_TYPES
 from .problems import Problem
-
-if TYPE_CHECKING:
-    pass
-
 
 # Each encoder decides which formats it supports. Before the lookup, the node rejects formats that no encoder supports
 # and common mistakes, such as sending a file name instead of the file. The error shows how to send an image.

@@ -26,8 +26,10 @@ from ...protocol.errors import (
     UnsupportedImage,
 )
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
-from ..lookup.inconclusive import RETRY_S, InconclusiveMiss
-from ..validity.errors import DimensionMismatch, StaleVersion, UnknownEncoder
+from ..catalog.errors import DimensionMismatch, StaleVersion, UnknownEncoder
+from ..inconclusive import RETRY_S, InconclusiveMiss
+from ..lookup.query import RequestTimeout
+from ..requests.uploads import InvalidUpload, NoSpace
 
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
 
@@ -51,7 +53,9 @@ _STATUS_BY_ERROR: dict[type[Exception], int] = {
     ImageTooLarge: 413,
     UnsupportedImage: 415,
     UndecodableImage: 422,
+    InvalidUpload: 422,
     EncoderUnavailable: 503,
+    NoSpace: 507,
 }
 
 
@@ -88,11 +92,6 @@ class Problem(Exception):
         return web.json_response(body, status=self.status, headers=self.headers)
 
 
-def gateway_timeout(detail: str) -> Problem:
-    """Build a 504 error with a Retry-After header."""
-    return Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
-
-
 def to_problem(error: Exception) -> Problem | None:
     """Map an expected exception to its HTTP error. Return None for an internal error."""
     if isinstance(error, Problem):
@@ -101,8 +100,9 @@ def to_problem(error: Exception) -> Problem | None:
         seconds = max(1, math.ceil(error.retry_after_s))
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
         return Problem(503, str(error), headers={"Retry-After": str(seconds), **headers})
-    if isinstance(error, InconclusiveMiss):
-        return gateway_timeout(f"not all nodes that may hold these features have responded: {error}")
+    if isinstance(error, InconclusiveMiss | RequestTimeout):
+        detail = error.detail if isinstance(error, InconclusiveMiss) else str(error)
+        return Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
     for kind, status in _STATUS_BY_ERROR.items():
         if isinstance(error, kind):
             return Problem(status, str(error))

@@ -5,37 +5,24 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from aiohttp import web
 
-from ...compat import aio
 from ...protocol.errors import InvalidValue
 from ...protocol.http import NAMESPACE_HEADER
 from ...protocol.keys import (
-    EncoderIdentity,
-    FeatureKey,
-    OpenKey,
     check_names,
     format_digest,
     parse_digest,
 )
 from ...protocol.names import is_name
-from ...protocol.namespaces import Namespace, storage_digest
+from ...protocol.namespaces import Namespace
+from ..lookup.query import TIMEOUT_S, FeatureQuery
 from ..lookup.results import LookupScope
-from .problems import gateway_timeout
-
-if TYPE_CHECKING:
-    pass
-
 
 TIMEOUT_MS_MAX = 600_000
 STREAM_CHARS_MAX = 64
-# The default timeout is long enough for a slow device to load a large model and then encode.
-TIMEOUT_S = 120.0
 # The part of `timeout_ms` reserved for sending the response that names the unresponsive nodes.
 RESPONSE_MARGIN_S = 0.05
 
@@ -50,72 +37,35 @@ _WAIT = re.compile(r"(?:^|[,;])\s*wait\s*=\s*\"?([0-9]{1,9})\b", re.ASCII | re.I
 _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASCII)  # Clients write 0.00001 as 1e-05.
 
 
-@dataclass(frozen=True, slots=True)
-class FeatureQuery:
-    """The options of a feature request. `encoder` and `version` default to the node's own encoder."""
-
-    encoder: str | None = None
-    version: str | None = None
-    scope: LookupScope = LookupScope.ANY
-    min_fidelity: float = -1.0
-    exact: bool = False
-    """Whether features must equal the encoder's output bit for bit. This implies a `min_fidelity` of 1."""
-    timeout_s: float = TIMEOUT_S
-    wait_s: float | None = None
-    """How long to wait for unresponsive nodes that may hold the features. None selects the default."""
-    stream: str | None = None
-    """The camera or client whose request sequence this request belongs to."""
-    durable: bool = False
-    """Whether to respond only once the write is durable on this node's disk."""
-    namespace: Namespace | None = None
-    reuse: float | None = None
-    """The minimum cosine similarity at which another image's features may be returned. None disables reuse."""
-    reused_from: bytes | None = None
-    """When storing a link, the digest of the earlier image that it points to."""
-    is_named: bool = False
-    """Whether the path contains a custom name rather than a digest."""
-
-    @classmethod
-    def from_request(cls, request: web.Request, allowed: Sequence[str] = PARAMETERS) -> FeatureQuery:
-        """Parse the query. Raises `InvalidValue` if a parameter is unknown, repeated or out of range."""
-        query = request.query
-        for name in query:
-            if name not in allowed:
-                raise InvalidValue(f"query {_quote(name)}: expected {', '.join(allowed)}")
-            if len(query.getall(name)) > 1:
-                raise InvalidValue(f"query {name}: given {len(query.getall(name))} times, expected once")
-        encoder, version = query.get("encoder"), query.get("version")
-        check_names(encoder, version)
-        exact = _parse_bool("exact", query.get("exact", "false"))
-        timeout_s = (
-            parse_positive_int("timeout_ms", query["timeout_ms"], TIMEOUT_MS_MAX) / 1000
-            if "timeout_ms" in query
-            else None
-        )
-        min_fidelity = _parse_fraction("min_fidelity", query["min_fidelity"]) if "min_fidelity" in query else -1.0
-        return cls(
-            encoder=encoder,
-            version=version,
-            scope=_parse_scope(query.get("source", LookupScope.ANY)),
-            min_fidelity=1.0 if exact else min_fidelity,
-            exact=exact,
-            timeout_s=TIMEOUT_S if timeout_s is None else timeout_s,
-            wait_s=_parse_wait_s(request, timeout_s),
-            stream=_parse_stream(query["stream"]) if "stream" in query else None,
-            durable=_parse_bool("durable", query.get("durable", "false")),
-            namespace=_parse_namespace(request.headers.getall(NAMESPACE_HEADER, [])),
-            reuse=_parse_fraction("reuse", query["reuse"]) if "reuse" in query else None,
-            reused_from=parse_digest(query["reused_from"]) if "reused_from" in query else None,
-        )
-
-    def storage_digest(self, digest: bytes) -> bytes:
-        """Return the digest under which an image is stored, which differs from `digest` inside a namespace."""
-        return storage_digest(digest, self.namespace)
-
-    def key(self, digest: bytes, encoder: EncoderIdentity) -> FeatureKey:
-        """Return the key for new features. Only unnamed images outside a namespace are open to similarity search."""
-        is_open = self.namespace is None and not self.is_named
-        return (OpenKey if is_open else FeatureKey)(self.storage_digest(digest), encoder)
+def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> FeatureQuery:
+    """Parse the query. Raises `InvalidValue` if a parameter is unknown, repeated or out of range."""
+    query = request.query
+    for name in query:
+        if name not in allowed:
+            raise InvalidValue(f"query {_quote(name)}: expected {', '.join(allowed)}")
+        if len(query.getall(name)) > 1:
+            raise InvalidValue(f"query {name}: given {len(query.getall(name))} times, expected once")
+    encoder, version = query.get("encoder"), query.get("version")
+    check_names(encoder, version)
+    exact = _parse_bool("exact", query.get("exact", "false"))
+    timeout_s = (
+        parse_positive_int("timeout_ms", query["timeout_ms"], TIMEOUT_MS_MAX) / 1000 if "timeout_ms" in query else None
+    )
+    min_fidelity = _parse_fraction("min_fidelity", query["min_fidelity"]) if "min_fidelity" in query else -1.0
+    return FeatureQuery(
+        encoder=encoder,
+        version=version,
+        scope=_parse_scope(query.get("source", LookupScope.ANY)),
+        min_fidelity=1.0 if exact else min_fidelity,
+        exact=exact,
+        timeout_s=TIMEOUT_S if timeout_s is None else timeout_s,
+        wait_s=_parse_wait_s(request, timeout_s),
+        stream=_parse_stream(query["stream"]) if "stream" in query else None,
+        durable=_parse_bool("durable", query.get("durable", "false")),
+        namespace=_parse_namespace(request.headers.getall(NAMESPACE_HEADER, [])),
+        reuse=_parse_fraction("reuse", query["reuse"]) if "reuse" in query else None,
+        reused_from=parse_digest(query["reused_from"]) if "reused_from" in query else None,
+    )
 
 
 def _parse_scope(text: str) -> LookupScope:
@@ -196,18 +146,6 @@ def describe_image(request: web.Request, digest: bytes) -> str:
 def stream_name(request: web.Request, query: FeatureQuery) -> str:
     """Return the stream named in the query, defaulting to the client's address."""
     return query.stream if query.stream is not None else request.remote or ""
-
-
-@asynccontextmanager
-async def deadline(query: FeatureQuery) -> AsyncIterator[None]:
-    """Enforce the query's timeout on the enclosed block. Raises `Problem` (504) when it expires."""
-    try:
-        async with aio.timeout(query.timeout_s) as timeout:
-            yield
-    except TimeoutError:
-        if not timeout.expired():
-            raise
-        raise gateway_timeout(f"the request timed out after {query.timeout_s * 1000:.0f} ms") from None
 
 
 def elapsed_ms(started: float) -> float:

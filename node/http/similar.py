@@ -14,16 +14,17 @@ from ...protocol.keys import FeatureKey, format_digest
 from ...protocol.labels import create_label, parse_label_query
 from ...protocol.links import label_encoder
 from ...protocol.pooling import resolve_pooling
-from ..lookup.similarity_index import INDEXING_WAIT_S
+from ..encoders.selector import find_first
+from ..lookup.query import deadline
+from ..similarity.index import INDEXING_WAIT_S
 from .bodies import defer_continue
-from .encoder_selection import find_first
 from .problems import Problem
-from .query import PARAMETERS, FeatureQuery, deadline, describe_image, parse_path_digest, parse_positive_int
+from .query import PARAMETERS, describe_image, parse_path_digest, parse_positive_int, parse_query
 from .responses import json_response
 
 if TYPE_CHECKING:
+    from ..node import Node
     from .features import FeaturesApi
-    from .node_api import NodeApi
 
 COUNT_DEFAULT, COUNT_MAX = 10, 1000
 SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling", "camera", "since", "until")
@@ -32,7 +33,7 @@ SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling", "camera", "since", "until")
 class SimilarApi:
     """Handles GET /v1/features/DIGEST/similar and POST /v1/features/DIGEST/labels."""
 
-    def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
+    def __init__(self, node: Node, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 
@@ -45,7 +46,7 @@ class SimilarApi:
 
     async def similar(self, request: web.Request) -> web.StreamResponse:
         """Respond with the `k` images that are most similar to the one in the path."""
-        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, SIMILAR_PARAMETERS)
+        digest, query = parse_path_digest(request), parse_query(request, SIMILAR_PARAMETERS)
         count = parse_positive_int("k", request.query.get("k", str(COUNT_DEFAULT)), COUNT_MAX)
         camera, since, until = map(request.query.get, ("camera", "since", "until"))
         where = parse_label_query(camera, since, until, time.time())
@@ -58,7 +59,7 @@ class SimilarApi:
             found, headers = await self._features.find(request, digest, query, peek=True)
             pooling = resolve_pooling(found.payload.key.encoder, found.payload.tokens, request.query.get("pooling"))
             wait_s = min(INDEXING_WAIT_S, query.timeout_s / 2)
-            similar = await self._node.lookup.find_similar(
+            similar = await self._node.similarity.search(
                 found.payload, count, scope=query.scope, wait_s=wait_s, pooling=pooling, where=where
             )
         encoder = found.payload.key.encoder
@@ -81,19 +82,19 @@ class SimilarApi:
 
     async def add_label(self, request: web.Request) -> web.StreamResponse:
         """Add a label to the cached features of the image in the path."""
-        digest, query, lookup = parse_path_digest(request), FeatureQuery.from_request(request), self._node.lookup
+        digest, query, lookup = parse_path_digest(request), parse_query(request), self._node.lookup
         if query.namespace is not None:
             raise InvalidValue("Labels are not available in a namespace, because nodes never search its images.")
         async with deadline(query):
             body = await self._features.bodies.read_json(request, api.NewLabel)
             label = create_label(body.name, body.camera, body.time, time.time())
-            candidates = await self._features.selector.find_candidates(query)
+            candidates = await self._node.encoder_selector.find_candidates(query)
             encoder, features = await find_first(
                 candidates.encoders, lambda encoder, _: lookup.fetch(FeatureKey(digest, encoder), query.scope), None
             )
             if features is None:
                 raise candidates.error or Problem(404, f"no node holds features of {describe_image(request, digest)}")
-            await self._node.announce_encoder(label_encoder(encoder.digest))
-            if not await lookup.labels.add(features, label):
+            await self._node.encoders.announce(label_encoder(encoder.digest))
+            if not await self._node.labels.add(features, label):
                 raise Problem(507, "No node has room for the label.")
         return web.Response(status=204)

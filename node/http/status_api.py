@@ -15,8 +15,8 @@ from .openapi import document
 from .problems import Problem
 
 if TYPE_CHECKING:
+    from ..node import Node
     from .metrics import Metrics
-    from .node_api import NodeApi
 
 # The prefix of a failing component's state.
 DEGRADED = "degraded"
@@ -25,7 +25,7 @@ DEGRADED = "degraded"
 class StatusApi:
     """Handles the endpoints that describe the node and its cluster."""
 
-    def __init__(self, node: NodeApi, metrics: Metrics) -> None:
+    def __init__(self, node: Node, metrics: Metrics) -> None:
         self._node = node
         self._metrics = metrics
         self._openapi = cache(document)  # Building it at startup would stall the event loop.

@@ -11,38 +11,40 @@ from aiohttp import hdrs, web
 
 from ...common.command_line import suggest_closest
 from ...protocol import api, links
+from ...protocol import payload as payloads
 from ...protocol.errors import InvalidValue
-from ...protocol.http import FILL_HEADER
+from ...protocol.http import FILL_HEADER, UNBOUND, MediaType
 from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
 from ...protocol.names import is_name
-from ..lookup.inconclusive import InconclusiveMiss
-from ..validity.errors import AmbiguousEncoder, UnknownEncoder
-from .bodies import content_type, defer_continue
-from .encoder_selection import EncoderCandidates
+from ...protocol.tensor_files import NPY_MAGIC, is_safetensors
+from ..catalog.errors import AmbiguousEncoder, UnknownEncoder
+from ..encoders.selector import EncoderCandidates
+from ..inconclusive import InconclusiveMiss
+from ..lookup.query import FeatureQuery, deadline
+from .bodies import GENERIC_TYPES, content_type, defer_continue
+from .image_checks import encode_hint
 from .problems import Problem
 from .query import (
     PUT_PARAMETERS,
     WRITE_PARAMETERS,
-    FeatureQuery,
-    deadline,
     describe_image,
     elapsed_ms,
     parse_path_digest,
+    parse_query,
     stream_name,
 )
 from .responses import json_response, key_headers
-from .uploads import store_upload
 
 if TYPE_CHECKING:
-    from ..validity.version_table import InvalidationResult
+    from ..catalog.version_table import InvalidationResult
+    from ..node import Node
     from .features import FeaturesApi
-    from .node_api import NodeApi
 
 
 class WritesApi:
     """Handles PUT and DELETE /v1/features/DIGEST and POST /v1/invalidations."""
 
-    def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
+    def __init__(self, node: Node, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 
@@ -56,7 +58,7 @@ class WritesApi:
 
     async def put(self, request: web.Request) -> web.StreamResponse:
         """Store features that the client computed, or a link to the features of an earlier image."""
-        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, PUT_PARAMETERS)
+        digest, query = parse_path_digest(request), parse_query(request, PUT_PARAMETERS)
         is_named = is_name(request.match_info["digest"])
         fill = None if is_named else request.headers.get(FILL_HEADER)
         is_fill, is_deferred = fill in ("true", "deferred"), fill == "deferred"
@@ -65,8 +67,8 @@ class WritesApi:
         query = replace(query, is_named=is_named)
         async with deadline(query), self._features.bodies.read(request) as body:
             started = time.perf_counter()
-            stored, warning = await store_upload(
-                self._node, self._features.selector, content_type(request), body, digest, query,
+            stored, warning = await self._node.uploads.store(
+                _detect_media_type(content_type(request), body), body, digest, query,
                 stream=stream_name(request, query), is_fill=is_fill, is_deferred=is_deferred,
             )  # fmt: skip
             if query.durable and stored.copies:
@@ -106,11 +108,11 @@ class WritesApi:
         if query.namespace is not None:
             raise InvalidValue("Links are not allowed in a namespace, because they reveal which images are similar.")
         async with deadline(query):
-            encoder = await self._features.selector.resolve(query)
+            encoder = await self._node.encoder_selector.resolve(query)
             target_stamp = await self._node.lookup.current_stamp(FeatureKey(query.reused_from, encoder))
             payload = links.create_link(FeatureKey(digest, encoder), query.reused_from, query.reuse, target_stamp)
-            await self._node.announce_encoder(payload.key.encoder, payload.dim)
-            stored = await self._node.lookup.put(payload, is_fill=is_fill)
+            await self._node.encoders.announce(payload.key.encoder, payload.dim)
+            stored = await self._node.writes.put(payload, is_fill=is_fill)
             if query.durable:
                 await self._features.make_durable(stored.payload)
         result = api.Stored(
@@ -120,16 +122,16 @@ class WritesApi:
 
     async def delete(self, request: web.Request) -> web.StreamResponse:
         """Delete an image's features on every node. If the query names no encoder, delete those of all encoders."""
-        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, WRITE_PARAMETERS)
+        digest, query = parse_path_digest(request), parse_query(request, WRITE_PARAMETERS)
         async with deadline(query):
             names, candidates = [query.storage_digest(digest)], EncoderCandidates([])
             if query.encoder is not None or query.version is not None:
-                candidates = await self._features.selector.find_candidates(query)
+                candidates = await self._node.encoder_selector.find_candidates(query)
                 names = [
                     names[0] + each.digest for encoder in candidates.encoders for each in links.with_derived(encoder)
                 ]
-            dropped = await self._node.lookup.delete(names, self._describe_client(request))
-            is_saved = not query.durable or await self._node.lookup.flush()
+            dropped = await self._node.writes.delete(names, self._describe_client(request))
+            is_saved = not query.durable or await self._node.writes.flush()
             if dropped == 0:  # None means that an unreachable member may hold some and will delete them on its return.
                 raise candidates.error or Problem(404, f"no node held features of {describe_image(request, digest)}")
             if not is_saved:
@@ -138,25 +140,25 @@ class WritesApi:
 
     async def invalidate(self, request: web.Request) -> web.StreamResponse:
         """Make an encoder version current, clear an encoder or delete a list of images, depending on the body."""
-        query = FeatureQuery.from_request(request)
+        query = parse_query(request)
         async with deadline(query):
             body = await self._features.bodies.read_json(request, api.Invalidation)
             if body.clear:
                 return await self._clear(request, query, body)
             if body.digests is not None and body.encoder is None and body.version is None:
                 names = [query.storage_digest(parse_digest(digest)) for digest in body.digests]
-                deleted = await self._node.lookup.delete(names, self._describe_client(request)) or 0
+                deleted = await self._node.writes.delete(names, self._describe_client(request)) or 0
                 return json_response(api.InvalidationResult(digests=len(body.digests), forgotten=deleted))
             if body.encoder is None or body.digests is not None:
                 raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
             version = None if body.version is None else str(body.version)
             if version is None:
-                version = (await self._features.selector.resolve(FeatureQuery(encoder=body.encoder))).version
-            await self._features.selector.wait_for_own_encoder()
+                version = (await self._node.encoder_selector.resolve(FeatureQuery(encoder=body.encoder))).version
+            await self._node.encoder_selector.wait_for_own_encoder()
             known_names = {known.name for known in self._node.versions.registry.known()}
             if body.known and body.encoder not in known_names:
                 await self._reject_misspelled(body.encoder)
-            outcome = await self._node.invalidate(
+            outcome = await self._node.invalidator.invalidate(
                 body.encoder, version, immediately=body.now, by=self._describe_client(request)
             )
         result = api.InvalidationResult(encoder=body.encoder, version=version, forgotten=outcome.dropped)
@@ -174,16 +176,16 @@ class WritesApi:
         if query.namespace is not None:
             raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
         check_names(body.encoder, None)
-        await self._features.selector.wait_for_own_encoder()
+        await self._node.encoder_selector.wait_for_own_encoder()
         if body.known and not self._node.versions.registry.has_name(body.encoder):
             await self._reject_misspelled(body.encoder)
-        dropped = await self._node.clear(body.encoder, by=self._describe_client(request))
+        dropped = await self._node.invalidator.clear(body.encoder, by=self._describe_client(request))
         return json_response(api.InvalidationResult(encoder=body.encoder, forgotten=dropped))
 
     async def _reject_misspelled(self, name: str) -> None:
         """Raise `UnknownEncoder` if `name` is unknown to the cluster and the cloud but resembles a known name."""
         try:
-            await self._features.selector.resolve(FeatureQuery(encoder=name))
+            await self._node.encoder_selector.resolve(FeatureQuery(encoder=name))
         except UnknownEncoder:
             if similar_names := self._node.versions.resolver.suggest_names(name):
                 suggestion = " or ".join(similar_names)
@@ -213,3 +215,24 @@ def _explain_pending_version(name: str, outcome: InvalidationResult) -> str:
 def _location(digest: bytes, encoder: str, version: str) -> str:
     """Return a URL for the features that stays valid if the node's own encoder changes."""
     return f"/v1/features/{format_digest(digest)}?{urlencode({'encoder': encoder, 'version': version})}"
+
+
+def _detect_media_type(declared_type: str, body: bytes) -> str:
+    """Return the declared media type, or sniff `body` if it is generic. Raises `Problem` if it is unsupported."""
+    if declared_type == UNBOUND:
+        return UNBOUND
+    if declared_type not in GENERIC_TYPES:
+        try:
+            return MediaType(declared_type)
+        except ValueError:
+            raise Problem(
+                415,
+                f"Content-Type {declared_type!a}: expected {', '.join(MediaType)}{encode_hint(declared_type, body)}",
+            ) from None
+    if body.startswith(NPY_MAGIC):
+        return MediaType.NPY
+    if body.startswith(payloads.MAGIC):
+        return MediaType.PAYLOAD
+    if is_safetensors(body):
+        return MediaType.SAFETENSORS
+    raise Problem(422, f"the body is neither npy nor safetensors{encode_hint(declared_type, body)}")

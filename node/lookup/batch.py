@@ -8,19 +8,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .inconclusive import ConcurrentWrite, InconclusiveMiss, retry_until_deadline
+from ..inconclusive import ConcurrentWrite, InconclusiveMiss, retry_until_deadline
+from ..peers.peers import FETCH_TIMEOUT_S
+from ..store.tiered_store import CLOUD_TIMEOUT_S
 from .results import FoundFeatures, LookupScope
-from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ..eviction.policy import EvictionHints
     from ..peers.stream_ids import StreamIds
+    from ..reachability import Reachability
     from ..store.tiered_store import TieredStore
     from ..validity.write_order import WriteOrder
+    from ..writes.local_writer import LocalWriter
     from .batch_search import BatchSearch
-    from .local_writer import LocalWriter
     from .tier_reader import TierReader
 
 # No more disk reads start after this time, because a hung disk would take this long for each one.
@@ -54,7 +56,7 @@ class BatchLookup:
         writer: LocalWriter,
         order: WriteOrder,
         streams: StreamIds,
-        isolation_error: Callable[[], InconclusiveMiss | None],
+        reachability: Reachability,
         now: Callable[[], float],
         stats: Stats,
     ) -> None:
@@ -64,7 +66,7 @@ class BatchLookup:
         self._writer = writer
         self._order = order
         self._streams = streams
-        self._isolation_error = isolation_error
+        self._reachability = reachability
         self._now = now
         self._stats = stats
 
@@ -129,11 +131,13 @@ class BatchLookup:
         missing = [key for key in keys if key not in found]
         errors = {key: self._reader.disk_miss_error(key, was_read=was_read) for key in missing}
         if scope is not LookupScope.LOCAL:
-            error_before, started = self._isolation_error(), self._now()
+            error_before, started = self._reachability.miss_error(), self._now()
             deadline = min(started + FETCH_TIMEOUT_S, max(until, started + ROUND_S_MIN))
             fetched, peer_errors = await self._search.find(missing, deadline, min_fidelity)
             found |= fetched
-            error = error_before or self._isolation_error()  # Members may have become unreachable during the search.
+            error = (
+                error_before or self._reachability.miss_error()
+            )  # Members may have become unreachable during the search.
             errors = {key: errors[key] or peer_errors.get(key, error) for key in missing}
             for entry in fetched.values():
                 self._writer.store(entry.payload, started, cost_s=self._now() - started, hints=hints)

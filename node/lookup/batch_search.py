@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
 from ...protocol.features import Source
-from .inconclusive import InconclusiveMiss, unresponsive_error
+from ..inconclusive import InconclusiveMiss, unresponsive_error
 from .results import FoundFeatures
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ A failed step falls through to the next. With an image, steps 4 and 6 may take o
 (`peers/cost_model.py`, `docs/waiting.md`). Without an image, the lookup can end in a miss. That requires a response
 from every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`inconclusive.py`).
 
-`batch.py` handles multi-key lookups, and `coordinator.py` handles puts and deletes.
+`batch.py` handles multi-key lookups, and `writes/` handles puts and deletes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -32,21 +32,15 @@ from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
 from ...protocol.texts import is_text
 from ..eviction.policy import NO_HINTS, EvictionHints
-from ..peers.stream_history import StreamHistory
+from ..inconclusive import LISTED_NODES_MAX, RETRY_S, ConcurrentWrite, InconclusiveMiss, retry_until_deadline
 from ..peers.stream_ids import StreamIds
+from ..prefetch.feed import PrefetchFeed
 from .batch import BatchLookup
 from .batch_search import BatchSearch
-from .cluster_similarity import ClusterSimilarity
 from .conversion_fallback import ConversionFallback
-from .coordinator import Persistence, WriteCoordinator
-from .inconclusive import LISTED_NODES_MAX, RETRY_S, ConcurrentWrite, InconclusiveMiss, retry_until_deadline
-from .label_retention import LabelRetention
-from .label_store import LabelStore
 from .memory_reader import MemoryReader
-from .prefetch_feed import PrefetchFeed
 from .results import FoundFeatures, LookupScope, Requester
 from .search import RemoteSearch, SearchState
-from .similarity_index import SimilarityIndex
 from .tier_reader import TierReader
 
 if TYPE_CHECKING:
@@ -59,10 +53,11 @@ if TYPE_CHECKING:
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
     from ..placement.replicator import Replicator
+    from ..reachability import Reachability
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
+    from ..writes.local_writer import LocalWriter
     from .delegation import Delegator
-    from .local_writer import LocalWriter
 
 # The encoder is considered idle after this long without a request.
 IDLE_S = 2.0
@@ -94,25 +89,18 @@ class Lookup:
         selector: PeerSelector,
         leases: LeaseCoordinator,
         replicator: Replicator,
-        streams: StreamHistory,
         writer: LocalWriter,
         validity: ValidityChecker,
-        persistence: Persistence,
+        reachability: Reachability,
+        streams: StreamIds,
+        feed: PrefetchFeed,
         encoder: Encoder | None,
-        delegator: Delegator | None = None,
+        delegator: Delegator,
         now: Callable[[], float],
         stats: Stats,
         pack: Callable[..., Payload] = payloads.encode,
-        on_request: Callable[[str, bytes], None] = lambda stream, key: None,
-        isolation_error: Callable[[], InconclusiveMiss | None] = lambda: None,
     ) -> None:
-        """Assemble the read and write paths.
-
-        Args:
-            pack: Quantizes the encoder's output. Simulations replace it.
-            on_request: Called with the stream and key of each request, to train the prefetcher.
-            isolation_error: Returns an error if there may be members that this node does not know or cannot reach.
-        """
+        """`pack` quantizes the encoder's output. Simulations replace it."""
         self._pack = pack
         self._name = name
         self._store = store
@@ -125,56 +113,33 @@ class Lookup:
         self._validity = validity
         self._versions = validity.versions
         self._order = validity.order
-        self.isolation_error = isolation_error
+        self._reachability = reachability
         self._reader = TierReader(store, name)
-        self.similarity = SimilarityIndex(store, validity.order.stamp_of_packed)
         self._encoder = encoder
         self._delegator = delegator
         self._fallback = ConversionFallback(validity.conversions, store, name)
         self._has_conversions = len(validity.conversions) > 0
         self._now = now
         self._stats = stats
-        self._feed = PrefetchFeed(streams.record_request, on_request)
+        self._feed = feed
         self._encoding = 0
         self._encoding_for_users = 0
         self._local_idle = asyncio.Event()  # Set while no image from a local client is being encoded.
         self._local_idle.set()
         self._last_image_at = 0.0  # The time of the last request that might need the encoder.
         self._flights: dict[object, asyncio.Task[FoundFeatures | None]] = {}
-        self._streams = StreamIds()
-        batch = BatchLookup(
+        self._streams = streams
+        self._batch = BatchLookup(
             self._reader,
             store=store,
             search=BatchSearch(selector, accepts=validity.may_serve, now=now),
             writer=writer,
             order=validity.order,
-            streams=self._streams,
-            isolation_error=isolation_error,
+            streams=streams,
+            reachability=reachability,
             now=now,
             stats=stats,
         )
-        self._coordinator = coordinator = WriteCoordinator(
-            store=store,
-            selector=selector,
-            replicator=replicator,
-            writer=writer,
-            validity=validity,
-            persistence=persistence,
-            streams=self._streams,
-            isolation_error=isolation_error,
-            now=now,
-            stats=stats,
-        )
-        self.labels = LabelStore(self.fetch, coordinator, validity)
-        retention = LabelRetention(
-            self._versions.registry.get, lambda key: key in store or bool(selector.peers.reported_holders(key))
-        )
-        store.set_reprieve(retention.reprieve)
-        self.find_similar = ClusterSimilarity(self.similarity, selector, self.labels).search
-        self.get_many = batch.get
-        self.put, self.delete = coordinator.put, coordinator.delete
-        self.can_put_alone, self.put_alone = coordinator.can_put_alone, coordinator.put_alone
-        self.make_durable, self.flush = coordinator.make_durable, coordinator.flush
 
     # -- get ----------------------------------------------------------------------------------------------------
 
@@ -216,6 +181,10 @@ class Lookup:
             attempt = partial(self._get_coalesced, key, image, scope, min_fidelity, stream, allow_conversion, requester)
             found = await retry_until_deadline(attempt, wait_s, self._now, self._back_off)
         return self._record_result(key, found, started, counts_miss) if is_user else found
+
+    async def get_many(self, keys: Sequence[FeatureKey], **options: Any) -> dict[FeatureKey, FoundFeatures]:
+        """Return the features of the `keys` that are cached. See `BatchLookup.get`."""
+        return await self._batch.get(keys, **options)
 
     async def _back_off(self, delay_s: float) -> None:
         """Wait before a retry, but only until the disk opens."""
@@ -275,7 +244,7 @@ class Lookup:
             or store.is_disk_miss_inconclusive(packed)
             or not store.is_missing_from_cloud(packed)
             or self._selector.may_be_on_peer(packed)
-            or self.isolation_error()
+            or self._reachability.miss_error()
         )
 
     def memory_reader(self, access_log: AccessLog | None = None) -> MemoryReader[Any]:
@@ -368,7 +337,7 @@ class Lookup:
         miss_error = self._reader.disk_miss_error(state.key)
         if state.scope is LookupScope.LOCAL:
             return None, miss_error
-        miss_error = miss_error or self.isolation_error()
+        miss_error = miss_error or self._reachability.miss_error()
         try:
             found = await self._search.find(state)
         except InconclusiveMiss as error:
@@ -377,7 +346,10 @@ class Lookup:
             return found, None
         if state.scope is LookupScope.ANY:
             miss_error = miss_error or self._reader.cloud_miss_error(state.key)
-        return found, miss_error or self.isolation_error()  # Members may have become unreachable during the search.
+        return (
+            found,
+            miss_error or self._reachability.miss_error(),
+        )  # Members may have become unreachable during the search.
 
     def _no_encoder_error(self, key: FeatureKey, miss_error: InconclusiveMiss | None) -> EncoderUnavailable:
         """Build the error for a miss on a key whose encoder this node does not run."""
@@ -521,7 +493,7 @@ class Lookup:
             return place
         miss_error = self._reader.disk_miss_error(key)
         if scope is not LookupScope.LOCAL:
-            miss_error = miss_error or self.isolation_error()
+            miss_error = miss_error or self._reachability.miss_error()
             try:
                 if (node := await self._search.find_holder(packed)) is not None:
                     return Source.PEER, self._selector.peers.name(node)
@@ -535,7 +507,9 @@ class Lookup:
                 return Source.CLOUD, self._name
             miss_error = miss_error or (self._reader.cloud_miss_error(key) if exists is None else None)
         if scope is not LookupScope.LOCAL:
-            miss_error = miss_error or self.isolation_error()  # Members may have become unreachable during the search.
+            miss_error = (
+                miss_error or self._reachability.miss_error()
+            )  # Members may have become unreachable during the search.
         if miss_error is not None:
             raise miss_error
         return None
@@ -559,12 +533,3 @@ class Lookup:
         """Return the features of `key` if they are in memory, without recording a request or an access."""
         payload = self._store.peek(key.packed)
         return None if payload is None else FoundFeatures(payload, Source.MEMORY, self._name)
-
-    async def close(self) -> None:
-        """Cancel background work."""
-        self._feed.close()
-        await self.similarity.close()
-        await self._coordinator.close()
-        await self._replicator.close()
-        if self._delegator is not None:
-            await self._delegator.close()

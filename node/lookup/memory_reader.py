@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
     from ...common.stats import Stats
     from ..access_log import AccessLog
+    from ..catalog.versions import Versions
+    from ..prefetch.feed import PrefetchFeed
     from ..store.tiered_store import TieredStore
-    from ..validity.versions import Versions
-    from .prefetch_feed import PrefetchFeed
 
 PARSED_REQUESTS_MAX = 1024
 LOCAL_STREAM = "127.0.0.1"

@@ -1,4 +1,4 @@
-"""The options and results of lookups and puts."""
+"""The options and results of lookups."""
 
 from __future__ import annotations
 
@@ -50,11 +50,3 @@ class FoundFeatures:
         payload = self.payload
         old = None if self.converted_from is None else str(self.converted_from)
         return Features(payload, payload.key, payload.fidelity, payload.codec.label, self.source, self.node, old)
-
-
-@dataclass(frozen=True, slots=True)
-class PutResult:
-    """The result of a put: the number of replicas, and the payload as it was stored."""
-
-    copies: int
-    payload: Payload

@@ -23,9 +23,11 @@ from ...protocol.connection import STALL_TIMEOUT_S
 from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
 from ..eviction.policy import NO_HINTS, EvictionHints
+from ..inconclusive import unresponsive_error
 from ..peers.cost_model import ENCODE_DEFAULT_S
 from ..peers.lease_table import LeaseBusy, LeaseGrant
-from .inconclusive import unresponsive_error
+from ..peers.peers import FETCH_TIMEOUT_S
+from ..store.tiered_store import CLOUD_TIMEOUT_S
 from .results import FoundFeatures, LookupScope
 
 if TYPE_CHECKING:
@@ -36,10 +38,6 @@ if TYPE_CHECKING:
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore
 
-# The total timeout for peers when this node cannot encode. A LAN responds in milliseconds, and busy Wi-Fi in a few
-# hundred.
-FETCH_TIMEOUT_S = 2.0
-CLOUD_TIMEOUT_S = 5.0
 # The lease duration to request before the first encode has been timed: half of what other nodes would wait.
 FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2
 

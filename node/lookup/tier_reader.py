@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from ...protocol.features import Source
 from ..eviction.policy import EvictionHints
+from ..inconclusive import InconclusiveMiss
 from ..store.doorkeeper import Doorkeeper
-from .inconclusive import InconclusiveMiss
+from ..store.tiered_store import CLOUD_TIMEOUT_S
 from .results import FoundFeatures
-from .search import CLOUD_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey

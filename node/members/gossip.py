@@ -28,15 +28,15 @@ from ...protocol.datagrams import (
 from ...protocol.errors import InvalidValue, RemoteProtocolError
 from ...protocol.frames import HEAD_BYTES_MAX
 from ...protocol.keys import UNNAMED, EncoderIdentity
-from ..validity.feature_dimensions import RUN_WEIGHT
-from ..validity.version_table import VersionRecord
+from ..catalog.feature_dimensions import RUN_WEIGHT
+from ..catalog.version_table import VersionRecord
 from .membership import MEMBERS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from ...protocol.frames import Buffer
-    from ..validity.versions import Versions
+    from ..catalog.versions import Versions
     from ..validity.write_order import WriteOrder
     from .membership import Member, Membership
     from .ring import NodeId

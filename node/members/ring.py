@@ -13,13 +13,8 @@ from bisect import bisect
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 from uhashring import HashRing
-
-if TYPE_CHECKING:
-    pass
-
 
 NodeId = str
 

@@ -39,9 +39,7 @@ if TYPE_CHECKING:
     from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
     from ..members.roster import Roster
-    from ..validity.write_order import Write
     from .stream_history import StreamHistory
-    from .write_sender import WriteSender
 
 # Extra time for an owner to report that the awaited features did not arrive.
 AWAIT_GRACE_S = 0.1
@@ -56,7 +54,6 @@ class PeerClient:
         self,
         roster: Roster,
         stats: Stats,
-        sender: WriteSender,
         partials: PartialTransfers,
         streams: StreamHistory,
         peek: Callable[[bytes], Payload | None],
@@ -64,7 +61,6 @@ class PeerClient:
         """Create the client. `peek` reads a payload from local memory without recording an access."""
         self._streams = streams
         self._peek = peek
-        self._sender = sender
         self._check_trusted = roster.sync.check_trusted
         self._partials = partials
         self._links = roster.links
@@ -368,10 +364,6 @@ class PeerClient:
         is_stored = message.count > 0
         self._stats.bytes_out += compatible.nbytes * is_stored
         return messages.Applied(int(is_stored), message.stamp if isinstance(message, messages.Applied) else 0)
-
-    async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
-        """Send the tombstones of `write` to `node`. Return its response, or None if it is unresponsive."""
-        return await self._sender.send(node, write)
 
     async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`.

@@ -16,9 +16,12 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
-    from ..validity.write_order import Write
     from .lease_table import LeaseBusy, LeaseGrant
     from .offer_table import Offer
+
+# The total timeout for peers when this node cannot encode. A LAN responds in milliseconds, and busy Wi-Fi in a few
+# hundred.
+FETCH_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +103,6 @@ class Peers(Protocol):
         In the response, `count` is 1 if the payload was stored, and `stamp` is 0 unless a tombstone was recorded.
         Returns None if the request fails.
         """
-
-    async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
-        """Send the tombstones of `write` to `node` and return its response."""
 
     async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`."""

@@ -1,14 +1,14 @@
 """Serves clients in one round trip over the binary protocol, on the Unix socket and the peer port.
 
 Memory hits, disk hits in the page cache, certain misses and a lone node's single puts are answered without a task.
-`node/client_api.py` handles all puts and the other lookups.
+`client_api.py` handles all puts and the other lookups.
 """
 
 from __future__ import annotations
 
 import asyncio
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from ...common.network.peer_protocol import PENDING_BYTES_MAX, PeerProtocol
 from ...common.tasks import TaskSet
@@ -29,8 +29,9 @@ if TYPE_CHECKING:
     from ...protocol.messages import Hello
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
+    from ..catalog.versions import Versions
     from ..lookup.lookup import Lookup
-    from ..validity.versions import Versions
+    from .client_api import ClientApi
 
 CLIENTS_MAX = 256  # Leaves some connections free for peers.
 # Requests that wait, and the bytes of their puts. Further requests are declined, and HTTP applies backpressure.
@@ -44,16 +45,6 @@ DIGEST_AT = HEADER_BYTES + 3  # The digest is the first field of a lookup reques
 DIGEST_END = DIGEST_AT + DIGEST_BYTES
 
 
-class WaitingRequests(Protocol):
-    """Handles the requests that cannot be answered at once."""
-
-    async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse: ...
-
-    def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None: ...
-
-    async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse: ...
-
-
 class ClientHandler:
     """Handles client requests and tracks client connections. All clients on one host share a stream."""
 
@@ -64,7 +55,7 @@ class ClientHandler:
         hello: Callable[[], Hello],
         access_log: AccessLog | None = None,
         *,
-        api: WaitingRequests | None = None,
+        api: ClientApi | None = None,
         admits: Callable[[str | None], bool] = lambda local_host: False,
     ) -> None:
         """Serve memory hits to every client, and everything else to those that `admits` accepts.
@@ -174,9 +165,7 @@ class ClientHandler:
         self._memory.log_requests((packed,))
         return build_located_response(found)
 
-    async def _respond_later(
-        self, api: WaitingRequests, protocol: PeerProtocol, event: RequestReceived, host: str
-    ) -> None:
+    async def _respond_later(self, api: ClientApi, protocol: PeerProtocol, event: RequestReceived, host: str) -> None:
         """Pass a lookup or a put to `api` and send its response."""
         try:
             if isinstance(event.request, messages.ClientPut):

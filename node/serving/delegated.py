@@ -18,10 +18,10 @@ from ..lookup.results import Requester
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
+    from ..catalog.versions import Versions
     from ..lookup.lookup import Lookup
     from ..lookup.results import FoundFeatures
     from ..peers.cost_model import CostModel
-    from ..validity.versions import Versions
 
 # Limits on the number and total size of delegated images, including queued ones. A single image may be as large as over
 # HTTP.

@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.messages import Hello, Message
     from ...protocol.payload import Payload
-    from ..lookup.local_writer import LocalWriter
-    from ..lookup.similarity_index import SimilarityIndex
+    from ..catalog.versions import Versions
     from ..members.gossip import Gossip
     from ..members.journal import Journal
     from ..members.write_sync import WriteSync
     from ..peers.lease_coordinator import LeaseCoordinator
+    from ..similarity.index import SimilarityIndex
     from ..store.tiered_store import TieredStore
-    from ..validity.versions import Versions
+    from ..writes.local_writer import LocalWriter
     from .delegated import DelegationHandler
 
 # How long to wait for the disk to open if the request has no deadline.

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity, FeatureKey
     from ...protocol.payload import Payload
+    from ..catalog.versions import Versions
     from .conversions import ConversionTable
     from .retention import Retention
-    from .versions import Versions
     from .write_order import WriteOrder
 
 

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 import numpy as np
 
 from ...common.tasks import TaskSet
-from ...node.lookup.inconclusive import InconclusiveMiss
+from ...node.inconclusive import InconclusiveMiss
 from ...protocol import payload as payloads
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ..machines import virtual_time
@@ -139,11 +139,11 @@ class HistoryChecker:
         members = {node.id, *node.membership.in_ring_ids}
         wants_durable = self._rng.random() < 0.3
         if value is None:
-            await node.lookup.delete([self._rng.choice([key.packed, key.digest])])
-            write.is_durable = wants_durable and await node.lookup.flush()
+            await node.writes.delete([self._rng.choice([key.packed, key.digest])])
+            write.is_durable = wants_durable and await node.writes.flush()
         else:
-            stored = await node.lookup.put(numbered_payload(key, value))
-            write.is_durable = wants_durable and await node.lookup.make_durable(stored.payload)
+            stored = await node.writes.put(numbered_payload(key, value))
+            write.is_durable = wants_durable and await node.writes.make_durable(stored.payload)
         if self._cluster.nodes[device] is not node or not self._cluster.is_running(device):
             return
         self._events["ordered delete" if value is None else "ordered put"] += 1

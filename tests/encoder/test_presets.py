@@ -2,7 +2,7 @@
 
 import numpy as np
 from edgecache.encoder.describe import describe_encoder
-from edgecache.node.validity.versions import Versions
+from edgecache.node.catalog.versions import Versions
 from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.payload import encode
 from edgecache.protocol.pooling import PRESET_NAMES

@@ -62,7 +62,7 @@ async def test_device_restarted_at_new_address_receives_replicas() -> None:
         assert await cluster.wait_until(lambda: cluster.membership_converged() and cluster.addresses_converged()) < 6
         begin = asyncio.get_running_loop().time()
         for number in range(20):
-            stored = await cluster.nodes[1].lookup.put(given(1.0, b"%d" % number))
+            stored = await cluster.nodes[1].writes.put(given(1.0, b"%d" % number))
             assert stored.copies >= 2
         assert asyncio.get_running_loop().time() - begin < 1
 

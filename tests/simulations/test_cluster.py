@@ -153,10 +153,10 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
 async def test_external_encoder_propagates_before_first_ack() -> None:
     async with Cluster(5) as cluster:
         mine = EncoderIdentity.declared("mine", "1")
-        await cluster.nodes[0].announce_encoder(mine)
+        await cluster.nodes[0].encoders.announce(mine)
         assert all(node.versions.resolver.resolve("mine", None) == mine for node in cluster.nodes)
         sent = cluster.nodes[0].counters()["bytes_out"]
-        await cluster.nodes[0].announce_encoder(mine)  # nothing new, so nothing is sent
+        await cluster.nodes[0].encoders.announce(mine)  # nothing new, so nothing is sent
         assert cluster.nodes[0].counters()["bytes_out"] == sent
 
 
@@ -168,7 +168,7 @@ def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: f
             cluster.network.freeze("n1")
             began = asyncio.get_running_loop().time()
             mine = EncoderIdentity.declared("mine", "1")
-            await cluster.nodes[0].announce_encoder(mine)
+            await cluster.nodes[0].encoders.announce(mine)
             assert 0.8 * limit_s < asyncio.get_running_loop().time() - began < 1.2 * limit_s
             assert [mine in node.versions.registry.known() for node in cluster.nodes] == [True, False, True, True, True]
             cluster.network.thaw("n1")
@@ -215,7 +215,7 @@ def made_elsewhere(image: bytes, value: float, version: str = "1") -> payloads.P
 async def test_external_features_are_shared_without_encoder() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
         given = made_elsewhere(IMAGES[0], 1.5)
-        assert (await cluster.nodes[0].lookup.put(given)).copies >= 2
+        assert (await cluster.nodes[0].writes.put(given)).copies >= 2
         await asyncio.sleep(3)
         for node in cluster.nodes:
             assert node.versions.resolver.resolve(None, None) == given.key.encoder
@@ -228,11 +228,11 @@ async def test_external_features_are_shared_without_encoder() -> None:
 async def test_a_second_put_replaces_old_features_on_every_node() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
         old, new = made_elsewhere(IMAGES[0], 1.0), made_elsewhere(IMAGES[0], 2.0)
-        await cluster.nodes[0].lookup.put(old)
+        await cluster.nodes[0].writes.put(old)
         for node in cluster.nodes:
             await node.lookup.get(old.key)  # everybody has a copy now
         await asyncio.sleep(0.1)
-        await cluster.nodes[3].lookup.put(new)
+        await cluster.nodes[3].writes.put(new)
         for node in cluster.nodes:
             found = await node.lookup.get(new.key)
             assert found is not None
@@ -246,7 +246,7 @@ async def test_delete_propagates_to_all_nodes() -> None:
         for node in cluster.nodes:
             await node.lookup.get(key)
         await asyncio.sleep(0.1)
-        assert await cluster.nodes[2].lookup.delete([key.digest]) == 4
+        assert await cluster.nodes[2].writes.delete([key.digest]) == 4
         assert [await node.lookup.get(key) for node in cluster.nodes] == [None] * 4
 
 
@@ -255,7 +255,7 @@ async def test_image_deleted_during_encode_is_not_stored() -> None:
     async with Cluster(3) as cluster:
         encoding = asyncio.ensure_future(encoded_on(cluster.nodes[0], cluster, IMAGES[0]))
         await asyncio.sleep(0.03)
-        await cluster.nodes[1].lookup.delete([digest_of(IMAGES[0])])
+        await cluster.nodes[1].writes.delete([digest_of(IMAGES[0])])
         key = (await encoding).payload.key
         assert copies(cluster, key) == 0
 
@@ -264,13 +264,13 @@ async def test_image_deleted_during_encode_is_not_stored() -> None:
 async def test_an_invalidation_removes_older_features_on_every_node() -> None:
     async with Cluster(5, encoder=lambda index: None) as cluster:
         old = made_elsewhere(IMAGES[0], 1.0)
-        await cluster.nodes[0].lookup.put(old)
-        await cluster.nodes[1].invalidate("mine", "2")
+        await cluster.nodes[0].writes.put(old)
+        await cluster.nodes[1].invalidator.invalidate("mine", "2")
         assert copies(cluster, old.key) == 0
         for node in cluster.nodes:
             assert not node.versions.table.is_current(old.key.encoder)
-        assert (await cluster.nodes[2].lookup.put(old)).copies == 0  # a late put of the old version
-        assert (await cluster.nodes[2].lookup.put(made_elsewhere(IMAGES[0], 2.0, "2"))).copies >= 2
+        assert (await cluster.nodes[2].writes.put(old)).copies == 0  # a late put of the old version
+        assert (await cluster.nodes[2].writes.put(made_elsewhere(IMAGES[0], 2.0, "2"))).copies >= 2
 
 
 @in_virtual_time
@@ -278,10 +278,10 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
     async with Cluster(3, encoder=lambda index: None) as cluster:
         old = made_elsewhere(IMAGES[0], 1.0)
         for node in cluster.nodes:
-            await node.lookup.put(old)
+            await node.writes.put(old)
         cluster.network.cut("n0", "n2")
         cluster.network.cut("n1", "n2")
-        await cluster.nodes[0].invalidate("mine", "2")
+        await cluster.nodes[0].invalidator.invalidate("mine", "2")
         await asyncio.sleep(20)
         assert cluster.nodes[2].versions.table.is_current(old.key.encoder)
         cluster.network.heal()

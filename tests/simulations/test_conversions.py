@@ -69,7 +69,7 @@ class Device:
         node = await self.cluster.restart(0)
         for payload in held:
             node.store.put(payload)
-        await node.invalidate("modelled", "2")
+        await node.invalidator.invalidate("modelled", "2")
         return node
 
 
@@ -194,9 +194,9 @@ async def test_deleted_features_are_not_converted() -> None:
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
-        await node.lookup.delete([digest_of(IMAGES[0])])
+        await node.writes.delete([digest_of(IMAGES[0])])
         assert await node.lookup.get(key(IMAGES[0])) is None
-        await node.lookup.delete([key(IMAGES[1]).packed])
+        await node.writes.delete([key(IMAGES[1]).packed])
         assert await node.lookup.get(key(IMAGES[1])) is None
 
 
@@ -211,7 +211,7 @@ async def test_old_features_on_disk_are_converted() -> None:
         cluster.encoders[0] = Upgraded()
         node = await cluster.restart(0)
         await asyncio.sleep(5)
-        await node.invalidate("modelled", "2")
+        await node.invalidator.invalidate("modelled", "2")
         assert node.store.disk is not None
         for image in IMAGES:
             node.store.memory.remove(FeatureKey(digest_of(image), OLD.known.identity).packed)

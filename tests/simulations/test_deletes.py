@@ -40,7 +40,7 @@ async def test_delete_reaches_partitioned_node() -> None:
             node.store.put(given(1.0))
         cut(cluster, 3, 4)
         await asyncio.sleep(60)
-        await cluster.nodes[0].lookup.delete([given(1.0).key.digest])
+        await cluster.nodes[0].writes.delete([given(1.0).key.digest])
         assert holders(cluster, given(1.0).key) == ["n3", "n4"]
         cluster.network.heal()
         assert await cluster.wait_until(lambda: not holders(cluster, given(1.0).key)) < 5
@@ -53,9 +53,9 @@ async def test_only_puts_after_delete_survive() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
         cut(cluster, 2, 3)
         await asyncio.sleep(20)
-        await cluster.nodes[0].lookup.delete([digest_of(IMAGE)])
-        await cluster.nodes[0].lookup.put(given(2.0))
-        await cluster.nodes[2].lookup.put(given(1.0), is_fill=True)
+        await cluster.nodes[0].writes.delete([digest_of(IMAGE)])
+        await cluster.nodes[0].writes.put(given(2.0))
+        await cluster.nodes[2].writes.put(given(1.0), is_fill=True)
         cluster.network.heal()
         await asyncio.sleep(30)
         assert {"n0", "n1"} <= set(holders(cluster, given(2.0).key))
@@ -80,9 +80,9 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
     async with devices.cluster as cluster:
         for node in cluster.nodes:
             node.store.put(given(1.0))
-            assert await node.lookup.flush()
+            assert await node.writes.flush()
         await cluster.crash(2)
-        await cluster.nodes[0].lookup.delete([digest_of(IMAGE)])
+        await cluster.nodes[0].writes.delete([digest_of(IMAGE)])
         node = await cluster.restart(2)
         seen = set()
         for _ in range(50):
@@ -90,8 +90,8 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
             await asyncio.sleep(0.1)
         assert seen == {None}, "not for a moment"
         assert holders(cluster, given(1.0).key) == []
-        await node.lookup.put(given(2.0))
-        assert await node.lookup.flush()
+        await node.writes.put(given(2.0))
+        assert await node.writes.flush()
         await cluster.crash(2)
         node = await cluster.restart(2)
         await asyncio.sleep(5)
@@ -113,11 +113,11 @@ def test_nodes_converge_after_random_partitions_and_deletes(seed: int) -> None:
                     await asyncio.sleep(rng.expovariate(1 / 3))
                     node, image = rng.choice(cluster.nodes), rng.choice(images)
                     if rng.random() < 0.5:
-                        await node.lookup.delete(
+                        await node.writes.delete(
                             [given(0, image).key.packed if rng.random() < 0.3 else digest_of(image)]
                         )
                     else:
-                        await node.lookup.put(given(rng.random(), image))
+                        await node.writes.put(given(rng.random(), image))
                 cluster.network.heal()
                 await asyncio.sleep(rng.expovariate(1 / 10))
             await asyncio.sleep(30)
@@ -125,9 +125,9 @@ def test_nodes_converge_after_random_partitions_and_deletes(seed: int) -> None:
                 last[image] = rng.choice(("removed", "given"))
                 node = rng.choice(cluster.nodes)
                 if last[image] == "removed":
-                    await node.lookup.delete([digest_of(image)])
+                    await node.writes.delete([digest_of(image)])
                 else:
-                    await node.lookup.put(given(7.0, image))
+                    await node.writes.put(given(7.0, image))
             await asyncio.sleep(5)
             assert len({node.order.tombstones.checksum for node in cluster.nodes}) == 1, f"seed {seed}"
             for node in cluster.nodes:

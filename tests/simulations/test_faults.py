@@ -30,7 +30,7 @@ def test_peer_crash_during_transfer_causes_no_error(seed: int) -> None:
     async def story() -> None:
         async with Cluster(4, seed=seed, encoder=lambda index: None) as cluster:
             given = large()
-            await cluster.nodes[0].lookup.put(given)
+            await cluster.nodes[0].writes.put(given)
             await asyncio.sleep(1)
             holders = [index for index in range(4) if given.key.packed in cluster.nodes[index].store]
             asker = next(index for index in range(4) if index not in holders)
@@ -98,7 +98,7 @@ async def test_features_invalidated_in_flight_are_not_stored() -> None:
         key = cluster.key(IMAGE)
         encoding = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
         await asyncio.sleep(0.03)
-        await cluster.nodes[1].invalidate("modelled", "2", immediately=True)
+        await cluster.nodes[1].invalidator.invalidate("modelled", "2", immediately=True)
         await encoding
         await asyncio.sleep(2)
         assert not any(key.packed in node.store for node in cluster.nodes)
@@ -108,12 +108,12 @@ async def test_features_invalidated_in_flight_are_not_stored() -> None:
 async def test_late_response_with_outdated_version_is_not_stored() -> None:
     async with Cluster(3, copies=1, encoder=lambda index: None) as cluster:
         given = large()
-        await cluster.nodes[0].lookup.put(given)
+        await cluster.nodes[0].writes.put(given)
         asker = next(node for node in cluster.nodes if given.key.packed not in node.store)
         asking = asyncio.ensure_future(asker.lookup.get(given.key))
         await asyncio.sleep(0.03)
         assert not asking.done()
-        await asker.invalidate("mine", "2")
+        await asker.invalidator.invalidate("mine", "2")
         await asking
         assert not any(given.key.packed in node.store for node in cluster.nodes)
 

@@ -6,9 +6,9 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.encoder_manager import RETIRE_INTERVAL_S
+from edgecache.node.catalog.errors import AmbiguousEncoder, DimensionMismatch
+from edgecache.node.encoders.manager import RETIRE_INTERVAL_S
 from edgecache.node.node import Node
-from edgecache.node.validity.errors import AmbiguousEncoder, DimensionMismatch
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
@@ -21,8 +21,8 @@ async def put(node: Node, image: bytes, dim: int) -> FeatureKey:
     """Put features as the HTTP face does."""
     key = FeatureKey(digest_of(image), MINE)
     payload = payloads.encode(np.ones((1, dim), np.float32), key)
-    await node.announce_encoder(MINE, dim)
-    await node.lookup.put(payload)
+    await node.encoders.announce(MINE, dim)
+    await node.writes.put(payload)
     node.versions.registry.register_payload(payload)
     return key
 
@@ -37,12 +37,12 @@ async def test_first_external_dimension_applies_cluster_wide() -> None:
         await put(cluster.nodes[0], b"first", 512)
         for node in cluster.nodes:
             with pytest.raises(DimensionMismatch, match="512"):
-                await node.announce_encoder(MINE, 768)
+                await node.encoders.announce(MINE, 768)
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         await cluster.wait_until(lambda: lengths(cluster) == {512})
         with pytest.raises(DimensionMismatch):
-            await newcomer.announce_encoder(MINE, 768)
+            await newcomer.encoders.announce(MINE, 768)
 
 
 @in_virtual_time
@@ -77,11 +77,11 @@ async def test_conflicting_dimensions_converge_after_partition() -> None:
 async def test_deleted_encoder_name_accepts_new_dimension() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
-        await cluster.nodes[1].lookup.delete([key.digest])
+        await cluster.nodes[1].writes.delete([key.digest])
         await put(cluster.nodes[2], b"second", 768)
         await cluster.wait_until(lambda: lengths(cluster) == {768})
         with pytest.raises(DimensionMismatch, match="768"):
-            await cluster.nodes[0].announce_encoder(MINE, 512)
+            await cluster.nodes[0].encoders.announce(MINE, 512)
 
 
 @in_virtual_time
@@ -94,15 +94,15 @@ async def test_isolated_node_does_not_set_conflicting_dimension() -> None:
                 cluster.network.cut(alone.name, other.name)
         await cluster.wait_until(lambda: alone.membership.size == 1)
         with pytest.raises(DimensionMismatch, match="512"):
-            await alone.announce_encoder(MINE, 768)
+            await alone.encoders.announce(MINE, 768)
 
 
 @in_virtual_time
 async def test_invalidation_frees_superseded_versions() -> None:
     async with Cluster(3) as cluster:
         await put(cluster.nodes[0], b"first", 512)
-        await cluster.nodes[1].invalidate("mine", "2")
-        await cluster.nodes[1].invalidate("mine", "1")
+        await cluster.nodes[1].invalidator.invalidate("mine", "2")
+        await cluster.nodes[1].invalidator.invalidate("mine", "1")
         await put(cluster.nodes[2], b"second", 768)
         await cluster.wait_until(lambda: lengths(cluster) == {768})
 
@@ -113,7 +113,7 @@ async def test_only_unused_encoders_are_evicted() -> None:
         key = await put(cluster.nodes[0], b"first", 512)
         await asyncio.sleep(20 * RETIRE_INTERVAL_S)
         assert all(MINE in node.versions.registry.known() for node in cluster.nodes)
-        await cluster.nodes[1].lookup.delete([key.digest])
+        await cluster.nodes[1].writes.delete([key.digest])
         await cluster.wait_until(lambda: all(MINE not in node.versions.registry.known() for node in cluster.nodes), 80)
         await asyncio.sleep(10 * RETIRE_INTERVAL_S)
         modelled = cluster.key(b"").encoder
@@ -144,12 +144,12 @@ async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
         made = await cluster.nodes[0].lookup.get(FeatureKey(digest_of(b"image"), one), b"image")
         assert made is not None
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
-        await third.refresh_encoder_usage()
+        await third.encoders.refresh_usage()
         with pytest.raises(AmbiguousEncoder, match="2 encoders"):
             third.versions.resolver.resolve("modelled", None)
         await cluster.leave(0)
         await cluster.wait_until(lambda: third.membership.size == 2)
-        await third.refresh_encoder_usage()
+        await third.encoders.refresh_usage()
         assert (
             third.versions.resolver.resolve("modelled", None)
             == third.versions.resolver.resolve("modelled", "1")
@@ -170,5 +170,5 @@ async def test_a_fine_tune_made_current_replaces_the_other() -> None:
             await node.lookup.get(key, b"image")
         third = cluster.nodes[2]
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
-        await third.invalidate("modelled", keys[1].encoder.version_with(8))
+        await third.invalidator.invalidate("modelled", keys[1].encoder.version_with(8))
         assert [await third.lookup.get(key) is not None for key in keys] == [False, True]

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from edgecache.node.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
 from edgecache.node.lookup.batch import InconclusiveBatch
-from edgecache.node.lookup.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.members.isolation_detector import CONTACT_TIMEOUT_S
 from edgecache.node.node import HOUSEKEEPING_S, Node
@@ -77,7 +77,7 @@ async def test_restarted_node_serves_its_disk_entries(reach: LookupScope) -> Non
     disks = [SlowDisk()]
     async with without_encoder(1, disks) as cluster:
         made = features(b"kept")
-        await cluster.nodes[0].lookup.put(made)
+        await cluster.nodes[0].writes.put(made)
         await cluster.crash(0)
         node = await cluster.restart(0)
         unknown = asyncio.ensure_future(node.lookup.get(features(b"unknown").key, scope=reach))
@@ -100,7 +100,7 @@ async def test_peer_request_waits_for_disk_to_open() -> None:
     async with without_encoder(3, disks, copies=1) as cluster:
         asker = cluster.nodes[0]
         made, (holder,) = held_by(cluster, without=asker)
-        await asker.lookup.put(made)
+        await asker.writes.put(made)
         asker.local_writer.delete_unstamped([made.key.packed])
         await asyncio.sleep(1)
         index = cluster.nodes.index(holder)
@@ -122,7 +122,7 @@ async def test_hung_replica_is_awaited_until_request_timeout() -> None:
     async with without_encoder(4, copies=1) as cluster:
         asker = cluster.nodes[0]
         made, (holder,) = held_by(cluster, without=asker)
-        await asker.lookup.put(made)
+        await asker.writes.put(made)
         asker.local_writer.delete_unstamped([made.key.packed])
         cluster.network.freeze(holder.name)
         for ask in (asker.lookup.get, asker.lookup.locate, lambda key, **more: asker.lookup.get_many([key], **more)):
@@ -191,7 +191,7 @@ async def test_restarted_node_waits_for_known_peers() -> None:
     async with without_encoder(3, copies=1) as cluster:
         known = cluster.nodes[0].membership.all()
         made, (holder,) = held_by(cluster, without=cluster.nodes[0])
-        await holder.lookup.put(made)
+        await holder.writes.put(made)
         await cluster.crash(0)
         for other in known:
             cluster.network.cut("n0", other.name)  # a slow Wi-Fi looks like that at first
@@ -239,12 +239,12 @@ async def test_delete_covers_entries_that_are_not_yet_visible() -> None:
     async with without_encoder(4, copies=1) as cluster:
         asker = cluster.nodes[0]
         made, (holder,) = held_by(cluster, without=asker)
-        assert await asker.lookup.delete([made.key.packed]) == 0
-        await asker.lookup.put(made)
+        assert await asker.writes.delete([made.key.packed]) == 0
+        await asker.writes.put(made)
         asker.local_writer.delete_unstamped([made.key.packed])
         await asyncio.sleep(1)
         cluster.network.freeze(holder.name)
-        assert await asker.lookup.delete([made.key.packed]) is None
+        assert await asker.writes.delete([made.key.packed]) is None
         cluster.network.thaw(holder.name)
         await cluster.wait_until(lambda: made.key.packed not in holder.store)
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from edgecache.common.objectstore.names import feature_name
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup.label_retention import REPRIEVES_MAX, REPRIEVES_PER_EVICTION, LabelRetention
 from edgecache.node.lookup.results import LookupScope
+from edgecache.node.similarity.label_retention import REPRIEVES_MAX, REPRIEVES_PER_EVICTION, LabelRetention
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
@@ -32,12 +32,12 @@ def create_fleet(size, **options):
 
 async def put(node, number):
     for encoder in (MINE, label_encoder(MINE.digest)):
-        await node.announce_encoder(encoder)
-    return (await node.lookup.put(payload(number))).payload
+        await node.encoders.announce(encoder)
+    return (await node.writes.put(payload(number))).payload
 
 
 async def find(node, where=None):
-    result = await node.lookup.find_similar(payload(0), 10, scope=LookupScope.ANY, wait_s=10, where=where)
+    result = await node.similarity.search(payload(0), 10, scope=LookupScope.ANY, wait_s=10, where=where)
     return {digest[0]: result.labels.get(digest) for digest, _ in result.found}
 
 
@@ -45,7 +45,7 @@ async def find(node, where=None):
 async def test_labels_survive_a_full_restart_and_the_loss_of_their_writer():
     async with create_fleet(4).cluster as cluster:
         await put(cluster.nodes[0], 1)
-        await cluster.nodes[3].lookup.labels.add(await put(cluster.nodes[0], 2), LABEL)
+        await cluster.nodes[3].labels.add(await put(cluster.nodes[0], 2), LABEL)
         await asyncio.sleep(5)
         for index in range(4):
             await cluster.crash(index)
@@ -69,16 +69,16 @@ async def test_labels_outlast_their_features_in_a_full_cache(size, has_disk):
         node = cluster.nodes[0]
         for count, key in enumerate(keys):
             for encoder in MINE, label_encoder(MINE.digest):
-                await node.announce_encoder(encoder)
+                await node.encoders.announce(encoder)
             features = payloads.encode(rng.standard_normal((15_000, 3), np.float32), key)
-            await node.lookup.labels.add((await node.lookup.put(features)).payload, LABEL)
+            await node.labels.add((await node.writes.put(features)).payload, LABEL)
             for holder in cluster.nodes:
                 holder.store.get(keys[count % 3].packed)  # These features stay hot, but their labels do not.
             await asyncio.sleep(1)
         held = [key for key in keys if any(key.packed in holder.store for holder in cluster.nodes)]
         assert held[:3] == keys[:3]
         assert len(held) < len(keys) / 3
-        labels = await node.lookup.labels.get_many([key.digest for key in held], MINE, LookupScope.CLUSTER, 10)
+        labels = await node.labels.get_many([key.digest for key in held], MINE, LookupScope.CLUSTER, 10)
         assert list(labels.values()) == [[LABEL]] * len(held)
 
 
@@ -97,20 +97,20 @@ async def test_labels_are_erased_with_their_features(how):
         writer, other = cluster.nodes
         features = await put(writer, 1)
         await asyncio.sleep(80)
-        await writer.lookup.labels.add(features, LABEL)
+        await writer.labels.add(features, LABEL)
         await asyncio.sleep(5)
         assert await find(other, LabelQuery()) == {1: [LABEL]}
         if how == "clear":
-            await other.clear(MINE.name)
+            await other.invalidator.clear(MINE.name)
         elif how == "invalidate":
-            await other.invalidate(MINE.name, "2", immediately=True)
+            await other.invalidator.invalidate(MINE.name, "2", immediately=True)
         elif how == "expire":
             await asyncio.sleep(15)
         else:
             keys = [features.key.digest + encoder.digest for encoder in with_derived(MINE)]
-            await other.lookup.delete(keys if how == "key" else [features.key.digest])
+            await other.writes.delete(keys if how == "key" else [features.key.digest])
         if how == "race":
-            await writer.lookup.labels.add(features, LABEL)
+            await writer.labels.add(features, LABEL)
         assert not any(record_key(features.key).packed in node.store for node in cluster.nodes)
         assert await find(other, LabelQuery()) == {}
         await asyncio.sleep(5)
@@ -121,7 +121,7 @@ async def test_labels_are_erased_with_their_features(how):
 async def test_overwritten_features_lose_their_labels():
     async with create_fleet(2).cluster as cluster:
         node = cluster.nodes[0]
-        await node.lookup.labels.add(await put(node, 1), LABEL)
+        await node.labels.add(await put(node, 1), LABEL)
         assert await find(node, LabelQuery()) == {1: [LABEL]}
         await put(cluster.nodes[1], 1)
         assert (await find(node, LabelQuery()), await find(node)) == ({}, {1: []})
@@ -133,7 +133,7 @@ async def test_member_that_cannot_filter_is_reported_instead_of_asked():
         cluster._abilities &= ~messages.LABELS
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
-        search = cluster.nodes[0].lookup.find_similar
+        search = cluster.nodes[0].similarity.search
         result = await search(payload(0), 1, scope=LookupScope.ANY, wait_s=10, where=LabelQuery())
         assert (result.queried, result.responded) == (1, 0)
 
@@ -144,11 +144,11 @@ async def test_invalidation_deletes_labels_links_and_thumbnails_from_every_tier(
         (node,) = cluster.nodes
         keys = [FeatureKey(bytes(32), encoder) for encoder in with_derived(MINE)]
         for key in keys:
-            await node.lookup.put(payload(1).with_key(key))
-            await node.announce_encoder(key.encoder)
+            await node.writes.put(payload(1).with_key(key))
+            await node.encoders.announce(key.encoder)
         await asyncio.sleep(10)
         assert all(feature_name(key.packed) in fleet.bucket.objects for key in keys)
-        await node.invalidate(MINE.name, "2", immediately=True)
+        await node.invalidator.invalidate(MINE.name, "2", immediately=True)
         await asyncio.sleep(10)
         assert [key.encoder.name for key in keys if key.packed in node.store] == []
         assert [key.encoder.name for key in keys if feature_name(key.packed) in fleet.bucket.objects] == []

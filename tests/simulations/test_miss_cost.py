@@ -52,7 +52,7 @@ async def test_miss_cost_is_encode_or_transfer_time() -> None:
 
         # The node cannot know what a user's own features have cost.
         given = FeatureKey(key.digest, MINE)
-        await cluster.nodes[0].lookup.put(payloads.encode(model.array(key.digest), given))
+        await cluster.nodes[0].writes.put(payloads.encode(model.array(key.digest), given))
         costs = [policy.facts[given.packed].cost_ms for policy in heard if given.packed in policy.facts]
         assert costs
         assert set(costs) == {None}

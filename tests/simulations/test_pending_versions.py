@@ -31,13 +31,13 @@ async def test_mistyped_version_invalidates_nothing() -> None:
     async with Cluster(3) as cluster:
         for image in IMAGES:
             await cluster.nodes[0].lookup.get(cluster.key(image), image)
-        done = await cluster.nodes[1].invalidate(OLD.name, "11")
+        done = await cluster.nodes[1].invalidator.invalidate(OLD.name, "11")
         assert (done.is_current, done.dropped, list(done.still_serving)) == (False, 0, [f"{OLD}"])
         await asyncio.sleep(600)
         for node in cluster.nodes:
             assert node.versions.resolver.resolve(None, None) == OLD
             assert all([await node.lookup.get(cluster.key(image)) for image in IMAGES])
-        taken_back = await cluster.nodes[2].invalidate(OLD.name, OLD.version)
+        taken_back = await cluster.nodes[2].invalidator.invalidate(OLD.name, OLD.version)
         assert (taken_back.is_current, taken_back.dropped) == (True, 0)
         await asyncio.sleep(1)
         assert [node.versions.table.pending() for node in cluster.nodes] == [{}] * 3
@@ -50,7 +50,7 @@ async def test_pending_version_activates_when_first_node_runs_it() -> None:
         cluster.network.cut("n0", "n3")
         cluster.network.cut("n1", "n3")
         cluster.network.cut("n2", "n3")
-        await cluster.nodes[0].invalidate(OLD.name, "2")
+        await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")
         await cluster.crash(0)  # the node that was asked need not live to see it
         await asyncio.sleep(30)
         cluster.network.heal()
@@ -64,7 +64,7 @@ async def test_pending_version_activates_when_first_node_runs_it() -> None:
 @in_virtual_time
 async def test_all_nodes_serve_new_images_during_announced_upgrade() -> None:
     async with Cluster(3) as cluster:
-        await cluster.nodes[0].invalidate(OLD.name, "2")
+        await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")
         await upgrade(cluster, 0)
         await cluster.wait_until(lambda: currents(cluster) == {"2"})
         for index, node in enumerate(cluster.nodes):
@@ -78,8 +78,8 @@ async def test_running_or_forced_version_activates_immediately() -> None:
     async with Cluster(3) as cluster:
         await upgrade(cluster, 2)
         await cluster.wait_until(cluster.membership_converged)
-        assert (await cluster.nodes[0].invalidate(OLD.name, "2")).is_current
-        assert (await cluster.nodes[0].invalidate(OLD.name, "3", immediately=True)).is_current
+        assert (await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")).is_current
+        assert (await cluster.nodes[0].invalidator.invalidate(OLD.name, "3", immediately=True)).is_current
         assert currents(cluster) == {"3"}
 
 
@@ -91,7 +91,7 @@ async def test_stored_features_do_not_make_a_version_count_as_running() -> None:
             await upgrade(cluster, index)
             await cluster.wait_until(cluster.membership_converged)
         assert any(OLD in node.versions.registry.known() for node in cluster.nodes)
-        assert not (await cluster.nodes[0].invalidate(OLD.name, OLD.version)).is_current
+        assert not (await cluster.nodes[0].invalidator.invalidate(OLD.name, OLD.version)).is_current
         await asyncio.sleep(100)
         assert currents(cluster) == {None}
 
@@ -100,9 +100,9 @@ def test_every_node_logs_the_requester(caplog: pytest.LogCaptureFixture) -> None
     @in_virtual_time
     async def story() -> None:
         async with Cluster(3) as cluster:
-            await cluster.nodes[0].invalidate("mine", "2", by="10.0.0.7 at n0")
-            await cluster.nodes[0].invalidate(OLD.name, "11", by="10.0.0.8 at n0")
-            await cluster.nodes[0].lookup.delete([bytes(32)], by="10.0.0.9 at n0")
+            await cluster.nodes[0].invalidator.invalidate("mine", "2", by="10.0.0.7 at n0")
+            await cluster.nodes[0].invalidator.invalidate(OLD.name, "11", by="10.0.0.8 at n0")
+            await cluster.nodes[0].writes.delete([bytes(32)], by="10.0.0.9 at n0")
             await asyncio.sleep(30)
 
     with caplog.at_level(logging.INFO):
@@ -116,7 +116,7 @@ def test_external_encoder_version_changes_immediately() -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(2) as cluster:
-            await cluster.nodes[0].announce_encoder(EncoderIdentity.declared("mine", "1"), 8)
-            assert (await cluster.nodes[1].invalidate("mine", "11")).is_current
+            await cluster.nodes[0].encoders.announce(EncoderIdentity.declared("mine", "1"), 8)
+            assert (await cluster.nodes[1].invalidator.invalidate("mine", "11")).is_current
 
     story()

@@ -34,7 +34,7 @@ def _cluster(size: int, copies: int) -> Cluster:
 
 async def _put_all(cluster: Cluster) -> None:
     for number, made in enumerate(MADE):
-        await cluster.nodes[number % len(cluster.nodes)].lookup.put(made)
+        await cluster.nodes[number % len(cluster.nodes)].writes.put(made)
 
 
 def _running(cluster: Cluster) -> list[int]:
@@ -159,7 +159,7 @@ def test_owner_receives_missed_puts_after_short_outage(maker_dies: bool) -> None
                 lambda: all(away.id not in node.ring().nodes for node in others), REBALANCE_DELAY_S
             )
             for made in MADE:
-                await others[0].lookup.put(made)
+                await others[0].writes.put(made)
             assert not len(away.store.memory)
             if maker_dies:  # the stand-ins for the absent holder remain
                 await cluster.crash(0)
@@ -183,7 +183,7 @@ def test_backlog_is_delivered_by_node_without_local_replica(is_owner_silent: boo
             owner, replica = await _settled_holders(cluster, made)
             others = [node for node in cluster.nodes if node not in (owner, replica)]
             cluster.network.freeze(replica.name)
-            await others[0].lookup.put(made, is_fill=True)
+            await others[0].writes.put(made, is_fill=True)
             for node in others:
                 node.local_writer.delete_unstamped([made.key.packed])
             cluster.network.thaw(replica.name)
@@ -206,7 +206,7 @@ def test_fallback_node_hands_replicas_to_returning_owner() -> None:
             owner, replica = await _settled_holders(cluster, made)
             others = [index for index, node in enumerate(cluster.nodes) if node not in (owner, replica)]
             cluster.network.freeze(replica.name)
-            stored = await cluster.nodes[others[0]].lookup.put(made)
+            stored = await cluster.nodes[others[0]].writes.put(made)
             assert stored.copies == 3  # the maker, the owner, and the stand-in, though it should have forgotten
             await cluster.crash(others[0])
             await cluster.restart(others[0])
@@ -223,7 +223,7 @@ def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
             owner, replica = await _settled_holders(cluster, made)
             others = [node for node in cluster.nodes if node is not replica]
             cluster.network.freeze(replica.name)
-            await next(node for node in others if node is not owner).lookup.put(made)
+            await next(node for node in others if node is not owner).writes.put(made)
             await cluster.wait_until(lambda: all(replica.id not in node.ring().nodes for node in others), 20.0)
             for node in others:
                 await node.rebalancer._deliver_hints()  # it may be at it while the members change

@@ -67,7 +67,7 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
         await encoded(cluster, cluster.nodes[0])
         await asyncio.sleep(1)
         await cluster.crash(0)
-        await cluster.nodes[1].invalidate("modelled", "2", immediately=True)
+        await cluster.nodes[1].invalidator.invalidate("modelled", "2", immediately=True)
         node = await cluster.restart(0)
         seen: set[Source | None] = set()
         for _ in range(40):
@@ -83,13 +83,13 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
 async def test_overwrite_replaces_entry_on_device_that_was_offline(by: int) -> None:
     async with Devices(3).cluster as cluster:
         old, new = made_elsewhere(IMAGES[0], 1.0), made_elsewhere(IMAGES[0], 2.0)
-        await cluster.nodes[0].lookup.put(old)
+        await cluster.nodes[0].writes.put(old)
         await cluster.nodes[2].lookup.get(old.key)
         await asyncio.sleep(3)
         await cluster.crash(2)
         await asyncio.sleep(2)
         cluster.nodes[1].store.remove(old.key.packed)
-        await cluster.nodes[by].lookup.put(new)
+        await cluster.nodes[by].writes.put(new)
         node = await cluster.restart(2)
         await asyncio.sleep(30)
         found = await node.lookup.get(new.key)
@@ -116,7 +116,7 @@ async def test_delete_survives_crash() -> None:
     async with devices.cluster as cluster:
         node = cluster.nodes[0]
         await encoded(cluster, node)
-        await node.lookup.delete([cluster.key(IMAGES[0]).digest])
+        await node.writes.delete([cluster.key(IMAGES[0]).digest])
         await asyncio.sleep(1)
         await cluster.crash(0)
         node = await cluster.restart(0)
@@ -195,7 +195,7 @@ async def test_overwrite_during_the_load_replaces_the_value_on_disk(monkeypatch:
 async def test_encoder_is_not_reported_unknown_during_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
     async with (fleet := Fleet(1, has_cloud=False)).cluster:
         node = await restart_with_slow_load(fleet, monkeypatch)
-        await node.wait_for_initial_sync()
-        assert "not open yet" in str(node.lookup.isolation_error())
-        await node.wait_for_initial_sync()
+        await node.encoder_selector.wait_for_initial_sync()
+        assert "not open yet" in str(node.reachability.miss_error())
+        await node.encoder_selector.wait_for_initial_sync()
         assert numbered_key(0).encoder in node.versions.registry.known()

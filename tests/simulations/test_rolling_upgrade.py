@@ -60,7 +60,7 @@ def test_every_response_matches_version_of_its_node(seed: int) -> None:
                 cluster.encoders[index] = Versioned(version="2")
                 await cluster.restart(index)
             await asyncio.sleep(2)
-            await cluster.nodes[0].invalidate("modelled", "2")
+            await cluster.nodes[0].invalidator.invalidate("modelled", "2")
             await asyncio.sleep(2)
             for task in asking:
                 assert not task.done() or task.exception() is None, task.exception()

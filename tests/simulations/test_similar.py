@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import numpy as np
-from edgecache.node.lookup.cluster_similarity import MEMBER_TIMEOUT_S
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.lookup.similarity_index import INDEXING_WAIT_S, SimilarityResult
+from edgecache.node.similarity.cluster_search import MEMBER_TIMEOUT_S
+from edgecache.node.similarity.index import INDEXING_WAIT_S, SimilarityResult
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
 from edgecache.protocol.messages import ABORT, POOLING, SIMILARITY
@@ -26,7 +26,7 @@ async def similar(
     cluster: Cluster, reach: LookupScope = LookupScope.ANY, count: int = 10
 ) -> tuple[list[int], SimilarityResult]:
     """The pictures that the first node finds like picture 0, and its whole answer."""
-    answer = await cluster.nodes[0].lookup.find_similar(payload(0), count, scope=reach, wait_s=INDEXING_WAIT_S)
+    answer = await cluster.nodes[0].similarity.search(payload(0), count, scope=reach, wait_s=INDEXING_WAIT_S)
     return [digest[0] for digest, _ in answer.found], answer
 
 
@@ -72,6 +72,6 @@ async def test_members_that_only_compare_means_are_left_out_of_a_pooled_search()
         await cluster.wait_until(cluster.membership_converged)
         for at, node in enumerate(cluster.nodes):
             node.store.put(payloads.encode(np.eye(2, dtype=np.float32), OpenKey(bytes([at]) * 32, MINE)))
-        lookup = cluster.nodes[0].lookup
-        result = await lookup.find_similar(payload(0), 10, scope=LookupScope.ANY, wait_s=10, pooling="model")
+        similarity = cluster.nodes[0].similarity
+        result = await similarity.search(payload(0), 10, scope=LookupScope.ANY, wait_s=10, pooling="model")
         assert (result.found, result.queried, result.responded) == ([(b"\1" * 32, 1.0)], 2, 1)

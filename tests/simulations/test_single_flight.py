@@ -7,10 +7,10 @@ import asyncio
 import numpy as np
 import pytest
 from edgecache.node.lookup.results import FoundFeatures
-from edgecache.node.lookup.search import FETCH_TIMEOUT_S
 from edgecache.node.node import Node
 from edgecache.node.peers.lease_watchdog import POLL_ATTEMPTS, POLL_INTERVAL_MAX_S, RETRY_DELAY_S_MIN
 from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.node.peers.peers import FETCH_TIMEOUT_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, UndecodableImage
 from edgecache.protocol.features import Source

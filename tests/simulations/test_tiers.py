@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 
 import pytest
-from edgecache.node.lookup.inconclusive import InconclusiveMiss
+from edgecache.node.inconclusive import InconclusiveMiss
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
 from edgecache.node.persistent_state import CATCH_UP_TIMEOUT_S
@@ -149,7 +149,7 @@ async def test_delete_reaches_every_disk_and_cloud() -> None:
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
-        await cluster.nodes[1].lookup.delete([key.digest])
+        await cluster.nodes[1].writes.delete([key.digest])
         assert not any(tier.entries for tier in (*devices.disks, devices.bucket))
         assert await cluster.nodes[2].lookup.get(key) is None
 
@@ -161,7 +161,7 @@ async def test_outdated_versions_are_deleted_from_disk() -> None:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
         forget_in_memory(cluster.nodes)
-        await cluster.nodes[0].invalidate("modelled", "2", immediately=True)
+        await cluster.nodes[0].invalidator.invalidate("modelled", "2", immediately=True)
         await asyncio.sleep(1.0)
         assert not any(disk.entries for disk in devices.disks)
 

@@ -14,7 +14,7 @@ from edgecache.client.transports import watchdog
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import BlockingConnection, Endpoint
 from edgecache.common.network.local import ClientDialer
-from edgecache.node.client_api import http_admits
+from edgecache.node.serving.client_api import http_admits
 from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.http import UNBOUND_KEY
@@ -165,11 +165,11 @@ async def test_concurrent_large_puts_stay_within_the_connection_limit(url, monke
 
 def test_waiting_requests_end_at_the_deadline(nodes) -> None:
     program = f"""
-import asyncio, edgecache.node.client_api as m
+import asyncio, edgecache.node.serving.client_api as m
 m._DEFAULT_QUERY = m.FeatureQuery(None, None, timeout_s=0.01)
-hang, init = lambda *_: asyncio.Event().wait(), m.ClientApi.__init__
-m.EncoderSelector.wait_for_own_encoder = m.EncoderSelector.find_candidates = hang
-m.ClientApi.__init__ = lambda self, node, _, log: init(self, node, hang, log)
+from edgecache.node.node import EncoderSelector, PersistentState
+hang = lambda *_: asyncio.Event().wait()
+EncoderSelector.wait_for_own_encoder = EncoderSelector.find_candidates = PersistentState.wait_for_backlog = hang
 {NODE}"""
     node = nodes.start(*FLAGS, program=program)
     for count in (1, 2):  # One item waits for the encoder, and a batch waits for the disk.

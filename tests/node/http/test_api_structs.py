@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from edgecache.node import status
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.lookup.prefetching import PrefetchRunner
+from edgecache.node.prefetch.runner import PrefetchRunner
 from edgecache.protocol import api
 
 from tests.fakes import FakeNode, FakeTier

@@ -226,7 +226,7 @@ async def test_hits_are_logged_measured_and_limited(way: Open, tmp_path: Path) -
 async def test_version_change_invalidates_parsed_requests(way: Open, node: FakeNode) -> None:
     here = await way()
     assert b" 200 " in await here.exchange(get().encode(), END.encode())
-    await node.invalidate("edgecache/tiny", "1", immediately=True, by="a test")
+    await node.invalidator.invalidate("edgecache/tiny", "1", immediately=True, by="a test")
     node.store.remove_image(bytes.fromhex(DIGEST))
     assert b" 404 " in await here.exchange(get("?source=local").encode(), END.encode())
 

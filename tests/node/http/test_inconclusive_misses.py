@@ -11,8 +11,8 @@ import pytest
 from edgecache import NoNodeAnswers
 from edgecache.client.read_through import EAGER_UPLOAD_BYTES_MAX
 from edgecache.compat import aio
-from edgecache.node.lookup import inconclusive
-from edgecache.node.lookup.inconclusive import InconclusiveMiss
+from edgecache.node import inconclusive
+from edgecache.node.inconclusive import InconclusiveMiss
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -116,7 +116,7 @@ async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, mo
 
 
 async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: FakeNode, serve: Serve) -> None:
-    bare_node.lookup.isolation_error = lambda: InconclusiveMiss("no other node answers", is_persistent=True)
+    bare_node.reachability.miss_error = lambda: InconclusiveMiss("no other node answers", is_persistent=True)
     client = await serve(bare_node)
     for params in ({}, {"encoder": "mine"}, MINE):
         assert (await client.get(f"/v1/features/{DIGEST}", params=params)).status == 504

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from edgecache import Refused
 from edgecache.client.video.center_crop import CROPS, make_probe_image
-from edgecache.node.lookup import vectors
+from edgecache.node.similarity import vectors
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.probes import PROBE_DIGESTS

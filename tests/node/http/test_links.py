@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import Refused
-from edgecache.node.validity.versions import Versions
+from edgecache.node.catalog.versions import Versions
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from edgecache.protocol.links import link_encoder

@@ -15,7 +15,7 @@ import pytest
 from edgecache import Refused
 from edgecache.client import responses
 from edgecache.client.transports.http import HttpResponse
-from edgecache.node.lookup import similarity_index as module
+from edgecache.node.similarity import index as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey, digest_of, format_digest

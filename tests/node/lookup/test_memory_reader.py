@@ -24,5 +24,5 @@ async def test_parsed_requests_are_bounded_and_cleared_by_invalidation(node: Fak
         reader.cache_parsed(template, "parsed")
     assert reader.get_parsed(0) is None
     assert reader.get_parsed(PARSED_REQUESTS_MAX) == "parsed"
-    await node.invalidate(OWN.name, "2", immediately=True, by="test")
+    await node.invalidator.invalidate(OWN.name, "2", immediately=True, by="test")
     assert reader.get_parsed(PARSED_REQUESTS_MAX) is None

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
+from edgecache.node.catalog.versions import Versions
 from edgecache.node.members.gossip import PUSH_PULL_DELAY_S, Gossip
 from edgecache.node.members.membership import REAP_AFTER_S, Membership, MemberState
 from edgecache.node.members.rumor_queue import RumorQueue
-from edgecache.node.validity.versions import Versions
 from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import datagrams, messages
 from edgecache.protocol.datagrams import Alive, Gone, GossipMessage, Suspected, VersionRumor

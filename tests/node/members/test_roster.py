@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
+from edgecache.node.catalog.versions import Versions
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.members.advertiser import Advertiser
 from edgecache.node.members.membership import Member
@@ -20,7 +21,6 @@ from edgecache.node.validity.admission import ValidityChecker
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.retention import Retention
 from edgecache.node.validity.sweeper import Sweeper
-from edgecache.node.validity.versions import Versions
 from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 import numpy as np
 import pytest
 from edgecache.common.network.peer_protocol import PeerProtocol
+from edgecache.node.catalog.versions import Versions
 from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
 from edgecache.node.serving import client_handler as module
 from edgecache.node.serving.client_handler import ClientHandler, is_client
-from edgecache.node.validity.versions import Versions
 from edgecache.protocol import messages, payload
 from edgecache.protocol.connection import Connection
 from edgecache.protocol.frames import FrameWriter

@@ -50,7 +50,7 @@ class Room:
             now=lambda: 5.0,
             on_state=self.heard.append,
             activity=lambda: messages.Activity("", 0, 0, 0, 0, 0, 0, 0),
-            similarity=self.node.lookup.similarity,
+            similarity=self.node.similarity.index,
             is_cloud=is_cloud,
             sync=None,
         )

@@ -6,7 +6,7 @@ from edgecache.simulations.consistency.checker import numbered_key, numbered_pay
 
 
 async def put(node, key, value, **options):
-    return await node.lookup.put(numbered_payload(numbered_key(key), value), **options)
+    return await node.writes.put(numbered_payload(numbered_key(key), value), **options)
 
 
 async def get(node, key):
@@ -15,7 +15,7 @@ async def get(node, key):
 
 
 async def delete(node, *keys):
-    return await node.lookup.delete([numbered_key(key).digest for key in keys])
+    return await node.writes.delete([numbered_key(key).digest for key in keys])
 
 
 async def values(cluster, key):

@@ -1,12 +1,12 @@
 """Random histories keep the write guarantees, and the checker notices when they do not."""
 
 import pytest
-from edgecache.node.lookup import coordinator
 from edgecache.node.members.write_sync import WriteSync
 from edgecache.node.store import sweeps, tier
 from edgecache.node.store.disk import entry_table
 from edgecache.node.store.disk.segments import SegmentFiles
 from edgecache.node.validity.sweeper import Sweeper
+from edgecache.node.writes import coordinator
 from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.world import InvariantViolation
 

@@ -35,9 +35,9 @@ async def test_pending_changes_survive_their_coordinator_and_a_full_queue(return
 async def test_pending_invalidation_survives_a_restart():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         await put_everywhere(cluster, 1)
-        await cluster.nodes[0].announce_encoder(numbered_key(1).encoder)
+        await cluster.nodes[0].encoders.announce(numbered_key(1).encoder)
         fleet.bucket.is_down = True
-        await cluster.nodes[0].invalidate("numbered", "2")
+        await cluster.nodes[0].invalidator.invalidate("numbered", "2")
         await cluster.nodes[0].store.flush()  # Simulated nodes do not persist versions, so the disk must drop it now.
         await fleet.kill(0)
         fleet.bucket.is_down = False

@@ -6,8 +6,8 @@ import pytest
 from edgecache.compat import aio
 from edgecache.node.members import write_sync
 from edgecache.node.members.swim_driver import SwimDriver
-from edgecache.node.peers import write_sender
 from edgecache.node.validity import stamps
+from edgecache.node.writes import sender as write_sender
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
@@ -101,9 +101,9 @@ async def test_durable_writes_survive_a_power_cut_of_their_only_witness(seed):
         await put_everywhere(cluster, 1, 2)
         await fleet.kill(1)
         node = cluster.nodes[0]
-        assert await node.lookup.make_durable((await put(node, 1, 11)).payload)
+        assert await node.writes.make_durable((await put(node, 1, 11)).payload)
         await delete(node, 2)
-        assert await node.lookup.flush()
+        assert await node.writes.flush()
         await fleet.kill(0, is_power_cut=True)
         for index in (1, 0):
             await cluster.restart(index)
@@ -158,12 +158,12 @@ async def test_clear_reaches_the_cloud_and_versions_that_only_an_absent_device_k
         return numbered_payload(FeatureKey(bytes(32), EncoderIdentity.declared(name, version)), value)
 
     async with (fleet := Fleet(3, has_cloud=True)).cluster as cluster:
-        await cluster.nodes[0].lookup.put(payload("other", "1", 7))
+        await cluster.nodes[0].writes.put(payload("other", "1", 7))
         cluster.nodes[2].store.put(payload("numbered", "rare", 3))
         await put_everywhere(cluster, 1, 2)
         await fleet.kill(2)
         fleet.bucket.is_down = True
-        assert await cluster.nodes[0].clear("numbered") == 4
+        assert await cluster.nodes[0].invalidator.clear("numbered") == 4
         await fleet.kill(0, is_power_cut=True)
         fleet.bucket.is_down = False
         await put(cluster.nodes[1], 2, 22)
@@ -178,8 +178,8 @@ async def test_clear_reaches_the_cloud_and_versions_that_only_an_absent_device_k
 async def test_second_width_is_accepted_and_logged_once(caplog):
     async with Fleet(2).cluster as cluster:
         node, encoder = cluster.nodes[0], numbered_key(1).encoder
-        assert await node.announce_encoder(encoder, 4) is None
+        assert await node.encoders.announce(encoder, 4) is None
         await put(node, 1, 1)
         for width in (8, 16):
-            assert f"these have {width}" in await node.announce_encoder(encoder, width)
+            assert f"these have {width}" in await node.encoders.announce(encoder, width)
         assert caplog.text.count("--strict-width") == 1

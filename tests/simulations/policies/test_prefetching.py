@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
-from edgecache.node.lookup.forecasts import Forecast, PrefetchPlanner
+from edgecache.node.prefetch.forecasts import Forecast, PrefetchPlanner
 from edgecache.protocol.features import Source
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
@@ -90,7 +90,7 @@ async def test_deleted_features_are_not_prefetched() -> None:
         for _ in range(3):
             await toured(cluster)
         node, gone = cluster.nodes[0], cluster.key(TOUR[5])
-        await node.lookup.delete([gone.packed])
+        await node.writes.delete([gone.packed])
         forget_in_memory(cluster)
         for image in TOUR[:5]:
             await node.lookup.get(cluster.key(image), stream="camera")

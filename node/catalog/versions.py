@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-from ...protocol.keys import (
-    EncoderIdentity,
-)
-from .encoder_registry import EncoderRegistry, Revision
-from .encoder_resolver import EncoderResolver
+from ...protocol.keys import EncoderIdentity
+from .registry import EncoderRegistry, Revision
+from .resolver import EncoderResolver
 from .version_table import VersionTable
-
-if TYPE_CHECKING:
-    pass
 
 
 class Versions:

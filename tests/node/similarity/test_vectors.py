@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from edgecache.node.lookup import vectors as module
-from edgecache.node.lookup.sign_codes import Query, SignCodes
-from edgecache.node.lookup.vectors import Embeddings, VectorTable
+from edgecache.node.similarity import vectors as module
+from edgecache.node.similarity.sign_codes import Query, SignCodes
+from edgecache.node.similarity.vectors import Embeddings, VectorTable
 from edgecache.protocol import native
 from edgecache.protocol.pooling import normalize
 

@@ -6,16 +6,16 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from edgecache.node.validity.encoder_registry import IDENTITIES_MAX
-from edgecache.node.validity.errors import (
+from edgecache.node.catalog.errors import (
     LISTED_NAMES_MAX,
     AmbiguousEncoder,
     DimensionMismatch,
     StaleVersion,
     UnknownEncoder,
 )
-from edgecache.node.validity.version_table import VersionRecord
-from edgecache.node.validity.versions import Versions
+from edgecache.node.catalog.registry import IDENTITIES_MAX
+from edgecache.node.catalog.version_table import VersionRecord
+from edgecache.node.catalog.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey

@@ -12,8 +12,8 @@ from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.pooling import Pooling, pool_payload
 from ...protocol.probes import PROBE_DIGESTS
-from .results import LookupScope
-from .similarity_index import SimilarityResult
+from ..lookup.results import LookupScope
+from .index import SimilarityResult
 from .vectors import select_best
 
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..peers.peer_selector import PeerSelector
+    from .index import SimilarityIndex
     from .label_store import LabelStore
-    from .similarity_index import SimilarityIndex
 
 # The timeout per member, which bounds the delay from a hung one. Members respond with what they have indexed by then.
 MEMBER_TIMEOUT_S = 2.0
@@ -37,7 +37,7 @@ class ClusterSimilarity:
     """Merges the best matches of this node and up to `FANOUT_MAX` members, and looks up their labels."""
 
     def __init__(self, index: SimilarityIndex, selector: PeerSelector, labels: LabelStore) -> None:
-        self._index = index
+        self.index = index
         self._selector = selector
         self._labels = labels
 
@@ -67,7 +67,7 @@ class ClusterSimilarity:
                     return _parse_response(await peers.find_similar(node, key, query, count, member_s, pooling, where))
             return None
 
-        local = self._index.search(key, query, count, wait_s, pooling, where)
+        local = self.index.search(key, query, count, wait_s, pooling, where)
         responses = await asyncio.gather(local, *map(query_member, nodes))
         result = _merge([response for response in responses if response is not None], count, len(members))
         digests, scope = [digest for digest, _ in result.found], LookupScope.CLUSTER if nodes else LookupScope.LOCAL

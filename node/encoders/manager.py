@@ -9,19 +9,19 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from ..protocol import messages
-from ..protocol.errors import EncoderUnavailable
-from ..protocol.keys import DIGEST_BYTES, UNNAMED
-from .validity.errors import DimensionMismatch
+from ...protocol import messages
+from ...protocol.errors import EncoderUnavailable
+from ...protocol.keys import DIGEST_BYTES, UNNAMED
+from ..catalog.errors import DimensionMismatch
 
 if TYPE_CHECKING:
-    from ..protocol.keys import EncoderIdentity
-    from .members.encoder_survey import EncoderSurvey
-    from .members.roster import Roster
-    from .peers.peer_selector import PeerSelector
-    from .settings import LocalEncoder
-    from .store.tiered_store import TieredStore
-    from .validity.versions import Versions
+    from ...protocol.keys import EncoderIdentity
+    from ..catalog.versions import Versions
+    from ..members.roster import Roster
+    from ..peers.peer_selector import PeerSelector
+    from ..settings import LocalEncoder
+    from ..store.tiered_store import TieredStore
+    from .survey import EncoderSurvey
 
 # Loading a model saturates a small device's CPU for seconds, so the node connects to its peers first. A request that
 # needs the encoder starts it immediately.

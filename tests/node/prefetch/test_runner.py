@@ -7,9 +7,9 @@ import time
 
 import numpy as np
 import pytest
-from edgecache.node.lookup.prefetch_feed import PENDING_MAX
-from edgecache.node.lookup.prefetching import PrefetchRunner
 from edgecache.node.peers.peers import Reply
+from edgecache.node.prefetch.feed import PENDING_MAX
+from edgecache.node.prefetch.runner import PrefetchRunner
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import Payload

@@ -12,18 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
-from ...protocol.keys import (
-    EncoderIdentity,
-    without_fingerprint,
-)
-from .encoder_registry import IDENTITIES_MAX, EncoderRegistry, Revision
+from ...protocol.keys import EncoderIdentity, without_fingerprint
 from .errors import StaleVersion, UnknownEncoder, format_names
-
-if TYPE_CHECKING:
-    pass
+from .registry import IDENTITIES_MAX, EncoderRegistry, Revision
 
 COUNTER_MAX = 2**53
 

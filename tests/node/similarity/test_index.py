@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup import similarity_index as module
-from edgecache.node.lookup.search_spaces import FeatureSpace
-from edgecache.node.lookup.similarity_index import SimilarityIndex, SimilarityResult
+from edgecache.node.similarity import index as module
+from edgecache.node.similarity.index import SimilarityIndex, SimilarityResult
+from edgecache.node.similarity.search_spaces import FeatureSpace
 from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.node.store.disk.files import RealDirectory

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from edgecache.node.validity.feature_dimensions import DIMENSIONS_MAX, RUN_WEIGHT, FeatureDimensions
+from edgecache.node.catalog.feature_dimensions import DIMENSIONS_MAX, RUN_WEIGHT, FeatureDimensions
 from edgecache.protocol.messages import DimensionRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ...protocol.keys import (
-    EncoderIdentity,
-)
-
-if TYPE_CHECKING:
-    pass
+from ...protocol.keys import EncoderIdentity
 
 
 class UnknownEncoder(EdgeCacheError):

@@ -5,29 +5,30 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from ..compat import aio
-from ..protocol import messages
-from ..protocol.errors import EncoderUnavailable
-from ..protocol.links import with_derived
-from .validity.version_table import InvalidationResult
-from .validity.write_order import clear_name
+from ...compat import aio
+from ...protocol import messages
+from ...protocol.errors import EncoderUnavailable
+from ...protocol.links import with_derived
+from ..catalog.version_table import InvalidationResult
+from ..validity.write_order import clear_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Sequence
 
-    from ..protocol.keys import EncoderIdentity
-    from .lookup.lookup import Lookup
-    from .members.encoder_survey import EncoderSurvey
-    from .members.roster import Roster
-    from .peers.write_sender import WriteSender
-    from .persistent_state import PersistentState
-    from .placement.cloud_repair import CloudRepair
-    from .store.tiered_store import TieredStore
-    from .validity.sweeper import Sweeper
-    from .validity.version_table import VersionRecord
-    from .validity.versions import Versions
+    from ...protocol.keys import EncoderIdentity
+    from ..catalog.version_table import VersionRecord
+    from ..catalog.versions import Versions
+    from ..members.roster import Roster
+    from ..persistent_state import PersistentState
+    from ..placement.cloud_repair import CloudRepair
+    from ..store.tiered_store import TieredStore
+    from ..validity.sweeper import Sweeper
+    from ..writes.coordinator import WriteCoordinator
+    from ..writes.sender import WriteSender
+    from .manager import EncoderManager
+    from .survey import EncoderSurvey
 
 
 BROADCAST_TIMEOUT_S = 2.0
@@ -41,7 +42,7 @@ class Invalidator:
 
     def __init__(
         self,
-        own: Callable[[], Coroutine[Any, Any, EncoderIdentity | None]],
+        encoders: EncoderManager,
         *,
         versions: Versions,
         store: TieredStore,
@@ -50,11 +51,10 @@ class Invalidator:
         sweep: Sweeper,
         persistence: PersistentState,
         cloud: CloudRepair | None,
-        lookup: Lookup,
+        writes: WriteCoordinator,
         sender: WriteSender,
     ) -> None:
-        """Create the invalidator. Awaiting `own()` returns the identity of the local encoder."""
-        self._own = own
+        self._encoders = encoders
         self._versions = versions
         self._store = store
         self._roster = roster
@@ -63,7 +63,7 @@ class Invalidator:
         self._sweep = sweep
         self._persistence = persistence
         self._cloud = cloud
-        self._lookup = lookup
+        self._writes = writes
         self._sender = sender
         self._uses = uses
         self._checked: set[tuple[int, bytes]] = set()  # (pending version's counter, encoder) pairs already checked
@@ -78,7 +78,7 @@ class Invalidator:
         encoders = [each for encoder in known if encoder.name == name for each in with_derived(encoder)]
         dropped = 0
         for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)]):
-            dropped += await self._lookup.delete([clear_name(each)], by) or 0
+            dropped += await self._writes.delete([clear_name(each)], by) or 0
         if self._cloud is not None:
             self._cloud.resume()
         digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
@@ -103,7 +103,7 @@ class Invalidator:
         """
         if not self._versions.registry.has_name(name):
             with suppress(EncoderUnavailable):
-                await self._own()  # Otherwise the local encoder would be mistaken for a user-declared one.
+                await self._encoders.local_identity()  # Otherwise it would be mistaken for a user-declared one.
         matches = self._versions.registry.find(name, version)
         version = matches[0].version if matches else version
         if not immediately and not await self._is_ready_for(name, version):

@@ -10,12 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
-from ...protocol.keys import (
-    DIGEST_BYTES,
-    FINGERPRINT_DIGITS_MIN,
-    UNNAMED,
-    EncoderIdentity,
-)
+from ...protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, EncoderIdentity
 from ...protocol.messages import HOLDS, RUNS, DimensionRecord
 from ...protocol.pooling import get_text_shape
 from .errors import DimensionMismatch

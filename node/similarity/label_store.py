@@ -12,16 +12,17 @@ from ...protocol.keys import FeatureKey
 from ...protocol.label_records import pack_record, record_key, unpack_record
 from ...protocol.labels import ImageLabel, merge_labels
 from ...protocol.links import label_encoder
-from .inconclusive import InconclusiveMiss
-from .results import LookupScope
+from ..inconclusive import InconclusiveMiss
+from ..lookup.results import LookupScope
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
+    from ..lookup.lookup import Lookup
     from ..validity.admission import ValidityChecker
-    from .coordinator import WriteCoordinator
+    from ..writes.coordinator import WriteCoordinator
 
 READS_MAX = 16  # Concurrent lookups per search.
 _LOCKS = 64
@@ -32,11 +33,11 @@ class LabelStore:
 
     def __init__(
         self,
-        fetch: Callable[[FeatureKey, LookupScope], Awaitable[Payload | None]],
+        lookup: Lookup,
         coordinator: WriteCoordinator,
         validity: ValidityChecker,
     ) -> None:
-        self._fetch = fetch
+        self._lookup = lookup
         self._coordinator = coordinator
         self._order, self._registry = validity.order, validity.versions.registry
         self._locks = [asyncio.Lock() for _ in range(_LOCKS)]
@@ -56,7 +57,7 @@ class LabelStore:
         key = record_key(features.key)
         async with self._locks[key.digest[0] % _LOCKS]:
             try:
-                previous = await self._fetch(key, LookupScope.CLUSTER)
+                previous = await self._lookup.fetch(key, LookupScope.CLUSTER)
             except InconclusiveMiss:
                 if self._order.tombstones.get(key.packed):
                     raise
@@ -82,7 +83,7 @@ class LabelStore:
         async def read() -> None:
             for key in keys:
                 with suppress(InconclusiveMiss):
-                    labels[key.digest] = self._unpack(await self._fetch(record_key(key), scope), key)
+                    labels[key.digest] = self._unpack(await self._lookup.fetch(record_key(key), scope), key)
 
         tasks: TaskSet[None] = TaskSet()
         try:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from edgecache.node.validity.errors import DimensionMismatch
-from edgecache.node.validity.version_store import DIMENSIONS_FILE, VersionStore
-from edgecache.node.validity.version_table import VersionRecord
-from edgecache.node.validity.versions import Versions
+from edgecache.node.catalog.errors import DimensionMismatch
+from edgecache.node.catalog.version_store import DIMENSIONS_FILE, VersionStore
+from edgecache.node.catalog.version_table import VersionRecord
+from edgecache.node.catalog.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity
 
 

@@ -8,20 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from difflib import get_close_matches
-from typing import TYPE_CHECKING
 
-from ...protocol.keys import (
-    UNNAMED,
-    VERSION_USUAL,
-    EncoderIdentity,
-)
+from ...protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity
 from ...protocol.links import is_pseudo_encoder
-from .encoder_registry import EncoderRegistry
 from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
+from .registry import EncoderRegistry
 from .version_table import VersionTable
-
-if TYPE_CHECKING:
-    pass
 
 SUBSTRING_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from ...protocol.errors import EdgeCacheError
+from ..protocol.errors import EdgeCacheError
 
 _T = TypeVar("_T")
 
@@ -32,6 +32,11 @@ class InconclusiveMiss(EdgeCacheError):
         """Set `is_persistent` if a retry within seconds is unlikely to succeed."""
         super().__init__(reason)
         self.is_persistent = is_persistent
+
+    @property
+    def detail(self) -> str:
+        """The explanation that a client receives."""
+        return f"not all nodes that may hold these features have responded: {self}"
 
 
 class ConcurrentWrite(InconclusiveMiss):

@@ -8,13 +8,14 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from ...common.tasks import TaskSet
+from ..peers.peers import FETCH_TIMEOUT_S
+from ..store.tiered_store import CLOUD_TIMEOUT_S
 from .forecasts import PrefetchPlanner
-from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore
-    from .local_writer import LocalWriter
+    from ..writes.local_writer import LocalWriter
 
 # Prefetching uses half of the disk's parallel reads and leaves the rest for requests.
 FETCHES_MAX = 2

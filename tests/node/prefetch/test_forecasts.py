@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 import tracemalloc
 
-from edgecache.node.lookup import forecasts as prefetch
-from edgecache.node.lookup.forecasts import Forecast, HourlyPredictor, PrefetchPlanner, SequencePredictor
+from edgecache.node.prefetch import forecasts as prefetch
+from edgecache.node.prefetch.forecasts import Forecast, HourlyPredictor, PrefetchPlanner, SequencePredictor
 
 MEMORY = 1_000_000_000
 

@@ -1,4 +1,4 @@
-"""Resolves the encoder that an HTTP request refers to."""
+"""Resolves the encoder that a request refers to."""
 
 from __future__ import annotations
 
@@ -6,20 +6,19 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from ...compat import aio
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
-from ...protocol.keys import (
-    ENCODER_VERSION_CHARS_MAX,
-    UNNAMED,
-    VERSION_USUAL,
-    EncoderIdentity,
-)
-from ..lookup.inconclusive import InconclusiveMiss
+from ...protocol.keys import ENCODER_VERSION_CHARS_MAX, UNNAMED, VERSION_USUAL, EncoderIdentity
+from ..catalog.errors import AmbiguousEncoder, UnknownEncoder
+from ..inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
+from ..lookup.query import FeatureQuery
 from ..lookup.results import LookupScope
-from ..validity.errors import AmbiguousEncoder, UnknownEncoder
-from .query import FeatureQuery
 
 if TYPE_CHECKING:
-    from .node_api import NodeApi
+    from ..catalog.versions import Versions
+    from ..persistent_state import PersistentState
+    from ..reachability import Reachability
+    from .manager import EncoderManager
 
 _T = TypeVar("_T")
 
@@ -39,8 +38,13 @@ class EncoderSelector:
     request could resolve differently a moment later or on another node.
     """
 
-    def __init__(self, node: NodeApi) -> None:
-        self._node = node
+    def __init__(
+        self, versions: Versions, encoders: EncoderManager, persistence: PersistentState, reachability: Reachability
+    ) -> None:
+        self._versions = versions
+        self._encoders = encoders
+        self._persistence = persistence
+        self._reachability = reachability
 
     async def find_candidates(self, query: FeatureQuery) -> EncoderCandidates:
         """Return the encoders to try for a lookup by digest, or raise the resolution error if there are none.
@@ -56,7 +60,7 @@ class EncoderSelector:
             failure = error
         name, version = query.encoder, query.version
         if name is None:
-            encoders += self._node.versions.resolver.unnamed_fallbacks(version)
+            encoders += self._versions.resolver.unnamed_fallbacks(version)
             name, version = UNNAMED, version or VERSION_USUAL
         is_unknown = isinstance(failure, UnknownEncoder | InconclusiveMiss)
         if is_unknown and not encoders and 0 < len(version or "") <= ENCODER_VERSION_CHARS_MAX:
@@ -74,23 +78,23 @@ class EncoderSelector:
         failure: EdgeCacheError | None = None
         if query.encoder is None:
             try:
-                await self._node.own_encoder()
+                await self._encoders.local_identity()
             except EncoderUnavailable as error:  # Other nodes may run an encoder.
                 failure = error
         else:
             with suppress(UnknownEncoder):
                 return await self._resolve_known(query)
             await self.wait_for_own_encoder()
-        if query.encoder is not None or self._node.versions.registry.own is None:
-            await self._node.wait_for_initial_sync()
+        if query.encoder is not None or self._versions.registry.own is None:
+            await self.wait_for_initial_sync()
         try:
             return await self._resolve_known(query)
         except UnknownEncoder:
-            is_in_cloud = query.scope is LookupScope.ANY and await self._node.fetch_cloud_encoders(
+            is_in_cloud = query.scope is LookupScope.ANY and await self._encoders.fetch_cloud_encoders(
                 query.encoder, query.version
             )
             if not is_in_cloud:
-                failure = failure or self._node.lookup.isolation_error()
+                failure = failure or self._reachability.miss_error()
                 if failure is None and is_in_cloud is None:
                     failure = InconclusiveMiss("the cloud did not respond with its encoders", is_persistent=True)
                 if failure is not None:
@@ -103,12 +107,12 @@ class EncoderSelector:
         if query.encoder == UNNAMED:
             raise InvalidValue(f"encoder {UNNAMED}: reserved for features without an encoder; it cannot encode images")
         if query.encoder is None:
-            await self._node.own_encoder()
+            await self._encoders.local_identity()
         else:
             await self.wait_for_own_encoder()
         with suppress(UnknownEncoder):
             return await self.resolve(query)
-        await self._node.refresh_encoder_usage()  # Just after startup, this waits for a member that runs an encoder.
+        await self._encoders.refresh_usage()  # Just after startup, this waits for a member that runs an encoder.
         try:
             return await self._resolve_known(query)
         except UnknownEncoder as error:
@@ -120,15 +124,23 @@ class EncoderSelector:
     async def wait_for_own_encoder(self) -> EncoderIdentity | None:
         """Wait for the node's own encoder to load and return it, or return None if it is unavailable."""
         with suppress(EncoderUnavailable):
-            return await self._node.own_encoder()
+            return await self._encoders.local_identity()
         return None
+
+    async def wait_for_initial_sync(self) -> None:
+        """Wait after startup, up to a timeout, until the encoders of the members and of the disk are known."""
+        if not (self._persistence.has_caught_up.is_set() and self._persistence.is_restored.is_set()):
+            with suppress(TimeoutError):
+                async with aio.timeout(WAIT_DEFAULT_S):
+                    await self._persistence.has_caught_up.wait()
+                    await self._persistence.is_restored.wait()
 
     async def _resolve_known(self, query: FeatureQuery) -> EncoderIdentity:
         """Resolve `query` against the local registry, consulting the members only if it is ambiguous."""
         with suppress(AmbiguousEncoder):
-            return self._node.versions.resolver.resolve(query.encoder, query.version)
-        await self._node.refresh_encoder_usage()
-        return self._node.versions.resolver.resolve(query.encoder, query.version)
+            return self._versions.resolver.resolve(query.encoder, query.version)
+        await self._encoders.refresh_usage()
+        return self._versions.resolver.resolve(query.encoder, query.version)
 
 
 async def find_first(

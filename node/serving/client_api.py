@@ -10,24 +10,28 @@ import logging
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from ..common.discovery.interfaces import is_loopback
-from ..protocol import messages
-from ..protocol.errors import EdgeCacheError, RemoteProtocolError
-from ..protocol.http import UNBOUND
-from ..protocol.keys import FeatureKey, OpenKey, check_names
-from ..protocol.payload import parse
-from .http.encoder_selection import EncoderSelector, find_first
-from .http.problems import Problem, to_problem
-from .http.query import FeatureQuery, deadline
-from .http.uploads import store_upload
-from .serving.response import DECLINED, MISSING, PeerResponse, build_located_response
+from ...common.discovery.interfaces import is_loopback
+from ...protocol import messages
+from ...protocol.errors import EdgeCacheError, RemoteProtocolError
+from ...protocol.http import UNBOUND
+from ...protocol.keys import FeatureKey, OpenKey, check_names
+from ...protocol.payload import parse
+from ..catalog.errors import UnknownEncoder
+from ..encoders.selector import EncoderSelector, find_first
+from ..inconclusive import InconclusiveMiss
+from ..lookup.query import FeatureQuery, RequestTimeout, deadline
+from .response import DECLINED, MISSING, PeerResponse, build_located_response
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
-    from ..protocol.keys import EncoderIdentity
-    from .access_log import AccessLog
-    from .http.node_api import NodeApi
+    from ...protocol.keys import EncoderIdentity
+    from ..access_log import AccessLog
+    from ..catalog.versions import Versions
+    from ..lookup.lookup import Lookup
+    from ..persistent_state import PersistentState
+    from ..requests.uploads import Uploads
+    from ..writes.coordinator import WriteCoordinator
 
 _WILDCARD_HOSTS = ("", "0.0.0.0", "::")
 _NOT_STORED = 0, "", ""
@@ -54,17 +58,28 @@ class ClientApi:
     """Handles the client requests that may wait for the disk, peers or the cloud."""
 
     def __init__(
-        self, node: NodeApi, wait_for_backlog: Callable[[], Awaitable[None]], access_log: AccessLog | None
+        self,
+        *,
+        lookup: Lookup,
+        selector: EncoderSelector,
+        uploads: Uploads,
+        writes: WriteCoordinator,
+        versions: Versions,
+        persistence: PersistentState,
+        access_log: AccessLog | None,
     ) -> None:
-        self._node = node
-        self._selector = EncoderSelector(node)
-        self._wait_for_backlog = wait_for_backlog
+        self._lookup = lookup
+        self._selector = selector
+        self._uploads = uploads
+        self._writes = writes
+        self._versions = versions
+        self._persistence = persistence
         self._access_log = access_log
         self._has_stored = False  # The first put waits for the node's own encoder, whose name it might otherwise take.
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
         """Respond as GET would or, with `locate`, as HEAD would."""
-        lookup, access_log = self._node.lookup, None if request.locate else self._access_log
+        lookup, access_log = self._lookup, None if request.locate else self._access_log
         encoders: Sequence[EncoderIdentity] = ()
 
         async def attempt(encoder: EncoderIdentity, wait_s: float | None) -> PeerResponse | None:
@@ -76,7 +91,7 @@ class ClientApi:
                 )
                 return None if found is None else build_located_response(found)
             place = await lookup.locate(key, wait_s=wait_s)
-            return place and PeerResponse(messages.Located(*place, self._node.versions.registry.display_name(encoder)))
+            return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(encoder)))
 
         if access_log is not None:
             access_log.record_requests([request.digest])
@@ -100,14 +115,14 @@ class ClientApi:
     def _try_resolve(self, query: FeatureQuery) -> EncoderIdentity | None:
         """Return the encoder that `query` names, or None if finding it may involve waiting."""
         try:
-            return self._node.versions.resolver.resolve(query.encoder, query.version) if query.encoder else None
+            return self._versions.resolver.resolve(query.encoder, query.version) if query.encoder else None
         except EdgeCacheError:
             return None
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
         """Store routine puts on a node without peers. After None, nothing has been stored and `put` must be used."""
-        items, lookup, versions = request.items, self._node.lookup, self._node.versions
-        if request.deferred or not self._has_stored or not lookup.can_put_alone():
+        items, versions = request.items, self._versions
+        if request.deferred or not self._has_stored or not self._writes.can_put_alone():
             return None
         is_fill = items[0].fill
         if len({item.digest for item in items if item.fill == is_fill}) < len(items):
@@ -128,7 +143,7 @@ class ClientApi:
             for item, payload in zip(items, unbound, strict=True)
         ]
         registry.register_put(encoder, dim)
-        copies = list(map(int, lookup.put_alone(entries, stream, is_fill=is_fill)))
+        copies = list(map(int, self._writes.put_alone(entries, stream, is_fill=is_fill)))
         return PeerResponse(messages.ClientStored(copies, registry.version_of(encoder)))
 
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse:
@@ -140,11 +155,11 @@ class ClientApi:
                 if len(items) == 1:
                     results = [await self._store(request, items[0], blob, stream)]
                 else:
-                    await self._wait_for_backlog()
+                    await self._persistence.wait_for_backlog()
                     if (response := self.put_nowait(request, blob, stream)) is not None:
                         return response
                     results = await asyncio.gather(*(self._store(request, *body, stream) for body in bodies))
-        except Problem:
+        except RequestTimeout:
             return DECLINED
         copies, versions, warnings = zip(*results, strict=True)
         return PeerResponse(messages.ClientStored(list(copies), max(versions), max(warnings)))
@@ -155,16 +170,16 @@ class ClientApi:
         """Store one payload, and return its number of copies, its encoder's version and any warning."""
         try:
             query = _parse_query(request.encoder, request.version)
-            stored, warning = await store_upload(
-                self._node, self._selector, UNBOUND, bytes(body), item.digest, query,
+            stored, warning = await self._uploads.store(
+                UNBOUND, bytes(body), item.digest, query,
                 stream=stream, is_fill=item.fill, is_deferred=request.deferred,
             )  # fmt: skip
         except Exception as error:
-            if to_problem(error) is None:
+            if not isinstance(error, EdgeCacheError):
                 _log.exception("a put on the socket failed")
             return _NOT_STORED
         self._has_stored = True
-        return stored.copies, self._node.versions.registry.version_of(stored.payload.key.encoder), warning or ""
+        return stored.copies, self._versions.registry.version_of(stored.payload.key.encoder), warning or ""
 
 
 @lru_cache(256)
@@ -187,9 +202,8 @@ def _split_blob(items: Sequence[messages.PutItem], blob: memoryview) -> list[mem
 
 def _describe_failure(error: Exception) -> PeerResponse:
     """Return the response to a lookup that raised `error`."""
-    if (problem := to_problem(error)) is None:
+    if isinstance(error, InconclusiveMiss | RequestTimeout):
+        return PeerResponse(messages.Inconclusive(error.detail if isinstance(error, InconclusiveMiss) else str(error)))
+    if not isinstance(error, EdgeCacheError):
         _log.error("a lookup on the socket failed", exc_info=error)
-        return DECLINED
-    if problem.status == 504:
-        return PeerResponse(messages.Inconclusive(problem.detail))
-    return MISSING if problem.status == 404 else DECLINED
+    return MISSING if isinstance(error, UnknownEncoder) else DECLINED

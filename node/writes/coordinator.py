@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
 from ...protocol.messages import KEYS_MAX, Applied
 from ...protocol.payload import Label
 from ..validity.write_order import is_clear
-from .results import PutResult
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
@@ -27,12 +27,14 @@ if TYPE_CHECKING:
     from ..members.ring import NodeId
     from ..peers.peer_selector import PeerSelector
     from ..peers.stream_ids import StreamIds
+    from ..persistent_state import PersistentState
     from ..placement.replicator import Replicator
+    from ..reachability import Reachability
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
     from ..validity.write_order import Write
-    from .inconclusive import InconclusiveMiss
     from .local_writer import LocalWriter
+    from .sender import WriteSender
 
 ATTEMPTS = 2
 CLOUD_TIMEOUT_S = 2.0
@@ -40,18 +42,12 @@ CLOUD_TIMEOUT_S = 2.0
 _T = TypeVar("_T")
 
 
-class Persistence(Protocol):
-    """The part of a node that restores and saves its state."""
+@dataclass(frozen=True, slots=True)
+class PutResult:
+    """The result of a put: the number of replicas, and the payload as it was stored."""
 
-    @property
-    def is_writable(self) -> bool:
-        """Whether `wait_until_writable` would return at once."""
-
-    async def wait_until_writable(self) -> None:
-        """Wait after startup until this node has met its peers, or has given up on them."""
-
-    async def save_writes(self) -> bool:
-        """Make all tombstones durable, and return whether that succeeded."""
+    copies: int
+    payload: Payload
 
 
 class WriteCoordinator:
@@ -65,9 +61,10 @@ class WriteCoordinator:
         replicator: Replicator,
         writer: LocalWriter,
         validity: ValidityChecker,
-        persistence: Persistence,
+        sender: WriteSender,
+        persistence: PersistentState,
         streams: StreamIds,
-        isolation_error: Callable[[], InconclusiveMiss | None],
+        reachability: Reachability,
         now: Callable[[], float],
         stats: Stats,
     ) -> None:
@@ -79,7 +76,8 @@ class WriteCoordinator:
         self._order, self._retention = validity.order, validity.retention
         self._persistence = persistence
         self._streams = streams
-        self._isolation_error = isolation_error
+        self._reachability = reachability
+        self._sender = sender
         self._now = now
         self._stats = stats
         self._writes: TaskSet[Any] = TaskSet()
@@ -194,7 +192,7 @@ class WriteCoordinator:
         """
         await self._persistence.wait_until_writable()
         is_inconclusive = (
-            self._isolation_error() is not None
+            self._reachability.miss_error() is not None
             or not self._store.is_disk_readable
             or self._store.cloud_state == "degraded"
         )
@@ -250,7 +248,7 @@ class WriteCoordinator:
 
     def _send(self, write: Write, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
         """Send `write` to `nodes` concurrently. The result has None for each node that does not respond."""
-        return asyncio.gather(*(self._selector.peers.apply(node, write) for node in nodes))
+        return asyncio.gather(*(self._sender.send(node, write) for node in nodes))
 
     def _observe_responses(self, write: Write, responses: Sequence[Applied | None]) -> bool:
         """Advance the clock past all responses, and return whether `write` has the highest stamp."""

@@ -16,10 +16,10 @@ from ...protocol.messages import HOLDS, RUNS
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
+    from ..catalog.versions import Versions
+    from ..members.link_pool import LinkPool
+    from ..members.ring import NodeId
     from ..store.tiered_store import TieredStore
-    from ..validity.versions import Versions
-    from .link_pool import LinkPool
-    from .ring import NodeId
 
 # Members respond from memory within a round trip. A user should not have to wait for a slower one.
 QUERY_TIMEOUT_S = 0.5

@@ -1,0 +1,67 @@
+"""The options of a feature request, on any transport."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from ...compat import aio
+from ...protocol.errors import EdgeCacheError
+from ...protocol.keys import EncoderIdentity, FeatureKey, OpenKey
+from ...protocol.namespaces import Namespace, storage_digest
+from .results import LookupScope
+
+# The default timeout is long enough for a slow device to load a large model and then encode.
+TIMEOUT_S = 120.0
+
+
+class RequestTimeout(EdgeCacheError):
+    """A request did not finish within its timeout."""
+
+
+@dataclass(frozen=True, slots=True)
+class FeatureQuery:
+    """The options of a feature request. `encoder` and `version` default to the node's own encoder."""
+
+    encoder: str | None = None
+    version: str | None = None
+    scope: LookupScope = LookupScope.ANY
+    min_fidelity: float = -1.0
+    exact: bool = False
+    """Whether features must equal the encoder's output bit for bit. This implies a `min_fidelity` of 1."""
+    timeout_s: float = TIMEOUT_S
+    wait_s: float | None = None
+    """How long to wait for unresponsive nodes that may hold the features. None selects the default."""
+    stream: str | None = None
+    """The camera or client whose request sequence this request belongs to."""
+    durable: bool = False
+    """Whether to respond only once the write is durable on this node's disk."""
+    namespace: Namespace | None = None
+    reuse: float | None = None
+    """The minimum cosine similarity at which another image's features may be returned. None disables reuse."""
+    reused_from: bytes | None = None
+    """When storing a link, the digest of the earlier image that it points to."""
+    is_named: bool = False
+    """Whether the path contains a custom name rather than a digest."""
+
+    def storage_digest(self, digest: bytes) -> bytes:
+        """Return the digest under which an image is stored, which differs from `digest` inside a namespace."""
+        return storage_digest(digest, self.namespace)
+
+    def key(self, digest: bytes, encoder: EncoderIdentity) -> FeatureKey:
+        """Return the key for new features. Only unnamed images outside a namespace are open to similarity search."""
+        is_open = self.namespace is None and not self.is_named
+        return (OpenKey if is_open else FeatureKey)(self.storage_digest(digest), encoder)
+
+
+@asynccontextmanager
+async def deadline(query: FeatureQuery) -> AsyncIterator[None]:
+    """Enforce the query's timeout on the enclosed block. Raises `RequestTimeout` when it expires."""
+    try:
+        async with aio.timeout(query.timeout_s) as timeout:
+            yield
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+        raise RequestTimeout(f"the request timed out after {query.timeout_s * 1000:.0f} ms") from None

@@ -1,0 +1,1 @@
+"""Predicts the next requests of each stream and loads their features into memory."""

@@ -1,0 +1,1 @@
+"""Client requests, whichever transport carries them: encoder selection, validation and accounting."""

@@ -1,0 +1,1 @@
+"""Similarity search and the labels that its results carry."""
