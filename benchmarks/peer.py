@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Sequence
 from itertools import accumulate
 
-from edgecache.common.network.link import Link, dial
+from edgecache.common.network.peer_connection import PeerConnection, dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.protocol import messages
 from edgecache.protocol.keys import DIGEST_BYTES
@@ -24,7 +24,7 @@ class Peer:
     The Link has what a node needs beside: a deadline for each request, cancellation, limits on all that arrives.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: PeerConnection) -> None:
         self.link = link
 
     async def get(self, key: bytes) -> Value | None:
@@ -68,9 +68,9 @@ class Program(Peer):
 
 async def connected(address: Address, kind: type[Peer] = Peer) -> Peer:
     """A connection to the node at `address`, from where nobody listens."""
-    abilities = messages.PAYLOAD_2 | messages.CLIENT_GETS
+    capabilities = messages.PAYLOAD_2 | messages.CLIENT_GETS
     me = messages.Hello(
         messages.PROTOCOL_VERSION, "default", secrets.token_hex(16), secrets.token_hex(8), "bench", "", 0, "", 0, 0,
-        abilities,
+        capabilities,
     )  # fmt: skip
     return kind(await dial(TcpNetwork(), me, address))

@@ -22,7 +22,7 @@ from statistics import median
 from edgecache.common.network.base import Network
 from edgecache.common.network.certificates import create_tls_contexts
 from edgecache.common.network.cluster_key import create_key_file, read_keys
-from edgecache.common.network.link import dial
+from edgecache.common.network.peer_connection import dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
 from edgecache.common.stats import Stats

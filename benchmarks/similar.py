@@ -28,7 +28,7 @@ from edgecache.node.store.disk.files import RealDirectory
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, OpenKey, digest_of
+from edgecache.protocol.keys import EncoderIdentity, SearchableKey, digest_of
 
 from benchmarks.similar_recall import K, Vectors, blend
 
@@ -36,8 +36,8 @@ ENCODER = EncoderIdentity.declared("bench", "1")
 DIM, QUERIES = 768, 9
 
 
-def key(row: int) -> OpenKey:
-    return OpenKey(digest_of(b"%d" % row), ENCODER)
+def key(row: int) -> SearchableKey:
+    return SearchableKey(digest_of(b"%d" % row), ENCODER)
 
 
 async def fill(directory: Path, vectors: Vectors) -> TieredStore:

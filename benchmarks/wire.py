@@ -24,7 +24,7 @@ import lz4.block
 import numpy as np
 import zstandard
 from edgecache.common.network.base import Server
-from edgecache.common.network.link import Link, dial
+from edgecache.common.network.peer_connection import PeerConnection, dial
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.encoder.spec import TINY
@@ -132,7 +132,7 @@ async def _times(title: str, made: Sequence[Features]) -> Table:
     _leave_for_a_network_of_ones_own()
     for mbits in MBITS:
         _make_the_link(mbits)
-        plain, coded = await _End.made(held, abilities=0), await _End.made(held, abilities=messages.ZSTD)
+        plain, coded = await _End.made(held, capabilities=0), await _End.made(held, capabilities=messages.ZSTD)
         for number in range(WARM + GETS):
             for end in (plain, coded):
                 await end.get(list(held)[number % len(held)])
@@ -152,19 +152,19 @@ async def _times(title: str, made: Sequence[Features]) -> Table:
 class _End:
     """A link, and what answers at its other end."""
 
-    def __init__(self, held: Mapping[bytes, Payload], abilities: int) -> None:
-        self.link: Link
+    def __init__(self, held: Mapping[bytes, Payload], capabilities: int) -> None:
+        self.link: PeerConnection
         self.were_coded: list[bool] = []
         self._held = held
-        self._abilities = abilities
+        self._capabilities = capabilities
         self._took: list[float] = []
         self._answering: PeerProtocol
         self._server: Server
 
     @classmethod
-    async def made(cls, held: Mapping[bytes, Payload], abilities: int) -> _End:
+    async def made(cls, held: Mapping[bytes, Payload], capabilities: int) -> _End:
         """An open one, to itself."""
-        self = cls(held, abilities)
+        self = cls(held, capabilities)
         self._server = await TcpNetwork().listen(self._accept, ("127.0.0.1", 0))
         self.link = await dial(TcpNetwork(), self._hello(), self._server.address)
         return self
@@ -200,7 +200,7 @@ class _End:
 
     def _hello(self) -> messages.Hello:
         me = ("0" * 32, "b" * 32, "n")
-        return messages.Hello(messages.PROTOCOL_VERSION, "bench", *me, "", 0, "", 0, 0, self._abilities)
+        return messages.Hello(messages.PROTOCOL_VERSION, "bench", *me, "", 0, "", 0, 0, self._capabilities)
 
     def close(self) -> None:
         """End it."""

@@ -13,7 +13,7 @@ import statistics
 from unittest.mock import patch
 
 import numpy as np
-from edgecache.common.network.link import Link
+from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster
@@ -27,7 +27,7 @@ ENCODER = EncoderIdentity.declared("bench", "1")
 
 async def measure(node, label, keys, rng, **options):
     now, latencies_ms = asyncio.get_running_loop().time, []
-    with patch.object(Link, "request", autospec=True, side_effect=Link.request) as ask:
+    with patch.object(PeerConnection, "request", autospec=True, side_effect=PeerConnection.request) as ask:
         for number in range(PUTS):
             key = FeatureKey(digest_of(f"{keys} {number}".encode()), ENCODER)
             started = now()

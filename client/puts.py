@@ -16,7 +16,7 @@ from ..protocol.http import (
     FILL_HEADER,
     UNBOUND,
     UNBOUND_KEY,
-    UNBOUND_OPEN_KEY,
+    UNBOUND_SEARCHABLE_KEY,
     MediaType,
 )
 from ..protocol.names import is_name
@@ -67,7 +67,7 @@ class PutRequest(Request[Stored]):
         is_named, namespace = isinstance(self.digest, str) and is_name(self.digest), self.options.namespace
         if self.deferred and (is_named or not self.fill):
             raise InvalidValue("deferred=True: expected fill=True and a digest, not a name")
-        key = UNBOUND_KEY if is_named or namespace is not None else UNBOUND_OPEN_KEY
+        key = UNBOUND_KEY if is_named or namespace is not None else UNBOUND_SEARCHABLE_KEY
         payload = payloads.encode(self.tensor, key, exact=self.exact, note=self.note)
         if self.fidelity < 1.0:
             payload = payload.with_fidelity(payloads.combine_fidelities(self.fidelity, payload.fidelity))

@@ -37,7 +37,8 @@ class _JsonFormatter(logging.Formatter):
         event = {
             "time": time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created)) + f".{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
-            "room": _module_name(record),
+            "logger": _module_name(record),
+            "room": _module_name(record),  # The name of `logger` in earlier releases.
             "message": record.getMessage(),
         }
         if record.exc_info:

@@ -92,7 +92,7 @@ class Config:
     replicas: int = 2
     """The number of nodes that store each entry."""
     energy: EnergyPrices = LATENCY_ONLY
-    """The cost of a joule in seconds, and the joules per received byte and per encode (`docs/waiting.md`)."""
+    """The cost of a joule in seconds, and the joules per received byte and per encode (`docs/latency.md`)."""
     share_with: int | None = None
     """The ID of a group that may map this node's memory, in addition to the node's own user (`docs/memory.md`)."""
     no_shared_memory: bool = False

@@ -195,7 +195,7 @@ def _create_node_remote(
     # No ports, since the other side never calls back.
     hello = Hello(
         PROTOCOL_VERSION, cloud_cluster(config.cluster), identity.id, identity.boot, settings.name,
-        peer_host="", peer_port=0, http_host="", http_port=0, capacity_bytes=0, abilities=ZSTD | PAYLOAD_2,
+        peer_host="", peer_port=0, http_host="", http_port=0, capacity_bytes=0, capabilities=ZSTD | PAYLOAD_2,
     )  # fmt: skip
     return NodeBackend(network, address, hello, PartialTransfers.for_memory_size(settings.memory_bytes))
 

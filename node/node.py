@@ -180,7 +180,7 @@ class Node:
             cluster=settings.cluster,
             http=settings.http,
             capacity_bytes=ring_capacity_bytes,
-            abilities=settings.abilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS,
+            capabilities=settings.capabilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS,
             advertise=settings.advertise,
         )
         self.roster = Roster(
@@ -255,7 +255,7 @@ class Node:
             self.store, self.validity, self._sweep, self.leases, self.replicator, now, is_cloud=settings.is_cloud
         )
         streams = StreamIds()
-        self._sender = WriteSender(self.roster.links, self.roster.sync)
+        self._sender = WriteSender(self.roster.connections, self.roster.sync)
         self.writes = WriteCoordinator(
             store=self.store,
             selector=self.peer_selector,
@@ -308,7 +308,7 @@ class Node:
     def _build_encoders(self) -> None:
         """Create the components that load, select and invalidate encoders."""
         settings, machine = self._settings, self._machine
-        uses = EncoderSurvey(self.versions, self.store, self.roster.links)
+        uses = EncoderSurvey(self.versions, self.store, self.roster.connections)
         self.encoders = EncoderManager(
             machine.encoder,
             versions=self.versions,
@@ -443,7 +443,7 @@ class Node:
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(HOUSEKEEPING_S, self._run_housekeeping)
         now = loop.time()
-        self.roster.links.prune(now)
+        self.roster.connections.prune(now)
         self._refresh_addresses()
         self._maintain_writes()
         if not self._settings.is_cloud:
@@ -496,7 +496,7 @@ class Node:
         ]
         if lost:
             peer = self._rng.choice(lost)
-            await self.roster.links.connect_at(peer.id, peer.address, RECONNECT_TIMEOUT_S)
+            await self.roster.connections.connect_at(peer.id, peer.address, RECONNECT_TIMEOUT_S)
 
     def ring(self) -> Ring:
         """Return the hash ring of the current members."""
@@ -577,7 +577,7 @@ class Node:
 
     def counters(self) -> dict[str, Any]:
         """Return this node's counters and storage statistics."""
-        connections = len(self.inbound.protocols) + self.roster.links.open_count
+        connections = len(self.inbound.protocols) + self.roster.connections.open_count
         prefetch = self.prefetcher.counters()
         given_bytes = self.resizer.pressure.configured_bytes
         return status.collect_stats(
@@ -604,7 +604,7 @@ class Node:
             await self._machine.discovery.stop()
         loop = asyncio.get_running_loop()
         drain_until = loop.time() + OUTBOX_TIMEOUT_S
-        others = {m.id: m.capacity_bytes for m in self.membership.in_ring() if self.roster.links.is_healthy(m.id)}
+        others = {m.id: m.capacity_bytes for m in self.membership.in_ring() if self.roster.connections.is_healthy(m.id)}
         if others:
             ring = Ring(others, self._settings.replicas)
             handed = await hand_over(self.store, ring, self.peers, loop.time() + HANDOVER_TIMEOUT_S, loop.time)

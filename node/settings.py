@@ -79,7 +79,7 @@ class Settings:
     strict_width: bool = False
     """Whether to refuse a put whose width differs from that of its encoder's other features."""
     tombstones_max: int = TOMBSTONES_MAX
-    abilities: int = (
+    capabilities: int = (
         messages.ZSTD
         | messages.ABORT
         | messages.DELTA

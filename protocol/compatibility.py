@@ -24,7 +24,7 @@ CONVERTED_BYTES_MAX = 1024 * 1024
 
 def supports_all_payloads(peer: Hello) -> bool:
     """Return whether `peer` can read every payload format."""
-    return bool(peer.abilities & PAYLOAD_2)
+    return bool(peer.capabilities & PAYLOAD_2)
 
 
 def adapt_payload(payload: Payload, peer: Hello) -> Payload | None:

@@ -339,10 +339,10 @@ class Connection:
             raise RemoteProtocolError(f"cluster {message.cluster[:64]!r}: this node is in {self._me.cluster!r}")
         self._peer = message
         self._reader.shrink_buffer()
-        self._can_abort = bool(self._me.abilities & message.abilities & ABORT)
-        if not message.abilities & PAYLOAD_2:
+        self._can_abort = bool(self._me.capabilities & message.capabilities & ABORT)
+        if not message.capabilities & PAYLOAD_2:
             self._writer.in_flight_bytes_max = min(self._writer.in_flight_bytes_max, 2 * BATCH_BYTES_MAX)
-        if self._me.abilities & message.abilities & ZSTD:
+        if self._me.capabilities & message.capabilities & ZSTD:
             self._meter = BandwidthMeter()
             self._writer.compressor = AdaptiveCompressor()
         return HandshakeCompleted(message)

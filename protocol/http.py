@@ -7,7 +7,7 @@ from .keys import (
     DIGEST_BYTES,
     EncoderIdentity,
     FeatureKey,
-    OpenKey,
+    SearchableKey,
 )
 from .payload import PAYLOAD_BYTES_MAX
 
@@ -33,7 +33,7 @@ UNBOUND = "application/vnd.edgecache.features"
 UNBOUND_KEY = FeatureKey(bytes(DIGEST_BYTES), EncoderIdentity.declared("unbound", "0"))
 # The placeholder for features that similarity search may return. A request carries only the digest of a custom name,
 # so the node cannot decide this itself.
-UNBOUND_OPEN_KEY = OpenKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
+UNBOUND_SEARCHABLE_KEY = SearchableKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
 
 # Marks a put whose key determines its features. It is a header because older nodes reject unknown query parameters.
 FILL_HEADER = "EdgeCache-Fill"

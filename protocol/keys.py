@@ -176,7 +176,7 @@ class FeatureKey:
         return f"{self.digest.hex()[:8]}… by {self.encoder}"
 
 
-class OpenKey(FeatureKey):
+class SearchableKey(FeatureKey):
     """The key of an image outside any namespace, which may be listed to any authorized client.
 
     The digest alone does not reveal this, so payloads created with such a key carry a flag (`payload.py`).

@@ -23,7 +23,7 @@ MEMBERS_MAX = 1024
 NOT_STORED, DID_NOT_FIT, NOWHERE = -1, -2, -3  # Sentinels in Batch.sizes.
 ENCODERS_MAX = 64
 INCARNATION_MAX = 2**53
-# Capability flags in Hello.abilities.
+# Capability flags in Hello.capabilities.
 ZSTD: Final = 1  # Reads compressed frames (`compression.py`).
 ABORT: Final = 2  # Lets the peer abort a partially sent response after a Cancel.
 DELTA: Final = 4  # Can respond with a delta from a payload that the requester has (`delta.py`).
@@ -100,7 +100,7 @@ class Hello(Message, frozen=True, array_like=True):
     http_host: Host
     http_port: Port
     capacity_bytes: Annotated[int, Meta(ge=0)]
-    abilities: Annotated[int, Meta(ge=0)] = 0
+    capabilities: Annotated[int, Meta(ge=0)] = 0
     """The sender's capability flags, such as ZSTD. Unknown bits must be ignored."""
     own_host: Host = ""
     """An alternative address for an empty `peer_host`, in case the connection comes through a gateway."""

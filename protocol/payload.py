@@ -41,7 +41,7 @@ from .codecs import Codec as Codec  # for users of payloads
 from .errors import CorruptPayload, InvalidValue
 from .fidelity import ChannelStats, check_range, fidelity_from_error
 from .input_tensor import DIM_MAX, TOKENS_MAX, FloatType, InputTensor, cast_floats, token_chunks
-from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey, OpenKey
+from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey, SearchableKey
 from .notes import EMPTY_NOTE, NOTE_BYTES_MAX, Entry, Note, pack_note, unpack_note
 
 MAGIC = b"ECFP"
@@ -66,9 +66,9 @@ _BODY_OFFSET_AT, _FIDELITY_AT, _NAME_BYTES_AT, _STAMP_AT, _TYPE_AT, _NOTE_BYTES_
     56,
     64,
 )
-_OPEN_AT, _CREATED_AT = 53, 60
-_LABEL = struct.Struct("<4s40xQ8xI")
-LABEL_BYTES = _LABEL.size
+_SEARCHABLE_AT, _CREATED_AT = 53, 60
+_ENTRY_VERSION = struct.Struct("<4s40xQ8xI")
+ENTRY_VERSION_BYTES = _ENTRY_VERSION.size
 _ALIGNMENT = 64
 _JOIN_BYTES_MAX = 1024 * 1024  # numpy copies larger payloads, because it releases the GIL.
 _FLOAT32, _FLOAT32_BITS = struct.Struct("<f"), struct.Struct("<I")
@@ -94,22 +94,22 @@ _COMPRESSIONS = {compression.value: compression for compression in Compression}
 _TYPES = {kind.value: kind for kind in FloatType}
 
 
-class Label(NamedTuple):
+class EntryVersion(NamedTuple):
     """The header fields that decide whether an entry has been superseded or has expired."""
 
     stamp: int = 0
     created_s: int = 0
 
 
-NO_LABEL = Label()
+NO_ENTRY_VERSION = EntryVersion()
 
 
-def read_label(data: bytes | bytearray | memoryview) -> Label:
-    """Return the label in the first `LABEL_BYTES` of a payload, without verifying the checksum."""
-    if len(data) < LABEL_BYTES:
-        return NO_LABEL
-    magic, stamp, created_s = _LABEL.unpack_from(data)
-    return Label(stamp, created_s) if magic == MAGIC and (stamp or created_s) else NO_LABEL
+def read_entry_version(data: bytes | bytearray | memoryview) -> EntryVersion:
+    """Return the entry version in the first `ENTRY_VERSION_BYTES` of a payload, without verifying the checksum."""
+    if len(data) < ENTRY_VERSION_BYTES:
+        return NO_ENTRY_VERSION
+    magic, stamp, created_s = _ENTRY_VERSION.unpack_from(data)
+    return EntryVersion(stamp, created_s) if magic == MAGIC and (stamp or created_s) else NO_ENTRY_VERSION
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -154,30 +154,30 @@ class Payload:
         )  # fmt: skip
 
     @property
-    def label(self) -> Label:
+    def entry_version(self) -> EntryVersion:
         """The write stamp and creation time from the header."""
-        return read_label(self.sendable)
+        return read_entry_version(self.sendable)
 
-    def with_label(self, label: Label) -> Payload:
-        """Return this payload with `label`. The bytes are copied unless the label is unchanged."""
-        if label == self.label:
+    def with_entry_version(self, entry_version: EntryVersion) -> Payload:
+        """Return this payload with `entry_version`. The bytes are copied unless the entry version is unchanged."""
+        if entry_version == self.entry_version:
             return self
         data = bytearray(self.data)
-        struct.pack_into("<Q", data, _STAMP_AT, label.stamp)
-        struct.pack_into("<I", data, _CREATED_AT, label.created_s)
+        struct.pack_into("<Q", data, _STAMP_AT, entry_version.stamp)
+        struct.pack_into("<I", data, _CREATED_AT, entry_version.created_s)
         return self._finalize_copy(data, self.fidelity)
 
     def with_stamp(self, stamp: int) -> Payload:
         """Return this payload with the write stamp `stamp` and the same creation time."""
-        return self.with_label(Label(stamp, self.label.created_s))
+        return self.with_entry_version(EntryVersion(stamp, self.entry_version.created_s))
 
     def with_fidelity(self, fidelity: float) -> Payload:
         """Return a copy with a different `fidelity`, for features that were already lossy before encoding."""
         return self._finalize_copy(bytearray(self.data), _float32_below(fidelity))
 
-    def with_key(self, key: FeatureKey, label: Label | None = None) -> Payload:
-        """Return a copy whose header contains `key` and, if given, `label`."""
-        encoder, source, (stamp, created_s) = key.encoder, self.data, label or self.label
+    def with_key(self, key: FeatureKey, entry_version: EntryVersion | None = None) -> Payload:
+        """Return a copy whose header contains `key` and, if given, `entry_version`."""
+        encoder, source, (stamp, created_s) = key.encoder, self.data, entry_version or self.entry_version
         names = _pack_names(encoder.name, encoder.version)
         body_at = _HEADER.size + len(names)
         parts = source[:_DIGEST_AT], key.digest, encoder.fingerprint, names, source[self.body_offset :]
@@ -188,7 +188,7 @@ class Payload:
         struct.pack_into("<I", view, _BODY_OFFSET_AT, body_at)
         struct.pack_into("<BBQ", view, _NAME_BYTES_AT, len(encoder.name), len(encoder.version), stamp)
         struct.pack_into("<I", view, _CREATED_AT, created_s)
-        view[_OPEN_AT] = isinstance(key, OpenKey)
+        view[_SEARCHABLE_AT] = isinstance(key, SearchableKey)
         checksum = xxhash.xxh3_64_intdigest(view[_CHECKED_FROM:])
         struct.pack_into("<Q", view, 8, checksum)
         return Payload(
@@ -202,7 +202,7 @@ class Payload:
         struct.pack_into("<Q", data, 8, checksum)
         return Payload(
             memoryview(data), self.key, self.codec, self.compression, self.tokens, self.dim, fidelity,
-            checksum, self.body_offset, read_label(data).stamp,
+            checksum, self.body_offset, read_entry_version(data).stamp,
         )  # fmt: skip
 
     @property
@@ -211,9 +211,9 @@ class Payload:
         return is_version_1(self.sendable)
 
     @property
-    def is_open(self) -> bool:
-        """Whether the payload was created with an `OpenKey`, outside any namespace."""
-        return bool(self.buffer[_OPEN_AT] == 1)
+    def is_searchable(self) -> bool:
+        """Whether the payload was created with an `SearchableKey`, outside any namespace."""
+        return bool(self.buffer[_SEARCHABLE_AT] == 1)
 
     @property
     def type(self) -> FloatType:
@@ -380,7 +380,9 @@ def to_version_1(payload: Payload) -> Payload | None:
         converted = encode(tensor, payload.key, codec=codec)
     except InvalidValue:  # float16 cannot hold the values
         converted = encode(tensor, payload.key, codec=Codec.FLOAT32)
-    return converted.with_fidelity(combine_fidelities(payload.fidelity, converted.fidelity)).with_label(payload.label)
+    return converted.with_fidelity(combine_fidelities(payload.fidelity, converted.fidelity)).with_entry_version(
+        payload.entry_version
+    )
 
 
 def combine_fidelities(*fidelities: float) -> float:
@@ -529,7 +531,7 @@ def _write_header(
         codec, compression, len(name), len(version), 0, tensor.type, note_bytes, key.digest, key.encoder.fingerprint,
     )  # fmt: skip
     data[:body_at] = fixed + names
-    data[_OPEN_AT] = isinstance(key, OpenKey)
+    data[_SEARCHABLE_AT] = isinstance(key, SearchableKey)
     checksum: int = xxhash.xxh3_64_intdigest(data[_CHECKED_FROM:])
     struct.pack_into("<Q", data, 8, checksum)
     return checksum

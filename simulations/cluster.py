@@ -66,7 +66,7 @@ class Cluster:
         conversions: Sequence[Conversion] = (),
         delegate: DelegationPolicy = DelegationPolicy.AUTO,
         is_secured: bool = False,
-        abilities: int = ABORT | PAYLOAD_2 | IMAGES,
+        capabilities: int = ABORT | PAYLOAD_2 | IMAGES,
         write_log: Callable[[int], WriteLog | None] = lambda index: None,
         can_move: bool = False,
         standalone: bool = False,
@@ -80,7 +80,7 @@ class Cluster:
             ids: The node IDs. Missing ones are random.
             memory_bytes: The capacity of the default memory tier.
             is_secured: Whether the nodes believe that their connections are secure. Nothing is encrypted.
-            abilities: The peer protocol capabilities. The default omits compression, because virtual time does not
+            capabilities: The peer protocol capabilities. The default omits compression, because virtual time does not
                 account for its CPU cost.
             can_move: Listen on all addresses, which `change_address` requires.
             standalone: Disable discovery, so that every node runs alone.
@@ -106,7 +106,7 @@ class Cluster:
         self._conversions = conversions
         self._delegate = delegate
         self._is_secured = is_secured
-        self._abilities = abilities
+        self._capabilities = capabilities
         self._write_log = write_log
         self._settings = settings
         self._can_move = can_move
@@ -200,7 +200,7 @@ class Cluster:
                 seeds=tuple(seeds),
                 is_secured=self._is_secured,
                 delegate=self._delegate,
-                abilities=self._abilities | ORDERED,
+                capabilities=self._capabilities | ORDERED,
                 **self._settings,
             ),
             Identity(node_id, f"{self._boots:032x}", None, 0),

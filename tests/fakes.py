@@ -49,7 +49,7 @@ from edgecache.protocol import messages
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity
-from edgecache.protocol.payload import Payload, read_label
+from edgecache.protocol.payload import Payload, read_entry_version
 from numpy.typing import NDArray
 
 OWN = EncoderIdentity("edgecache/tiny", "1", sha256(b"weights").digest())
@@ -289,8 +289,8 @@ class FakeTier:
     def size_of(self, key):
         return len(self.entries.get(key, b""))
 
-    def label_of(self, key):
-        return read_label(self.entries[key]) if key in self.entries else None
+    def entry_version_of(self, key):
+        return read_entry_version(self.entries[key]) if key in self.entries else None
 
     async def ready(self) -> None:
         await asyncio.sleep(0)

@@ -30,7 +30,7 @@ MORE = {
     "networks": ("advertise", "seed"), "security": ("cluster_key", "tls_cert"), "memory": ("memory", "share_with"),
     "disk": ("disk", "disk_admit"), "eviction": ("eviction",), "cloud": ("cloud", "role"),
     "encoders": ("encoder", "device", "delegate"), "identities": ("convert",),
-    "waiting": ("energy",), "simulations": ("access_log",),
+    "latency": ("energy",), "simulations": ("access_log",),
 }  # fmt: skip
 
 

@@ -22,8 +22,8 @@ from yarl import URL
 from ...common import system
 from ...common.discovery.interfaces import get_local_addresses
 from ...common.network.base import Address
-from ...common.network.link import Link, dial
 from ...common.network.local import HAS_ABSTRACT_SOCKETS, MEMORY_SUFFIX, ClientDialer, unix_address
+from ...common.network.peer_connection import PeerConnection, dial
 from ...compat import aio
 from ...protocol import messages
 from ...protocol.connection import Connection, ResponseReceived
@@ -95,7 +95,7 @@ class Endpoint(NamedTuple):
         """Raise `RemoteProtocolError` unless `hello` comes from the expected node and that node serves clients."""
         if (hello.id, hello.boot) != (self.node.id, self.node.boot):
             raise RemoteProtocolError("a different node is listening at this address")
-        if not hello.abilities & messages.CLIENT_GETS:
+        if not hello.capabilities & messages.CLIENT_GETS:
             raise RemoteProtocolError("this node does not accept socket requests from clients")
 
 
@@ -269,7 +269,7 @@ class SocketTransport:
         """Decodes the responses to lookups."""
         self._address = endpoint.addresses[-1]  # `open` sets this to the address that works.
         self._idle: list[BlockingConnection] = []
-        self._link: Link | None = None
+        self._link: PeerConnection | None = None
         self._connect_lock = asyncio.Lock()
         self.memory: SharedMemoryTransport | None = None
         """The node's shared memory, if it is attached."""
@@ -425,14 +425,14 @@ class SocketTransport:
             connection.close()
         return BlockingConnection(self.endpoint, self._address, self._sockets, self.decoder.allocate, self._timeout_s)
 
-    async def _ensure_connected(self) -> Link:
+    async def _ensure_connected(self) -> PeerConnection:
         """Return the event loop's connection, reconnecting if it has been lost."""
         async with self._connect_lock:
             if self._link is None or self._link.lost.is_set():
                 self._link = await self._connect_any()
         return self._link
 
-    async def _connect_any(self) -> Link:
+    async def _connect_any(self) -> PeerConnection:
         """Try the endpoint's addresses in order and return the first connection that succeeds."""
         *others, last = self.endpoint.addresses
         for self._address in others:
@@ -441,7 +441,7 @@ class SocketTransport:
         self._address = last
         return await self._connect(last)
 
-    async def _connect(self, address: Address) -> Link:
+    async def _connect(self, address: Address) -> PeerConnection:
         """Connect to `address` and verify that the expected node is listening there."""
         link = await dial(self._sockets, _build_hello(self.endpoint, self._sockets.id), address)
         try:
@@ -450,8 +450,8 @@ class SocketTransport:
             link.protocol.close()
             raise
         link.protocol.connection.limit_to_client_puts()
-        self.serves_all_tiers = bool(link.hello.abilities & messages.CLIENT_CALLS)
-        self.accepts_deferred_fills = bool(link.hello.abilities & messages.DEFERRED_FILLS)
+        self.serves_all_tiers = bool(link.hello.capabilities & messages.CLIENT_CALLS)
+        self.accepts_deferred_fills = bool(link.hello.capabilities & messages.DEFERRED_FILLS)
         return link
 
 
@@ -472,7 +472,7 @@ def _build_hello(endpoint: Endpoint, client_id: str) -> messages.Hello:
         http_host="",
         http_port=0,
         capacity_bytes=0,
-        abilities=messages.PAYLOAD_2 | messages.CLIENT_GETS,
+        capabilities=messages.PAYLOAD_2 | messages.CLIENT_GETS,
     )
 
 

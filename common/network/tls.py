@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
-# A handshake takes 3 ms on two idle cores, and a dialing node times out after 2 s (`link_pool.DIAL_TIMEOUT_S`).
+# A handshake takes 3 ms on two idle cores, and a dialing node times out after 2 s (`connection_pool.DIAL_TIMEOUT_S`).
 HANDSHAKE_TIMEOUT_S = 3.0
 HANDSHAKES_MAX = 64
 

@@ -29,7 +29,7 @@ def decode_image(data: bytes, side_min: int | None = None) -> Image.Image:
     """Decode the first image in a file to upright RGB, compositing any transparency over white.
 
     If `side_min` is given, a JPEG may be decoded at a reduced size whose sides are at least `DRAFT_MARGIN` ×
-    `side_min`. See docs/pictures.md.
+    `side_min`. See docs/images.md.
 
     Raises:
         UnsupportedImage: If the format is not supported.

@@ -24,7 +24,7 @@ from ...common.objectstore.pack import PackIndex, PackWriter
 from ...common.objectstore.pack_reader import read_index
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
-from ...protocol.keys import EncoderIdentity, OpenKey, digest_of
+from ...protocol.keys import EncoderIdentity, SearchableKey, digest_of
 from ..images.image_set import SUFFIXES
 from ..load import Encoder, load
 
@@ -249,7 +249,7 @@ def _encode_payloads(spec: str, images: list[bytes]) -> list[bytes | str]:
             results.append(str(outcome))
             continue
         try:
-            results.append(bytes(payloads.encode(outcome, OpenKey(digest_of(image), encoder.identity)).data))
+            results.append(bytes(payloads.encode(outcome, SearchableKey(digest_of(image), encoder.identity)).data))
         except InvalidValue as error:
             results.append(str(error))
     return results

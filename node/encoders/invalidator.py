@@ -58,7 +58,7 @@ class Invalidator:
         self._versions = versions
         self._store = store
         self._roster = roster
-        self._links = roster.links
+        self._connections = roster.connections
         self._gossip = roster.gossip
         self._sweep = sweep
         self._persistence = persistence
@@ -110,7 +110,7 @@ class Invalidator:
             self._versions.table.make_pending(name, version, by)
             _log.info("%s will be current when a node runs it, requested by %s", f"{name}@{version}", by)
             await self._persistence.save_versions()
-            await self._links.broadcast(
+            await self._connections.broadcast(
                 messages.State([], [], [], self._gossip.pending_versions()), BROADCAST_TIMEOUT_S
             )
             running = [
@@ -132,7 +132,7 @@ class Invalidator:
             digests = [other.digest for other in others]
             removed, _ = await asyncio.gather(  # Peers must not keep serving these during a long local sweep.
                 self._store.sweeps.remove_encoder(*digests),
-                self._links.broadcast(messages.Drop([], digests), BROADCAST_TIMEOUT_S),
+                self._connections.broadcast(messages.Drop([], digests), BROADCAST_TIMEOUT_S),
             )
             dropped += removed
         return InvalidationResult(version, is_current=True, dropped=dropped)
@@ -154,7 +154,7 @@ class Invalidator:
         await self._persistence.save_versions()
         self._gossip.announce_current(name)
         self._roster.gossip_now()
-        await self._links.broadcast(messages.State([], [], self._gossip.current_versions()), BROADCAST_TIMEOUT_S)
+        await self._connections.broadcast(messages.State([], [], self._gossip.current_versions()), BROADCAST_TIMEOUT_S)
         return dropped
 
     # -- pending versions -------------------------------------------------------------------------------------------

@@ -62,7 +62,7 @@ class EncoderManager:
         self._mixed: set[bytes] = set()  # Encoders whose mixed widths have been logged.
         self._versions = versions
         self._store = store
-        self._links = roster.links
+        self._connections = roster.connections
         self._gossip = roster.gossip
         self._membership = roster.membership
         self._peer_selector = peer_selector
@@ -152,7 +152,7 @@ class EncoderManager:
             is_new = self._versions.registry.register_put(encoder, dim)
         if is_new:
             state = messages.State([], [self._gossip.describe_encoder(encoder)], [])
-            await self._links.broadcast(state, BROADCAST_TIMEOUT_S, wait_s=self._peer_selector.late_after_s)
+            await self._connections.broadcast(state, BROADCAST_TIMEOUT_S, wait_s=self._peer_selector.late_after_s)
         return None
 
     def _warn_of_widths(self, encoder: EncoderIdentity, error: DimensionMismatch) -> str:

@@ -17,7 +17,7 @@ from ...protocol.messages import HOLDS, RUNS
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..catalog.versions import Versions
-    from ..members.link_pool import LinkPool
+    from ..members.connection_pool import ConnectionPool
     from ..members.ring import NodeId
     from ..store.tiered_store import TieredStore
 
@@ -42,10 +42,10 @@ class EncoderUsage:
 class EncoderSurvey:
     """Determines which encoders are in use anywhere in the cluster."""
 
-    def __init__(self, versions: Versions, store: TieredStore, links: LinkPool) -> None:
+    def __init__(self, versions: Versions, store: TieredStore, connections: ConnectionPool) -> None:
         self._versions = versions
         self._store = store
-        self._links = links
+        self._connections = connections
         self._users: dict[bytes, NodeId] = {}  # One member that may use each encoder.
 
     async def is_used(self, encoder: EncoderIdentity) -> bool:
@@ -54,7 +54,7 @@ class EncoderSurvey:
         if self._versions.registry.usage_flags(digest) or not self._store.is_disk_readable:
             return True
         user = self._users.get(digest)
-        if user is not None and user in self._links.nodes() and await self._query_peer(user, [digest]) != b"\0":
+        if user is not None and user in self._connections.nodes() and await self._query_peer(user, [digest]) != b"\0":
             return True
         self._users.pop(digest, None)
         usage = await self.query([digest])
@@ -62,7 +62,7 @@ class EncoderSurvey:
 
     async def query(self, encoders: Sequence[bytes]) -> EncoderUsage:
         """Query all members, including this node, and return which of `encoders` they run or store features of."""
-        nodes, semaphore = self._links.nodes(), asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
+        nodes, semaphore = self._connections.nodes(), asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
 
         async def query_one(node: NodeId) -> bytes | None:
             async with semaphore:
@@ -87,9 +87,9 @@ class EncoderSurvey:
 
         Returns empty bytes if its release does not support the query, and None if it does not respond.
         """
-        link = self._links.get(node) or await self._links.connect(node, QUERY_TIMEOUT_S)
+        connection = self._connections.get(node) or await self._connections.connect(node, QUERY_TIMEOUT_S)
         request = messages.Has([], round(QUERY_TIMEOUT_S * 1000), list(encoders))
-        response = await link.request(request, QUERY_TIMEOUT_S) if link is not None else None
+        response = await connection.request(request, QUERY_TIMEOUT_S) if connection is not None else None
         if response is None or not isinstance(response.response, messages.HasResult):
             return None
         return response.response.flags if len(response.response.flags) == len(encoders) else b""

@@ -10,7 +10,7 @@
 6. Replicate the features and respond.
 
 A failed step falls through to the next. With an image, steps 4 and 6 may take only a fraction of the encode time
-(`peers/cost_model.py`, `docs/waiting.md`). Without an image, the lookup can end in a miss. That requires a response
+(`peers/cost_model.py`, `docs/latency.md`). Without an image, the lookup can end in a miss. That requires a response
 from every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`inconclusive.py`).
 
 `batch.py` handles multi-key lookups, and `writes/` handles puts and deletes.
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
-    from ...protocol.payload import Label, Payload
+    from ...protocol.payload import EntryVersion, Payload
     from ..access_log import AccessLog
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
@@ -267,7 +267,11 @@ class Lookup:
         the same errors as `get`.
         """
         started = self._now()
-        label = self._writer.label_for_fill(key) if image is not None or self._has_conversions else payloads.NO_LABEL
+        entry_version = (
+            self._writer.version_for_fill(key)
+            if image is not None or self._has_conversions
+            else payloads.NO_ENTRY_VERSION
+        )
         if (found := await self._reader.read_disk(key, min_fidelity, hints)) is not None:
             return found
         if (queued_image := self._fallback.queue.pop(key)) is not None:
@@ -281,7 +285,7 @@ class Lookup:
             if allow_conversion and (converted := await self._convert(key, min_fidelity)) is not None:
                 self._fallback.queue.add(key, image)
                 return converted
-            encode = partial(self._encode, key, image, min_fidelity, state, requester, label)
+            encode = partial(self._encode, key, image, min_fidelity, state, requester, entry_version)
             if delegator is None:
                 return await encode()
             return await delegator.encode_on_fastest(
@@ -376,11 +380,17 @@ class Lookup:
         return self._encoding or int(self._encoder.is_finishing)
 
     async def _encode(
-        self, key: FeatureKey, image: bytes, min_fidelity: float, state: SearchState, requester: Requester, label: Label
+        self,
+        key: FeatureKey,
+        image: bytes,
+        min_fidelity: float,
+        state: SearchState,
+        requester: Requester,
+        entry_version: EntryVersion,
     ) -> FoundFeatures:
         """Encode `image` locally, and then quantize, store and, unless the scope is local, replicate its features.
 
-        `label` has the write stamp and creation time from the start of the lookup, so that a later write wins.
+        `entry_version` has the write stamp and creation time from the start of the lookup, so that a later write wins.
         """
         assert self._encoder is not None
         began = self._now()
@@ -399,7 +409,9 @@ class Lookup:
             self._costs.record_encode(elapsed_s, queue_depth)
         self._stats.encodes += 1
         default_fidelity = payloads.EMBEDDING_FIDELITY if len(array) == 1 else payloads.DEFAULT_FIDELITY
-        payload = self._pack(array, key, min_fidelity=max(min_fidelity, default_fidelity)).with_label(label)
+        payload = self._pack(array, key, min_fidelity=max(min_fidelity, default_fidelity)).with_entry_version(
+            entry_version
+        )
         self._writer.store(payload, state.started, is_new=True, cost_s=elapsed_s, hints=state.hints)
         state.mark_encoded()
         if state.scope is not LookupScope.LOCAL:
@@ -527,7 +539,7 @@ class Lookup:
         if key.packed not in self._store and not self._order.stamp_of(key):
             with contextlib.suppress(InconclusiveMiss):  # The value may have outlived its tombstone.
                 await self._load(key, None, LookupScope.ANY, -1.0, allow_conversion=False)
-        return self._writer.label_for_fill(key).stamp
+        return self._writer.version_for_fill(key).stamp
 
     def peek(self, key: FeatureKey) -> FoundFeatures | None:
         """Return the features of `key` if they are in memory, without recording a request or an access."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError
-from ...protocol.keys import EncoderIdentity, FeatureKey, OpenKey
+from ...protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from ...protocol.namespaces import Namespace, storage_digest
 from .results import LookupScope
 
@@ -51,8 +51,8 @@ class FeatureQuery:
 
     def key(self, digest: bytes, encoder: EncoderIdentity) -> FeatureKey:
         """Return the key for new features. Only unnamed images outside a namespace are open to similarity search."""
-        is_open = self.namespace is None and not self.is_named
-        return (OpenKey if is_open else FeatureKey)(self.storage_digest(digest), encoder)
+        is_searchable = self.namespace is None and not self.is_named
+        return (SearchableKey if is_searchable else FeatureKey)(self.storage_digest(digest), encoder)
 
 
 @asynccontextmanager

@@ -41,14 +41,14 @@ class Advertiser:
         cluster: str,
         http: Address,
         capacity_bytes: int,
-        abilities: int,
+        capabilities: int,
         advertise: Address | None = None,
     ) -> None:
         """Store the fields of the `Hello`.
 
         Args:
             capacity_bytes: The capacity that determines this node's weight on the hash ring.
-            abilities: The capability flags of `messages.Hello`.
+            capabilities: The capability flags of `messages.Hello`.
             advertise: A user-configured peer address that overrides automatic detection.
         """
         self.node = node
@@ -57,7 +57,7 @@ class Advertiser:
         self._cluster = cluster
         self._http = http
         self._capacity_bytes = capacity_bytes
-        self._abilities = abilities
+        self._capabilities = capabilities
         self._advertise = advertise
         self._listen_address = ("", 0)
         self._local = LocalAddresses()
@@ -84,7 +84,7 @@ class Advertiser:
             http_host=_advertised_host(http_host),
             http_port=http_port,
             capacity_bytes=self._capacity_bytes,
-            abilities=self._abilities,
+            capabilities=self._capabilities,
         )
 
     def hello(self) -> messages.Hello:

@@ -21,8 +21,8 @@ from ...compat import aio
 
 if TYPE_CHECKING:
     from ...common.network.base import Address
-    from ...common.network.link import Link
-    from .link_pool import LinkPool
+    from ...common.network.peer_connection import PeerConnection
+    from .connection_pool import ConnectionPool
     from .membership import Membership
     from .ring import NodeId
 
@@ -75,13 +75,13 @@ class PeerBootstrapper:
     def __init__(
         self,
         membership: Membership,
-        links: LinkPool,
+        connections: ConnectionPool,
         rng: random.Random,
-        on_connected: Callable[[Link], Awaitable[object]],
+        on_connected: Callable[[PeerConnection], Awaitable[object]],
     ) -> None:
         """Create a bootstrapper that awaits `on_connected` after the first handshake with each candidate."""
         self._membership = membership
-        self._links = links
+        self._connections = connections
         self._rng = rng
         self._on_connected = on_connected
         self._targets: dict[Address, _DialTarget] = {}
@@ -194,21 +194,21 @@ class PeerBootstrapper:
         return not target.is_seed and self._match_member(target.candidate)
 
     async def _dial(self, target: _DialTarget) -> bool:
-        """Dial `target` once, await `on_connected` if the link is new, and return whether the handshake succeeded."""
+        """Dial `target` once, await `on_connected` for a new connection, and return whether the handshake worked."""
         address = target.candidate.address
         try:
-            link, is_new = await self._links.dial(address)
+            connection, is_new = await self._connections.dial(address)
         except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             if target.is_seed and reason != target.last_error:  # Log only when the reason changes.
                 _log.info("no node at %s: %s", format_address(address), reason)
             target.last_error = reason
             return False
-        target.node, target.last_error = link.hello.id, ""
+        target.node, target.last_error = connection.hello.id, ""
         if is_new:
-            await self._on_connected(link)
+            await self._on_connected(connection)
         elif target.node == self._membership.me and target.is_seed:
-            await self._dial_other_addresses(address, link.address[0])
+            await self._dial_other_addresses(address, connection.address[0])
         return True
 
     async def _dial_other_addresses(self, seed: Address, own_host: str) -> None:

@@ -18,7 +18,7 @@ from .directory import TRACKED_MAX, Directory
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from .link_pool import LinkPool
+    from .connection_pool import ConnectionPool
     from .membership import Membership
     from .ring import NodeId
 
@@ -36,10 +36,10 @@ PROBE_ATTEMPTS_MAX = 3
 class DirectorySync:
     """Applies piggybacked key list updates, and fetches a list over TCP when they are not enough."""
 
-    def __init__(self, directory: Directory, membership: Membership, links: LinkPool) -> None:
+    def __init__(self, directory: Directory, membership: Membership, connections: ConnectionPool) -> None:
         self.directory = directory
         self._membership = membership
-        self._links = links
+        self._connections = connections
         self._fetching: dict[NodeId, asyncio.Task[None]] = {}
         self._fetch_queue: dict[NodeId, None] = {}  # Used as an ordered set.
         self._tracked: list[NodeId] = []  # The peers whose lists this node tracks.
@@ -133,16 +133,16 @@ class DirectorySync:
     async def _fetch(self, node: NodeId) -> None:
         """Fetch and apply the key list of `node`, then start the next queued fetch."""
         try:
-            link = await self._links.connect(node, FETCH_TIMEOUT_S)
-            if link is None:
+            connection = await self._connections.connect(node, FETCH_TIMEOUT_S)
+            if connection is None:
                 return
-            response = await link.request(messages.GetKeys(self.directory.version_of(node)), FETCH_TIMEOUT_S)
+            response = await connection.request(messages.GetKeys(self.directory.version_of(node)), FETCH_TIMEOUT_S)
             if response is None or not isinstance(response.response, messages.Keys):
                 return
             try:
                 self.directory.apply_response(node, response.response, response.blob)
             except RemoteProtocolError as error:
-                self._links.abort_with_error(link, error)
+                self._connections.abort_with_error(connection, error)
         finally:
             del self._fetching[node]
             self._fetch_next()

@@ -17,7 +17,7 @@ ring so that a brief stall moves no keys, but they are queried last.
 **Addresses** are not subject to this ordering, because they depend on the observer: a device may be on two networks or
 behind a gateway. This node uses the address of its last successful outbound handshake with the member. The advertised
 address is used only if there has been no handshake or the advertisement has changed, which means that the member has
-moved. If the member does not respond, its alternate addresses are tried (`link_pool.py`).
+moved. If the member does not respond, its alternate addresses are tried (`connection_pool.py`).
 """
 
 from __future__ import annotations

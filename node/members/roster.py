@@ -2,7 +2,7 @@
 
 - `membership.py` and `prober.py` track which members are alive.
 - `gossip.py` replicates the cluster state, and `directory.py` tracks which keys each peer stores.
-- `bootstrapper.py` dials new peers, `link_pool.py` connects to members, and `swim_driver.py` handles datagrams.
+- `bootstrapper.py` dials new peers, `connection_pool.py` connects to members, and `swim_driver.py` handles datagrams.
 
 The components are loosely coupled. `Roster` routes events among them and to one listener for the rest of the node.
 """
@@ -19,13 +19,13 @@ from ...common.network.base import format_address
 from ...common.tasks import TaskSet
 from ...protocol import messages
 from .bootstrapper import PeerBootstrapper
+from .connection_pool import ConnectionPool
 from .directory import Directory
 from .directory_sync import DirectorySync
 from .gossip import Gossip
 from .isolation_detector import IsolationDetector
 from .journal import Journal
 from .key_lister import list_keys_forever
-from .link_pool import LinkPool
 from .membership import Membership, MemberState
 from .rumor_queue import RumorQueue
 from .swim_driver import SwimDriver
@@ -34,7 +34,7 @@ from .write_sync import WriteSync
 if TYPE_CHECKING:
     from ...common.discovery.interfaces import LocalAddresses
     from ...common.network.base import Address, Network
-    from ...common.network.link import Link
+    from ...common.network.peer_connection import PeerConnection
     from ...common.network.peer_protocol import PeerProtocol
     from ...common.stats import Stats
     from ..store.tiered_store import TieredStore
@@ -103,7 +103,7 @@ class Roster:
         rumors = RumorQueue()
         self.membership = Membership(me, boot, rumors, gossip_loopback=gossip_loopback)
         self.gossip = Gossip(self.membership, validity.versions, validity.order, rumors)
-        self.links = LinkPool(
+        self.connections = ConnectionPool(
             advertiser=advertiser,
             network=network,
             membership=self.membership,
@@ -114,10 +114,15 @@ class Roster:
             receive_into=store.memory.allocate_receive_buffer,
         )
         self.sync = WriteSync(
-            self.links, self.membership, validity=validity, sweep=sweep, store=store, on_synced=self._check_caught_up
+            self.connections,
+            self.membership,
+            validity=validity,
+            sweep=sweep,
+            store=store,
+            on_synced=self._check_caught_up,
         )
         self._bootstrapper = PeerBootstrapper(
-            self.membership, self.links, random.Random(f"{seed}:{me}:links"), on_connected=self._on_first_contact
+            self.membership, self.connections, random.Random(f"{seed}:{me}:links"), on_connected=self._on_first_contact
         )
         self.add_candidate = self._bootstrapper.add_candidate
         """Schedules a dial to a discovered address."""
@@ -126,7 +131,7 @@ class Roster:
         self._store = store
         self._tasks: TaskSet[None] = TaskSet()
         self.directory = Directory(me, self.journal)
-        self.directory_sync = DirectorySync(self.directory, self.membership, self.links)
+        self.directory_sync = DirectorySync(self.directory, self.membership, self.connections)
         self.isolation = IsolationDetector(self.membership)
         self._swim = SwimDriver(
             membership=self.membership,
@@ -135,7 +140,7 @@ class Roster:
             sync=self.sync,
             directory_sync=self.directory_sync,
             rumors=rumors,
-            links=self.links,
+            connections=self.connections,
             stats=stats,
             rng=random.Random(f"{seed}:{me}:heartbeat"),
             store=store,
@@ -159,7 +164,7 @@ class Roster:
         """Advertise the device's new addresses, drop stale connections and look for peers on a new LAN."""
         has_moved = self._advertiser.update_local_addresses(local)
         self._advertise_addresses(has_moved=has_moved)
-        self.links.retain_local_hosts(local.all)
+        self.connections.retain_local_hosts(local.all)
         if local.lan != self._lan:  # Ignore changes that affect only container or VPN interfaces.
             self._lan = local.lan
             self._bootstrapper.retry_all()
@@ -179,7 +184,7 @@ class Roster:
     async def leave(self) -> None:
         """Notify all members that this node is leaving, by datagram and over the open connections."""
         self._swim.broadcast_leave()
-        await self.links.broadcast(messages.Leave(), LEAVE_TIMEOUT_S, open_only=True)
+        await self.connections.broadcast(messages.Leave(), LEAVE_TIMEOUT_S, open_only=True)
 
     async def close(self) -> None:
         """Stop the membership protocol and close all outbound connections."""
@@ -188,19 +193,19 @@ class Roster:
         await self.sync.close()
         await self.directory_sync.close()
         await self._bootstrapper.close()
-        await self.links.close()
+        await self.connections.close()
 
     # Connection events
 
-    def _on_connected(self, link: Link) -> None:
+    def _on_connected(self, connection: PeerConnection) -> None:
         """Record a successful outbound handshake in the membership table."""
-        hello, peer = link.hello, link.address
+        hello, peer = connection.hello, connection.address
         http = (hello.http_host or peer[0], hello.http_port)
         self._on_members_changed(self.membership.handle_handshake(asyncio.get_running_loop().time(), hello, peer, http))
 
-    async def _on_first_contact(self, link: Link) -> None:
+    async def _on_first_contact(self, connection: PeerConnection) -> None:
         """Exchange the full cluster state with a newly discovered peer."""
-        await self._swim.push_pull(link)
+        await self._swim.push_pull(connection)
 
     def _on_disconnect(self, node: NodeId) -> None:
         """Probe `node` after its connection was lost."""
@@ -291,8 +296,8 @@ class Roster:
                 _log.info("%s (%d in the ring)", status, self.membership.size)
                 member.last_logged = status
             if member.is_in_ring:
-                self.links.disconnect_if_moved(member)
+                self.connections.disconnect_if_moved(member)
             else:
                 self.directory.remove_peer(member.id)
         if any(not member.is_in_ring for member in members):
-            self.links.prune(asyncio.get_running_loop().time())
+            self.connections.prune(asyncio.get_running_loop().time())

@@ -18,13 +18,13 @@ from .prober import PROBE_INTERVAL_S, Action, Prober, PushPull, RecordRoundTrip,
 
 if TYPE_CHECKING:
     from ...common.network.base import Address, DatagramSocket, Network
-    from ...common.network.link import Link
+    from ...common.network.peer_connection import PeerConnection
     from ...common.stats import Stats
     from ..store.tiered_store import TieredStore
+    from .connection_pool import ConnectionPool
     from .directory_sync import DirectorySync
     from .gossip import Gossip, MergeResult
     from .isolation_detector import IsolationDetector
-    from .link_pool import LinkPool
     from .membership import Member, Membership
     from .ring import NodeId
     from .rumor_queue import RumorQueue
@@ -55,7 +55,7 @@ class SwimDriver:
         sync: WriteSync,
         directory_sync: DirectorySync,
         rumors: RumorQueue,
-        links: LinkPool,
+        connections: ConnectionPool,
         stats: Stats,
         rng: random.Random,
         store: TieredStore,
@@ -70,7 +70,7 @@ class SwimDriver:
         self._sync = sync
         self._directory_sync = directory_sync
         self._rumors = rumors
-        self._links = links
+        self._connections = connections
         self._stats = stats
         self._rng = rng
         self._store = store
@@ -250,7 +250,7 @@ class SwimDriver:
     async def _ping_over_tcp(self, ping: TcpPing) -> None:
         """Ping a member over TCP and report the outcome to the prober and the isolation detector."""
         try:
-            digest = await self._links.ping(ping.node, PROBE_INTERVAL_S)
+            digest = await self._connections.ping(ping.node, PROBE_INTERVAL_S)
         finally:
             self._tcp_pings.discard(ping.node)
         now = self._loop.time()
@@ -285,24 +285,24 @@ class SwimDriver:
     async def _connect_and_push_pull(self, action: PushPull) -> None:
         """Connect to the peer named in `action`, run a push/pull and record its completion."""
         try:
-            link = await self._links.connect_at(action.node, action.address, PUSH_PULL_TIMEOUT_S)
-            if link is not None and await self.push_pull(link):
+            connection = await self._connections.connect_at(action.node, action.address, PUSH_PULL_TIMEOUT_S)
+            if connection is not None and await self.push_pull(connection):
                 self._gossip.record_push_pull(action.node, action.remote_digest)
         finally:
             self._push_pulls.discard(action.node)
 
-    async def push_pull(self, link: Link) -> bool:
-        """Exchange the full cluster state over `link`, and return whether every step succeeded."""
+    async def push_pull(self, connection: PeerConnection) -> bool:
+        """Exchange the full cluster state over `connection`, and return whether every step succeeded."""
         # Pull tombstones first, because a node may start serving from disk once it has the full state.
-        if not await self._sync.pull(link):
+        if not await self._sync.pull(connection):
             return False
-        response = await link.request(messages.GetState(), PUSH_PULL_TIMEOUT_S)
+        response = await connection.request(messages.GetState(), PUSH_PULL_TIMEOUT_S)
         if response is None or not isinstance(response.response, messages.State):
             return False
         try:
             self._on_merge(self._gossip.merge_state(self._loop.time(), response.response))
         except RemoteProtocolError as error:
-            self._links.abort_with_error(link, error)
+            self._connections.abort_with_error(connection, error)
             return False
-        local_state = adapt_message(self._gossip.local_state(response.response), link.hello)
-        return await link.request(local_state, PUSH_PULL_TIMEOUT_S) is not None
+        local_state = adapt_message(self._gossip.local_state(response.response), connection.hello)
+        return await connection.request(local_state, PUSH_PULL_TIMEOUT_S) is not None

@@ -21,14 +21,14 @@ from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.payload import STAMP_MAX
 from ..validity.legacy import LegacyView
 from ..validity.stamp_table import BUCKETS, Row
-from ..validity.stamps import Progress
+from ..validity.stamps import SyncVectors
 
 if TYPE_CHECKING:
-    from ...common.network.link import Link
+    from ...common.network.peer_connection import PeerConnection
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
     from ..validity.sweeper import Sweeper
-    from .link_pool import LinkPool
+    from .connection_pool import ConnectionPool
     from .membership import Membership
     from .ring import NodeId
 
@@ -68,7 +68,7 @@ class WriteSync:
 
     def __init__(
         self,
-        links: LinkPool,
+        connections: ConnectionPool,
         membership: Membership,
         *,
         validity: ValidityChecker,
@@ -84,7 +84,7 @@ class WriteSync:
         """Whether this device was off for longer than release 3417c24, which reports no expiry, keeps tombstones."""
         self.dropped = 0
         """The number of entries that missed writes have superseded. The caller may reset it."""
-        self._links = links
+        self._connections = connections
         self._membership = membership
         self._order, self._retention = validity.order, validity.retention
         self._sweep = sweep
@@ -108,7 +108,7 @@ class WriteSync:
             return True
         peer, mine = self._peer(node), self._order.progress
         if peer.progress and peer.verdict[0] != mine.discarded.changes:
-            theirs = Progress.unpack(msgspec.msgpack.decode(peer.progress, type=messages.Progress))
+            theirs = SyncVectors.unpack(msgspec.msgpack.decode(peer.progress, type=messages.Progress))
             peer.verdict = mine.discarded.changes, not theirs.missed(mine)
         if not (is_trusted := peer.is_legacy or peer.verdict[1]):
             self._start_pull(node)
@@ -183,8 +183,8 @@ class WriteSync:
     async def _connect_and_pull(self, node: NodeId, peer: _PeerSyncState) -> None:
         """Connect to `node` and pull its tombstones, scheduling a retry on failure."""
         try:
-            link = await self._links.connect(node, TIMEOUT_S)
-            if link is None or not await self.pull(link):
+            connection = await self._connections.connect(node, TIMEOUT_S)
+            if connection is None or not await self.pull(connection):
                 peer.is_due = True
         finally:
             peer.is_pulling = False
@@ -206,21 +206,21 @@ class WriteSync:
 
     # Pulling
 
-    async def pull(self, link: Link) -> bool:
+    async def pull(self, connection: PeerConnection) -> bool:
         """Fetch the tombstones that this node lacks, and return whether the transfer completed."""
-        peer = self._peer(link.hello.id)
-        peer.is_legacy = not link.hello.abilities & messages.ORDERED
+        peer = self._peer(connection.hello.id)
+        peer.is_legacy = not connection.hello.capabilities & messages.ORDERED
         try:
-            is_complete = await (self._exchange_legacy(link) if peer.is_legacy else self._pull(link, peer))
+            is_complete = await (self._exchange_legacy(connection) if peer.is_legacy else self._pull(connection, peer))
         except RemoteProtocolError as error:
-            self._links.abort_with_error(link, error)
+            self._connections.abort_with_error(connection, error)
             return False
         if is_complete:
             peer.is_lagging = False
             self._mark_synced()
         return is_complete
 
-    async def _pull(self, link: Link, peer: _PeerSyncState) -> bool:
+    async def _pull(self, connection: PeerConnection, peer: _PeerSyncState) -> bool:
         """Fetch and apply all pages of missing tombstones, and return whether the transfer completed.
 
         The whole table is requested if the checksums differ in a way that the version vectors do not explain.
@@ -228,7 +228,7 @@ class WriteSync:
         order, difference = self._order, peer.difference
         wants_all = difference not in (0, peer.repaired) and self._now() >= self._repair_at
         request = messages.GetTombstones(self._summary(), 0, wants_all)
-        if (first := await self._fetch_page(link, request)) is None:
+        if (first := await self._fetch_page(connection, request)) is None:
             return False
         if first.cursor:
             if self.is_catching_up:  # Another peer is already sending the same rows.
@@ -236,12 +236,14 @@ class WriteSync:
             self.is_catching_up, cursor = True, first.cursor
             try:
                 while cursor:
-                    if (page := await self._fetch_page(link, msgspec.structs.replace(request, cursor=cursor))) is None:
+                    if (
+                        page := await self._fetch_page(connection, msgspec.structs.replace(request, cursor=cursor))
+                    ) is None:
                         return False
                     cursor = page.cursor
             finally:
                 self.is_catching_up = False
-        theirs = Progress.unpack(first.summary.progress)
+        theirs = SyncVectors.unpack(first.summary.progress)
         order.complete_sync(theirs)
         if wants_all:
             peer.repaired, self._repair_at = difference, self._now() + len(order.tombstones) / REPAIR_ROWS_PER_S
@@ -252,12 +254,14 @@ class WriteSync:
             peer.is_due |= peer.difference not in (0, difference)
         return True
 
-    async def _fetch_page(self, link: Link, request: messages.GetTombstones) -> messages.Tombstones | None:
+    async def _fetch_page(
+        self, connection: PeerConnection, request: messages.GetTombstones
+    ) -> messages.Tombstones | None:
         """Fetch, apply and return one page of tombstones, or return None if the peer does not respond.
 
         Raises `RemoteProtocolError` if the page is invalid.
         """
-        response = await link.request(request, TIMEOUT_S)
+        response = await connection.request(request, TIMEOUT_S)
         if response is None or not isinstance(page := response.response, messages.Tombstones):
             return None
         if 0 < page.cursor <= request.cursor or len(response.blob) > PAGE_BYTES_MAX:
@@ -266,7 +270,7 @@ class WriteSync:
             rows = _decode_rows(response.blob)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"invalid page of tombstones: {error}") from None
-        self._receive_summary(link.hello.id, page.summary)
+        self._receive_summary(connection.hello.id, page.summary)
         self.merge(rows)
         return page
 
@@ -283,7 +287,7 @@ class WriteSync:
             order.complete_sync(theirs)
             self._mark_synced()
         elif request.wants_all or not theirs.includes(order.progress):
-            select = order.unknown_to(Progress() if request.wants_all else theirs)
+            select = order.unknown_to(SyncVectors() if request.wants_all else theirs)
             for number, (found, resume_at) in enumerate(order.tombstones.scan(select, request.cursor), start=1):
                 rows += found
                 if len(rows) >= PAGE_ROWS or number >= PAGE_SLICES:
@@ -318,12 +322,12 @@ class WriteSync:
         checksum = None if order.needs_trim else order.tombstones.checksum
         return messages.WriteSummary(order.progress.pack(), checksum, self._retention.reading(), order.writer)
 
-    def _receive_summary(self, node: NodeId, summary: messages.WriteSummary) -> Progress:
+    def _receive_summary(self, node: NodeId, summary: messages.WriteSummary) -> SyncVectors:
         """Record a peer's summary and return its version vectors.
 
         If the peer has discarded tombstones that this node never applied, the affected local entries are distrusted.
         """
-        peer, theirs = self._peer(node), Progress.unpack(summary.progress)
+        peer, theirs = self._peer(node), SyncVectors.unpack(summary.progress)
         peer.progress, peer.verdict = msgspec.msgpack.encode(summary.progress), (-1, False)
         peer.recorded, peer.is_legacy, self.was_long_offline = self._order.recorded, False, False
         peer.writer = summary.writer
@@ -339,14 +343,14 @@ class WriteSync:
 
     # Older releases
 
-    async def _exchange_legacy(self, link: Link) -> bool:
+    async def _exchange_legacy(self, connection: PeerConnection) -> bool:
         """Exchange the differing tombstone partitions with an older release, and return whether that completed."""
-        response = await link.request(self._legacy.checksums(), TIMEOUT_S)
+        response = await connection.request(self._legacy.checksums(), TIMEOUT_S)
         if response is None or not isinstance(response.response, messages.TombstoneChecksums):
             return False
         self._receive_sums(response.response)
         for number in self._legacy.differing_partitions(response.response):
-            part = await link.request(self._legacy.partition(number), TIMEOUT_S)
+            part = await connection.request(self._legacy.partition(number), TIMEOUT_S)
             if part is None or not isinstance(part.response, messages.TombstonePartition):
                 return False
             self._receive_part(part.response)
@@ -368,7 +372,7 @@ class WriteSync:
             if was_long_offline:
                 self._sweep.distrust(STAMP_MAX)
         elif not self._order.progress.latest.covers(sums.forgotten) and not self.is_catching_up:
-            theirs = Progress()
+            theirs = SyncVectors()
             theirs.discarded.add(sums.forgotten)
             self._sweep.distrust(self._order.compare(theirs))
 

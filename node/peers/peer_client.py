@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from ...common.network.link import Link
     from ...common.network.partial_transfers import PartialTransfers
+    from ...common.network.peer_connection import PeerConnection
     from ...common.stats import Stats
     from ...protocol.errors import EncoderUnavailable, ImageError
     from ...protocol.frames import Buffer
@@ -63,7 +63,7 @@ class PeerClient:
         self._peek = peek
         self._check_trusted = roster.sync.check_trusted
         self._partials = partials
-        self._links = roster.links
+        self._connections = roster.connections
         self._membership = roster.membership
         self._directory_sync = roster.directory_sync
         self._directory = roster.directory
@@ -71,7 +71,7 @@ class PeerClient:
 
     def peer_ids(self) -> Sequence[NodeId]:
         """Return the IDs of the peers in the ring, healthy ones first."""
-        return self._links.nodes()
+        return self._connections.nodes()
 
     def reported_holders(self, key: bytes) -> Sequence[NodeId]:
         """Return the peers that store `key` according to the directory."""
@@ -83,12 +83,12 @@ class PeerClient:
 
     def is_healthy(self, node: NodeId) -> bool:
         """Return whether `node` is alive and its connection is responsive."""
-        return self._links.is_healthy(node)
+        return self._connections.is_healthy(node)
 
     def is_sending(self, node: NodeId) -> bool:
         """Return whether `node` is in the middle of sending a large response."""
-        link = self._links.get(node)
-        return link is not None and link.is_sending
+        connection = self._connections.get(node)
+        return connection is not None and connection.is_sending
 
     def name(self, node: NodeId) -> str:
         """Return the display name of `node`, or its ID if it is not a member."""
@@ -97,7 +97,7 @@ class PeerClient:
 
     def describe_unreachable(self) -> Sequence[str]:
         """Return "NAME at ADDRESS" for each member that is unresponsive, or died or left within the last hour."""
-        unreachable = [member for member in self._membership.all() if not self._links.is_healthy(member.id)]
+        unreachable = [member for member in self._membership.all() if not self._connections.is_healthy(member.id)]
         return [f"{member.name} at {format_address(member.peer)}" for member in unreachable]
 
     async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
@@ -118,16 +118,20 @@ class PeerClient:
 
         Returns None if the request fails or no connection to `node` is open.
         """
-        link = self._links.get(node)
+        connection = self._connections.get(node)
         # The owner may take all of `timeout_s`. The grace period keeps the connection from being marked slow.
         request = messages.Await(key, _to_ms(timeout_s))
-        return await self._request_payload(node, key, request, timeout_s + AWAIT_GRACE_S) if link is not None else None
+        return (
+            await self._request_payload(node, key, request, timeout_s + AWAIT_GRACE_S)
+            if connection is not None
+            else None
+        )
 
     async def release(self, node: NodeId, key: bytes, timeout_s: float) -> None:
         """Release the encode lease for `key` at its owner `node`, if a connection is open."""
-        link = self._links.get(node)
-        if link is not None:
-            await link.request(messages.Release(key), timeout_s)
+        connection = self._connections.get(node)
+        if connection is not None:
+            await connection.request(messages.Release(key), timeout_s)
 
     async def _request_payload(
         self,
@@ -144,31 +148,33 @@ class PeerClient:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        link = await self._trusted_link(node, timeout_s)
+        connection = await self._trusted_connection(node, timeout_s)
         on_partial = partial(self._save_partial, key)
-        base = self._select_delta_base(link, request) if link is not None and allow_delta else None
+        base = self._select_delta_base(connection, request) if connection is not None and allow_delta else None
         if base is not None:
             request = msgspec.structs.replace(
                 request, like=messages.DeltaBase(base.key.packed, delta.payload_tag(base))
             )
         timeout_s = deadline - loop.time()
-        response = await link.request(request, timeout_s, on_partial=on_partial) if link is not None else None
-        if link is None or response is None or not self._check_trusted(node):
+        response = (
+            await connection.request(request, timeout_s, on_partial=on_partial) if connection is not None else None
+        )
+        if connection is None or response is None or not self._check_trusted(node):
             return None
         match response.response:
             case messages.Found(start):
                 resume_point = None if isinstance(request, messages.Await) else request.begun
                 if start and (resume_point is None or resume_point.size != start):
                     reason = f"the response resumes at byte {start}, which was not requested"
-                    self._links.abort_with_error(link, RemoteProtocolError(reason))
+                    self._connections.abort_with_error(connection, RemoteProtocolError(reason))
                     return None
-                verified = await self._assemble(link, key, start, response.blob)
+                verified = await self._assemble(connection, key, start, response.blob)
                 if verified is None and start and not isinstance(request, messages.Await):
                     full_request = msgspec.structs.replace(request, begun=None)
                     return await self._request_payload(node, key, full_request, deadline - loop.time())
                 return Reply(verified, is_corrupt=verified is None)
             case messages.Difference():
-                verified = self._apply_delta(link, base, response.blob, key)
+                verified = self._apply_delta(connection, base, response.blob, key)
                 if verified is None:  # The two nodes have different versions of the base.
                     plain = msgspec.structs.replace(request, like=None)
                     return await self._request_payload(node, key, plain, deadline - loop.time(), allow_delta=False)
@@ -185,21 +191,27 @@ class PeerClient:
             case _:
                 return None
 
-    async def _trusted_link(self, node: NodeId, timeout_s: float) -> Link | None:
+    async def _trusted_connection(self, node: NodeId, timeout_s: float) -> PeerConnection | None:
         """Return a connection for reading from `node`, dialing it if necessary.
 
         Returns None if the dial fails or the peer may still hold deleted data (see `WriteSync.check_trusted`).
         """
         if not self._check_trusted(node):
             return None
-        return self._links.get(node) or await self._links.connect(node, timeout_s)
+        return self._connections.get(node) or await self._connections.connect(node, timeout_s)
 
-    def _select_delta_base(self, link: Link, request: messages.Get | messages.Claim | messages.Await) -> Payload | None:
+    def _select_delta_base(
+        self, connection: PeerConnection, request: messages.Get | messages.Claim | messages.Await
+    ) -> Payload | None:
         """Return a similar local payload to use as a delta base, or None if none would speed up the transfer."""
         if isinstance(request, messages.Await) or request.begun is not None:
             return None
-        bandwidth = link.protocol.connection.bandwidth
-        if not link.hello.abilities & messages.DELTA or bandwidth is None or not delta.is_worthwhile(bandwidth):
+        bandwidth = connection.protocol.connection.bandwidth
+        if (
+            not connection.hello.capabilities & messages.DELTA
+            or bandwidth is None
+            or not delta.is_worthwhile(bandwidth)
+        ):
             return None
         previous_key = self._streams.previous_key(request.key)
         base = self._peek(previous_key) if previous_key is not None else None
@@ -209,10 +221,14 @@ class PeerClient:
             memoryview(bytes(base.data))
         )  # Copy it, since it may be evicted before the response arrives.
 
-    def _apply_delta(self, link: Link, base: Payload | None, difference: Buffer, key: bytes) -> Payload | None:
+    def _apply_delta(
+        self, connection: PeerConnection, base: Payload | None, difference: Buffer, key: bytes
+    ) -> Payload | None:
         """Reconstruct and verify the payload of `key` from `base` and a delta. Returns None if that fails."""
         if base is None:
-            self._links.abort_with_error(link, RemoteProtocolError("received a delta for a request without a base"))
+            self._connections.abort_with_error(
+                connection, RemoteProtocolError("received a delta for a request without a base")
+            )
             return None
         try:
             result = payload.parse(delta.apply_delta(base, difference), key)
@@ -231,7 +247,7 @@ class PeerClient:
         if isinstance(response, messages.Found):
             self._partials.save(asyncio.get_running_loop().time(), key, response.start, received)
 
-    async def _assemble(self, link: Link, key: bytes, start: int, rest: Buffer) -> Payload | None:
+    async def _assemble(self, connection: PeerConnection, key: bytes, start: int, rest: Buffer) -> Payload | None:
         """Join the first `start` saved bytes of `key` with `rest`, and return the verified payload or None."""
         data = self._partials.assemble(key, start, rest)
         self._partials.discard(key)
@@ -239,12 +255,12 @@ class PeerClient:
             return None
         # The prefix may have come from another peer, so neither is penalized if the joined payload is corrupt.
         if len(data) <= LARGE_BYTES:
-            return self._verify(link, data, key, penalize=not start)
+            return self._verify(connection, data, key, penalize=not start)
         with suppress(CorruptPayload):  # Use a thread. Blocking the loop this long would make peers suspect this node.
             verified = await asyncio.to_thread(payload.parse, data, key)
             self._stats.bytes_in += verified.nbytes
             return verified
-        return self._verify(link, data, key, penalize=not start)  # Verify again to count and report the error.
+        return self._verify(connection, data, key, penalize=not start)  # Verify again to count and report the error.
 
     async def get_many(
         self, node: NodeId, keys: Sequence[bytes], timeout_s: float
@@ -257,23 +273,23 @@ class PeerClient:
         deadline = loop.time() + timeout_s
         found: dict[bytes, Payload | None] = {}
         pending = list(keys)
-        link = await self._trusted_link(node, timeout_s)
-        while pending and link is not None:
+        connection = await self._trusted_connection(node, timeout_s)
+        while pending and connection is not None:
             batch, pending = pending[: messages.KEYS_MAX], pending[messages.KEYS_MAX :]
             remaining_s = deadline - loop.time()
-            on_partial = partial(self._salvage_batch, link, batch, found)
-            response = await link.request(
+            on_partial = partial(self._salvage_batch, connection, batch, found)
+            response = await connection.request(
                 messages.BatchGet(batch, _to_ms(remaining_s)), remaining_s, on_partial=on_partial
             )
             if response is None or not isinstance(response.response, messages.Batch) or not self._check_trusted(node):
                 return found or None
             sizes = response.response.sizes
             if len(sizes) != len(batch) or sum(size for size in sizes if size > 0) != len(response.blob):
-                self._links.abort_with_error(
-                    link, RemoteProtocolError("the sizes in a batch do not match its payloads")
+                self._connections.abort_with_error(
+                    connection, RemoteProtocolError("the sizes in a batch do not match its payloads")
                 )
                 return found or None
-            if not self._unpack_batch(link, batch, sizes, response.blob, found):
+            if not self._unpack_batch(connection, batch, sizes, response.blob, found):
                 return found or None
             deferred = [key for key, size in zip(batch, sizes, strict=True) if size == messages.DID_NOT_FIT]
             for key, size in zip(batch, sizes, strict=True):
@@ -283,11 +299,11 @@ class PeerClient:
             if len(deferred) == len(batch):
                 return found  # Nothing fit in the response, so a retry would make no progress.
             pending = deferred + pending
-        return found if link is not None else None
+        return found if connection is not None else None
 
     def _salvage_batch(
         self,
-        link: Link,
+        connection: PeerConnection,
         batch: Sequence[bytes],
         found: dict[bytes, Payload | None],
         response: Message,
@@ -295,11 +311,11 @@ class PeerClient:
     ) -> None:
         """Add the complete payloads of an interrupted batch response to `found`, and save the partial one."""
         if isinstance(response, messages.Batch) and len(response.sizes) == len(batch):
-            self._unpack_batch(link, batch, response.sizes, received, found)
+            self._unpack_batch(connection, batch, response.sizes, received, found)
 
     def _unpack_batch(
         self,
-        link: Link,
+        connection: PeerConnection,
         batch: Sequence[bytes],
         sizes: Sequence[int],
         blob: memoryview,
@@ -308,7 +324,7 @@ class PeerClient:
         """Verify the complete payloads in `blob` and add them to `found`. Return False if one is corrupt.
 
         `sizes` has the payload length for each key in `batch`, and is not positive for an omitted one. A truncated
-        payload is saved for resumption, and a corrupt one aborts `link`.
+        payload is saved for resumption, and a corrupt one aborts `connection`.
         """
         offset = 0
         for key, size in zip(batch, sizes, strict=True):
@@ -318,7 +334,7 @@ class PeerClient:
                 self._save_partial(key, messages.Found(), blob[offset:])
                 break
             verified = self._verify(
-                link, blob[offset : offset + size], key
+                connection, blob[offset : offset + size], key
             )  # This is a view, which the memory tier copies.
             if verified is None:
                 return False
@@ -329,11 +345,11 @@ class PeerClient:
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         """Return the subset of `keys` that `node` stores, or None unless it responded for all of them."""
         stored: set[bytes] = set()
-        link = await self._trusted_link(node, timeout_s)
+        connection = await self._trusted_connection(node, timeout_s)
         for start in range(0, len(keys), messages.KEYS_MAX):
             batch = list(keys[start : start + messages.KEYS_MAX])
             request = messages.Has(batch, _to_ms(timeout_s))
-            response = await link.request(request, timeout_s) if link is not None else None
+            response = await connection.request(request, timeout_s) if connection is not None else None
             if response is None or not isinstance(response.response, messages.HasResult):
                 return None
             for key, flag in zip(batch, response.response.flags, strict=False):
@@ -351,14 +367,14 @@ class PeerClient:
         An entry that the peer cannot read or fit is not sent and yields a count of 0. For a large entry, `timeout_s` is
         extended by the transfer time.
         """
-        link = self._links.get(node) or await self._links.connect(node, timeout_s)
-        compatible = adapt_payload(entry, link.hello) if link is not None else None
-        if link is None or compatible is None or compatible.nbytes > link.hello.capacity_bytes:
-            return None if link is None else messages.Applied(0, 0)
+        connection = self._connections.get(node) or await self._connections.connect(node, timeout_s)
+        compatible = adapt_payload(entry, connection.hello) if connection is not None else None
+        if connection is None or compatible is None or compatible.nbytes > connection.hello.capacity_bytes:
+            return None if connection is None else messages.Applied(0, 0)
         request = messages.Put(round(age_s * 1000), previous)
         if compatible.nbytes > LARGE_BYTES:
             timeout_s += compatible.nbytes / LARGE_BYTES_PER_S
-        response = await link.request(request, timeout_s, (compatible.data,), compatible.nbytes)
+        response = await connection.request(request, timeout_s, (compatible.data,), compatible.nbytes)
         if response is None or not isinstance(message := response.response, messages.Done | messages.Applied):
             return None
         is_stored = message.count > 0
@@ -370,10 +386,12 @@ class PeerClient:
 
         Returns `NO_OFFER` if it cannot encode the image, and None if the request fails.
         """
-        link = self._links.get(node) or await self._links.connect(node, timeout_s)
-        if link is not None and not link.hello.abilities & messages.IMAGES:
+        connection = self._connections.get(node) or await self._connections.connect(node, timeout_s)
+        if connection is not None and not connection.hello.capabilities & messages.IMAGES:
             return NO_OFFER
-        response = await link.request(messages.GetEstimate(encoder), timeout_s) if link is not None else None
+        response = (
+            await connection.request(messages.GetEstimate(encoder), timeout_s) if connection is not None else None
+        )
         match response.response if response is not None else None:
             case messages.EncodeEstimate(wait_ms, encode_ms, free_bytes):
                 return Offer(wait_ms / 1000, encode_ms / 1000 if encode_ms else None, free_bytes)
@@ -384,10 +402,10 @@ class PeerClient:
 
     async def activity(self, node: NodeId, timeout_s: float) -> messages.Activity | None:
         """Return the activity counters of `node` since its startup, or None if they are unavailable."""
-        link = self._links.get(node) or await self._links.connect(node, timeout_s)
-        if link is None or not link.hello.abilities & messages.ACTIVITY:
+        connection = self._connections.get(node) or await self._connections.connect(node, timeout_s)
+        if connection is None or not connection.hello.capabilities & messages.ACTIVITY:
             return None
-        response = await link.request(messages.GetActivity(), timeout_s)
+        response = await connection.request(messages.GetActivity(), timeout_s)
         return response.response if response is not None and isinstance(response.response, messages.Activity) else None
 
     async def find_similar(
@@ -404,20 +422,20 @@ class PeerClient:
 
         Returns None if the request fails or the peer does not support it. The caller must enforce `timeout_s`.
         """
-        link = await self._trusted_link(node, timeout_s)
-        ability = messages.SIMILARITY if pooling == "mean" else messages.POOLING
-        if link is None or not link.hello.abilities & (ability if where is None else messages.LABELS):
+        connection = await self._trusted_connection(node, timeout_s)
+        capability = messages.SIMILARITY if pooling == "mean" else messages.POOLING
+        if connection is None or not connection.hello.capabilities & (capability if where is None else messages.LABELS):
             return None
         data = query.astype("<f4", copy=False).tobytes()
         request = messages.FindSimilar(key, count, _to_ms(timeout_s), pooling, where)
         # The caller cancels after `timeout_s`. Doubling it here keeps a slow search from marking the whole link as
         # slow.
-        response = await link.request(request, 2 * timeout_s, (data,), len(data))
+        response = await connection.request(request, 2 * timeout_s, (data,), len(data))
         if response is None or not isinstance(response.response, messages.SimilarResult):
             return None
         if len(response.response.digests) != DIGEST_BYTES * len(response.response.cosines):
-            self._links.abort_with_error(
-                link, RemoteProtocolError("a similarity response must have one score per image")
+            self._connections.abort_with_error(
+                connection, RemoteProtocolError("a similarity response must have one score per image")
             )
             return None
         return response.response
@@ -438,32 +456,32 @@ class PeerClient:
         `min_fidelity` is the lowest acceptable fidelity, and `is_leased` passes on this node's encode lease. Returns
         the features, the error that the peer reported, or None if the request fails.
         """
-        link = await self._trusted_link(node, timeout_s)
-        if link is None or not link.hello.abilities & messages.IMAGES:
+        connection = await self._trusted_connection(node, timeout_s)
+        if connection is None or not connection.hello.capabilities & messages.IMAGES:
             return None
         request = messages.Encode(key, digest, _to_ms(timeout_s), min_fidelity, is_leased)
-        response = await link.request(request, timeout_s, (image,), len(image))
+        response = await connection.request(request, timeout_s, (image,), len(image))
         match response.response if response is not None else None:
             case messages.Encoded(source, is_new):
                 assert response is not None
-                verified = await self._assemble(link, key, 0, response.blob)
+                verified = await self._assemble(connection, key, 0, response.blob)
                 return DelegatedResult(verified, source, is_new) if verified is not None else None
             case messages.NotEncoded() as refused:
                 return error_from_message(refused)
             case _:
                 return None
 
-    def _verify(self, link: Link, blob: Buffer, key: bytes, *, penalize: bool = True) -> Payload | None:
+    def _verify(self, connection: PeerConnection, blob: Buffer, key: bytes, *, penalize: bool = True) -> Payload | None:
         """Parse and verify the payload of `key`.
 
-        If it is corrupt, return None, and abort `link` if `penalize` is set.
+        If it is corrupt, return None, and abort `connection` if `penalize` is set.
         """
         try:
             verified = payload.parse(blob, key)
         except CorruptPayload as error:
             self._stats.rejected_payloads += 1
             if penalize:
-                self._links.abort_with_error(link, error)
+                self._connections.abort_with_error(connection, error)
             return None
         self._stats.bytes_in += verified.nbytes
         return verified

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.payload import STAMP_MAX, Label, read_label
+from ...protocol.payload import STAMP_MAX, EntryVersion, read_entry_version
 from ..members.membership import MemberState
-from ..store.cloud.queue import Write, WriteKind
+from ..store.cloud.queue import CloudChange, WriteKind
 from ..validity.write_order import clear_name, is_clear
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class CloudRepair:
             elif is_clear(name):
                 for encoder in await self._encoders():
                     if clear_name(encoder.name) == name:
-                        await self._cloud.purge(encoder.digest, lambda label: label.stamp < stamp)
+                        await self._cloud.purge(encoder.digest, lambda entry_version: entry_version.stamp < stamp)
                 self._order.remove_from_outbox(name, stamp)
             elif len(name) == DIGEST_BYTES:
                 await self._cloud.remove_and_wait([name], 0.0, stamp)
@@ -150,7 +150,7 @@ class CloudRepair:
         known = order.stamp_of_packed(key)
         stamp = max(known, pending)
         stored = await cloud.get(key, is_fresh=True)
-        stored_stamp = -1 if stored is None else read_label(stored).stamp
+        stored_stamp = -1 if stored is None else read_entry_version(stored).stamp
         if stored_stamp > stamp and order.progress.latest.entry(stored_stamp):
             stamp = stored_stamp  # A member made a newer write, whose tombstone is still on its way or was discarded.
         # Below the horizon, the cluster may hold a newer value than the tombstones show.
@@ -166,7 +166,7 @@ class CloudRepair:
                 await cloud.remove_and_wait([key], 0.0, stamp)
         elif stored is not None and (stored_stamp == stamp or stored_stamp > stamp > known):
             await cloud.remove_shadowed(key, memoryview(stored))
-            self._on_written(Write(WriteKind.PUT, key, stamp=stored_stamp))
+            self._on_written(CloudChange(WriteKind.PUT, key, stamp=stored_stamp))
         else:
             await cloud.remove_and_wait([key], 0.0, stamp)
 
@@ -187,7 +187,7 @@ class CloudRepair:
                 payload = reply.payload
         return payload if payload and payload.stamp >= stamp and self._validity.may_serve(payload) else None
 
-    def _on_written(self, write: Write) -> None:
+    def _on_written(self, write: CloudChange) -> None:
         """Remove a completed cloud `write` from the outbox, and requeue any newer change that it may have undone."""
         order = self._order
         if write.kind is WriteKind.REMOVE_ENCODER:
@@ -249,8 +249,8 @@ class CloudRepair:
         retention = self._validity.retention
         self._expired_at = retention.now()
 
-        def is_expired(label: Label) -> bool:
-            return label.created_s > 0 and retention.is_expired(label.created_s)
+        def is_expired(entry_version: EntryVersion) -> bool:
+            return entry_version.created_s > 0 and retention.is_expired(entry_version.created_s)
 
         with suppress(OSError):
             for encoder in await self._encoders():

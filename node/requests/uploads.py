@@ -90,7 +90,7 @@ async def parse_upload(media_type: str, body: bytes, digest: bytes, query: Featu
     def build_payload() -> Payload:
         if media_type == UNBOUND:
             unbound = payloads.parse(body)
-            return unbound.with_key(key if unbound.is_open else FeatureKey(key.digest, key.encoder))
+            return unbound.with_key(key if unbound.is_searchable else FeatureKey(key.digest, key.encoder))
         tensor, metadata = (
             parse_safetensors(body)
             if media_type == MediaType.SAFETENSORS

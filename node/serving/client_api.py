@@ -14,7 +14,7 @@ from ...common.discovery.interfaces import is_loopback
 from ...protocol import messages
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
 from ...protocol.http import UNBOUND
-from ...protocol.keys import FeatureKey, OpenKey, check_names
+from ...protocol.keys import FeatureKey, SearchableKey, check_names
 from ...protocol.payload import parse
 from ..catalog.errors import UnknownEncoder
 from ..encoders.selector import EncoderSelector, find_first
@@ -139,7 +139,7 @@ class ClientApi:
         if {payload.dim for payload in unbound} != {dim := registry.dimension(encoder).dim}:
             return None  # A new encoder or dimension must be announced.
         entries = [
-            ((OpenKey if payload.is_open else FeatureKey)(item.digest, encoder), payload)
+            ((SearchableKey if payload.is_searchable else FeatureKey)(item.digest, encoder), payload)
             for item, payload in zip(items, unbound, strict=True)
         ]
         registry.register_put(encoder, dim)

@@ -299,4 +299,4 @@ def _frame_template(frame: bytes) -> bytes:
 
 def is_client(hello: Hello) -> bool:
     """Return whether the handshake comes from a client rather than a node."""
-    return not hello.peer_port and bool(hello.abilities & messages.CLIENT_GETS)
+    return not hello.peer_port and bool(hello.capabilities & messages.CLIENT_GETS)

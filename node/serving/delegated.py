@@ -12,7 +12,7 @@ from ...protocol import messages
 from ...protocol.encode_errors import error_to_message
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtocolError
 from ...protocol.features import Source
-from ...protocol.keys import DIGEST_BYTES, FeatureKey, OpenKey, digest_of
+from ...protocol.keys import DIGEST_BYTES, FeatureKey, SearchableKey, digest_of
 from ...protocol.texts import is_text
 from ..lookup.results import Requester
 
@@ -96,9 +96,9 @@ class DelegationHandler:
                 async with aio.timeout_at(deadline):
                     await self._lookup.wait_for_local_encodes()
                 storage_digest = request.key[:DIGEST_BYTES]
-                is_open = storage_digest == request.digest and not is_text(data)
+                is_searchable = storage_digest == request.digest and not is_text(data)
                 found = await self._lookup.get(
-                    (OpenKey if is_open else FeatureKey)(storage_digest, own),
+                    (SearchableKey if is_searchable else FeatureKey)(storage_digest, own),
                     data,
                     min_fidelity=request.min_fidelity,
                     allow_conversion=False,

@@ -13,7 +13,7 @@ from ...common.tasks import TaskSet
 from ...protocol import messages
 from ...protocol.connection import Event, HandshakeCompleted, RequestReceived
 from ...protocol.errors import RemoteProtocolError
-from ..members.link_pool import LINK_IDLE_S
+from ..members.connection_pool import CONNECTION_IDLE_S
 from .client_handler import is_client
 from .response import PeerResponse
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .responder import Responder
 
 INBOUND_MAX = 512  # One per peer, with headroom for connections that are about to close.
-INBOUND_IDLE_S = 2 * LINK_IDLE_S  # A live peer closes its idle connection before this.
+INBOUND_IDLE_S = 2 * CONNECTION_IDLE_S  # A live peer closes its idle connection before this.
 IDLE_CHECK_S = INBOUND_IDLE_S / 20
 
 _log = logging.getLogger(__name__)

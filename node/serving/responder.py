@@ -22,7 +22,7 @@ from ...protocol.input_tensor import DIM_MAX
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ..peers.lease_table import LeaseBusy, LeaseGrant
 from ..store.tiered_store import DISK_TIMEOUT_S
-from ..validity.write_order import Write
+from ..validity.write_order import OrderedWrite
 from .delegated import was_encoded
 from .response import PeerResponse, build_batch_response
 
@@ -134,7 +134,7 @@ class Responder:
                 return PeerResponse(self._writer.apply_legacy_delete(names, request.stamp, request.by or peer.name))
             case messages.Apply():
                 names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
-                applied = self._writer.apply(Write(names, request.stamp, request.previous, request.deleted_by))
+                applied = self._writer.apply(OrderedWrite(names, request.stamp, request.previous, request.deleted_by))
                 self._sync.mark_received(peer.id, request.stamp)
                 return PeerResponse(applied)
             case messages.GetTombstones():
@@ -381,7 +381,7 @@ class Responder:
         """
         self._stats.bytes_in += received.nbytes
         response: messages.Applied | messages.Done = messages.Done(0)
-        is_ordered = bool(peer.abilities & messages.ORDERED) and not self._is_cloud
+        is_ordered = bool(peer.capabilities & messages.ORDERED) and not self._is_cloud
         if is_ordered and request.previous is not None and received.stamp:
             response = self._writer.apply_put(received, request.previous)
             self._sync.mark_received(peer.id, received.stamp)

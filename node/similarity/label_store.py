@@ -49,7 +49,7 @@ class LabelStore:
             InvalidValue: If search can never return the features.
             InconclusiveMiss: If a node that may hold earlier labels does not respond.
         """
-        if not features.is_open:
+        if not features.is_searchable:
             raise InvalidValue(
                 "Only searchable images have labels, which excludes names, namespaces, texts and entries from the "
                 "earliest releases. Delete such an entry and store it again by its digest."
@@ -63,8 +63,8 @@ class LabelStore:
                     raise
                 previous = None  # A camera must keep labeling its new frames while a member is down.
             known = self._unpack(previous, features.key)
-            labels, created_s = merge_labels(known, label), features.label.created_s
-            if previous is not None and labels == known and previous.label.created_s == created_s:
+            labels, created_s = merge_labels(known, label), features.entry_version.created_s
+            if previous is not None and labels == known and previous.entry_version.created_s == created_s:
                 return True
             record = await offload_if_large(features.nbytes, pack_record, features, labels)
             stored = await self._coordinator.put(record, is_fill=previous is None, created_s=created_s)

@@ -36,7 +36,7 @@ _SIGHTING = np.dtype([("camera", np.uint64), ("first_s", np.float64), ("last_s",
 class FeatureSpace:
     """The searchable features of one encoder digest.
 
-    A key does not reveal whether it is in a namespace, so only payloads that are marked as open (`OpenKey`) count.
+    A key does not reveal whether it is in a namespace, so only payloads that are marked as searchable count.
     """
 
     encoder: bytes
@@ -64,7 +64,7 @@ class FeatureSpace:
     def _pool(self, digest: bytes, entry: bytes | memoryview, out: NDArray[np.float32]) -> bool:
         """Write the embedding of one entry to `out`, or return False if it has none in this space."""
         payload = _parse(entry, digest + self.encoder)
-        if payload is None or not payload.is_open or payload.dim != self.dim:
+        if payload is None or not payload.is_searchable or payload.dim != self.dim:
             return False
         out[:] = pool_payload(payload, "model" if payload.tokens == 1 else self.pooling)
         if native.is_built and payload.tokens == 1 and not (payload.compression or payload.note_bytes):

@@ -44,7 +44,9 @@ async def write_back(store: TieredStore) -> None:
     assert store.disk is not None
     for keys in in_batches(store.memory.keys()):
         for payload in filter(None, map(store.memory.peek, keys)):
-            if (label := store.disk.tier.label_of(payload.key.packed)) is not None and label < payload.label:
+            if (
+                entry_version := store.disk.tier.entry_version_of(payload.key.packed)
+            ) is not None and entry_version < payload.entry_version:
                 store.disk.invalidate_reads(payload.key.packed)
                 store.disk.tier.remove(payload.key.packed)
             store.demote(payload)

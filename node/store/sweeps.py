@@ -18,7 +18,7 @@ from ...protocol.links import with_derived
 from .tier import in_batches
 
 if TYPE_CHECKING:
-    from ...protocol.payload import Label
+    from ...protocol.payload import EntryVersion
     from .memory.memory_store import MemoryStore
     from .tier import DiskTier, LabelFilter
 
@@ -33,7 +33,7 @@ EXEMPT_MAX = 65_536  # Beyond this, new entries that a rule selects are refused 
 class Sweep:
     """One bulk delete. It applies to the entries that exist when it starts."""
 
-    rule: Callable[[bytes, Label], bool] = lambda key, label: True
+    rule: Callable[[bytes, EntryVersion], bool] = lambda key, entry_version: True
     encoders: frozenset[bytes] | None = None
     """Limits the sweep to these encoder digests."""
     prefilter: LabelFilter | None = None
@@ -52,9 +52,9 @@ class Sweep:
     dropped: int = 0
     done: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def selects(self, key: bytes, label: Label) -> bool:
+    def selects(self, key: bytes, entry_version: EntryVersion) -> bool:
         is_in_scope = self.encoders is None or key[DIGEST_BYTES:] in self.encoders
-        return is_in_scope and key not in self.exempt and self.rule(key, label)
+        return is_in_scope and key not in self.exempt and self.rule(key, entry_version)
 
 
 class SweepRunner:
@@ -65,14 +65,14 @@ class SweepRunner:
         memory: MemoryStore,
         disk: DiskTier | None,
         *,
-        label_of: Callable[[bytes], Label | None],
+        entry_version_of: Callable[[bytes], EntryVersion | None],
         count_of: Callable[[bytes], int],
         remove: Callable[[bytes, str], bool],
     ) -> None:
         """The functions are the methods of `TieredStore` that span both tiers."""
         self.active: dict[Sweep, Iterator[int]] = {}
         self._memory, self._disk = memory, disk
-        self._label_of, self._count_of, self._remove = label_of, count_of, remove
+        self._entry_version_of, self._count_of, self._remove = entry_version_of, count_of, remove
         self._rules_hiding_shared_memory = 0
         self._tasks: TaskSet[None] = TaskSet()
         self._turn = asyncio.Lock()
@@ -105,7 +105,7 @@ class SweepRunner:
             raise OSError("The deletes could not be synced. Check the node's disk and try again.")
         return sweep.dropped
 
-    def set_memory_guard(self, rule: Callable[[bytes, Label], bool], is_enabled: bool) -> None:
+    def set_memory_guard(self, rule: Callable[[bytes, EntryVersion], bool], is_enabled: bool) -> None:
         """Start or stop hiding what `rule` selects in memory. Meanwhile, shared-memory clients use the socket."""
         if is_enabled == (rule in self._memory.hidden_by):
             return
@@ -142,7 +142,7 @@ class SweepRunner:
 
     def _sweep_batch(self, sweep: Sweep, keys: list[bytes]) -> int:
         for key in keys:
-            if (label := self._label_of(key)) is not None and sweep.selects(key, label):
+            if (entry_version := self._entry_version_of(key)) is not None and sweep.selects(key, entry_version):
                 sweep.dropped += self._remove(key, sweep.reason)
         return len(keys)
 
@@ -155,16 +155,16 @@ class SweepRunner:
         if sweep in self.active:
             self._tasks.start(self._run(sweep))
 
-    def hides(self, key: bytes, label: Label) -> bool:
+    def hides(self, key: bytes, entry_version: EntryVersion) -> bool:
         """Return whether a stored entry is waiting to be deleted."""
-        return any(sweep.selects(key, label) for sweep in self.active)
+        return any(sweep.selects(key, entry_version) for sweep in self.active)
 
-    def try_exempt(self, key: bytes, label: Label) -> bool:
+    def try_exempt(self, key: bytes, entry_version: EntryVersion) -> bool:
         """Protect a new entry from the running sweeps, or return False if one of them has no room for it.
 
         The caller must have deleted any hidden predecessor.
         """
-        selecting = [sweep for sweep in self.active if sweep.selects(key, label)]
+        selecting = [sweep for sweep in self.active if sweep.selects(key, entry_version)]
         if any(len(sweep.exempt) >= EXEMPT_MAX for sweep in selecting):
             return False
         for sweep in selecting:

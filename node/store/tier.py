@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
-    from ...protocol.payload import Label
-    from .cloud.queue import Write
+    from ...protocol.payload import EntryVersion
+    from .cloud.queue import CloudChange
 
 Bytes = bytes | bytearray | memoryview
 LabelFilter: TypeAlias = Callable[[NDArray[np.uint64], NDArray[np.uint32]], NDArray[np.bool_]]
@@ -89,7 +89,7 @@ class Cloud(Tier, Protocol):
 
     denials: int
     """The number of changes that failed for a reason that an immediate retry would not fix."""
-    on_written: Callable[[Write], None]
+    on_written: Callable[[CloudChange], None]
     """Called with each queued change once it is complete."""
     on_uploads_canceled: Callable[[bytes], None]
     """Called with the name passed to `cancel_uploads`."""
@@ -110,7 +110,7 @@ class Cloud(Tier, Protocol):
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
 
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> None:
         """Delete an encoder digest's objects whose labels satisfy `is_obsolete`. Raises `OSError` on failure."""
 
     def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
@@ -167,7 +167,7 @@ class DiskTier(Tier, Protocol):
     def size_of(self, key: bytes) -> int:
         """Return the size of a payload without any I/O, or 0 if there is no such entry."""
 
-    def label_of(self, key: bytes) -> Label | None:
+    def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the label of an entry without any I/O, or None if there is no such entry."""
 
     reprieve: Callable[[bytes], bool]

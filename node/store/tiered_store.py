@@ -31,7 +31,7 @@ from .tier import in_batches
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
-    from ...protocol.payload import Label, Payload
+    from ...protocol.payload import EntryVersion, Payload
     from .doorkeeper import Doorkeeper
     from .memory.memory_store import MemoryStore
     from .tier import Cloud, DiskTier, Tier
@@ -112,7 +112,9 @@ class TieredStore:
         self.memory = memory
         self._hour = hour
         self.doorkeeper = doorkeeper
-        self.sweeps = SweepRunner(memory, disk, label_of=self.label_of, count_of=self.count_of, remove=self.remove)
+        self.sweeps = SweepRunner(
+            memory, disk, entry_version_of=self.entry_version_of, count_of=self.count_of, remove=self.remove
+        )
         self._is_servable = is_servable
         self.disk = LowerTier(disk, self._is_servable_from_disk) if disk is not None else None
         self.cloud = LowerTier(cloud, is_servable_from_cloud or is_servable) if cloud is not None else None
@@ -205,7 +207,11 @@ class TieredStore:
 
     def is_hidden(self, key: bytes) -> bool:
         """Return whether `key` is still stored, but a sweep is going to delete it."""
-        return bool(self.sweeps.active) and (label := self.label_of(key)) is not None and self.sweeps.hides(key, label)
+        return (
+            bool(self.sweeps.active)
+            and (entry_version := self.entry_version_of(key)) is not None
+            and self.sweeps.hides(key, entry_version)
+        )
 
     def _is_servable_from_disk(self, payload: Payload) -> bool:
         return self._is_servable(payload) and not self.is_hidden(payload.key.packed)
@@ -216,11 +222,11 @@ class TieredStore:
             return cached.nbytes
         return 0 if self.disk is None else self.disk.tier.size_of(key)
 
-    def label_of(self, key: bytes) -> Label | None:
+    def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the label of a local entry, even a hidden one, or None if there is no such entry. This does no I/O."""
-        if (label := self.memory.label_of(key)) is not None:
-            return label
-        return None if self.disk is None else self.disk.tier.label_of(key)
+        if (entry_version := self.memory.entry_version_of(key)) is not None:
+            return entry_version
+        return None if self.disk is None else self.disk.tier.entry_version_of(key)
 
     def is_disk_miss_inconclusive(self, key: bytes) -> bool:
         """Return whether the disk might hold `key` despite a miss, because reads are disabled or too slow."""
@@ -360,7 +366,7 @@ class TieredStore:
         if self.sweeps.active:
             if self.is_hidden(key):
                 self._remove_local(key, "forgotten")
-            if not self.sweeps.try_exempt(key, payload.label):
+            if not self.sweeps.try_exempt(key, payload.entry_version):
                 return False
         cached = self.memory.peek(key)
         if cached is not None and cached.checksum == payload.checksum:
@@ -403,7 +409,7 @@ class TieredStore:
         assert self.disk is not None
         is_admitted = self.doorkeeper is None or payload.key.packed in self._pending_accesses
         if is_admitted and payload.key.packed not in self.disk.tier:
-            if self.sweeps.hides(payload.key.packed, payload.label):
+            if self.sweeps.hides(payload.key.packed, payload.entry_version):
                 return
             self.disk.counters.demotions += 1
             # Copy the data. A queued view would pin the arena slot, so the eviction would free nothing and cause

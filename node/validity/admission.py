@@ -32,11 +32,11 @@ class ValidityChecker:
         """Advance this node's clocks to those of the member that created `payload`."""
         self.order.observe(payload.stamp)
         if self.retention.max_age_s is not None:
-            self.retention.observe(payload.label.created_s)
+            self.retention.observe(payload.entry_version.created_s)
 
     def is_valid(self, payload: Payload) -> bool:
         """Return whether `payload` has its encoder's shape, and is neither superseded nor expired."""
-        if self.retention.max_age_s is not None and self.retention.is_expired(payload.label.created_s):
+        if self.retention.max_age_s is not None and self.retention.is_expired(payload.entry_version.created_s):
             return False
         return self.versions.registry.has_expected_shape(payload) and self.order.allows(payload)
 
@@ -51,7 +51,9 @@ class ValidityChecker:
 
     def may_store_from_cloud(self, payload: Payload) -> bool:
         """Apply `may_store` more strictly for the cloud tier, which lags behind and is shared with other clusters."""
-        is_trusted = self.order.trusts_cloud(payload) and not self.retention.is_postdated(payload.label.created_s)
+        is_trusted = self.order.trusts_cloud(payload) and not self.retention.is_postdated(
+            payload.entry_version.created_s
+        )
         return is_trusted and self.may_store(payload)
 
     def may_reject_cloud(self, key: FeatureKey) -> bool:

@@ -66,4 +66,4 @@ def convert(old: Payload, conversion: Conversion) -> Payload | None:
     except InvalidValue:  # The dimension is wrong, or the result overflows.
         return None
     angle = math.acos(max(-1.0, conversion.fidelity)) + math.acos(min(1.0, stored.fidelity))
-    return stored.with_fidelity(math.cos(min(math.pi, angle))).with_label(old.label)
+    return stored.with_fidelity(math.cos(min(math.pi, angle))).with_entry_version(old.entry_version)

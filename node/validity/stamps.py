@@ -72,7 +72,7 @@ class StampVector:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class SyncVectors:
     """What one node knows about the writes of the cluster."""
 
     applied: StampVector = field(default_factory=StampVector)
@@ -85,7 +85,7 @@ class Progress:
     """The cloud tier reflects every write up to these stamps."""
 
     @classmethod
-    def unpack(cls, packed: messages.Progress) -> Progress:
+    def unpack(cls, packed: messages.Progress) -> SyncVectors:
         """Build the version vectors from the wire form that `pack` returns."""
         progress = cls()
         progress.merge(packed)
@@ -104,11 +104,11 @@ class Progress:
         self.discarded.merge(packed.discarded)
         self.uploaded.merge(packed.uploaded)
 
-    def includes(self, other: Progress) -> bool:
+    def includes(self, other: SyncVectors) -> bool:
         """Return whether `other` knows of no write that this node lacks."""
         return self.applied.covers_all(other.applied) and self.latest.covers_all(other.latest)
 
-    def missed(self, other: Progress) -> list[int]:
+    def missed(self, other: SyncVectors) -> list[int]:
         """Return the entries of `other.discarded` that include writes which this node never applied.
 
         No node's `applied` covers writes through older releases, or those whose coordinator crashed halfway. For

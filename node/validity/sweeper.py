@@ -16,7 +16,7 @@ from .stamps import WRITER_MASK
 from .write_order import clear_name, is_clear
 
 if TYPE_CHECKING:
-    from ...protocol.payload import Label
+    from ...protocol.payload import EntryVersion
     from ..store.tier import DiskTier
     from ..store.tiered_store import TieredStore
     from .admission import ValidityChecker
@@ -63,14 +63,14 @@ class Sweeper:
                 each.digest for each in self._store.memory.identities.values() if clear_name(each.name) == name
             ]
             encoders = frozenset([*in_memory, *self._order.encoders_under(name)])
-            return self._store.sweeps.start(Sweep(lambda key, label: label.stamp < stamp, encoders))
+            return self._store.sweeps.start(Sweep(lambda key, entry_version: entry_version.stamp < stamp, encoders))
         return sum(self._store.remove(key) for key in self._keys_under(name) if self._is_superseded(key))
 
     def highest_stamp(self, name: bytes) -> int:
         """Return the highest stamp of any stored entry under `name`, or 0."""
         if len(name) == DIGEST_BYTES:
             return max(map(self.highest_stamp, self._store.keys_of_image(name)), default=0)
-        return label.stamp if (label := self._store.label_of(name)) else 0
+        return entry_version.stamp if (entry_version := self._store.entry_version_of(name)) else 0
 
     def distrust(self, below: int) -> None:
         """Drop all entries with stamps lower than `below`, which missed writes may have superseded.
@@ -100,7 +100,7 @@ class Sweeper:
             self._expire(includes_postdated=True)
         if len(order.tombstones):
             self._startup_sweep = Sweep(
-                lambda key, label: label.stamp < order.stamp_of_packed(key), hides_shared_memory=False
+                lambda key, entry_version: entry_version.stamp < order.stamp_of_packed(key), hides_shared_memory=False
             )
             self._store.sweeps.start(self._startup_sweep)
         await self._restore_tombstones(disk)
@@ -114,10 +114,12 @@ class Sweeper:
             known[stamp & WRITER_MASK] = max(stamp, applied.floor, order.horizon)
         for keys in disk.scan(select=lambda stamps, _: stamps > known[stamps & np.uint64(WRITER_MASK)]):
             for key in keys:
-                if (label := disk.label_of(key)) is None or applied.covers(label.stamp):
+                if (entry_version := disk.entry_version_of(key)) is None or applied.covers(entry_version.stamp):
                     continue
-                if label.stamp > max(order.stamp_of_packed(key), order.horizon) and not self._store.is_hidden(key):
-                    order.add_to_outbox(order.record([(key, label.stamp)]))
+                if entry_version.stamp > max(order.stamp_of_packed(key), order.horizon) and not self._store.is_hidden(
+                    key
+                ):
+                    order.add_to_outbox(order.record([(key, entry_version.stamp)]))
             await asyncio.sleep(0)
 
     async def expire_forever(self) -> None:
@@ -140,8 +142,8 @@ class Sweeper:
                 disk_started_at = now
                 on_disk.append(self._expire(scans_memory=False))
 
-    def _is_expired(self, key: bytes, label: Label) -> bool:
-        return self._validity.retention.is_expired(label.created_s)
+    def _is_expired(self, key: bytes, entry_version: EntryVersion) -> bool:
+        return self._validity.retention.is_expired(entry_version.created_s)
 
     def _expire(self, *, includes_postdated: bool = False, scans_memory: bool = True, scans_disk: bool = True) -> Sweep:
         """Start a sweep of the entries that have expired by now and, optionally, of those dated in the future."""
@@ -149,9 +151,9 @@ class Sweeper:
         oldest_s = retention.oldest_valid_s()
         newest_s = retention.now() + retention.sweep_every_s if includes_postdated else math.inf
 
-        def is_expired(key: bytes, label: Label) -> bool:
-            return retention.is_expired(label.created_s) or (
-                includes_postdated and retention.is_postdated(label.created_s)
+        def is_expired(key: bytes, entry_version: EntryVersion) -> bool:
+            return retention.is_expired(entry_version.created_s) or (
+                includes_postdated and retention.is_postdated(entry_version.created_s)
             )
 
         sweep = Sweep(
@@ -185,14 +187,14 @@ class Sweeper:
         """Return whether `key` is stored locally with a lower stamp than a tombstone that covers it."""
         if (payload := self._store.peek(key)) is not None:
             return not self._order.allows(payload)
-        label = self._store.label_of(key)
-        return label is not None and label.stamp < self._order.stamp_of_packed(key)
+        entry_version = self._store.entry_version_of(key)
+        return entry_version is not None and entry_version.stamp < self._order.stamp_of_packed(key)
 
     def _drop_below(self, stamp: int, exempt: set[bytes]) -> None:
         """Drop the entries whose write stamp is below `stamp`, and log a warning if there were any."""
         self._store.sweeps.start(
             Sweep(
-                lambda key, label: label.stamp < stamp,
+                lambda key, entry_version: entry_version.stamp < stamp,
                 prefilter=lambda stamps, _: stamps < stamp,
                 must_finish=True,
                 exempt=exempt,

@@ -22,7 +22,7 @@ import numpy as np
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import ORDERED_STAMP_MIN, STAMP_MAX
 from .stamp_table import Row, Selector, StampTable
-from .stamps import WRITER_BITS, WRITER_MASK, Progress, StampVector
+from .stamps import WRITER_BITS, WRITER_MASK, StampVector, SyncVectors
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
@@ -49,7 +49,7 @@ def is_clear(name: bytes) -> bool:
     return name[DIGEST_BYTES:] == _CLEAR_SUFFIX
 
 
-class Write(NamedTuple):
+class OrderedWrite(NamedTuple):
     """A stamped put or delete."""
 
     names: Sequence[bytes]
@@ -76,7 +76,7 @@ class WriteOrder:
         self.tombstones = StampTable()
         self.outbox = StampTable()
         """The writes that this node has yet to apply to the cloud tier."""
-        self.progress = Progress()
+        self.progress = SyncVectors()
         self.missed = StampVector(has_floor=False)
         """Writes that this node cannot replay to the cloud tier, because it never had their names or lost them."""
         self.clock = ORDERED_STAMP_MIN
@@ -136,7 +136,7 @@ class WriteOrder:
         """Advance the logical clock to at least `stamp`."""
         self.clock = max(self.clock, stamp)
 
-    def issue(self, names: Sequence[bytes], wall_s: float, deleted_by: str | None = None) -> Write:
+    def issue(self, names: Sequence[bytes], wall_s: float, deleted_by: str | None = None) -> OrderedWrite:
         """Stamp a write to `names` that this node coordinates. The caller must `apply` it eventually.
 
         `wall_s` is the Unix time. `deleted_by` names the user who requested a delete, and is None for a put.
@@ -145,11 +145,11 @@ class WriteOrder:
         while self.writer is None or (not self._issued and self.progress.latest.entry(self.writer)):
             self.writer = self._rng.getrandbits(WRITER_BITS)
         counter = max((self.clock >> WRITER_BITS) + 1, int(min(wall_s, WALL_S_MAX) * TICKS_PER_S))
-        write = Write(names, min(counter << WRITER_BITS | self.writer, STAMP_MAX), self._issued, deleted_by)
+        write = OrderedWrite(names, min(counter << WRITER_BITS | self.writer, STAMP_MAX), self._issued, deleted_by)
         self.clock = self._issued = write.stamp
         return write
 
-    def apply(self, write: Write) -> list[Row]:
+    def apply(self, write: OrderedWrite) -> list[Row]:
         """Record a write received from its coordinator, and return the tombstones that are new."""
         new = self.record((name, write.stamp) for name in write.names)
         if self.progress.applied.covers(write.previous):
@@ -195,7 +195,7 @@ class WriteOrder:
 
     # Anti-entropy
 
-    def unknown_to(self, peer: Progress) -> Selector:
+    def unknown_to(self, peer: SyncVectors) -> Selector:
         """Return a selector for the tombstones that `peer` may lack."""
         applied, latest = self.progress.applied, self.progress.latest
         lacks_old_writers = latest.floor > peer.latest.floor or applied.floor > peer.applied.floor
@@ -205,7 +205,7 @@ class WriteOrder:
             known[stamp & WRITER_MASK] = stamp if is_current else peer.applied.entry(stamp)
         return lambda stamps: stamps > known[stamps & np.uint64(WRITER_MASK)]
 
-    def compare(self, peer: Progress) -> int:
+    def compare(self, peer: SyncVectors) -> int:
         """Merge the discard and upload progress of `peer` into this node's, and advance the clock.
 
         Returns the highest discarded stamp that this node missed, or 0. The caller must drop every entry below it.
@@ -220,7 +220,7 @@ class WriteOrder:
         self.observe(max(peer.latest.highest, self.horizon))
         return max(missed, default=0)
 
-    def complete_sync(self, peer: Progress) -> None:
+    def complete_sync(self, peer: SyncVectors) -> None:
         """Note that this node now has every tombstone that `peer` had."""
         self.progress.merge(peer.pack())
         for previous in list(filter(self.progress.applied.covers, self._early)):

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
 from ...protocol.messages import KEYS_MAX, Applied
-from ...protocol.payload import Label
+from ...protocol.payload import EntryVersion
 from ..validity.write_order import is_clear
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ..reachability import Reachability
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
-    from ..validity.write_order import Write
+    from ..validity.write_order import OrderedWrite
     from .local_writer import LocalWriter
     from .sender import WriteSender
 
@@ -101,7 +101,7 @@ class WriteCoordinator:
 
         `created_s` backdates an entry that must expire together with another.
         """
-        if is_deferred and self._writer.label_for_fill(payload.key).stamp:
+        if is_deferred and self._writer.version_for_fill(payload.key).stamp:
             return PutResult(0, payload)
         self._stats.puts += 1
         if is_fill:
@@ -114,8 +114,10 @@ class WriteCoordinator:
             write = self._put(payload, hints, created_s)
             return await (write if is_atomic else self._run_shielded(write))
         started = self._now()
-        stamp, now_s = self._writer.label_for_fill(payload.key)
-        payload = await offload_if_large(payload.nbytes, payload.with_label, Label(stamp, created_s or now_s))
+        stamp, now_s = self._writer.version_for_fill(payload.key)
+        payload = await offload_if_large(
+            payload.nbytes, payload.with_entry_version, EntryVersion(stamp, created_s or now_s)
+        )
         is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
         return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
 
@@ -134,7 +136,7 @@ class WriteCoordinator:
         writer, hints = self._writer, self._streams.eviction_hints(stream)
         for key, _ in entries:
             self._replicator.add_hints_for_departed(key.packed)
-        fills = [unbound.with_key(key, writer.label_for_fill(key)) for key, unbound in entries if is_fill]
+        fills = [unbound.with_key(key, writer.version_for_fill(key)) for key, unbound in entries if is_fill]
         for fill in fills:
             self._stats.observer.on_fill(fill)
         if not is_fill or any(self._order.tombstones.get(key.packed) for key, _ in entries):
@@ -146,8 +148,8 @@ class WriteCoordinator:
         key = payload.key.packed
         for _ in range(ATTEMPTS):
             write = self._order.issue([key], self._retention.wall())
-            label = Label(write.stamp, created_s or self._retention.creation_time())
-            payload = await offload_if_large(payload.nbytes, payload.with_label, label)
+            entry_version = EntryVersion(write.stamp, created_s or self._retention.creation_time())
+            payload = await offload_if_large(payload.nbytes, payload.with_entry_version, entry_version)
             notified: list[NodeId] = []
             early_responses = None
             peers = self._selector.peers.peer_ids()
@@ -242,15 +244,15 @@ class WriteCoordinator:
         result: _T = await asyncio.shield(self._writes.start(write))
         return result
 
-    def _broadcast(self, write: Write, exclude: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
+    def _broadcast(self, write: OrderedWrite, exclude: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
         """Send `write` to the other members not in `exclude`. The result has None for each that does not respond."""
         return self._send(write, [node for node in self._selector.peers.peer_ids() if node not in exclude])
 
-    def _send(self, write: Write, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
+    def _send(self, write: OrderedWrite, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
         """Send `write` to `nodes` concurrently. The result has None for each node that does not respond."""
         return asyncio.gather(*(self._sender.send(node, write) for node in nodes))
 
-    def _observe_responses(self, write: Write, responses: Sequence[Applied | None]) -> bool:
+    def _observe_responses(self, write: OrderedWrite, responses: Sequence[Applied | None]) -> bool:
         """Advance the clock past all responses, and return whether `write` has the highest stamp."""
         highest = max(response.stamp for response in responses if response is not None)
         self._order.observe(highest)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.messages import Applied
-from ...protocol.payload import STAMP_MAX, Label
+from ...protocol.payload import STAMP_MAX, EntryVersion
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..validity.legacy import RecentDeletes
-from ..validity.write_order import Write, is_clear
+from ..validity.write_order import OrderedWrite, is_clear
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
@@ -53,9 +53,9 @@ class LocalWriter:
         self._is_cloud = is_cloud
         self._recent_deletes = RecentDeletes()
 
-    def label_for_fill(self, key: FeatureKey) -> Label:
+    def version_for_fill(self, key: FeatureKey) -> EntryVersion:
         """Return the write stamp and creation time for features of `key` whose computation starts now."""
-        return Label(self._highest_stamp(key), self._validity.retention.creation_time())
+        return EntryVersion(self._highest_stamp(key), self._validity.retention.creation_time())
 
     def _highest_stamp(self, key: FeatureKey) -> int:
         """Return the highest stamp among the tombstones that cover `key` and its stored value."""
@@ -83,7 +83,11 @@ class LocalWriter:
         if self._recent_deletes.forbids(key, started) or not validity.versions.table.is_current(key.encoder):
             return False
         validity.observe(payload)
-        if not self._is_cloud and (existing := self._store.label_of(key.packed)) and existing.stamp > payload.stamp:
+        if (
+            not self._is_cloud
+            and (existing := self._store.entry_version_of(key.packed))
+            and existing.stamp > payload.stamp
+        ):
             return False
         if cost_s is not None:
             hints = hints._replace(cost_ms=1000 * cost_s)
@@ -119,7 +123,7 @@ class LocalWriter:
         Returns the number of copies stored (0 or 1) and the highest stamp known for the key.
         """
         key = payload.key.packed
-        if self._order.apply(Write([key], payload.stamp, previous)):
+        if self._order.apply(OrderedWrite([key], payload.stamp, previous)):
             self._store.cancel_transfers_for(key)
         is_stored = payload.stamp >= self._order.horizon and self.store(payload, math.inf, is_new=is_new, hints=hints)
         if not is_stored:
@@ -139,10 +143,12 @@ class LocalWriter:
         write = order.issue(names, retention.wall())
         order.add_to_outbox((name, write.stamp) for name in names)
         order.apply(write)
-        label, results = Label(write.stamp, retention.creation_time()), []
+        entry_version, results = EntryVersion(write.stamp, retention.creation_time()), []
         for key, unbound in entries:
             self._store.cancel_transfers_for(key.packed)
-            is_stored = self._store.put(unbound.with_key(key, label), is_new=True, hints=hints, is_bulk=len(names) > 1)
+            is_stored = self._store.put(
+                unbound.with_key(key, entry_version), is_new=True, hints=hints, is_bulk=len(names) > 1
+            )
             if is_stored:
                 self._leases.complete(key.packed)
             else:
@@ -150,7 +156,7 @@ class LocalWriter:
             results.append(is_stored)
         return results
 
-    def apply(self, write: Write) -> Applied:
+    def apply(self, write: OrderedWrite) -> Applied:
         """Record a write's tombstones and drop the entries that they supersede.
 
         Returns the number of entries dropped and the highest stamp known for the write's names.

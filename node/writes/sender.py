@@ -13,11 +13,11 @@ from ..validity.legacy import PARTS, build_partition
 from ..validity.write_order import is_clear
 
 if TYPE_CHECKING:
-    from ...common.network.link import Link
-    from ..members.link_pool import LinkPool
+    from ...common.network.peer_connection import PeerConnection
+    from ..members.connection_pool import ConnectionPool
     from ..members.ring import NodeId
     from ..members.write_sync import WriteSync
-    from ..validity.write_order import Write
+    from ..validity.write_order import OrderedWrite
 
 TIMEOUT_S = 2.0
 BACKGROUND_MAX = 256  # Deliveries to lagging members. They get any further writes from their next sync.
@@ -26,12 +26,12 @@ BACKGROUND_MAX = 256  # Deliveries to lagging members. They get any further writ
 class WriteSender:
     """Sends writes to members, and stops waiting for a member once it has timed out."""
 
-    def __init__(self, links: LinkPool, sync: WriteSync) -> None:
-        self._links = links
+    def __init__(self, connections: ConnectionPool, sync: WriteSync) -> None:
+        self._connections = connections
         self._sync = sync
         self._background: TaskSet[Applied | None] = TaskSet()
 
-    async def send(self, node: NodeId, write: Write) -> Applied | None:
+    async def send(self, node: NodeId, write: OrderedWrite) -> Applied | None:
         """Deliver `write` and return the response. If `node` is unresponsive, schedule a sync and return None.
 
         For a member that is already lagging, this returns None immediately and delivery is best-effort.
@@ -39,51 +39,53 @@ class WriteSender:
         if not self._sync.is_lagging(node):
             return await self._deliver(node, write)
         self._sync.mark_undelivered(node, timed_out=True)
-        if len(self._background) < BACKGROUND_MAX and self._links.get(node) is not None:
+        if len(self._background) < BACKGROUND_MAX and self._connections.get(node) is not None:
             self._background.start(self._deliver(node, write))  # A paused process reads this as soon as it resumes.
         return None
 
     async def clear_legacy(self, encoders: Sequence[bytes]) -> None:
         """Make members of older releases drop all features of these encoders. They ignore a clear's tombstone."""
-        links = filter(None, map(self._links.get, self._links.nodes()))
-        legacy = [link for link in links if not link.hello.abilities & messages.ORDERED]
-        await asyncio.gather(*(link.request(messages.Drop([], list(encoders)), TIMEOUT_S) for link in legacy))
+        connections = filter(None, map(self._connections.get, self._connections.nodes()))
+        legacy = [connection for connection in connections if not connection.hello.capabilities & messages.ORDERED]
+        await asyncio.gather(
+            *(connection.request(messages.Drop([], list(encoders)), TIMEOUT_S) for connection in legacy)
+        )
 
     async def close(self) -> None:
         """Cancel the background deliveries."""
         await self._background.close()
 
-    async def _deliver(self, node: NodeId, write: Write) -> Applied | None:
+    async def _deliver(self, node: NodeId, write: OrderedWrite) -> Applied | None:
         """Send `write` to `node` and return the response. On failure, schedule an anti-entropy sync and return None."""
         now = asyncio.get_running_loop().time
         started = now()
-        link = self._links.get(node) or await self._links.connect(node, TIMEOUT_S)
-        if link is None:
+        connection = self._connections.get(node) or await self._connections.connect(node, TIMEOUT_S)
+        if connection is None:
             response = None
-        elif link.hello.abilities & messages.ORDERED:
-            response = await _send_write(link, messages.Apply(list(write.names), *write[1:]))
+        elif connection.hello.capabilities & messages.ORDERED:
+            response = await _send_write(connection, messages.Apply(list(write.names), *write[1:]))
         else:
-            response = await self._deliver_legacy(link, write)
+            response = await self._deliver_legacy(connection, write)
         if response is None:
             self._sync.mark_undelivered(node, timed_out=now() - started > TIMEOUT_S / 2)
         else:
             self._sync.mark_responsive(node)
         return response
 
-    async def _deliver_legacy(self, link: Link, write: Write) -> Applied | None:
+    async def _deliver_legacy(self, connection: PeerConnection, write: OrderedWrite) -> Applied | None:
         """Send `write` in the message format of an older release, and return the response or None on failure."""
         name = write.names[0]
         if write.deleted_by is not None and not is_clear(name):
-            return await _send_write(link, messages.Remove(list(write.names), write.stamp, write.deleted_by))
+            return await _send_write(connection, messages.Remove(list(write.names), write.stamp, write.deleted_by))
         # Older releases restamp a `Remove` that arrives out of order, which would supersede the put that sent it.
-        response = await link.request(build_partition(name[0] % PARTS, [(name, write.stamp)]), TIMEOUT_S)
+        response = await connection.request(build_partition(name[0] % PARTS, [(name, write.stamp)]), TIMEOUT_S)
         if response is None or not isinstance(part := response.response, messages.TombstonePartition):
             return None
         stamps = (stamp for other, stamp in zip(part.names, part.stamps, strict=False) if name.startswith(other))
         return Applied(0, max(stamps, default=0))
 
 
-async def _send_write(link: Link, request: messages.Message) -> Applied | None:
+async def _send_write(connection: PeerConnection, request: messages.Message) -> Applied | None:
     """Send `request` and return its `Applied` response, or None for any other outcome."""
-    response = await link.request(request, TIMEOUT_S)
+    response = await connection.request(request, TIMEOUT_S)
     return response.response if response is not None and isinstance(response.response, Applied) else None

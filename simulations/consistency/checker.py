@@ -25,7 +25,7 @@ from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ..machines import virtual_time
 from ..world import InvariantViolation
 from .fleet import Fleet
-from .history import History, Write
+from .history import History, RecordedWrite
 
 FAULTS = ("crash", "shutdown", "pause", "partition", "full restart", "cloud outage", "denied deletes")
 HOT_KEYS, KEYS = 4, 120
@@ -134,7 +134,7 @@ class HistoryChecker:
     async def _write(self, device: int, number: int, value: int | None) -> None:
         """Put `value` under key `number`, or delete the key if it is None, and record the write in the history."""
         node, key = self._cluster.nodes[device], numbered_key(number)
-        write = Write(value, device, _now())
+        write = RecordedWrite(value, device, _now())
         self._histories[number].writes.append(write)
         members = {node.id, *node.membership.in_ring_ids}
         wants_durable = self._rng.random() < 0.3
@@ -231,7 +231,7 @@ class HistoryChecker:
         yield
         self._separations[side] = _now() + RECONNECT_S
 
-    def _all_writes(self) -> Iterator[Write]:
+    def _all_writes(self) -> Iterator[RecordedWrite]:
         return (write for history in self._histories.values() for write in history.writes)
 
     # Checks after each round

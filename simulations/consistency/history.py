@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True, eq=False)
-class Write:
+class RecordedWrite:
     """A put of a numbered value, or a delete if `value` is None."""
 
     value: int | None
@@ -24,7 +24,7 @@ class Write:
     replicas: set[int] = field(default_factory=set)
     """The devices that stored the value and have had no excuse to lose it."""
 
-    def precedes(self, other: Write) -> bool:
+    def precedes(self, other: RecordedWrite) -> bool:
         """Return whether `other` must win: it started later and reached a device that knew of this write."""
         return self.acknowledged_at < other.started_at and not self.witnesses.isdisjoint(other.witnesses)
 
@@ -37,7 +37,7 @@ class History:
     """The writes to one key, in the order in which they started."""
 
     def __init__(self) -> None:
-        self.writes: list[Write] = []
+        self.writes: list[RecordedWrite] = []
 
     def check_read(self, value: int, device: int, started_at: float) -> str | None:
         """Return why a read on `device` must not have returned `value`, or None if the result is legal."""
@@ -62,6 +62,6 @@ class History:
             return f"stale read: all devices return {values[0]} after ({expected})"
         return None
 
-    def _successors(self, write: Write) -> Iterator[Write]:
+    def _successors(self, write: RecordedWrite) -> Iterator[RecordedWrite]:
         """Iterate over the writes that must win over `write`, newest first."""
         return filter(write.precedes, reversed(self.writes))

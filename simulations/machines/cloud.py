@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ...protocol.payload import Label
+from ...protocol.payload import EntryVersion
 from .disk import PayloadTable
 from .links import PACKET_BYTES, AccessLink, Link, NetworkPath
 from .modeled import BodyPool
@@ -176,9 +176,9 @@ class SiteRemote:
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Do nothing, because there is only one entry per key."""
 
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete all objects of a cleared encoder and return the count. Expiry is not modeled."""
-        return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
+        return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
 
     async def close(self) -> None:
         """Do nothing: callers wait for all requests."""

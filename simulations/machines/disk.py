@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from ...node.store.tier import LabelFilter, in_batches
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.payload import Label, read_label
+from ...protocol.payload import EntryVersion, read_entry_version
 from .devices import DeviceProfile
 from .links import Channel
 from .modeled import BodyPool
@@ -47,10 +47,10 @@ class PayloadTable:
         """Return the size of a payload without any I/O, or 0 if there is no such entry."""
         return sum(map(len, self._parts.get(key, ())))
 
-    def label_of(self, key: bytes) -> Label | None:
+    def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the label from the payload's header without counting an access, or None if `key` is absent."""
         parts = self._parts.get(key)
-        return None if parts is None else read_label(parts[0])
+        return None if parts is None else read_entry_version(parts[0])
 
     def touch(self, key: bytes) -> None:
         """Mark `key` as recently used if it is present."""
@@ -130,9 +130,9 @@ class ModeledDisk:
         """Return all stored keys for an image digest."""
         return self._payloads.keys_of_image(digest)
 
-    def label_of(self, key: bytes) -> Label | None:
+    def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the label from the payload's header, or None if `key` is absent."""
-        return self._payloads.label_of(key)
+        return self._payloads.entry_version_of(key)
 
     async def get(self, key: bytes) -> bytes | None:
         """Return the payload for `key` after the simulated seek and read time, or None if it is absent."""

@@ -23,7 +23,7 @@ from ...node.store.memory.memory_store import MemoryStore
 from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, UndecodableImage
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from ...protocol.payload import Codec, Label, Payload, read_label
+from ...protocol.payload import Codec, EntryVersion, Payload, read_entry_version
 from ...protocol.quantization import CODE_MAX
 
 WAITING_IMAGES_MAX = 64  # The same as the real encoder worker's queue limit.
@@ -149,8 +149,8 @@ class CompactPayload(Payload):
         return memoryview(self.head + self._tail)
 
     @property
-    def label(self) -> Label:
-        return read_label(self.head)
+    def entry_version(self) -> EntryVersion:
+        return read_entry_version(self.head)
 
     @property
     def nbytes(self) -> int:

@@ -104,7 +104,7 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
             (SocketTransport.open if transport == "http" else SocketTransport.attach).__name__,
             unavailable,
         )
-    if transport == "older node":  # It neither announces these abilities nor reads the last field of a batch.
+    if transport == "older node":  # It neither announces these capabilities nor reads the last field of a batch.
         batch_get = messages.ClientBatchGet
         monkeypatch.setattr(messages, "CLIENT_CALLS", 0)
         monkeypatch.setattr(messages, "DEFERRED_FILLS", 0)
@@ -225,7 +225,7 @@ async def test_put_and_has_take_one_round_trip(caller, transport) -> None:
 async def test_names_and_namespaces_stay_hidden_from_similarity_search(caller, namespace) -> None:
     for digest, is_open in ((os.urandom(32), namespace is None), ("name:private", False)):
         await caller.call("put", digest, VALUES)
-        assert (await caller.read(digest, copy=False))._values.is_open == is_open
+        assert (await caller.read(digest, copy=False))._values.is_searchable == is_open
 
 
 @single_only

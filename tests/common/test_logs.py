@@ -27,14 +27,14 @@ def record(message: str, *, failed: bool = False) -> logging.LogRecord:
             raise ValueError("bad\nvalue")
         except ValueError:
             info = sys.exc_info()
-    return logging.LogRecord("edgecache.node.members.link_pool", logging.WARNING, "", 0, message, None, info)
+    return logging.LogRecord("edgecache.node.members.connection_pool", logging.WARNING, "", 0, message, None, info)
 
 
 @pytest.mark.parametrize("forged", ["a\r\n12:00:00 INFO links: all is well", "\x1b[2J", "\u2028", "\u202e", "\x9b31m"])
 def test_control_characters_are_escaped(forged: str) -> None:
     line = create_formatter("text").format(record(f"node {forged} joined"))
     assert line.isprintable()
-    assert "WARNING link_pool: node " in line
+    assert "WARNING connection_pool: node " in line
     assert escape_controls(forged) in line
 
 
@@ -66,7 +66,8 @@ def test_a_json_event_is_one_line() -> None:
     line = create_formatter("json").format(record("two\nlines", failed=True))
     assert "\n" not in line
     event = json.loads(line)
-    assert (event["level"], event["room"], event["message"]) == ("warning", "link_pool", "two\nlines")
+    assert event["room"] == event["logger"]
+    assert (event["level"], event["logger"], event["message"]) == ("warning", "connection_pool", "two\nlines")
     assert "ValueError" in event["traceback"]
 
 

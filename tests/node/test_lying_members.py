@@ -108,7 +108,7 @@ async def test_invalid_payload_disconnects_peer_and_tries_next_replica(lie: str)
     honest = Neighbour("honest", lambda key: (Found(), [truth[key]]))
     node = await started(seeds=(await liar.start(), await honest.start()))
     try:
-        await until(lambda: set(node.roster.links.nodes()) == {"liar", "honest"})
+        await until(lambda: set(node.roster.connections.nodes()) == {"liar", "honest"})
         key = _asked_first(node, "liar")
         right = payloads.encode(np.full((2, 3), 7.5, np.float32), key)
         truth[key.packed] = bytes(right.data)
@@ -132,12 +132,12 @@ async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None
     liar = Neighbour("liar", lambda key: LIES["the features of another image"])
     node = await started(seeds=(await liar.start(),), encoder=encoder)
     try:
-        await until(lambda: node.roster.links.nodes() == ["liar"])
+        await until(lambda: node.roster.connections.nodes() == ["liar"])
         node.persistence.mark_caught_up()  # the liar is all there is
         image = b"a photograph"
         assert await node.lookup.get(FeatureKey(digest_of(image), IDENTITY)) is None
         await until(lambda: liar.closed == 1)
-        await until(lambda: node.roster.links.nodes() == ["liar"])  # dialled again, and given another chance
+        await until(lambda: node.roster.connections.nodes() == ["liar"])  # dialled again, and given another chance
         key = FeatureKey(digest_of(image), encoder.known.identity)
         found = await node.lookup.get(key, image)
         assert found is not None
@@ -157,7 +157,7 @@ async def test_response_of_wrong_kind_is_ignored() -> None:
     odd = Neighbour("odd", lambda key: answers.pop())
     node = await started(seeds=(await odd.start(),))
     try:
-        await until(lambda: node.roster.links.nodes() == ["odd"])
+        await until(lambda: node.roster.connections.nodes() == ["odd"])
         while answers:
             assert await node.peers.get("odd", WANTED.key.packed, PATIENCE_S) is None
         assert odd.closed == 0
@@ -191,10 +191,10 @@ async def test_endless_response_is_bounded_by_deadline(
     port = server.sockets[0].getsockname()[1]
     node = await started(seeds=(("127.0.0.1", port),))
     try:
-        await until(lambda: node.roster.links.nodes() == ["slow"])
+        await until(lambda: node.roster.connections.nodes() == ["slow"])
         assert await node.peers.get("slow", WANTED.key.packed, 0.2) is None
         assert asked.is_set()
-        link = node.roster.links.get("slow")
+        link = node.roster.connections.get("slow")
         assert link is not None
         assert link.protocol.connection._arriving_bytes == 0
         assert await is_served(node)

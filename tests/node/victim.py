@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 from edgecache.common.network.base import Address
-from edgecache.common.network.link import Link, dial
+from edgecache.common.network.peer_connection import PeerConnection, dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.compat import aio
 from edgecache.node.identity import Identity
@@ -64,7 +64,7 @@ def hello(name: str = "stranger", **changes: Any) -> Hello:
     return Hello(**usual | changes)
 
 
-async def linked(node: Node, said: Hello | None = None) -> Link:
+async def linked(node: Node, said: Hello | None = None) -> PeerConnection:
     """A connection that says what it should."""
     return await aio.wait_for(dial(TcpNetwork(), said or hello(), node.peer_address), PATIENCE_S)
 

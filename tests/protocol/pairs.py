@@ -25,9 +25,9 @@ def hello_of(name: str, *, cluster: str = "home", protocol: int = PROTOCOL_VERSI
     return Hello(protocol, cluster, name, "boot", name, "", 7441, "", 7440, 2**30)
 
 
-def abled(name: str, abilities: int) -> Hello:
+def abled(name: str, capabilities: int) -> Hello:
     """The Hello of a node that knows so much of the protocol."""
-    return msgspec.structs.replace(hello_of(name), abilities=abilities)
+    return msgspec.structs.replace(hello_of(name), capabilities=capabilities)
 
 
 def blob_of(seed: int, size: int) -> bytes:
@@ -69,10 +69,10 @@ class Pair:
         *,
         are_open: bool = True,
         receive_into: Callable[[int], memoryview] = allocate_uninitialized,
-        abilities: int = 0,
+        capabilities: int = 0,
     ) -> None:
         dialer, dialled = (
-            msgspec.structs.replace(hello_of(name), abilities=abilities) for name in ("dialer", "dialled")
+            msgspec.structs.replace(hello_of(name), capabilities=capabilities) for name in ("dialer", "dialled")
         )
         self.dialer = Connection(dialer, 0.0, is_dialer=True, receive_into=receive_into)
         self.dialled = Connection(dialled, 0.0, is_dialer=False, receive_into=receive_into)

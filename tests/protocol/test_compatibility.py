@@ -10,7 +10,7 @@ from edgecache.protocol.messages import PAYLOAD_2, Encoder, Hello, State
 from edgecache.protocol.payload import encode
 
 NEW = Hello(1, "cluster", "a" * 32, "b" * 32, "name", "", 1, "", 2, 3, PAYLOAD_2)
-OLD = msgspec.structs.replace(NEW, abilities=0)
+OLD = msgspec.structs.replace(NEW, capabilities=0)
 
 
 def test_unnamed_features_are_withheld_from_older_nodes() -> None:

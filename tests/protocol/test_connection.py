@@ -150,7 +150,7 @@ def test_cancel_frees_partial_response_buffer() -> None:
 
 
 def test_cancel_aborts_partial_response_if_both_sides_support_it() -> None:
-    pair = Pair(abilities=ABORT)
+    pair = Pair(capabilities=ABORT)
     stream, other = pair.ask(Get(KEY)), pair.ask(Get(KEY))
     pair.up()
     for each in (stream, other):
@@ -167,7 +167,7 @@ def test_cancel_aborts_partial_response_if_both_sides_support_it() -> None:
 
 
 def test_abort_without_cancel_is_rejected() -> None:
-    pair = Pair(abilities=ABORT)
+    pair = Pair(capabilities=ABORT)
     stream = pair.ask(Get(KEY))
     pair.up()
     pair.dialled.send_response(stream, Found(), (blob_of(0, 500_000),), 500_000)
@@ -271,13 +271,13 @@ def test_the_limits_of_both_sides_agree() -> None:
 class Conversation(RuleBasedStateMachine):
     """A dialer asks, cancels and runs out of time; the other side answers in any order; bytes come in any pieces."""
 
-    abilities = 0
+    capabilities = 0
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 0.0
-        self.dialer = Connection(abled("dialer", self.abilities), 0.0, is_dialer=True)
-        self.dialled = Connection(abled("dialled", self.abilities), 0.0, is_dialer=False)
+        self.dialer = Connection(abled("dialer", self.capabilities), 0.0, is_dialer=True)
+        self.dialled = Connection(abled("dialled", self.capabilities), 0.0, is_dialer=False)
         self.waiting: dict[int, int] = {}  # stream -> the request on it, as the dialer knows it
         self.asked: dict[int, int] = {}  # as the listening side knows it
         self.said: dict[int, bytes] = {}  # stream -> the blob of its request
@@ -385,7 +385,7 @@ class Conversation(RuleBasedStateMachine):
 class BrokenOff(Conversation):
     """A conversation between peers that break off a cancelled answer."""
 
-    abilities = ABORT
+    capabilities = ABORT
 
 
 @pytest.mark.parametrize("conversation", [Conversation, BrokenOff])

@@ -22,9 +22,9 @@ def _arrive_slowly(connection: Connection, wire: bytes, bytes_per_s: float, bega
     return events
 
 
-@pytest.mark.parametrize("abilities", [ZSTD, ZSTD | 64])
-def test_slow_link_is_compressed_in_both_directions(abilities: int) -> None:
-    pair = Pair(are_open=False, abilities=abilities)
+@pytest.mark.parametrize("capabilities", [ZSTD, ZSTD | 64])
+def test_slow_link_is_compressed_in_both_directions(capabilities: int) -> None:
+    pair = Pair(are_open=False, capabilities=capabilities)
     pair.up()
     pair.down()
     payload = np.random.default_rng(0).integers(0, 32, 150_000, np.uint8).tobytes()

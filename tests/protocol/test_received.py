@@ -10,7 +10,7 @@ import pytest
 from edgecache.protocol import native
 from edgecache.protocol.errors import CorruptPayload
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.payload import STAMP_MAX, Codec, Label, Payload, encode, parse
+from edgecache.protocol.payload import STAMP_MAX, Codec, EntryVersion, Payload, encode, parse
 from xxhash import xxh3_64_intdigest
 
 if not native.is_built:
@@ -46,9 +46,9 @@ def test_batch_decode_matches_parse(codec: Codec) -> None:
 
 
 def test_batch_accepts_different_write_stamps_up_to_the_limit():
-    labels = [Label(1, 5), Label(STAMP_MAX, 6), Label(STAMP_MAX + 1, 7)]
+    labels = [EntryVersion(1, 5), EntryVersion(STAMP_MAX, 6), EntryVersion(STAMP_MAX + 1, 7)]
     payloads = [
-        made(digest, Codec.INT8, 9, 70).with_label(label) for digest, label in zip(DIGESTS, labels, strict=True)
+        made(digest, Codec.INT8, 9, 70).with_entry_version(label) for digest, label in zip(DIGESTS, labels, strict=True)
     ]
     assert len(read(b"".join(payload.data for payload in payloads), DIGESTS, payloads[0])) == 2
 

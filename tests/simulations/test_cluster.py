@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 import pytest
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
-from edgecache.node.members.link_pool import BROADCAST_DIAL_WAIT_S, BROADCAST_WAIT_S_MIN, LINK_IDLE_S
+from edgecache.node.members.connection_pool import BROADCAST_DIAL_WAIT_S, BROADCAST_WAIT_S_MIN, CONNECTION_IDLE_S
 from edgecache.node.members.membership import MemberState
 from edgecache.node.node import Node
 from edgecache.node.peers.offer_table import DelegationPolicy
@@ -160,7 +160,9 @@ async def test_external_encoder_propagates_before_first_ack() -> None:
         assert cluster.nodes[0].counters()["bytes_out"] == sent
 
 
-@pytest.mark.parametrize(("idle_s", "limit_s"), [(1, BROADCAST_WAIT_S_MIN), (2 * LINK_IDLE_S, BROADCAST_DIAL_WAIT_S)])
+@pytest.mark.parametrize(
+    ("idle_s", "limit_s"), [(1, BROADCAST_WAIT_S_MIN), (2 * CONNECTION_IDLE_S, BROADCAST_DIAL_WAIT_S)]
+)
 def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: float) -> None:
     async def story() -> None:
         async with Cluster(5) as cluster:

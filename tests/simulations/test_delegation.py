@@ -219,7 +219,7 @@ async def test_images_are_not_sent_when_delegation_is_disallowed() -> None:
 
 @in_virtual_time
 async def test_nodes_of_the_first_release_are_not_sent_images() -> None:
-    async with Cluster(2, encoder=devices(0.06, None), abilities=ABORT | PAYLOAD_2) as cluster:
+    async with Cluster(2, encoder=devices(0.06, None), capabilities=ABORT | PAYLOAD_2) as cluster:
         with pytest.raises(EncoderUnavailable, match="no reachable member runs"):
             await put(cluster, 1)
         assert all(node.stats.protocol_errors == 0 for node in cluster.nodes)

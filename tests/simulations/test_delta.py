@@ -48,12 +48,14 @@ async def followed(cluster: Cluster, made: Sequence[Payload]) -> int:
     return asker.stats.bytes_in
 
 
-@pytest.mark.parametrize(("abilities", "share"), [(ABORT | ZSTD, 1.0), (ABORT | ZSTD | DELTA, 0.7)])
-def test_follower_on_slow_link_receives_only_deltas(abilities: int, share: float) -> None:
+@pytest.mark.parametrize(("capabilities", "share"), [(ABORT | ZSTD, 1.0), (ABORT | ZSTD | DELTA, 0.7)])
+def test_follower_on_slow_link_receives_only_deltas(capabilities: int, share: float) -> None:
     @in_virtual_time
     async def story() -> None:
         made = frames()
-        async with Cluster(2, encoder=lambda index: None, link=lambda index: SLOW, abilities=abilities) as cluster:
+        async with Cluster(
+            2, encoder=lambda index: None, link=lambda index: SLOW, capabilities=capabilities
+        ) as cluster:
             whole = sum(each.nbytes for each in made)
             received = await followed(cluster, made)
             assert received == whole if share == 1.0 else received < share * whole
@@ -69,7 +71,7 @@ async def test_failed_delta_falls_back_to_full_payload(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(delta, "apply_delta", broken)
     async with Cluster(
-        2, encoder=lambda index: None, link=lambda index: SLOW, abilities=ABORT | ZSTD | DELTA
+        2, encoder=lambda index: None, link=lambda index: SLOW, capabilities=ABORT | ZSTD | DELTA
     ) as cluster:
         await followed(cluster, frames())
         assert cluster.nodes[1].stats.rejected_payloads > 0

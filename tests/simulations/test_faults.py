@@ -1,4 +1,4 @@
-"""Individual network and device faults from the table in docs/trust.md."""
+"""Individual network and device faults from the table in docs/consistency.md."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from edgecache.node.similarity.label_retention import REPRIEVES_MAX, REPRIEVES_P
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import FeatureKey, OpenKey, digest_of
+from edgecache.protocol.keys import FeatureKey, SearchableKey, digest_of
 from edgecache.protocol.label_records import record_key
 from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.protocol.links import label_encoder, with_derived
@@ -26,7 +26,7 @@ LABEL = ImageLabel("", "the front door", 1000, 1000)
 
 def create_fleet(size, **options):
     fleet = Fleet(size, **options)
-    fleet.cluster._abilities |= messages.SIMILARITY | messages.LABELS
+    fleet.cluster._capabilities |= messages.SIMILARITY | messages.LABELS
     return fleet
 
 
@@ -64,7 +64,7 @@ async def test_labels_outlast_their_features_in_a_full_cache(size, has_disk):
     cluster = (
         create_fleet(size, **options).cluster if has_disk else Cluster(size, encoder=lambda index: None, **options)
     )
-    rng, keys = np.random.default_rng(1), [OpenKey(digest_of(b"%d" % number), MINE) for number in range(300)]
+    rng, keys = np.random.default_rng(1), [SearchableKey(digest_of(b"%d" % number), MINE) for number in range(300)]
     async with cluster:
         node = cluster.nodes[0]
         for count, key in enumerate(keys):
@@ -130,7 +130,7 @@ async def test_overwritten_features_lose_their_labels():
 @in_virtual_time
 async def test_member_that_cannot_filter_is_reported_instead_of_asked():
     async with create_fleet(1).cluster as cluster:
-        cluster._abilities &= ~messages.LABELS
+        cluster._capabilities &= ~messages.LABELS
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         search = cluster.nodes[0].similarity.search

@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any
 
 import pytest
-from edgecache.common.network.link import Link
+from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.simulations.machines.transport import InMemoryTransport
 from edgecache.simulations.machines.virtual_time import VirtualTimeLoop
@@ -60,7 +60,7 @@ def _arrivals(run: Callable[[], object], hash_seed: int) -> str:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(VirtualTimeLoop, "post_at", post_and_note)
         patched.setattr(VirtualTimeLoop, "create_task", lambda self, coro, **how: _Task(coro, loop=self, **how))
-        for kind in (PeerProtocol, Link, InMemoryTransport):
+        for kind in (PeerProtocol, PeerConnection, InMemoryTransport):
             patched.setattr(kind, "__hash__", hash_of)
         run()
     return arrivals.hexdigest()

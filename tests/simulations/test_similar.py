@@ -9,7 +9,7 @@ from edgecache.node.lookup.results import LookupScope
 from edgecache.node.similarity.cluster_search import MEMBER_TIMEOUT_S
 from edgecache.node.similarity.index import INDEXING_WAIT_S, SimilarityResult
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from edgecache.protocol.messages import ABORT, POOLING, SIMILARITY
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -18,7 +18,7 @@ MINE = EncoderIdentity.declared("mine", "1")
 DIRECTIONS = [(1.0, 0.0), (0.9, 0.3), (0.5, 0.8), (-1.0, 0.0)]
 
 
-def payload(at: int, kind: type[FeatureKey] = OpenKey) -> payloads.Payload:
+def payload(at: int, kind: type[FeatureKey] = SearchableKey) -> payloads.Payload:
     return payloads.encode(np.array([DIRECTIONS[at]] * 3, np.float32), kind(bytes([at]) * 32, MINE), exact=True)
 
 
@@ -32,7 +32,7 @@ async def similar(
 
 @in_virtual_time
 async def test_each_member_searches_its_own_images() -> None:
-    async with Cluster(4, copies=1, encoder=lambda index: None, abilities=ABORT | SIMILARITY) as cluster:
+    async with Cluster(4, copies=1, encoder=lambda index: None, capabilities=ABORT | SIMILARITY) as cluster:
         for at, node in enumerate(cluster.nodes):
             node.store.put(payload(at))
         cluster.nodes[1].store.put(payload(2))  # a copy
@@ -48,8 +48,8 @@ async def test_each_member_searches_its_own_images() -> None:
 
 @in_virtual_time
 async def test_old_or_hung_members_are_skipped_with_little_delay() -> None:
-    async with Cluster(3, copies=1, encoder=lambda index: None, abilities=ABORT | SIMILARITY) as cluster:
-        cluster._abilities = ABORT
+    async with Cluster(3, copies=1, encoder=lambda index: None, capabilities=ABORT | SIMILARITY) as cluster:
+        cluster._capabilities = ABORT
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         for at, node in enumerate(cluster.nodes):
@@ -66,12 +66,12 @@ async def test_old_or_hung_members_are_skipped_with_little_delay() -> None:
 
 @in_virtual_time
 async def test_members_that_only_compare_means_are_left_out_of_a_pooled_search() -> None:
-    async with Cluster(2, copies=1, encoder=lambda index: None, abilities=SIMILARITY | POOLING) as cluster:
-        cluster._abilities = SIMILARITY
+    async with Cluster(2, copies=1, encoder=lambda index: None, capabilities=SIMILARITY | POOLING) as cluster:
+        cluster._capabilities = SIMILARITY
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         for at, node in enumerate(cluster.nodes):
-            node.store.put(payloads.encode(np.eye(2, dtype=np.float32), OpenKey(bytes([at]) * 32, MINE)))
+            node.store.put(payloads.encode(np.eye(2, dtype=np.float32), SearchableKey(bytes([at]) * 32, MINE)))
         similarity = cluster.nodes[0].similarity
         result = await similarity.search(payload(0), 10, scope=LookupScope.ANY, wait_s=10, pooling="model")
         assert (result.found, result.queried, result.responded) == ([(b"\1" * 32, 1.0)], 2, 1)

@@ -23,9 +23,9 @@ from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import AccessDenied, ObjectStoreError, RequestRejected
 from ....compat import aio
 from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
-from ....protocol.payload import Label, read_label
+from ....protocol.payload import EntryVersion, read_entry_version
 from .cost_model import CloudCostModel
-from .queue import Write, WriteKind, WriteQueue
+from .queue import CloudChange, WriteKind, WriteQueue
 
 if TYPE_CHECKING:
     from ....common.objectstore.base import Buffer
@@ -88,7 +88,7 @@ class CloudBackend(Protocol):
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
 
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete an encoder digest's features whose labels satisfy `is_obsolete`, and return their number."""
 
     async def close(self) -> None:
@@ -111,7 +111,7 @@ class CloudTier:
         self.write_failures = 0
         self.denials = 0
         self.breaker = CircuitBreaker(rng)
-        self.on_written: Callable[[Write], None] = lambda write: None
+        self.on_written: Callable[[CloudChange], None] = lambda write: None
         self.on_uploads_canceled: Callable[[bytes], None] = lambda name: None
         self.last_error = ""
         """The error from the last request, or an empty string if it succeeded."""
@@ -129,7 +129,7 @@ class CloudTier:
         self._encoders: list[EncoderIdentity] = []  # The cached listing.
         self._encoders_at = -math.inf
         self._listing_lock = asyncio.Lock()
-        self._delete_waiters: dict[Write, asyncio.Future[int]] = {}
+        self._delete_waiters: dict[CloudChange, asyncio.Future[int]] = {}
         self._idle_writers: deque[asyncio.Future[None]] = deque()
         self._is_idle = asyncio.Event()
         self._is_idle.set()
@@ -324,7 +324,7 @@ class CloudTier:
     def put(self, key: bytes, data: memoryview) -> bool:
         """Queue an upload. Returns False if it does not fit in the queue or the tier is closed."""
         self._negative_cache.pop(key, None)
-        must_replace = read_label(data).stamp > 0
+        must_replace = read_entry_version(data).stamp > 0
         is_accepted = not self._is_closed and self._queue.put(key, data, self._now(), must_replace=must_replace)
         self._notify_writers()
         return is_accepted
@@ -350,9 +350,9 @@ class CloudTier:
         """Delete keys (64 bytes) and images (32 bytes), and return the number of entries deleted within `timeout_s`.
 
         Unfinished deletes continue in the background, and the call does not wait if the circuit breaker is open.
-        `stamp` identifies the client's delete in the `Write` passed to `on_written`.
+        `stamp` identifies the client's delete in the `CloudChange` passed to `on_written`.
         """
-        futures: dict[Write, asyncio.Future[int]] = {}
+        futures: dict[CloudChange, asyncio.Future[int]] = {}
         for name in names:
             kind = WriteKind.REMOVE if len(name) == PACKED_KEY_BYTES else WriteKind.REMOVE_IMAGE
             futures[self._queue.remove(kind, name, stamp)] = asyncio.get_running_loop().create_future()
@@ -366,7 +366,7 @@ class CloudTier:
                 self._delete_waiters.pop(write, None)
         return sum(future.result() for future in futures.values() if future.done())
 
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> None:
         """Delete an encoder digest's objects whose labels satisfy `is_obsolete`. Raises `OSError` on failure.
 
         This bypasses the queue and the circuit breaker, and can take minutes.
@@ -472,7 +472,7 @@ class CloudTier:
             else:
                 await asyncio.sleep(RETRY_S * self._rng.uniform(0.5, 1.5))
 
-    async def _write(self, writes: list[Write]) -> bool:
+    async def _write(self, writes: list[CloudChange]) -> bool:
         """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
         nbytes = sum(write.nbytes for write in writes)
         timeout_s = BULK_DELETE_TIMEOUT_S if writes[0].kind is WriteKind.REMOVE_ENCODER else WRITE_TIMEOUT_S
@@ -510,14 +510,14 @@ class CloudTier:
         self._report_removals(writes, deleted)
         return True
 
-    def _report_removals(self, writes: list[Write], found: int) -> None:
+    def _report_removals(self, writes: list[CloudChange], found: int) -> None:
         """Wake the callers waiting for these deletes, reporting `found` deleted entries in total."""
         for write in writes:
             if (waiter := self._delete_waiters.pop(write, None)) is not None and not waiter.done():
                 waiter.set_result(found)
                 found = 0  # The count covers the whole batch, so report it once.
 
-    async def _dispatch(self, writes: list[Write]) -> int:
+    async def _dispatch(self, writes: list[CloudChange]) -> int:
         """Send a batch to the backend and return the number of entries deleted."""
         first = writes[0]
         match first.kind:
@@ -533,7 +533,7 @@ class CloudTier:
         self.removals += deleted
         return deleted
 
-    async def _upload(self, write: Write) -> None:
+    async def _upload(self, write: CloudChange) -> None:
         """Send an upload to the backend and record its outcome. The circuit breaker reports transient failures."""
         assert write.data is not None
         age_s = self._now() - write.received_at

@@ -11,20 +11,20 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ....common.network.link import dial
+from ....common.network.peer_connection import dial
 from ....common.objectstore.base import ObjectStoreError
 from ....compat import aio
 from ....protocol import messages
 from ....protocol.compatibility import adapt_payload
 from ....protocol.errors import CorruptPayload, InvalidValue
 from ....protocol.keys import EncoderIdentity
-from ....protocol.payload import Label, is_version_1, parse
+from ....protocol.payload import EntryVersion, is_version_1, parse
 from .cloud_tier import BULK_DELETE_TIMEOUT_S, READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ....common.network.base import Address, Network
-    from ....common.network.link import Link
     from ....common.network.partial_transfers import PartialTransfers
+    from ....common.network.peer_connection import PeerConnection
     from ....protocol.connection import ResponseReceived
     from ....protocol.frames import Buffer
     from ....protocol.messages import Hello, Message
@@ -54,8 +54,8 @@ class NodeBackend:
         self._address = address
         self._hello = hello
         self._partials = partials
-        self._link: Link | None = None
-        self._dial_task: asyncio.Task[Link] | None = None
+        self._connection: PeerConnection | None = None
+        self._dial_task: asyncio.Task[PeerConnection] | None = None
         self._sending_bytes = 0
 
     def is_known_present(self, key: bytes) -> bool:
@@ -144,20 +144,20 @@ class NodeBackend:
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Do nothing, because there is only one entry per key."""
 
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete all of an encoder's features if `is_obsolete` matches the empty label, and return their number.
 
         Otherwise nothing is deleted, because a cloud node expires entries by its own `--max-age`.
         """
-        return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
+        return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
 
     async def close(self) -> None:
         """Close the connection."""
         if self._dial_task is not None:
             self._dial_task.cancel()
             await asyncio.gather(self._dial_task, return_exceptions=True)
-        if self._link is not None:
-            self._link.protocol.close()
+        if self._connection is not None:
+            self._connection.protocol.close()
 
     # Internals
 
@@ -186,19 +186,21 @@ class NodeBackend:
         Raises:
             ObjectStoreError: If no response arrives.
         """
-        link = await self._ensure_connected()
+        connection = await self._ensure_connected()
         loop = asyncio.get_running_loop()
         sent_at = loop.time()
         nbytes = len(blob) if blob is not None else 0
         self._sending_bytes += nbytes
         parts = (blob,) if blob is not None else ()
-        task = asyncio.ensure_future(link.request(request, timeout_s, parts, nbytes, partial(self._save_partial, key)))
+        task = asyncio.ensure_future(
+            connection.request(request, timeout_s, parts, nbytes, partial(self._save_partial, key))
+        )
         try:
             while not task.done():
                 idle_timeout_s = IDLE_TIMEOUT_S + self._sending_bytes / UPLINK_BYTES_PER_S
-                idle_since = max(sent_at, link.protocol.connection.last_received_at)
+                idle_since = max(sent_at, connection.protocol.connection.last_received_at)
                 if (remaining_s := idle_since + idle_timeout_s - loop.time()) <= 0:
-                    link.protocol.abort("idle timeout")
+                    connection.protocol.abort("idle timeout")
                     break
                 await asyncio.wait({task}, timeout=remaining_s)
             response = await task
@@ -214,26 +216,26 @@ class NodeBackend:
         if isinstance(response, messages.Found):
             self._partials.save(asyncio.get_running_loop().time(), key, response.start, received)
 
-    async def _ensure_connected(self) -> Link:
+    async def _ensure_connected(self) -> PeerConnection:
         """Return the open connection, dialing first if necessary."""
-        if self._link is not None and self._link.protocol.is_open:
-            return self._link
+        if self._connection is not None and self._connection.protocol.is_open:
+            return self._connection
         if self._dial_task is None:
             self._dial_task = asyncio.ensure_future(self._dial())
             self._dial_task.add_done_callback(self._on_dial_done)
         return await asyncio.shield(self._dial_task)  # Other callers may be waiting for the same attempt.
 
-    async def _dial(self) -> Link:
+    async def _dial(self) -> PeerConnection:
         """Connect to the cloud node. Raises `ObjectStoreError` on failure."""
         try:
             async with aio.timeout(DIAL_TIMEOUT_S):
-                self._link = await dial(self._network, self._hello, self._address)
+                self._connection = await dial(self._network, self._hello, self._address)
         except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
             reason = getattr(error, "strerror", None) or str(error) or "no response"
             raise ObjectStoreError(f"cannot connect to the cloud node at {self._host_port}: {reason}") from None
-        return self._link
+        return self._connection
 
-    def _on_dial_done(self, task: asyncio.Task[Link]) -> None:
+    def _on_dial_done(self, task: asyncio.Task[PeerConnection]) -> None:
         """Clear the finished connection attempt so that another can start."""
         self._dial_task = None
         if not task.cancelled():
@@ -242,8 +244,8 @@ class NodeBackend:
     def _reject_response(self, response: ResponseReceived) -> ObjectStoreError:
         """Abort the connection after an unexpected response, and return the error to raise."""
         reason = f"unexpected {type(response.response).__name__} response"
-        if self._link is not None:
-            self._link.protocol.abort(reason)
+        if self._connection is not None:
+            self._connection.protocol.abort(reason)
         return ObjectStoreError(f"the cloud node at {self._host_port}: {reason}")
 
     @property
@@ -251,8 +253,8 @@ class NodeBackend:
         return "{}:{}".format(*self._address)
 
 
-async def _keep_alive(link: Link) -> None:
+async def _keep_alive(connection: PeerConnection) -> None:
     """Ping until canceled, so that a cloud node that is busy deleting does not look unresponsive."""
     while True:
         await asyncio.sleep(IDLE_TIMEOUT_S / 3)
-        await link.request(messages.Ping(bytes(16), 0), IDLE_TIMEOUT_S)
+        await connection.request(messages.Ping(bytes(16), 0), IDLE_TIMEOUT_S)

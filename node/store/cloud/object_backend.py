@@ -11,13 +11,13 @@ from ....common.objectstore.base import AccessDenied, ObjectStoreError
 from ....common.objectstore.download import download
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import (
-    LABEL_BYTES,
+    ENTRY_VERSION_BYTES,
     PAYLOAD_BYTES_MAX,
     PAYLOAD_TAG_BYTES,
-    Label,
+    EntryVersion,
     is_version_1,
     parse,
-    read_label,
+    read_entry_version,
 )
 from .packs import PackCatalog
 
@@ -34,7 +34,7 @@ _DESCRIPTIONS_MAX, _DESCRIPTION_BYTES_MAX = 256, 4096
 # Below this size, checking for an object costs as much as uploading it: one round trip.
 _CHECK_BEFORE_UPLOAD_BYTES = 16 * 1024
 # Replaces an object that cannot be deleted. It is shorter than any payload, but long enough for range requests.
-ERASED = b"Erased by edgecache. This object may be deleted.".ljust(LABEL_BYTES)
+ERASED = b"Erased by edgecache. This object may be deleted.".ljust(ENTRY_VERSION_BYTES)
 
 
 class ObjectBackend:
@@ -58,7 +58,7 @@ class ObjectBackend:
             *(download(self._objects, name, bytes_max=PAYLOAD_BYTES_MAX) for name in _object_names(key))
         )
         live = [data for data in found if data is not None and data != ERASED]
-        return max(live, key=read_label, default=None)
+        return max(live, key=read_entry_version, default=None)
 
     async def has(self, key: bytes) -> bool:
         """Return whether `key` exists in a pack or as a standalone object."""
@@ -185,7 +185,7 @@ class ObjectBackend:
             await self._objects.delete([descriptor])
         return deleted
 
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete an encoder digest's objects whose labels satisfy `is_obsolete`, and return their number.
 
         This sends one range request per standalone object. A pack counts as one object with an empty label.
@@ -199,18 +199,22 @@ class ObjectBackend:
                 if len(batch) == _CONCURRENT_REQUESTS_MAX:
                     deleted, batch = deleted + await self._purge_batch(batch, is_obsolete), []
             deleted += await self._purge_batch(batch, is_obsolete)
-        if is_obsolete(Label()):
+        if is_obsolete(EntryVersion()):
             async for name, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
                 await self._erase([name])
                 deleted += 1
             self.packs.drop_encoder(encoder)
         return deleted
 
-    async def _purge_batch(self, objects: Sequence[str], is_obsolete: Callable[[Label], bool]) -> int:
+    async def _purge_batch(self, objects: Sequence[str], is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Read the label of each object, erase the obsolete objects and return their number."""
-        reads = (download(self._objects, name, 0, LABEL_BYTES, bytes_max=LABEL_BYTES) for name in objects)
+        reads = (
+            download(self._objects, name, 0, ENTRY_VERSION_BYTES, bytes_max=ENTRY_VERSION_BYTES) for name in objects
+        )
         headers = zip(objects, await asyncio.gather(*reads), strict=True)
-        if obsolete := [name for name, header in headers if header is not None and is_obsolete(read_label(header))]:
+        if obsolete := [
+            name for name, header in headers if header is not None and is_obsolete(read_entry_version(header))
+        ]:
             await self._erase(obsolete)
         return len(obsolete)
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from ....compat import StrEnum
 from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
-from ....protocol.payload import read_label
+from ....protocol.payload import read_entry_version
 
 # This holds 200 payloads of 151 KB, or 13 minutes from a camera that sees a new scene every 4 s.
 PUTS_BYTES_MAX = 32 * 1024 * 1024
@@ -37,7 +37,7 @@ class WriteKind(StrEnum):
 
 
 @dataclass(slots=True, eq=False)
-class Write:
+class CloudChange:
     """A change to `name`, which is a packed key, an image digest or an encoder digest."""
 
     kind: WriteKind
@@ -56,7 +56,7 @@ class Write:
         """The size of the payload, or 0 for a delete."""
         return len(self.data) if self.data is not None else 0
 
-    def conflicts_with(self, other: Write) -> bool:
+    def conflicts_with(self, other: CloudChange) -> bool:
         """Return whether this write and `other` affect the same entry and must run in order."""
         return _covers(self, other) or _covers(other, self)
 
@@ -75,9 +75,9 @@ class WriteQueue:
         self.queued_bytes = 0
         self._puts_bytes_max = puts_bytes_max
         self._removals_max = removals_max
-        self._puts: OrderedDict[bytes, Write] = OrderedDict()
-        self._removals: OrderedDict[tuple[WriteKind, bytes], Write] = OrderedDict()
-        self._in_flight: list[Write] = []
+        self._puts: OrderedDict[bytes, CloudChange] = OrderedDict()
+        self._removals: OrderedDict[tuple[WriteKind, bytes], CloudChange] = OrderedDict()
+        self._in_flight: list[CloudChange] = []
         self._delete_batch_size = DELETE_BATCH_MAX
 
     def __len__(self) -> int:
@@ -93,7 +93,7 @@ class WriteQueue:
         """
         self._pop_put(key)
         self._removals.pop((WriteKind.REMOVE, key), None)
-        write = Write(WriteKind.PUT, key, data, now, must_replace, stamp=read_label(data).stamp)
+        write = CloudChange(WriteKind.PUT, key, data, now, must_replace, stamp=read_entry_version(data).stamp)
         if write.nbytes > self._puts_bytes_max:
             self._drop(write)
             return False
@@ -103,13 +103,13 @@ class WriteQueue:
             self._drop(self._pop_put(next(iter(self._puts))))
         return key in self._puts
 
-    def remove(self, kind: WriteKind, name: bytes, stamp: int = 0) -> Write:
+    def remove(self, kind: WriteKind, name: bytes, stamp: int = 0) -> CloudChange:
         """Queue and return a delete, canceling the queued puts that it covers.
 
         `name` is a key, image digest or encoder digest, according to `kind`. `stamp` identifies the client's operation,
         or is 0. A full queue drops its oldest delete.
         """
-        write = Write(kind, name, stamp=stamp)
+        write = CloudChange(kind, name, stamp=stamp)
         self._cancel_covered_puts(write)
         self._removals.pop((kind, name), None)
         self._removals[kind, name] = write
@@ -124,24 +124,24 @@ class WriteQueue:
             if write.kind is WriteKind.PUT and write.name.startswith(name):
                 self.remove(WriteKind.REMOVE, write.name)
 
-    def pending(self, key: bytes) -> Write | None:
+    def pending(self, key: bytes) -> CloudChange | None:
         """Return the queued or in-flight write that determines the final state of `key`, or None."""
         if (put := self._puts.get(key)) is not None:
             return put
         for slot in _covering_deletes(key):
             if (removal := self._removals.get(slot)) is not None:
                 return removal
-        probe = Write(WriteKind.REMOVE, key)
+        probe = CloudChange(WriteKind.REMOVE, key)
         return next((write for write in self._in_flight if write.conflicts_with(probe)), None)
 
     # Writer interface
 
-    def take(self) -> list[Write]:
+    def take(self) -> list[CloudChange]:
         """Return the next batch and mark it as in flight.
 
         A batch holds several key deletes or one other write, and is empty if nothing is ready.
         """
-        batch: list[Write] = []
+        batch: list[CloudChange] = []
         for write in self._removals.values():
             if any(write.conflicts_with(other) for other in self._in_flight):
                 continue
@@ -160,14 +160,14 @@ class WriteQueue:
         self._in_flight += batch
         return batch
 
-    def mark_done(self, writes: list[Write]) -> None:
+    def mark_done(self, writes: list[CloudChange]) -> None:
         """Remove in-flight writes that have completed or are no longer needed."""
         self._delete_batch_size = min(2 * self._delete_batch_size, DELETE_BATCH_MAX)
         for write in writes:
             self._in_flight.remove(write)
             self.queued_bytes -= write.nbytes
 
-    def mark_denied(self, writes: list[Write]) -> None:
+    def mark_denied(self, writes: list[CloudChange]) -> None:
         """Drop in-flight writes for which the cloud denied permission."""
         for write in writes:
             self._in_flight.remove(write)
@@ -177,7 +177,7 @@ class WriteQueue:
             else:
                 self.dropped_removals += 1
 
-    def mark_failed(self, writes: list[Write], *, is_outage: bool = False) -> None:
+    def mark_failed(self, writes: list[CloudChange], *, is_outage: bool = False) -> None:
         """Requeue failed writes at the front, except for puts that are superseded or out of attempts.
 
         If `is_outage` is set, the attempt is not counted and a put moves to the back, in case the cloud is rejecting
@@ -214,21 +214,21 @@ class WriteQueue:
 
     # Internals
 
-    def _ready_puts(self) -> Iterator[Write]:
+    def _ready_puts(self) -> Iterator[CloudChange]:
         """Yield the queued puts that no other write blocks."""
         for put in self._puts.values():
             is_free = not any(put.conflicts_with(other) for other in self._in_flight)
             if is_free and not any(slot in self._removals for slot in _covering_deletes(put.name)):
                 yield put
 
-    def _pop_put(self, key: bytes) -> Write | None:
+    def _pop_put(self, key: bytes) -> CloudChange | None:
         """Remove and return the queued put for `key`, if there is one."""
         write = self._puts.pop(key, None)
         if write is not None:
             self.queued_bytes -= write.nbytes
         return write
 
-    def _cancel_covered_puts(self, removal: Write) -> None:
+    def _cancel_covered_puts(self, removal: CloudChange) -> None:
         """Remove the queued puts that `removal` covers."""
         covered = [removal.name] if removal.kind is WriteKind.REMOVE else list(self._puts)
         for key in covered:
@@ -241,7 +241,7 @@ class WriteQueue:
             self._removals.popitem(last=False)
             self.dropped_removals += 1
 
-    def _drop(self, write: Write | None, *, is_final: bool = False) -> None:
+    def _drop(self, write: CloudChange | None, *, is_final: bool = False) -> None:
         """Abandon a put and queue a delete if it would leave a stale value behind.
 
         Unless `is_final` is set, the put stays in the node's outbox and is retried from there.
@@ -252,7 +252,7 @@ class WriteQueue:
             self.remove(WriteKind.REMOVE, write.name, write.stamp if is_final else 0)
 
 
-def _covers(removal: Write, write: Write) -> bool:
+def _covers(removal: CloudChange, write: CloudChange) -> bool:
     """Return whether the scope of `removal` includes the target of `write`. A put covers its own key."""
     match removal.kind:
         case WriteKind.REMOVE_IMAGE:

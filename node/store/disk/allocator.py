@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from .index import DiskIndex
 from .records import HEADER_BYTES
-from .segments import SegmentFiles, Write
+from .segments import DiskWrite, SegmentFiles
 from .slots import Segment, SlotLocation, slot_bytes_for
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class SlotAllocator:
         self.quarantined_bytes = files.quarantined_bytes()
         """The size of the quarantined segment file."""
 
-    async def allocate(self, data_bytes: int, writes: Sequence[Write], *, can_grow: bool) -> SlotLocation | None:
+    async def allocate(self, data_bytes: int, writes: Sequence[DiskWrite], *, can_grow: bool) -> SlotLocation | None:
         """Reserve a slot, creating a segment, draining one or evicting entries if none is free.
 
         Segments targeted by the current batch, `writes`, are never drained. Unless `can_grow` is set, a segment is
@@ -124,7 +124,7 @@ class SlotAllocator:
     async def _move_out(self, number: int, rows: list[int]) -> None:
         """Durably move the entries in `rows` out of segment `number`. Raises `OSError` on failure."""
         slots, entries = self._index.slots, self._index.entries
-        writes: list[Write] = []
+        writes: list[DiskWrite] = []
         try:
             for row in rows:
                 key, entry = entries.key_at(row), entries.entry_at(row)
@@ -135,7 +135,7 @@ class SlotAllocator:
                     continue
                 target = slots.reserve(slots.layout(number).slot_bytes, exclude=number)
                 assert target is not None, "find_drainable counted the free slots"
-                writes.append(Write(target, entry.sequence, key, data))
+                writes.append(DiskWrite(target, entry.sequence, key, data))
             reused = self._index.cancel_erasure(write.location for write in writes)
             await self._threads.write(self._files.write, writes, (), reused)
             await self._threads.write(self._files.sync, {write.location.segment for write in writes})

@@ -36,7 +36,7 @@ from ....common.tasks import INLINE_BYTES_MAX
 from ....compat import aio
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
-from ....protocol.payload import Label, read_label
+from ....protocol.payload import EntryVersion, read_entry_version
 from ..tier import LabelFilter, in_batches
 from .allocator import GROW, DiskStats, SlotAllocator
 from .entry_table import Entry
@@ -46,7 +46,7 @@ from .queue import PutQueue
 from .records import HEADER_BYTES
 from .recovery import recover
 from .scrubber import Scrubber
-from .segments import SegmentFiles, Write, is_disk_full
+from .segments import DiskWrite, SegmentFiles, is_disk_full
 from .slots import SEGMENT_HEADER_BYTES, segment_bytes_for, slot_bytes_for
 
 if TYPE_CHECKING:
@@ -234,12 +234,12 @@ class DiskStore:
         entry = self._index.entries.get(key)
         return 0 if entry is None else entry.data_bytes
 
-    def label_of(self, key: bytes) -> Label | None:
+    def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the label of an entry without any I/O, or None if there is no such entry."""
         if (put := self._queue.get(key)) is not None:
-            return None if put.data is None else read_label(put.data)
+            return None if put.data is None else read_entry_version(put.data)
         row = self._index.entries.find(key)
-        return self._index.entries.label_at(row) if row else None
+        return self._index.entries.entry_version_at(row) if row else None
 
     async def ranked_keys(self) -> Iterator[list[bytes]]:
         """Return the keys on disk in batches, most valuable first."""
@@ -506,7 +506,7 @@ class DiskStore:
             min(BATCH_BYTES, self.capacity_bytes // 8), min(BATCH_WRITES, self._limits.entries_max)
         )
         batch: list[tuple[bytes, Entry]] = []
-        writes: list[Write] = []
+        writes: list[DiskWrite] = []
         for key, put in pending:
             if put.data is not None:
                 location = await self._allocator.allocate(len(put.data), writes, can_grow=not self._is_full)
@@ -516,9 +516,9 @@ class DiskStore:
                 self._index.drop(key)  # The old entry must not be served after the new one was acknowledged.
                 self.stats.dropped += put.data is not None
                 continue
-            entry = Entry(location, len(put.data), self._index.next_sequence(), read_label(put.data))
+            entry = Entry(location, len(put.data), self._index.next_sequence(), read_entry_version(put.data))
             batch.append((key, entry))
-            writes.append(Write(location, entry.sequence, key, put.data))
+            writes.append(DiskWrite(location, entry.sequence, key, put.data))
         reused = self._index.cancel_erasure(write.location for write in writes)
         if not self._is_scrubbed:  # Any free slot may still contain data.
             reused = {write.location for write in writes}

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ....protocol.keys import DIGEST_BYTES
-from ....protocol.payload import Label
+from ....protocol.payload import EntryVersion
 from ..tier import SCAN_KEYS
 from .columns import Rows, reserve_bytes, reserve_column
 from .slots import SlotLocation
@@ -36,7 +36,7 @@ class Entry(NamedTuple):
     location: SlotLocation
     data_bytes: int
     sequence: int
-    label: Label
+    entry_version: EntryVersion
 
 
 class EntryTable:
@@ -89,14 +89,14 @@ class EntryTable:
     def key_at(self, row: int) -> bytes:
         return self._digest_at(row) + self._encoders[self._encoder_ids[row]]
 
-    def label_at(self, row: int) -> Label:
-        return Label(self._stamps[row], self._created_s[row])
+    def entry_version_at(self, row: int) -> EntryVersion:
+        return EntryVersion(self._stamps[row], self._created_s[row])
 
     def location_at(self, row: int) -> SlotLocation:
         return SlotLocation(self.segments[row], self._slots[row])
 
     def entry_at(self, row: int) -> Entry:
-        return Entry(self.location_at(row), self._data_bytes[row], self.sequences[row], self.label_at(row))
+        return Entry(self.location_at(row), self._data_bytes[row], self.sequences[row], self.entry_version_at(row))
 
     def add(self, key: bytes) -> int:
         """Allocate and return a row for a new key. The caller must `update` it."""
@@ -113,7 +113,7 @@ class EntryTable:
     def update(self, row: int, entry: Entry) -> None:
         self.segments[row], self._slots[row] = entry.location
         self._data_bytes[row], self.sequences[row] = entry.data_bytes, entry.sequence
-        self._stamps[row], self._created_s[row] = entry.label
+        self._stamps[row], self._created_s[row] = entry.entry_version
 
     def remove(self, row: int) -> None:
         encoder_id = self._encoder_ids[row]

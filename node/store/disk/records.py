@@ -17,7 +17,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from ....protocol.keys import PACKED_KEY_BYTES
-from ....protocol.payload import LABEL_BYTES
+from ....protocol.payload import ENTRY_VERSION_BYTES
 from ....protocol.payload import MAGIC as PAYLOAD_MAGIC
 
 HEADER_BYTES = 96
@@ -27,7 +27,7 @@ _HEADER = struct.Struct("<4sIQQ64s")
 _CHECKSUM = struct.Struct("<Q")
 _MAGIC = b"ECR1"
 
-PREFIX_BYTES = HEADER_BYTES + LABEL_BYTES
+PREFIX_BYTES = HEADER_BYTES + ENTRY_VERSION_BYTES
 # A record header, followed by the part of the payload header that holds the label.
 _PREFIX: np.dtype[Any] = np.dtype([
     ("magic", "S4"), ("data_bytes", "<u4"), ("sequence", "<u8"), ("data_checksum", "<u8"), ("digest", "V32"),

@@ -42,7 +42,7 @@ _ZERO_CHUNK_BYTES = 1024 * 1024
 _log = logging.getLogger(__name__)
 
 
-class Write(NamedTuple):
+class DiskWrite(NamedTuple):
     """A record to write."""
 
     location: SlotLocation
@@ -193,7 +193,7 @@ class SegmentFiles:
     # Records
 
     def write(
-        self, writes: Iterable[Write], erase: Iterable[SlotLocation], reused: Container[SlotLocation] = ()
+        self, writes: Iterable[DiskWrite], erase: Iterable[SlotLocation], reused: Container[SlotLocation] = ()
     ) -> None:
         """Write records to their slots, then wipe the headers in `erase`. Raises OSError.
 

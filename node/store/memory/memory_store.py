@@ -16,7 +16,7 @@ from .access_buffer import AccessBuffer
 
 if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
-    from ....protocol.payload import Label, Payload
+    from ....protocol.payload import EntryVersion, Payload
     from ...eviction.policy import EvictionHints, EvictionPolicy
 
 # Heap overhead per entry for the Payload object, memoryview, key and policy record.
@@ -93,7 +93,7 @@ class MemoryStore:
         """Called with the key of each eviction victim. If it returns True, the policy admits the entry again."""
         self.on_change: Callable[[bytes], None] | None = None
         """Called with each key after it is added or removed."""
-        self.hidden_by: list[Callable[[bytes, Label], bool]] = []
+        self.hidden_by: list[Callable[[bytes, EntryVersion], bool]] = []
         """The rules of running sweeps. Reads treat the entries that they select as absent."""
         self.identities: dict[bytes, EncoderIdentity] = {}
         """The encoders that have entries, by digest."""
@@ -167,17 +167,17 @@ class MemoryStore:
     def peek(self, key: bytes) -> Payload | None:
         """Return the payload for `key`, or None, without recording an access."""
         payload = self._payloads.get(key)
-        if self.hidden_by and payload is not None and self._is_hidden(key, payload.label):
+        if self.hidden_by and payload is not None and self._is_hidden(key, payload.entry_version):
             return None
         return payload
 
-    def _is_hidden(self, key: bytes, label: Label) -> bool:
-        return any(rule(key, label) for rule in self.hidden_by)
+    def _is_hidden(self, key: bytes, entry_version: EntryVersion) -> bool:
+        return any(rule(key, entry_version) for rule in self.hidden_by)
 
-    def label_of(self, key: bytes) -> Label | None:
+    def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the label of an entry, even a hidden one, or None if there is no such entry."""
         payload = self._payloads.get(key)
-        return None if payload is None else payload.label
+        return None if payload is None else payload.entry_version
 
     def keys(self) -> list[bytes]:
         """Return all keys, including hidden ones."""

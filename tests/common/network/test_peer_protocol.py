@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from edgecache.common.network import peer_protocol
 from edgecache.common.network.base import Address, Network
-from edgecache.common.network.link import Link, dial
+from edgecache.common.network.peer_connection import PeerConnection, dial
 from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES, PeerProtocol
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.compat import aio
@@ -70,7 +70,7 @@ class StubServer:
         self.lost.append(reason)
 
 
-async def _dial(network: Network, address: Address) -> Link:
+async def _dial(network: Network, address: Address) -> PeerConnection:
     return await dial(network, _hello("a"), address)
 
 

@@ -72,7 +72,9 @@ def _run(new_loop: NewLoop, scenario: Scenario) -> None:
         try:
             await scenario(node)
             honest = await _with_key("honest", node.peer_address)
-            await until(lambda: "honest" in node.roster.links.nodes() and "node" in honest.roster.links.nodes())
+            await until(
+                lambda: "honest" in node.roster.connections.nodes() and "node" in honest.roster.connections.nodes()
+            )
         finally:
             await node.stop()
             if honest is not None:
@@ -240,7 +242,7 @@ def test_a_certificate_of_another_key_is_refused_by_both_sides(
         await until(lambda: node.stats.refused_handshakes > before)
         await until(lambda: "it ended the TLS handshake: another cluster key" in caplog.text)
         await other.stop()
-        assert node.roster.links.nodes() == other.roster.links.nodes() == []
+        assert node.roster.connections.nodes() == other.roster.connections.nodes() == []
 
     with caplog.at_level(logging.INFO):
         _run(new_loop, scenario)
@@ -255,7 +257,12 @@ def test_node_without_key_cannot_join_node_with_key(new_loop: NewLoop) -> None:
         await until(lambda: node.stats.refused_handshakes > 0)
         keyed = await _with_key("keyed", plain.peer_address)
         await until(lambda: keyed.stats.refused_handshakes > 0)
-        assert node.roster.links.nodes() == plain.roster.links.nodes() == keyed.roster.links.nodes() == []
+        assert (
+            node.roster.connections.nodes()
+            == plain.roster.connections.nodes()
+            == keyed.roster.connections.nodes()
+            == []
+        )
         await keyed.stop()
         await plain.stop()
 
@@ -267,7 +274,7 @@ def test_a_node_cannot_use_another_nodes_certificate(new_loop: NewLoop, caplog: 
     async def scenario(node: Node) -> None:
         liar = await _with_key("victim", node.peer_address, certified="liar")
         await until(lambda: node.stats.refused_handshakes > 0)
-        assert (node.roster.links.open_count, node.stats.protocol_errors) == (0, 0)
+        assert (node.roster.connections.open_count, node.stats.protocol_errors) == (0, 0)
         await liar.stop()
         with pytest.raises(ConnectionError, match="node 'b': its certificate belongs to another node"):
             await _dial(_tls("a"), await StubServer().start(_tls("liar"), ("127.0.0.1", 0)))

@@ -18,7 +18,7 @@ from edgecache.client.transports.http import HttpResponse
 from edgecache.node.similarity import index as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey, digest_of, format_digest
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey, digest_of, format_digest
 from edgecache.protocol.messages import SimilarResult
 from edgecache.protocol.texts import wrap_text
 
@@ -47,7 +47,7 @@ def features(name: str) -> NDArray[np.float32]:
     return np.array([*DIRECTIONS[name], *[0.01] * 6], np.float32) + noise * np.array([0.1] * 8, np.float32)
 
 
-def payload(name: str, kind: type[FeatureKey] = OpenKey) -> payloads.Payload:
+def payload(name: str, kind: type[FeatureKey] = SearchableKey) -> payloads.Payload:
     return payloads.encode(features(name), kind(digest(name), OWN), exact=True)
 
 
@@ -86,7 +86,7 @@ async def test_index_tracks_added_and_deleted_entries(client: Client, node: Fake
     await ask(client)
     node.store.remove(payload("kitten").key.packed)
     assert (await ask(client))["names"] == ["dog", "car"]
-    node.store.put(payloads.encode(features("cat"), OpenKey(digest("car"), OWN), exact=True))
+    node.store.put(payloads.encode(features("cat"), SearchableKey(digest("car"), OWN), exact=True))
     node.store.put(payload("kitten"))
     assert (await ask(client))["names"] == ["car", "kitten", "dog"]
 
@@ -277,7 +277,7 @@ async def test_presets_compare_the_pooled_output_by_default(
 ) -> None:
     preset = EncoderIdentity("dinov2-small", "1", b"p" * 32)
     for name, tokens in {"cat": [[1, 0], [0, 9]], "kitten": [[1, 0], [9, 0]], "dog": [[0, 1], [0, 9]]}.items():
-        entry = payloads.encode(np.array(tokens, np.float32), OpenKey(digest(name), preset))
+        entry = payloads.encode(np.array(tokens, np.float32), SearchableKey(digest(name), preset))
         node.versions.registry.register_payload(entry)
         node.store.put(entry)
     cache = await connect(node, encoder=preset.name)

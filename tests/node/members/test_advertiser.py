@@ -12,7 +12,7 @@ CAPACITY = 1 << 30
 
 def introduction(http_host: str = "10.0.0.2") -> Advertiser:
     return Advertiser(
-        "id", "boot", "camera", cluster="home", http=(http_host, 7440), capacity_bytes=CAPACITY, abilities=ZSTD
+        "id", "boot", "camera", cluster="home", http=(http_host, 7440), capacity_bytes=CAPACITY, capabilities=ZSTD
     )
 
 
@@ -101,7 +101,7 @@ def test_tunnel_and_loopback_addresses_are_not_advertised() -> None:
 
 def test_configured_address_overrides_detection() -> None:
     mine = Advertiser(
-        "id", "boot", "camera", cluster="home", http=("0.0.0.0", 7440), capacity_bytes=CAPACITY, abilities=ZSTD,
+        "id", "boot", "camera", cluster="home", http=("0.0.0.0", 7440), capacity_bytes=CAPACITY, capabilities=ZSTD,
         advertise=("10.0.0.1", 17441),
     )  # fmt: skip
     mine.set_listen_address(("0.0.0.0", 7441))

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
-from edgecache.common.network.link import Link
+from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.node.members.bootstrapper import GIVE_UP_AFTER_S, SEED_RECHECK_S, TARGETS_MAX, PeerBootstrapper
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_link_pool import PoolHarness
+from .test_connection_pool import PoolHarness
 
 
 class BootstrapHarness:
@@ -22,14 +22,14 @@ class BootstrapHarness:
     def __init__(self, *members: str) -> None:
         self.room = PoolHarness(*members)
         self.met: list[str] = []
-        self.meeting = PeerBootstrapper(self.room.membership, self.room.links, random.Random(1), self._on_met)
+        self.meeting = PeerBootstrapper(self.room.membership, self.room.connections, random.Random(1), self._on_met)
 
-    async def _on_met(self, link: Link) -> None:
+    async def _on_met(self, link: PeerConnection) -> None:
         self.met.append(link.hello.id)
 
     async def close(self) -> None:
         await self.meeting.close()
-        await self.room.links.close()
+        await self.room.connections.close()
 
 
 def make_candidate(node: str, at: str = "", boot: str = "1") -> PeerCandidate:
@@ -77,7 +77,7 @@ async def test_seed_is_retried_forever_and_immediately_after_network_change(capl
     await asyncio.sleep(0.2)
     assert door.met == ["b"]
     door.room.membership.handle_leave(asyncio.get_running_loop().time(), "b", "1")
-    door.room.links.prune(asyncio.get_running_loop().time())
+    door.room.connections.prune(asyncio.get_running_loop().time())
     await asyncio.sleep(2 * SEED_RECHECK_S)
     assert door.met == ["b", "b"]
     await door.close()

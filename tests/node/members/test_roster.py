@@ -74,7 +74,7 @@ class RosterHarness:
         self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
         validity = ValidityChecker(self.versions, WriteOrder(random.Random(1)), ConversionTable(()), Retention())
         introduction = Advertiser(
-            "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, abilities=0
+            "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, capabilities=0
         )
         introduction.set_listen_address(("me", 7441))
         self.network = InMemoryNetwork()

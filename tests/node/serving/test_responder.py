@@ -106,7 +106,7 @@ def test_peers_of_the_first_release_get_payloads_that_they_can_read(room: Room) 
     message, blob, _ = room.ask(messages.BatchGet(keys))
     assert isinstance(message, messages.Batch)
     assert (message.sizes[1], reads_as_first_release(blob[0])) == (NOT_STORED, True)
-    able = msgspec.structs.replace(PEER, abilities=messages.PAYLOAD_2)
+    able = msgspec.structs.replace(PEER, capabilities=messages.PAYLOAD_2)
     for held in (newer, noted):
         answer = room.responder.respond(able, messages.Get(held.key.packed), memoryview(b""))
         assert isinstance(answer, PeerResponse)

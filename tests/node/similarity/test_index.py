@@ -20,7 +20,7 @@ from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.pooling import normalize
@@ -32,8 +32,8 @@ ENCODER = EncoderIdentity.declared("mine", "1")
 VECTORS = normalize(np.random.default_rng(0).standard_normal((600, 256), np.float32))
 
 
-def key(number: int) -> OpenKey:
-    return OpenKey(number.to_bytes(32, "big"), ENCODER)
+def key(number: int) -> SearchableKey:
+    return SearchableKey(number.to_bytes(32, "big"), ENCODER)
 
 
 class Library:

@@ -11,7 +11,7 @@ from edgecache.node.store.sweeps import Sweep
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.node.validity.retention import Retention
 from edgecache.node.validity.sweeper import Sweeper
-from edgecache.protocol.payload import Label
+from edgecache.protocol.payload import EntryVersion
 from edgecache.protocol.shared_memory import CHAINS_AT
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -95,9 +95,9 @@ async def expiring_store():
     shared, memory = test_shared.store(MIB // 2)
     store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
     retention = Retention(60, wall=lambda: 1_800_000_000, uptime=asyncio.get_running_loop().time)
-    label = Label(0, retention.creation_time())
+    label = EntryVersion(0, retention.creation_time())
     for made in OLD:
-        store.put(made.with_label(label))
+        store.put(made.with_entry_version(label))
     task = asyncio.create_task(Sweeper(MagicMock(retention=retention), store).expire_forever())
     return store, np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT), task
 

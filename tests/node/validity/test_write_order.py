@@ -8,7 +8,7 @@ import pytest
 from edgecache.node.validity import legacy, stamp_table, write_order
 from edgecache.node.validity.legacy import LegacyView
 from edgecache.node.validity.stamp_table import StampTable
-from edgecache.node.validity.stamps import Progress
+from edgecache.node.validity.stamps import SyncVectors
 from edgecache.node.validity.write_order import WriteOrder, clear_name
 from edgecache.protocol import messages
 from edgecache.protocol.frames import HEAD_BYTES_MAX
@@ -97,7 +97,7 @@ def test_writer_id_in_use_is_not_chosen_again():
 
 
 def test_full_version_vectors_fit_in_one_message():
-    progress = Progress()
+    progress = SyncVectors()
     for offset, vector in enumerate((progress.applied, progress.latest, progress.discarded, progress.uploaded)):
         vector.merge([0, *(2**52 + 2**20 * offset + writer for writer in range(messages.WRITERS_MAX + 9))])
     request = messages.GetTombstones(messages.WriteSummary(progress.pack(), 1, None, 1), 0, False)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from edgecache.common.objectstore import names
-from edgecache.protocol.payload import Label
+from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.cluster import EPOCH_S, ModeledEncoder
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
@@ -75,7 +75,7 @@ async def test_downtime_counts_towards_the_age(size, downtime_s, error_s, surviv
 @in_virtual_time
 async def test_entry_of_unknown_age_is_dropped_from_disk_and_ignored_in_the_bucket(created_s):
     async with (fleet := Fleet(1, has_cloud=True, max_age_s=AGE_S)).cluster as cluster:
-        payload = numbered_payload(numbered_key(1), 2).with_label(Label(0, created_s))
+        payload = numbered_payload(numbered_key(1), 2).with_entry_version(EntryVersion(0, created_s))
         await cluster.nodes[0].persistence.is_restored.wait()
         cluster.nodes[0].store.put(payload, is_new=True)
         await cluster.leave(0)

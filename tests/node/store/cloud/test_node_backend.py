@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from edgecache.common.network.base import Address
 from edgecache.common.network.circuit_breaker import BreakerState
-from edgecache.common.network.link import dial
 from edgecache.common.network.partial_transfers import PartialTransfers
+from edgecache.common.network.peer_connection import dial
 from edgecache.common.objectstore.base import ObjectStoreError
 from edgecache.compat import aio
 from edgecache.node.identity import Identity
@@ -68,9 +68,9 @@ async def cloud_node(network: InMemoryNetwork) -> Node:
     return node
 
 
-def hello(cluster: str = CLUSTER, peer_port: int = 0, abilities: int = 0) -> messages.Hello:
+def hello(cluster: str = CLUSTER, peer_port: int = 0, capabilities: int = 0) -> messages.Hello:
     return messages.Hello(
-        messages.PROTOCOL_VERSION, cluster, "e" * 32, "b" * 32, "e", "", peer_port, "", 0, 0, abilities
+        messages.PROTOCOL_VERSION, cluster, "e" * 32, "b" * 32, "e", "", peer_port, "", 0, 0, capabilities
     )
 
 
@@ -225,7 +225,7 @@ def test_uploads_are_compressed_on_slow_uplink(is_coded: bool) -> None:
         network = InMemoryNetwork(LINKS["4g"])
         cloud = await cloud_node(network)
         remote = NodeBackend(
-            network.host("edge"), ADDRESS, hello(abilities=messages.ZSTD if is_coded else 0), PartialTransfers()
+            network.host("edge"), ADDRESS, hello(capabilities=messages.ZSTD if is_coded else 0), PartialTransfers()
         )
         made = [payload(image, dim=60_000) for image in range(20)]  # Gaussian: 6.7 bits of each byte
         for each in made:

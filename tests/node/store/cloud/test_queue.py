@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from edgecache.node.store.cloud.queue import DELETE_BATCH_MAX, PUT_ATTEMPTS_MAX, Write, WriteKind, WriteQueue
+from edgecache.node.store.cloud.queue import DELETE_BATCH_MAX, PUT_ATTEMPTS_MAX, CloudChange, WriteKind, WriteQueue
 from edgecache.protocol.keys import digest_of
 
 
@@ -26,7 +26,7 @@ def put(where: WriteQueue, *images: int, must_replace: bool = False, size: int =
         where.put(key(image), data(size), 0.0, must_replace=must_replace)
 
 
-def names(writes: list[Write]) -> list[tuple[WriteKind, bytes]]:
+def names(writes: list[CloudChange]) -> list[tuple[WriteKind, bytes]]:
     return [(write.kind, write.name) for write in writes]
 
 
@@ -193,11 +193,11 @@ def test_pending_returns_effective_write() -> None:
     made = queue()
     assert made.pending(key(1)) is None
     put(made, 1)
-    assert (made.pending(key(1)) or Write(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
+    assert (made.pending(key(1)) or CloudChange(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
     made.take()
-    assert (made.pending(key(1)) or Write(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
+    assert (made.pending(key(1)) or CloudChange(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
     made.remove(WriteKind.REMOVE_IMAGE, key(1)[:32])
-    assert (made.pending(key(1)) or Write(WriteKind.PUT, b"")).kind is WriteKind.REMOVE_IMAGE
+    assert (made.pending(key(1)) or CloudChange(WriteKind.PUT, b"")).kind is WriteKind.REMOVE_IMAGE
     assert made.pending(key(2)) is None
 
 

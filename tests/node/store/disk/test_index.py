@@ -12,7 +12,7 @@ from edgecache.node.store.disk import disk_store, entry_table, segments
 from edgecache.node.store.disk.entry_table import EntryTable
 from edgecache.node.store.disk.eviction_queues import EvictionQueues
 from edgecache.node.store.disk.files import RealDirectory
-from edgecache.protocol.payload import Label
+from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -67,13 +67,15 @@ async def test_restart_restores_keys_and_labels_across_windows(monkeypatch):
     store = await open_store(directory)
     for number in range(400):  # The last quarter overwrites, and the digests end in zero bytes.
         made = payload(number % 150 << 64, encoder=OTHER if 150 <= number < 300 else MINE)
-        expected[made.key.packed] = made = made.with_label(Label(2**40 + number, 2**31 + number))
+        expected[made.key.packed] = made = made.with_entry_version(EntryVersion(2**40 + number, 2**31 + number))
         store.put(made.key.packed, made.data)
         if number % 100 == 99:
             await wait_until_written(store)
     again = await open_store(directory.after_process_crash(), entries_max=300)
     again.check()
-    assert {name: again.label_of(name) for name in again} == {name: made.label for name, made in expected.items()}
+    assert {name: again.entry_version_of(name) for name in again} == {
+        name: made.entry_version for name, made in expected.items()
+    }
     assert sum(map(len, again.scan([MINE.digest], lambda stamps, _: stamps < 2**40 + 300))) == 50
     await again.close()
     await store.close()

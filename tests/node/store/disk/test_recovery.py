@@ -6,7 +6,7 @@ import pytest
 from edgecache.node.store.disk import recovery
 from edgecache.node.store.disk.files import RealDirectory
 from edgecache.node.store.disk.index import IndexLimits
-from edgecache.node.store.disk.segments import SegmentFiles, Write
+from edgecache.node.store.disk.segments import DiskWrite, SegmentFiles
 from edgecache.node.store.disk.slots import SEGMENT_HEADER_BYTES, Segment, SlotLocation
 from edgecache.protocol import native
 
@@ -20,7 +20,9 @@ def test_scan_finds_every_record_with_an_intact_header(tmp_path, monkeypatch, is
     files, keys = SegmentFiles(RealDirectory(tmp_path)), [n.to_bytes(64, "little") for n in range(3 * SLOTS - 5)]
     for number in range(3):
         files.create(Segment(number, 256, SEGMENT_HEADER_BYTES + 256 * SLOTS))
-    files.write([Write(SlotLocation(*divmod(n, SLOTS)), n + 1, key, memoryview(key)) for n, key in enumerate(keys)], ())
+    files.write(
+        [DiskWrite(SlotLocation(*divmod(n, SLOTS)), n + 1, key, memoryview(key)) for n, key in enumerate(keys)], ()
+    )
     files.close()
     content = bytearray((path := tmp_path / "segment-00000000").read_bytes())
     for byte in range(96):  # Damage a different byte of each header.

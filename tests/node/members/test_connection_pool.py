@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 
-from edgecache.common.network.link import Link
+from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
-from edgecache.node.members import link_pool as module
+from edgecache.node.members import connection_pool as module
 from edgecache.node.members.advertiser import Advertiser
-from edgecache.node.members.link_pool import DIAL_FAILURE_PENALTY_S, LINK_IDLE_S, UNRESPONSIVE_TIMEOUT_S, LinkPool
+from edgecache.node.members.connection_pool import (
+    CONNECTION_IDLE_S,
+    DIAL_FAILURE_PENALTY_S,
+    UNRESPONSIVE_TIMEOUT_S,
+    ConnectionPool,
+)
 from edgecache.node.members.membership import REAP_AFTER_S, Membership
 from edgecache.node.members.rumor_queue import RumorQueue
 from edgecache.protocol import messages
@@ -33,9 +38,9 @@ class PoolHarness:
         self.membership = Membership("me", "1", RumorQueue())
         self.lost: list[str] = []
         self.accepted: list[PeerProtocol] = []
-        introduction = Advertiser("me", "1", "me", cluster="home", http=("", 0), capacity_bytes=1, abilities=0)
+        introduction = Advertiser("me", "1", "me", cluster="home", http=("", 0), capacity_bytes=1, capabilities=0)
         introduction.set_listen_address(("0.0.0.0", 7441))
-        self.links = LinkPool(
+        self.connections = ConnectionPool(
             advertiser=introduction,
             network=self.network.host("me"),
             membership=self.membership,
@@ -48,7 +53,7 @@ class PoolHarness:
         for node in others:
             self.membership.handle_handshake(0.0, hello(node), (node, 7441), ("", 0))
 
-    def _met(self, link: Link) -> None:
+    def _met(self, link: PeerConnection) -> None:
         self.membership.handle_handshake(0.0, link.hello, link.address, ("", 0))
 
     async def serve(self, node: str, at: str = "") -> None:
@@ -70,39 +75,39 @@ class PoolHarness:
 async def test_connection_is_reused_until_idle() -> None:
     harness = PoolHarness("b")
     await harness.serve("b")
-    first, second = await asyncio.gather(harness.links.connect("b", 1.0), harness.links.connect("b", 1.0))
+    first, second = await asyncio.gather(harness.connections.connect("b", 1.0), harness.connections.connect("b", 1.0))
     assert first is not None
     assert first is second
     assert len(harness.accepted) == 1
-    harness.links.prune(LINK_IDLE_S - 1)
-    assert harness.links.open_count == 1
-    harness.links.prune(asyncio.get_running_loop().time() + LINK_IDLE_S)
+    harness.connections.prune(CONNECTION_IDLE_S - 1)
+    assert harness.connections.open_count == 1
+    harness.connections.prune(asyncio.get_running_loop().time() + CONNECTION_IDLE_S)
     await asyncio.sleep(1)
-    assert (harness.links.open_count, harness.lost) == (0, [])
-    await harness.links.close()
+    assert (harness.connections.open_count, harness.lost) == (0, [])
+    await harness.connections.close()
 
 
 @in_virtual_time
 async def test_refused_dial_marks_member_temporarily_unhealthy() -> None:
     harness = PoolHarness("b")
-    assert await harness.links.connect("b", 1.0) is None
-    assert not harness.links.is_healthy("b")
-    assert await harness.links.ping("b", 1.0) is False
+    assert await harness.connections.connect("b", 1.0) is None
+    assert not harness.connections.is_healthy("b")
+    assert await harness.connections.ping("b", 1.0) is False
     await asyncio.sleep(DIAL_FAILURE_PENALTY_S)
-    assert harness.links.is_healthy("b")
-    await harness.links.close()
+    assert harness.connections.is_healthy("b")
+    await harness.connections.close()
 
 
 @in_virtual_time
 async def test_member_can_be_reaped_during_ping() -> None:
     harness = PoolHarness("b")
     harness.membership.handle_leave(0.0, "b", "1")
-    calling = asyncio.ensure_future(harness.links.connect("b", 1.0))
+    calling = asyncio.ensure_future(harness.connections.connect("b", 1.0))
     await asyncio.sleep(0)
     harness.membership.tick(REAP_AFTER_S)
     assert harness.membership.get("b") is None
     assert await calling is None
-    await harness.links.close()
+    await harness.connections.close()
 
 
 @in_virtual_time
@@ -113,57 +118,57 @@ async def test_working_alternate_address_becomes_primary() -> None:
     member = harness.membership.get("b")
     assert member is not None
     harness.membership.add_alternate_address(member, ("elsewhere", 7441))
-    link = await harness.links.connect("b", 1.0)
+    link = await harness.connections.connect("b", 1.0)
     assert link is not None
     assert link.hello.id == "b"
     assert member.peer == ("elsewhere", 7441)
     assert member.alternate_addresses == [("b", 7441)]
-    await harness.links.close()
+    await harness.connections.close()
 
 
 @in_virtual_time
 async def test_ping_does_not_wait_for_stale_address() -> None:
     harness = PoolHarness("b")
     await harness.serve("b")
-    assert await harness.links.ping("b", 1.0) == DIGEST
+    assert await harness.connections.ping("b", 1.0) == DIGEST
     harness.network.change_address("b", "b-anew")
     member = harness.membership.get("b")
     assert member is not None
-    assert await harness.links.ping("b", 0.5) is None  # Its new address is still unknown.
+    assert await harness.connections.ping("b", 0.5) is None  # Its new address is still unknown.
     harness.membership.add_alternate_address(member, ("b-anew", 7441))
-    assert await harness.links.ping("b", 0.5) == DIGEST
+    assert await harness.connections.ping("b", 0.5) == DIGEST
     assert member.peer == ("b-anew", 7441)
-    link = harness.links.get("b")
+    link = harness.connections.get("b")
     assert link is not None
     assert link.address == ("b-anew", 7441)
     assert harness.lost == []
-    await harness.links.close()
+    await harness.connections.close()
 
 
 @in_virtual_time
 async def test_unresponsive_connection_is_closed_and_reported_lost() -> None:
     harness = PoolHarness("b")
     await harness.serve("b")
-    link = await harness.links.connect("b", 1.0)
+    link = await harness.connections.connect("b", 1.0)
     assert link is not None
     harness.network.freeze("b")
     assert await link.request(messages.Ping(b"", 0), 0.1) is None
-    assert not harness.links.is_healthy("b")
+    assert not harness.connections.is_healthy("b")
     await asyncio.sleep(UNRESPONSIVE_TIMEOUT_S + 3 * module.PING_INTERVAL_S)
     assert harness.lost == ["b"]
-    await harness.links.close()
+    await harness.connections.close()
 
 
 @in_virtual_time
 async def test_connections_from_removed_local_address_are_aborted() -> None:
     harness = PoolHarness("b")
     await harness.serve("b")
-    await harness.links.connect("b", 1.0)
-    harness.links.retain_local_hosts({"me", "another"})
+    await harness.connections.connect("b", 1.0)
+    harness.connections.retain_local_hosts({"me", "another"})
     await asyncio.sleep(0)
-    assert harness.links.open_count == 1
+    assert harness.connections.open_count == 1
     harness.network.change_address("me", "me-anew")
-    harness.links.retain_local_hosts({"me-anew"})
+    harness.connections.retain_local_hosts({"me-anew"})
     await asyncio.sleep(0.01)
-    assert (harness.links.open_count, harness.lost) == (0, ["b"])
-    await harness.links.close()
+    assert (harness.connections.open_count, harness.lost) == (0, ["b"])
+    await harness.connections.close()

@@ -1,6 +1,6 @@
 """The requesting side of a peer connection.
 
-`Link` provides awaitable requests on top of `PeerProtocol`. It runs over any `Network`: TCP, TLS or a simulation.
+`PeerConnection` provides awaitable requests on top of `PeerProtocol`, over any `Network`: TCP, TLS or a simulation.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ...protocol.messages import Hello, Message
 
 
-class Link:
+class PeerConnection:
     """An open outbound connection to one boot of a node, which multiplexes concurrent requests."""
 
     def __init__(self, protocol: PeerProtocol, hello: Hello) -> None:
@@ -32,7 +32,7 @@ class Link:
         self.was_closed_locally = False
         self.lost: asyncio.Event = asyncio.Event()
         self.changed: asyncio.Event = asyncio.Event()
-        """Set when the link becomes slow, or is lost."""
+        """Set when the connection becomes slow, or is lost."""
         self._in_flight: dict[int, asyncio.Future[ResponseReceived]] = {}
 
     async def request(
@@ -103,24 +103,24 @@ class Link:
 
 async def dial(
     network: Dialer, me: Hello, address: Address, receive_into: Callable[[int], memoryview] = allocate_uninitialized
-) -> Link:
-    """Connect to the node at `address` and return the link once both sides have exchanged `Hello` messages.
+) -> PeerConnection:
+    """Connect to the node at `address` and return the connection once both sides have exchanged `Hello` messages.
 
     Raises `OSError` if the connection or handshake fails, and `ValueError` if the host name is invalid.
     """
-    opened: asyncio.Future[Link] = asyncio.get_running_loop().create_future()
-    links: list[Link] = []
+    opened: asyncio.Future[PeerConnection] = asyncio.get_running_loop().create_future()
+    connections: list[PeerConnection] = []
 
     def on_event(protocol: PeerProtocol, event: Event) -> None:
         if isinstance(event, ResponseReceived):
-            links[0].handle_response(event)
+            connections[0].handle_response(event)
         elif isinstance(event, HandshakeCompleted) and not opened.done():
-            links.append(Link(protocol, event.hello))
-            opened.set_result(links[0])
+            connections.append(PeerConnection(protocol, event.hello))
+            opened.set_result(connections[0])
 
     def on_lost(protocol: PeerProtocol, reason: str) -> None:
-        for link in links:
-            link.handle_disconnect()
+        for connection in connections:
+            connection.handle_disconnect()
         if not opened.done():
             opened.set_exception(ConnectionError(reason))
             opened.exception()  # Mark the exception as retrieved in case the caller was canceled.

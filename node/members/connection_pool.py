@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ...common.network.link import dial
+from ...common.network.peer_connection import dial
 from ...common.tasks import TaskSet, race_staggered
 from ...compat import aio
 from ...protocol import messages
@@ -22,7 +22,7 @@ from ...protocol.errors import RemoteProtocolError
 
 if TYPE_CHECKING:
     from ...common.network.base import Address, Network
-    from ...common.network.link import Link
+    from ...common.network.peer_connection import PeerConnection
     from ...common.stats import Stats
     from ...protocol.messages import Hello, Message
     from .advertiser import Advertiser
@@ -35,7 +35,7 @@ DIAL_STAGGER_S = 0.1
 # Beyond this limit, the least recently used connections are closed. Each takes 5 KB. Reconnecting costs one or two
 # round trips, plus 2 ms of CPU time on each side with TLS.
 LINKS_MAX = 64
-LINK_IDLE_S = 300.0
+CONNECTION_IDLE_S = 300.0
 # After a failed dial, a member counts as unhealthy for this long or until a connection succeeds.
 DIAL_FAILURE_PENALTY_S = 1.0
 BROADCAST_CONCURRENCY_MAX = 32
@@ -47,7 +47,7 @@ UNRESPONSIVE_TIMEOUT_S = 5.0
 _log = logging.getLogger(__name__)
 
 
-class LinkPool:
+class ConnectionPool:
     """Owns this node's outbound connections, at most one per member."""
 
     def __init__(
@@ -57,7 +57,7 @@ class LinkPool:
         network: Network,
         membership: Membership,
         stats: Stats,
-        on_connected: Callable[[Link], None],
+        on_connected: Callable[[PeerConnection], None],
         on_lost: Callable[[NodeId], None],
         on_id_conflict: Callable[[Hello], None],
         receive_into: Callable[[int], memoryview],
@@ -77,53 +77,53 @@ class LinkPool:
         self._on_lost = on_lost
         self._on_id_conflict = on_id_conflict
         self._receive_into = receive_into
-        self._links: dict[NodeId, Link] = {}
+        self._connections: dict[NodeId, PeerConnection] = {}
         self._used_at: dict[NodeId, float] = {}  # The last use of each connection, in LRU order.
         # The membership version at the last `prune`, or -1 if a connection to a non-member has opened since.
         self._pruned_version = -1
-        self._pending_dials: dict[NodeId, asyncio.Task[Link]] = {}
+        self._pending_dials: dict[NodeId, asyncio.Task[PeerConnection]] = {}
         self._unhealthy_until: dict[NodeId, float] = {}
         self._tasks: TaskSet[None] = TaskSet()
         self._is_closed = False
 
     # Dialing
 
-    async def dial(self, address: Address) -> tuple[Link, bool]:
-        """Connect to `address`, and return the link and whether it was added to the pool.
+    async def dial(self, address: Address) -> tuple[PeerConnection, bool]:
+        """Connect to `address`, and return the connection and whether it was added to the pool.
 
-        A duplicate link, or one to this node's own ID, is returned closed. Raises `OSError` if the connection fails or
+        A duplicate, or one to this node's own ID, is returned closed. Raises `OSError` if the connection fails or
         exceeds `DIAL_TIMEOUT_S`, and `ValueError` if the host name is invalid.
         """
         async with aio.timeout(DIAL_TIMEOUT_S):
-            link = await dial(self._network, self._advertiser.hello(), address, self._receive_into)
-        return link, self._register(link)
+            connection = await dial(self._network, self._advertiser.hello(), address, self._receive_into)
+        return connection, self._register(connection)
 
-    async def connect(self, node: NodeId, timeout_s: float) -> Link | None:
+    async def connect(self, node: NodeId, timeout_s: float) -> PeerConnection | None:
         """Return the connection to `node`, dialing it if necessary. Returns None on failure or after `timeout_s`."""
         with contextlib.suppress(OSError, TimeoutError, ValueError):
             return await self._get_or_dial(node, timeout_s)
         return None
 
-    async def connect_at(self, node: NodeId, address: Address, timeout_s: float) -> Link | None:
+    async def connect_at(self, node: NodeId, address: Address, timeout_s: float) -> PeerConnection | None:
         """Return the connection to `node`, which need not be a member, dialing `address` if necessary.
 
         Returns None on failure or after `timeout_s`.
         """
         member = self._membership.get(node)
-        if node in self._links or (member is not None and member.peer == address):
+        if node in self._connections or (member is not None and member.peer == address):
             return await self.connect(node, timeout_s)
         with contextlib.suppress(OSError, TimeoutError, ValueError):
             async with aio.timeout(timeout_s):
                 await self.dial(address)
-        return self._links.get(node)
+        return self._connections.get(node)
 
-    async def _get_or_dial(self, node: NodeId, timeout_s: float) -> Link | None:
+    async def _get_or_dial(self, node: NodeId, timeout_s: float) -> PeerConnection | None:
         """Return the connection to `node`, sharing one dial among concurrent callers (single-flight).
 
         Returns None on a timeout or if `node` is unknown. Errors from `dial` propagate.
         """
-        if (link := self.get(node)) is not None:
-            return link
+        if (connection := self.get(node)) is not None:
+            return connection
         addresses = self._addresses(node)
         if self._is_closed or not addresses or timeout_s <= 0:
             return None
@@ -140,14 +140,14 @@ class LinkPool:
         member = self._membership.get(node)
         return [member.peer, *member.alternate_addresses] if member is not None else []
 
-    async def _dial_member(self, node: NodeId, address: Address) -> Link:
-        """Dial `address` and return the pooled link to `node`. Raises `ConnectionError` if another node responds."""
-        link, is_new = await self.dial(address)
-        if link.hello.id != node:
-            raise ConnectionError(f"the address now belongs to node {link.hello.name!r}")
-        return link if is_new else self._links[node]
+    async def _dial_member(self, node: NodeId, address: Address) -> PeerConnection:
+        """Dial `address` and return the pooled connection to `node`. Raises `ConnectionError` for another node."""
+        connection, is_new = await self.dial(address)
+        if connection.hello.id != node:
+            raise ConnectionError(f"the address now belongs to node {connection.hello.name!r}")
+        return connection if is_new else self._connections[node]
 
-    def _on_dial_done(self, node: NodeId, task: asyncio.Task[Link]) -> None:
+    def _on_dial_done(self, node: NodeId, task: asyncio.Task[PeerConnection]) -> None:
         """Clear the finished dial, and mark `node` as temporarily unhealthy if it failed."""
         del self._pending_dials[node]
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -156,60 +156,60 @@ class LinkPool:
             while len(self._unhealthy_until) > LINKS_MAX:
                 del self._unhealthy_until[next(iter(self._unhealthy_until))]
 
-    def _register(self, link: Link) -> bool:
-        """Add `link` to the pool and return True. Close a duplicate or a link to this node's ID and return False."""
-        membership, hello = self._membership, link.hello
+    def _register(self, connection: PeerConnection) -> bool:
+        """Add `connection` to the pool and return True. Close a duplicate or one to this node and return False."""
+        membership, hello = self._membership, connection.hello
         if hello.id == membership.me:
             if hello.boot != membership.boot:
                 self._on_id_conflict(hello)
-            link.protocol.close()
+            connection.protocol.close()
             return False
-        existing = self._links.get(hello.id)
-        if existing is not None and existing.hello.boot == hello.boot and existing.address == link.address:
-            link.protocol.close()
+        existing = self._connections.get(hello.id)
+        if existing is not None and existing.hello.boot == hello.boot and existing.address == connection.address:
+            connection.protocol.close()
             return False
         if existing is not None:
             existing.protocol.abort(
                 "the node has moved" if existing.hello.boot == hello.boot else "the node has restarted"
             )
-        self._links[hello.id] = link
+        self._connections[hello.id] = connection
         self._unhealthy_until.pop(hello.id, None)
         self._touch(hello.id)
-        self._tasks.start(self._monitor(link))
-        self._on_connected(link)
-        if not self._is_current(link):
+        self._tasks.start(self._monitor(connection))
+        self._on_connected(connection)
+        if not self._is_current(connection):
             self._pruned_version = -1
         return True
 
     # Connection lifecycle
 
-    async def _monitor(self, link: Link) -> None:
-        """Monitor `link` until it closes, then remove it from the pool and report an unplanned close to `on_lost`.
+    async def _monitor(self, connection: PeerConnection) -> None:
+        """Monitor `connection` until it closes, remove it from the pool and report an unplanned close to `on_lost`.
 
-        After a request timeout, ping the peer every second, and abort the link after `UNRESPONSIVE_TIMEOUT_S`.
+        After a request timeout, ping the peer every second, and abort the connection after `UNRESPONSIVE_TIMEOUT_S`.
         """
         loop = asyncio.get_running_loop()
-        node = link.hello.id
+        node = connection.hello.id
         try:
-            while not link.lost.is_set():
-                await link.changed.wait()
-                link.changed.clear()
+            while not connection.lost.is_set():
+                await connection.changed.wait()
+                connection.changed.clear()
                 slow_since = loop.time()
-                while link.is_slow and not link.lost.is_set():
+                while connection.is_slow and not connection.lost.is_set():
                     sent_at = loop.time()
-                    if await link.request(messages.Ping(b"", 0), PING_INTERVAL_S) is not None:
-                        link.is_slow = False
+                    if await connection.request(messages.Ping(b"", 0), PING_INTERVAL_S) is not None:
+                        connection.is_slow = False
                     elif sent_at - slow_since > UNRESPONSIVE_TIMEOUT_S:
                         # TCP backs off exponentially, so recovering from a one-minute outage would take another minute.
-                        link.protocol.abort("no response")
+                        connection.protocol.abort("no response")
                     with contextlib.suppress(TimeoutError):
-                        await aio.wait_for(link.lost.wait(), max(0.0, sent_at + PING_INTERVAL_S - loop.time()))
+                        await aio.wait_for(connection.lost.wait(), max(0.0, sent_at + PING_INTERVAL_S - loop.time()))
         finally:
-            link.protocol.close()
-            if self._links.get(node) is link:
-                del self._links[node]
+            connection.protocol.close()
+            if self._connections.get(node) is connection:
+                del self._connections[node]
                 del self._used_at[node]
-                if not link.was_closed_locally and not self._is_closed:
+                if not connection.was_closed_locally and not self._is_closed:
                     self._on_lost(node)
 
     def _touch(self, node: NodeId) -> None:
@@ -219,38 +219,40 @@ class LinkPool:
 
     def prune(self, now: float) -> None:
         """Close idle connections, those to nodes outside the ring, and the least recently used beyond `LINKS_MAX`."""
-        surplus = len(self._links) - LINKS_MAX
+        surplus = len(self._connections) - LINKS_MAX
         is_unchanged, self._pruned_version = self._pruned_version == self._membership.version, self._membership.version
         closing = []
         for node, used_at in self._used_at.items():
-            if is_unchanged and surplus <= 0 and now - used_at < LINK_IDLE_S:
+            if is_unchanged and surplus <= 0 and now - used_at < CONNECTION_IDLE_S:
                 break  # The remaining connections were used more recently.
-            link = self._links[node]
-            if self._is_current(link) and (link.is_busy or (now - used_at < LINK_IDLE_S and surplus <= 0)):
+            connection = self._connections[node]
+            if self._is_current(connection) and (
+                connection.is_busy or (now - used_at < CONNECTION_IDLE_S and surplus <= 0)
+            ):
                 continue
             surplus -= 1
-            closing.append(link)
-        for link in closing:
-            link.was_closed_locally = True
-            link.protocol.close()
+            closing.append(connection)
+        for connection in closing:
+            connection.was_closed_locally = True
+            connection.protocol.close()
 
     def disconnect_if_moved(self, member: Member) -> None:
         """Abort the connection to `member` if its address has changed."""
-        link = self._links.get(member.id)
-        if link is not None and link.address != member.peer:
-            link.was_closed_locally = True
-            link.protocol.abort("the node has moved")
+        connection = self._connections.get(member.id)
+        if connection is not None and connection.address != member.peer:
+            connection.was_closed_locally = True
+            connection.protocol.abort("the node has moved")
 
     def retain_local_hosts(self, hosts: Collection[str]) -> None:
         """Abort connections whose local address is no longer in `hosts`, which the kernel would leave hanging."""
-        for link in tuple(self._links.values()):
-            if link.protocol.local_host.partition("%")[0] not in hosts:
-                link.protocol.abort("the local address was removed")
+        for connection in tuple(self._connections.values()):
+            if connection.protocol.local_host.partition("%")[0] not in hosts:
+                connection.protocol.abort("the local address was removed")
 
-    def _is_current(self, link: Link) -> bool:
-        """Return whether `link` is connected to the current boot of a member in the ring."""
-        member = self._membership.get(link.hello.id)
-        return member is not None and member.is_in_ring and member.boot == link.hello.boot
+    def _is_current(self, connection: PeerConnection) -> bool:
+        """Return whether `connection` is connected to the current boot of a member in the ring."""
+        member = self._membership.get(connection.hello.id)
+        return member is not None and member.is_in_ring and member.boot == connection.hello.boot
 
     # Requests
 
@@ -258,23 +260,23 @@ class LinkPool:
         """Return the IDs of the peers in the ring, healthy ones first."""
         return sorted(self._membership.in_ring_ids, key=lambda node: (not self.is_healthy(node), node))
 
-    def get(self, node: NodeId) -> Link | None:
+    def get(self, node: NodeId) -> PeerConnection | None:
         """Return the open connection to `node` and mark it as used, or return None if there is none."""
-        link = self._links.get(node)
-        if link is not None:
+        connection = self._connections.get(node)
+        if connection is not None:
             self._touch(node)
-        return link
+        return connection
 
     @property
     def open_count(self) -> int:
         """The number of open connections."""
-        return len(self._links)
+        return len(self._connections)
 
     def is_healthy(self, node: NodeId) -> bool:
         """Return whether `node` is alive and has no unresolved request timeout or recent dial failure."""
-        link = self._links.get(node)
-        if link is not None:
-            return not link.is_slow and self._membership.is_alive(node)
+        connection = self._connections.get(node)
+        if connection is not None:
+            return not connection.is_slow and self._membership.is_alive(node)
         until = self._unhealthy_until.get(node)
         return self._membership.is_alive(node) and (until is None or until <= asyncio.get_running_loop().time())
 
@@ -285,11 +287,11 @@ class LinkPool:
 
         An open connection may point to a stale address, so the member's alternate addresses are tried as well.
         """
-        link = self.get(node)
-        if link is None:
+        connection = self.get(node)
+        if connection is None:
             attempts = [partial(self._ping, partial(self._get_or_dial, node, timeout_s), timeout_s)]
         else:
-            alternates = [address for address in self._addresses(node) if address != link.address]
+            alternates = [address for address in self._addresses(node) if address != connection.address]
             attempts = [partial(self._ping, partial(self.connect, node, timeout_s), timeout_s)]
             attempts += [
                 partial(self._ping, partial(self._dial_member, node, address), timeout_s) for address in alternates
@@ -302,13 +304,13 @@ class LinkPool:
         except (OSError, ValueError):  # This includes TimeoutError.
             return None
 
-    async def _ping(self, connect: Callable[[], Awaitable[Link | None]], timeout_s: float) -> bytes:
-        """Ping over the link that `connect` returns, and return the peer's digest.
+    async def _ping(self, connect: Callable[[], Awaitable[PeerConnection | None]], timeout_s: float) -> bytes:
+        """Ping over the connection that `connect` returns, and return the peer's digest.
 
-        Raises `TimeoutError` if there is no link or no response.
+        Raises `TimeoutError` if there is no connection or no response.
         """
-        link = await connect()
-        if link is None or (response := await link.request(messages.Ping(b"", 0), timeout_s)) is None:
+        connection = await connect()
+        if connection is None or (response := await connection.request(messages.Ping(b"", 0), timeout_s)) is None:
             raise TimeoutError
         return response.response.digest if isinstance(response.response, messages.Ack) else b""
 
@@ -327,13 +329,13 @@ class LinkPool:
             wait_s: Returns how long to wait for a healthy member. If given, unhealthy members are not awaited, and
                 unfinished requests continue in the background.
         """
-        nodes = list(self._links) if open_only else self.nodes()
+        nodes = list(self._connections) if open_only else self.nodes()
         semaphore = asyncio.Semaphore(BROADCAST_CONCURRENCY_MAX)
 
         async def send(node: NodeId) -> None:
-            link = await self.connect(node, timeout_s)
-            if link is not None:
-                await link.request(adapt_message(message, link.hello), timeout_s)
+            connection = await self.connect(node, timeout_s)
+            if connection is not None:
+                await connection.request(adapt_message(message, connection.hello), timeout_s)
 
         async def send_bounded(node: NodeId) -> None:
             async with semaphore:
@@ -342,25 +344,27 @@ class LinkPool:
                 elif not self.is_healthy(node):
                     self._tasks.start(send(node))
                 else:
-                    limit_s = max(wait_s(node), BROADCAST_WAIT_S_MIN) if node in self._links else BROADCAST_DIAL_WAIT_S
+                    limit_s = (
+                        max(wait_s(node), BROADCAST_WAIT_S_MIN) if node in self._connections else BROADCAST_DIAL_WAIT_S
+                    )
                     await asyncio.wait({self._tasks.start(send(node))}, timeout=limit_s)
 
         await asyncio.gather(*(send_bounded(node) for node in nodes))
 
-    def abort_with_error(self, link: Link, error: RemoteProtocolError) -> None:
+    def abort_with_error(self, connection: PeerConnection, error: RemoteProtocolError) -> None:
         """Count and log a peer's protocol violation, and abort its connection."""
         self._stats.protocol_errors += 1
-        _log.warning("closing the connection to %r: %s", link.hello.name, error)
-        link.protocol.abort(str(error))
+        _log.warning("closing the connection to %r: %s", connection.hello.name, error)
+        connection.protocol.abort(str(error))
 
     # Shutdown
 
     async def close(self) -> None:
         """Close all connections and cancel pending dials."""
         self._is_closed = True
-        tasks: list[asyncio.Task[None] | asyncio.Task[Link]] = [*self._pending_dials.values(), *self._tasks]
+        tasks: list[asyncio.Task[None] | asyncio.Task[PeerConnection]] = [*self._pending_dials.values(), *self._tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for link in tuple(self._links.values()):
-            link.protocol.close()
+        for connection in tuple(self._connections.values()):
+            connection.protocol.close()
