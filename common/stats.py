@@ -44,13 +44,13 @@ class Stats:
     """Monotonically increasing counters."""
 
     requests: int = 0
-    """Requests for features, one per key."""
+    """Requests for features, one per key. Each is either a hit or a miss."""
     hits: dict[Source, int] = field(
         default_factory=lambda: dict.fromkeys((Source.MEMORY, Source.DISK, Source.PEER, Source.CLOUD), 0)
     )
     """Cache hits, by the tier that served them."""
     misses: int = 0
-    """Requests that no tier could serve, whether or not the image was then encoded."""
+    """Requests that no tier served, including unanswered ones and those whose image was then encoded."""
     encodes: int = 0
     """Images that the local encoder encoded."""
     encode_failures: int = 0

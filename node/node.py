@@ -51,6 +51,7 @@ from .placement.replicator import Replicator
 from .prefetch.feed import PrefetchFeed
 from .prefetch.runner import PrefetchRunner
 from .reachability import Reachability
+from .requests.reads import Reads
 from .requests.uploads import Uploads
 from .serving.client_api import ClientApi, http_admits
 from .serving.client_handler import ClientHandler
@@ -336,15 +337,14 @@ class Node:
     def _build_serving(self) -> None:
         """Create the handlers for peer and client connections."""
         settings, machine, now, memory = self._settings, self._machine, self._now, self.store.memory
+        self.reads = Reads(self.lookup, self.encoder_selector, machine.access_log)
         self.uploads = Uploads(self.versions, self.encoders, self.encoder_selector, self.writes)
         api = ClientApi(
-            lookup=self.lookup,
-            selector=self.encoder_selector,
+            reads=self.reads,
             uploads=self.uploads,
             writes=self.writes,
             versions=self.versions,
             persistence=self.persistence,
-            access_log=machine.access_log,
         )
         self.client_handler = ClientHandler(
             self.lookup,

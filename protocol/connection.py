@@ -26,10 +26,13 @@ from .messages import (
     RESPONSES,
     WITH_BLOB,
     ZSTD,
+    BatchGet,
     Cancel,
     ClientPut,
     Encoded,
     Found,
+    Get,
+    Has,
     Hello,
     Message,
     Pace,
@@ -52,10 +55,12 @@ FRAME_TIMEOUT_S = 10.0
 # memory by sending blobs a few bytes at a time.
 MESSAGE_TIMEOUT_S = 60.0
 REASON_CHARS_MAX = 200
-# The features of a large photograph take seconds on any network, so the deadline of a response above this size is
-# extended while it keeps arriving. It may stall for as long as it has been in flight, up to STALL_TIMEOUT_S.
+# The features of a large photograph take seconds on any network.
 LARGE_BYTES = 4 * 1024 * 1024
+# While the peer keeps sending features, a read does not expire, and neither does any request whose own large response
+# is arriving. A longer pause than this ends the extension.
 STALL_TIMEOUT_S = 1.0
+_READS = frozenset((Get.kind, BatchGet.kind, Has.kind))
 
 
 class HandshakeCompleted(msgspec.Struct, frozen=True):
@@ -135,6 +140,8 @@ class Connection:
         self._arriving_bytes_max = ARRIVING_BYTES_MAX
         self._is_direct_read = False  # Whether the last `buffer()` pointed into a blob.
         self._deadlines: dict[int, float] = {}  # Dialer: the deadline of each stream.
+        self._reads: dict[int, tuple[float, float]] = {}  # Dialer: `_blob_at` when each read was sent, and its limit.
+        self._blob_at = -math.inf  # Dialer: when the last response with a blob was completed.
         self._pending_responses: set[int] = set()  # Listener: streams that await a response.
         self._abandoned: set[int] = set()  # Dialer: canceled streams whose late response is discarded.
         self._next_stream = 1
@@ -162,16 +169,6 @@ class Connection:
         """The number of bytes queued for sending."""
         return self._writer.pending_bytes
 
-    def is_receiving_large_response(self, now: float) -> bool:
-        """Return whether a large response that has not been canceled is still making progress."""
-        idle_s = now - self._last_received_at
-        return idle_s < STALL_TIMEOUT_S and any(
-            arriving.blob is not None
-            and arriving.blob_bytes > LARGE_BYTES
-            and idle_s < self._last_received_at - arriving.began_at
-            for arriving in self._arriving.values()
-        )
-
     @property
     def requests_in_flight(self) -> int:
         """The number of requests that await a response."""
@@ -198,6 +195,8 @@ class Connection:
             stream = stream % 0xFFFF_FFFF + 1
         self._next_stream = stream % 0xFFFF_FFFF + 1
         self._deadlines[stream] = deadline
+        if request.kind in _READS:
+            self._reads[stream] = self._blob_at, deadline + MESSAGE_TIMEOUT_S
         self._next_expiry = min(self._next_expiry, deadline)
         self._send(stream, request, blob, blob_bytes)
         return stream
@@ -208,6 +207,7 @@ class Connection:
 
     def cancel(self, stream: int) -> None:
         """Cancel the request on `stream`. No event will be emitted for it."""
+        self._reads.pop(stream, None)
         if self._deadlines.pop(stream, None) is None:
             return
         if self._writer.drop(stream):
@@ -420,6 +420,9 @@ class Connection:
             return RequestReceived(stream, message, blob)
         if stream == 0 and isinstance(message, Refused):
             raise _refusal_error(message)
+        if blob:
+            self._blob_at = self._last_received_at
+        self._reads.pop(stream, None)
         if self._deadlines.pop(stream, None) is not None:
             return ResponseReceived(stream, message, blob)
         if stream not in self._abandoned:
@@ -465,15 +468,22 @@ class Connection:
         if now >= self._message_deadline:
             allowed_s = self._message_deadline - next(iter(self._arriving.values())).began_at
             raise RemoteProtocolError(f"message was not fully received within {allowed_s} s")
-        if self.is_receiving_large_response(now):
-            for stream, arriving in self._arriving.items():
-                if arriving.blob_bytes > LARGE_BYTES and self._deadlines.get(stream, math.inf) <= now:
-                    self._deadlines[stream] = now + STALL_TIMEOUT_S
+        progress_at = self._last_received_at if self._is_mid_message else self._blob_at
+        for stream, deadline in self._deadlines.items():
+            if deadline <= now and self._may_extend(stream, progress_at):
+                self._deadlines[stream] = progress_at + STALL_TIMEOUT_S
         expired = [self.partial_response(stream) for stream, deadline in self._deadlines.items() if deadline <= now]
         for event in expired:
             self.cancel(event.stream)
         self._next_expiry = min(self._deadlines.values(), default=math.inf)
         return expired
+
+    def _may_extend(self, stream: int, progress_at: float) -> bool:
+        """Return whether data that arrived at `progress_at` explains why the response on `stream` is late."""
+        arriving = self._arriving.get(stream)
+        if (read := self._reads.get(stream)) is None:
+            return arriving is not None and arriving.blob_bytes > LARGE_BYTES
+        return arriving is not None or read[0] < progress_at < read[1]
 
     def partial_response(self, stream: int) -> ResponseReceived:
         """Return a failure event for `stream` that includes any part of the response received so far."""
@@ -488,6 +498,7 @@ class Connection:
         assert self._arriving_bytes == arriving_bytes <= ARRIVING_BYTES_MAX, (self._arriving_bytes, arriving_bytes)
         assert self._next_expiry <= min(self._deadlines.values(), default=math.inf)
         assert not self._deadlines.keys() & self._abandoned
+        assert self._reads.keys() <= self._deadlines.keys()
         assert len(self._deadlines) + len(self._abandoned) <= STREAMS_MAX
         assert not self._pending_responses & self._arriving.keys()
         if self._is_dialer:

@@ -37,6 +37,9 @@ UNBOUND_SEARCHABLE_KEY = SearchableKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
 
 # Marks a put whose key determines its features. It is a header because older nodes reject unknown query parameters.
 FILL_HEADER = "EdgeCache-Fill"
+# When the client needs the response, in ms. Unlike `timeout_ms`, this does not extend the wait for unresponsive nodes.
+TIMEOUT_HEADER = "EdgeCache-Timeout"
+TIMEOUT_MS_MAX = 600_000
 
 
 class BatchMediaType(StrEnum):

@@ -601,6 +601,8 @@ class ClientBatchGet(Message, frozen=True, array_like=True):
     version: EncoderField = ""
     conclusive: bool = False
     """Whether to report the size NOWHERE for images that no tier or peer can hold. Older nodes ignore this."""
+    min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
+    """Older nodes ignore this too, so the client also checks the fidelity."""
 
 
 # -- client lookups in all tiers, and puts: only to nodes with the ability CLIENT_CALLS ---------------------------
@@ -619,6 +621,8 @@ class ClientLookup(ClientGet, frozen=True, array_like=True):
     """Whether to give up at once on unresponsive nodes."""
     locate: bool = False
     """Whether to respond with only the location of the features, regardless of their fidelity."""
+    timeout_ms: DurationMs = 0
+    """When to respond with Inconclusive at the latest. 0 selects the default, which older nodes always use."""
 
 
 class Located(Message, frozen=True, array_like=True):
@@ -664,6 +668,8 @@ class ClientPut(Message, frozen=True, array_like=True):
     version: EncoderField = ""
     deferred: bool = False
     """Whether the items are fills whose calls have returned. The node drops those whose keys have been written."""
+    no_wait: bool = False
+    """Whether to respond to fills before slow replicas have. Older nodes ignore this."""
 
 
 class ClientStored(Message, frozen=True, array_like=True):

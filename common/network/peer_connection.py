@@ -60,8 +60,11 @@ class PeerConnection:
         try:
             response = await future
         except asyncio.CancelledError:
+            received = connection.partial_response(stream)
             connection.cancel(stream)
             self.protocol.flush()
+            if on_partial is not None and isinstance(received.partial, messages.Batch):  # It has complete entries.
+                on_partial(received.partial, received.blob)
             raise
         finally:
             self._in_flight.pop(stream, None)
@@ -73,13 +76,6 @@ class PeerConnection:
         if response.response is None or isinstance(response.response, messages.Refused):
             return None
         return response
-
-    @property
-    def is_sending(self) -> bool:
-        """Whether the peer is in the middle of sending a large response, which needs extra time."""
-        return not self.lost.is_set() and self.protocol.connection.is_receiving_large_response(
-            asyncio.get_running_loop().time()
-        )
 
     @property
     def is_busy(self) -> bool:

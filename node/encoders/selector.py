@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
     from ..persistent_state import PersistentState
     from ..reachability import Reachability
     from .manager import EncoderManager
-
-_T = TypeVar("_T")
 
 
 class EncoderCandidates(NamedTuple):
@@ -141,28 +138,3 @@ class EncoderSelector:
             return self._versions.resolver.resolve(query.encoder, query.version)
         await self._encoders.refresh_usage()
         return self._versions.resolver.resolve(query.encoder, query.version)
-
-
-async def find_first(
-    encoders: Sequence[EncoderIdentity],
-    look_up: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
-    wait_s: float | None,
-) -> tuple[EncoderIdentity, _T | None]:
-    """Return the first encoder for which `look_up` has a result, and that result. A miss is `(encoders[0], None)`.
-
-    Tries all `encoders` before waiting up to `wait_s` for unresponsive nodes. Raises `InconclusiveMiss` if they still
-    do not respond.
-    """
-    is_inconclusive = False
-    if len(encoders) > 1:
-        for encoder in encoders:
-            try:
-                if (found := await look_up(encoder, 0.0)) is not None:
-                    return encoder, found
-            except InconclusiveMiss:
-                is_inconclusive = True
-    if len(encoders) == 1 or is_inconclusive:
-        for encoder in encoders:
-            if (found := await look_up(encoder, wait_s)) is not None:
-                return encoder, found
-    return encoders[0], None

@@ -19,7 +19,7 @@ from ...common.tasks import INLINE_BYTES_MAX
 from ...protocol import api
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Source
-from ...protocol.http import BatchMediaType, MediaType
+from ...protocol.http import TIMEOUT_HEADER, BatchMediaType, MediaType
 from ...protocol.keys import DIGEST_BYTES, parse_digest
 from ..lookup.query import FeatureQuery
 from .bodies import check_json, parse_json
@@ -56,7 +56,7 @@ _SUPPORTED_HEADERS = frozenset(
     for name in (
         hdrs.HOST, hdrs.USER_AGENT, hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.ACCEPT_LANGUAGE, hdrs.CONNECTION,
         hdrs.CONTENT_TYPE, hdrs.CONTENT_LENGTH, hdrs.AUTHORIZATION, "EdgeCache-Namespace", "Sec-Fetch-Mode",
-        hdrs.UPGRADE, "HTTP2-Settings",
+        hdrs.UPGRADE, "HTTP2-Settings", TIMEOUT_HEADER,
     )
 )  # fmt: skip
 # Larger batches are streamed with backpressure on the slow path, because buffered payloads cannot be evicted.

@@ -9,24 +9,21 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import hdrs, web
 
 from ...common.tasks import offload_if_large
 from ...compat import aio
-from ...protocol import api, links
+from ...protocol import api
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
-from ..encoders.selector import find_first
-from ..lookup.batch import InconclusiveBatch
 from ..lookup.query import FeatureQuery, deadline
 from ..lookup.results import FoundFeatures, LookupScope
 from .bodies import BodyReader, content_type, defer_continue, transfer_timeout_s
@@ -60,6 +57,9 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
     from ..node import Node
+    from ..requests.reads import ReadResult
+
+_T = TypeVar("_T")
 
 # Copying a small batch takes less time than writing its parts one by one.
 JOINED_BYTES_MAX = 256 * 1024
@@ -100,43 +100,11 @@ class FeaturesApi:
         digest, query = parse_path_digest(request), parse_query(request, GET_PARAMETERS)
         media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
-        async with deadline(query):
-            found, headers = await self.find(request, digest, query)
+        result = await self._node.reads.get(digest, query, stream_name(request, query))
+        found, headers = self.require(result, request, digest, query), self.encoder_header(result.encoder)
+        if result.reused_from is not None:
+            headers["EdgeCache-Reused-From"] = format_digest(result.reused_from)
         return await _send_features(request, found, digest, media_type, started, headers)
-
-    async def find(
-        self, request: web.Request, digest: bytes, query: FeatureQuery, *, peek: bool = False
-    ) -> tuple[FoundFeatures, dict[str, str]]:
-        """Look up `digest` and return its features with extra response headers. Raises `Problem` (404) on a miss.
-
-        With `peek`, features in memory do not count as a hit. A search passes it, because it saves no inference.
-        """
-        self._log_requests(query, [digest])
-        candidates = await self._node.encoder_selector.find_candidates(query)
-        headers: dict[str, str] = {}
-
-        async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> FoundFeatures | None:
-            key = FeatureKey(query.storage_digest(digest), encoder)
-            if peek and (found := self._node.lookup.peek(key)) and found.payload.fidelity >= query.min_fidelity:
-                return found
-            return await self._node.lookup.get(
-                key,
-                scope=query.scope,
-                min_fidelity=query.min_fidelity,
-                stream=stream_name(request, query),
-                wait_s=wait_s,
-                has_fallback=encoder != candidates.encoders[-1],
-            )
-
-        encoder, found = await find_first(candidates.encoders, look_up, query.wait_s)
-        if found is None and query.reuse is not None:
-            found, headers = await self._follow_link(
-                FeatureKey(query.storage_digest(digest), encoder), query, query.reuse
-            )
-        if found is None:
-            self._log_misses(query, [digest])
-            raise candidates.error or self._not_found_error(request, digest, encoder, query)
-        return found, self.encoder_header(encoder) | headers
 
     async def head(self, request: web.Request) -> web.StreamResponse:
         """Report whether any node holds the features, without fetching them.
@@ -147,21 +115,14 @@ class FeaturesApi:
         digest, query = parse_path_digest(request), parse_query(request)
         media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
-        lookup = self._node.lookup
-        async with deadline(query):
-            candidates = await self._node.encoder_selector.find_candidates(query)
-
-            async def look_up(
-                encoder: EncoderIdentity, wait_s: float | None
-            ) -> FoundFeatures | tuple[Source, str] | None:
-                key = FeatureKey(query.storage_digest(digest), encoder)
-                if query.min_fidelity >= 0:  # Checking the fidelity requires the payload.
-                    return await lookup.get(key, scope=query.scope, min_fidelity=query.min_fidelity, wait_s=wait_s)
-                return lookup.peek(key) or await lookup.locate(key, scope=query.scope, wait_s=wait_s)
-
-            encoder, found = await find_first(candidates.encoders, look_up, query.wait_s)
-        if found is None:
-            raise candidates.error or self._not_found_error(request, digest, encoder, query)
+        found: FoundFeatures | tuple[Source, str]
+        if query.min_fidelity >= 0:  # Checking the fidelity requires the payload.
+            fetched = await self._node.reads.fetch(digest, query)
+            encoder, found = fetched.encoder, self.require(fetched, request, digest, query)
+        else:
+            located = await self._node.reads.locate(digest, query)
+            encoder, found = located.encoder, self.require(located, request, digest, query)
+            found = self._node.lookup.peek(FeatureKey(query.storage_digest(digest), encoder)) or found
         if isinstance(found, FoundFeatures):
             headers = (
                 feature_headers(found, digest, media_type)
@@ -220,8 +181,7 @@ class FeaturesApi:
             found = await self.bodies.shield(lookup, len(image))
         except InvalidValue as error:  # The client's input has been validated, so this is a server error.
             raise RuntimeError(f"the encoder produced invalid features: {error}") from error
-        if found is None:
-            raise self._not_found_error(request, digest, key.encoder, query)
+        assert found is not None  # A lookup with an image never returns None.
         return found
 
     async def batch_get(self, request: web.Request) -> web.StreamResponse:
@@ -233,21 +193,19 @@ class FeaturesApi:
         query, media_type = parse_query(request), negotiate_media_type(request, BatchMediaType)
         async with deadline(query):
             requested = dict.fromkeys((await self.bodies.read_json(request, api.Digests)).digests)
-            digests = {name: parse_digest(name) for name in requested}
-            started = time.perf_counter()
-            self._log_requests(query, digests.values())
-            candidates = await self._node.encoder_selector.find_candidates(query)
-            if needed_bytes := self._estimate_batch_bytes(candidates.encoders, digests.values(), query):
+        digests = {name: query.storage_digest(parse_digest(name)) for name in requested}
+        distinct, started = list(dict.fromkeys(digests.values())), time.perf_counter()
+
+        async def reserve(encoders: Sequence[EncoderIdentity]) -> None:
+            if needed_bytes := self._estimate_batch_bytes(encoders, distinct):
                 await reservation.enter_async_context(self.bodies.reserve(needed_bytes))
-            found, inconclusive = await self._find_many(
-                candidates.encoders, digests, query, stream_name(request, query)
-            )
-        self._log_misses(query, [digest for name, digest in digests.items() if name not in found])
-        if not found and candidates.error is not None:
-            raise candidates.error
+
+        result = await self._node.reads.get_many(distinct, query, stream_name(request, query), reserve)
+        found = {name: result.found[digest] for name, digest in digests.items() if digest in result.found}
+        inconclusive = [name for name, digest in digests.items() if digest in result.unanswered]
         payloads = {name: entry.payload for name, entry in found.items()}
         encoder_names = {name: self._format_encoder(payload.key.encoder) for name, payload in payloads.items()}
-        encoders = list(dict.fromkeys(encoder_names.values())) or [self._format_encoder(candidates.encoders[0])]
+        encoders = list(dict.fromkeys(encoder_names.values())) or [self._format_encoder(result.encoder)]
         # A response can mix features of the node's own encoder with unnamed features.
         metadata = {"encoders": json.dumps(encoder_names)} if len(encoders) > 1 else {}
         if inconclusive:
@@ -276,15 +234,13 @@ class FeaturesApi:
                 request.transport.abort()
         return response
 
-    def _estimate_batch_bytes(
-        self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes], query: FeatureQuery
-    ) -> int:
+    def _estimate_batch_bytes(self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes]) -> int:
         """Return the memory that a batch needs outside the memory tier. Raises `Problem` (413) if it cannot fit.
 
         Entries on other nodes are assumed to be as large as the average one in memory.
         """
         store, bytes_max = self._node.store, BATCH_BODIES_MAX * self.bodies.bytes_max
-        images = ([digest + each.digest for each in encoders] for digest in map(query.storage_digest, digests))
+        images = ([digest + each.digest for each in encoders] for digest in digests)
         sizes = [max(map(store.size_of, keys)) for keys in images if not any(map(store.peek, keys))]
         if (on_disk := sum(sizes)) > bytes_max and len(digests) > 1:
             raise Problem(413, f"The batch needs {on_disk} bytes; the limit is {bytes_max}. Request fewer images.")
@@ -292,85 +248,19 @@ class FeaturesApi:
 
     # -- shared steps -------------------------------------------------------------------------------------------
 
-    def _log_requests(self, query: FeatureQuery, digests: Iterable[bytes]) -> None:
-        """Record requests for `digests` in the access log, if there is one."""
-        if self._access_log is not None:
-            self._access_log.record_requests(map(query.storage_digest, digests))
-
-    def _log_misses(self, query: FeatureQuery, digests: Iterable[bytes]) -> None:
-        """Mark `digests` as misses, so that the access log does not count the uploads that follow as requests."""
-        if self._access_log is not None:
-            self._access_log.record_misses(map(query.storage_digest, digests))
-
-    async def _follow_link(
-        self, key: FeatureKey, query: FeatureQuery, min_cosine: float
-    ) -> tuple[FoundFeatures | None, dict[str, str]]:
-        """Follow the reuse link of `key` if it guarantees `min_cosine`.
-
-        Returns the linked image's features, or None, and a header that identifies that image.
-        """
-        look_up = partial(self._node.lookup.get, scope=query.scope, wait_s=query.wait_s)
-        if (link := await look_up(FeatureKey(key.digest, links.link_encoder(key.encoder)))) is None:
-            return None, {}
-        if (earlier := links.link_target(link.payload, min_cosine)) is None:
-            return None, {}
-        found = await look_up(FeatureKey(earlier, key.encoder), min_fidelity=query.min_fidelity)
-        if found is not None and not links.is_intact(link.payload, found.payload):
-            return None, {}
-        return found, {"EdgeCache-Reused-From": format_digest(earlier)}
-
-    async def _find_many(
-        self, encoders: Sequence[EncoderIdentity], digests: Mapping[str, bytes], query: FeatureQuery, stream: str
-    ) -> tuple[dict[str, FoundFeatures], list[str]]:
-        """Look up `digests`, and return the features by name and the names whose lookup was inconclusive.
-
-        Tries all `encoders` before waiting for unresponsive nodes. Raises `InconclusiveMiss` if nothing was found and
-        some lookups were inconclusive.
-        """
-        found: dict[str, FoundFeatures] = {}
-        pending, last_error = list(digests), None
-        for wait_s in (query.wait_s,) if len(encoders) == 1 else (0.0, query.wait_s):
-            inconclusive: set[str] = set()
-            for encoder in encoders:
-                keys = {
-                    name: FeatureKey(query.storage_digest(digests[name]), encoder)
-                    for name in pending
-                    if name not in found
-                }
-                try:
-                    results = await self._node.lookup.get_many(
-                        list(keys.values()),
-                        scope=query.scope,
-                        min_fidelity=query.min_fidelity,
-                        stream=stream,
-                        wait_s=wait_s,
-                        has_fallback=encoder != encoders[-1],
-                    )
-                except InconclusiveBatch as error:
-                    results, last_error = error.found, error
-                    inconclusive.update(name for name, key in keys.items() if key in error.inconclusive)
-                found |= {name: results[key] for name, key in keys.items() if key in results}
-            pending = [name for name in pending if name in inconclusive and name not in found]
-            if not pending:
-                break
-        if pending and not found and last_error is not None:
-            raise last_error
-        return found, pending
-
     async def make_durable(self, payload: Payload) -> None:
         """Wait until `payload` is durable on this node's disk. Raises `Problem` (507) on failure."""
         if not await self._node.writes.make_durable(payload):
             raise Problem(507, f"durable: these {payload.nbytes} bytes are stored, but not on this node's disk")
 
-    def _not_found_error(
-        self, request: web.Request, digest: bytes, encoder: EncoderIdentity, query: FeatureQuery
-    ) -> Problem:
-        """Build the 404 error for a cache miss."""
+    def require(self, result: ReadResult[_T], request: web.Request, digest: bytes, query: FeatureQuery) -> _T:
+        """Return what a read found. On a miss, raise `Problem` (404) or the error of an unresolved encoder."""
+        if result.found is not None:
+            return result.found
         who = f"{self._node.name} does not hold" if query.scope is LookupScope.LOCAL else "no node holds"
         limit = f" with a fidelity of at least {query.min_fidelity:g}" if query.min_fidelity > 0 else ""
-        return Problem(
-            404, f"{who} features of {describe_image(request, digest)} by {self._format_encoder(encoder)}{limit}"
-        )
+        encoder = self._format_encoder(result.encoder)
+        raise result.error or Problem(404, f"{who} features of {describe_image(request, digest)} by {encoder}{limit}")
 
     def _format_encoder(self, encoder: EncoderIdentity) -> str:
         """Return an unambiguous NAME@VERSION for `encoder`."""

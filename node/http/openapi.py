@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 
 from ...protocol import api
-from ...protocol.http import NAMESPACE_HEADER, BatchMediaType, MediaType
+from ...protocol.http import NAMESPACE_HEADER, TIMEOUT_MS_MAX, BatchMediaType, MediaType
 from ...protocol.keys import (
     UNNAMED,
 )
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from .image_checks import IMAGE_TYPES
-from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, TIMEOUT_MS_MAX, WRITE_PARAMETERS
+from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, WRITE_PARAMETERS
 from .similar import COUNT_DEFAULT, COUNT_MAX, SIMILAR_PARAMETERS
 
 _Json = dict[str, Any]

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from aiohttp import web
 
 from ...protocol.errors import InvalidValue
-from ...protocol.http import NAMESPACE_HEADER
+from ...protocol.http import NAMESPACE_HEADER, TIMEOUT_HEADER, TIMEOUT_MS_MAX
 from ...protocol.keys import (
     check_names,
     format_digest,
@@ -21,7 +21,6 @@ from ...protocol.namespaces import Namespace
 from ..lookup.query import TIMEOUT_S, FeatureQuery
 from ..lookup.results import LookupScope
 
-TIMEOUT_MS_MAX = 600_000
 STREAM_CHARS_MAX = 64
 # The part of `timeout_ms` reserved for sending the response that names the unresponsive nodes.
 RESPONSE_MARGIN_S = 0.05
@@ -58,7 +57,7 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         scope=_parse_scope(query.get("source", LookupScope.ANY)),
         min_fidelity=1.0 if exact else min_fidelity,
         exact=exact,
-        timeout_s=TIMEOUT_S if timeout_s is None else timeout_s,
+        timeout_s=_parse_timeout_s(request, timeout_s),
         wait_s=_parse_wait_s(request, timeout_s),
         stream=_parse_stream(query["stream"]) if "stream" in query else None,
         durable=_parse_bool("durable", query.get("durable", "false")),
@@ -90,6 +89,14 @@ def parse_positive_int(name: str, text: str, maximum: int) -> int:
     if not 1 <= number <= maximum:
         raise InvalidValue(f"{name} {_quote(text)}: expected an integer from 1 to {maximum}")
     return number
+
+
+def _parse_timeout_s(request: web.Request, timeout_s: float | None) -> float:
+    """Return the shorter of the query's `timeout_s` and the header's timeout, or the default if there is neither."""
+    timeouts = [] if timeout_s is None else [timeout_s]
+    if (text := request.headers.get(TIMEOUT_HEADER)) is not None:
+        timeouts.append(parse_positive_int(TIMEOUT_HEADER, text, TIMEOUT_MS_MAX) / 1000)
+    return min(timeouts, default=TIMEOUT_S)
 
 
 def _parse_wait_s(request: web.Request, timeout_s: float | None) -> float | None:

@@ -10,16 +10,15 @@ from aiohttp import web
 from ...protocol import api
 from ...protocol.coverage import describe_gaps
 from ...protocol.errors import InvalidValue
-from ...protocol.keys import FeatureKey, format_digest
+from ...protocol.keys import format_digest
 from ...protocol.labels import create_label, parse_label_query
 from ...protocol.links import label_encoder
 from ...protocol.pooling import resolve_pooling
-from ..encoders.selector import find_first
 from ..lookup.query import deadline
 from ..similarity.index import INDEXING_WAIT_S
 from .bodies import defer_continue
 from .problems import Problem
-from .query import PARAMETERS, describe_image, parse_path_digest, parse_positive_int, parse_query
+from .query import PARAMETERS, parse_path_digest, parse_positive_int, parse_query
 from .responses import json_response
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ class SimilarApi:
                 "Supply the candidates with edgecache similar --names DIR, or among= in Python."
             )
         async with deadline(query):
-            found, headers = await self._features.find(request, digest, query, peek=True)
+            found = self._features.require(await self._node.reads.fetch(digest, query), request, digest, query)
             pooling = resolve_pooling(found.payload.key.encoder, found.payload.tokens, request.query.get("pooling"))
             wait_s = min(INDEXING_WAIT_S, query.timeout_s / 2)
             similar = await self._node.similarity.search(
@@ -78,23 +77,18 @@ class SimilarApi:
             ],
             warning=describe_gaps(similar.compared, similar.unread, similar.queried, similar.responded),
         )
-        return json_response(body, headers=headers)
+        return json_response(body, headers=self._features.encoder_header(encoder))
 
     async def add_label(self, request: web.Request) -> web.StreamResponse:
         """Add a label to the cached features of the image in the path."""
-        digest, query, lookup = parse_path_digest(request), parse_query(request), self._node.lookup
+        digest, query = parse_path_digest(request), parse_query(request)
         if query.namespace is not None:
             raise InvalidValue("Labels are not available in a namespace, because nodes never search its images.")
         async with deadline(query):
             body = await self._features.bodies.read_json(request, api.NewLabel)
             label = create_label(body.name, body.camera, body.time, time.time())
-            candidates = await self._node.encoder_selector.find_candidates(query)
-            encoder, features = await find_first(
-                candidates.encoders, lambda encoder, _: lookup.fetch(FeatureKey(digest, encoder), query.scope), None
-            )
-            if features is None:
-                raise candidates.error or Problem(404, f"no node holds features of {describe_image(request, digest)}")
-            await self._node.encoders.announce(label_encoder(encoder.digest))
-            if not await self._node.labels.add(features, label):
+            found = self._features.require(await self._node.reads.fetch(digest, query), request, digest, query)
+            await self._node.encoders.announce(label_encoder(found.payload.key.encoder.digest))
+            if not await self._node.labels.add(found.payload, label):
                 raise Problem(507, "No node has room for the label.")
         return web.Response(status=204)

@@ -3,17 +3,17 @@
 1. Check memory.
 2. If an identical request is in flight, share its result (single-flight).
 3. Check the disk.
-4. Query the key's replicas on the hash ring, then other nodes that have the key, then the cloud (`search.py`).
-5. If none responds soon enough, encode the image, unless another node is already encoding it. After an upgrade, the
-   first request converts old features instead if a conversion is configured (`conversion_fallback.py`). If this node
-   cannot encode or is much slower than another, it delegates the image (`delegation.py`).
+4. Query the key's replicas on the hash ring, then other nodes that have the key, then the cloud (`tier_search.py`).
+5. If none responds soon enough, encode the image, unless another node is already encoding it (`race.py`). After an
+   upgrade, the first request converts old features instead if a conversion is configured (`conversion_fallback.py`). If
+   this node cannot encode or is much slower than another, it delegates the image (`delegation.py`).
 6. Replicate the features and respond.
 
 A failed step falls through to the next. With an image, steps 4 and 6 may take only a fraction of the encode time
 (`peers/cost_model.py`, `docs/latency.md`). Without an image, the lookup can end in a miss. That requires a response
-from every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`inconclusive.py`).
+from every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`deadline.py`).
 
-`batch.py` handles multi-key lookups, and `writes/` handles puts and deletes.
+A batch takes steps 1, 3 and 4 for all its keys together. `requests/reads.py` turns a client's request into lookups.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -31,17 +31,18 @@ from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
 from ...protocol.texts import is_text
-from ..eviction.policy import NO_HINTS, EvictionHints
-from ..inconclusive import LISTED_NODES_MAX, RETRY_S, ConcurrentWrite, InconclusiveMiss, retry_until_deadline
+from ..inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveBatch, InconclusiveMiss
+from ..peers.peers import FETCH_TIMEOUT_S
 from ..peers.stream_ids import StreamIds
 from ..prefetch.feed import PrefetchFeed
-from .batch import BatchLookup
-from .batch_search import BatchSearch
 from .conversion_fallback import ConversionFallback
+from .counter import RequestCounter
+from .deadline import Deadline
 from .memory_reader import MemoryReader
-from .results import FoundFeatures, LookupScope, Requester
-from .search import RemoteSearch, SearchState
+from .race import EncodeRace, RaceState
+from .results import FoundFeatures, LookupOptions, LookupScope, Requester
 from .tier_reader import TierReader
+from .tier_search import Tiers, TierSearch
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -58,10 +59,10 @@ if TYPE_CHECKING:
     from ..validity.admission import ValidityChecker
     from ..writes.local_writer import LocalWriter
     from .delegation import Delegator
+    from .query import FeatureQuery
 
 # The encoder is considered idle after this long without a request.
 IDLE_S = 2.0
-ATTEMPTS_MAX = 8  # Immediate attempts to find a key that keeps being overwritten.
 
 
 class Encoder(Protocol):
@@ -104,17 +105,17 @@ class Lookup:
         self._pack = pack
         self._name = name
         self._store = store
-        self._selector = selector
+        self._peers = selector.peers
         self._costs = selector.costs
-        self._leases = leases
-        self._search = RemoteSearch(selector, leases, store, name=name, now=now)
+        self._race = EncodeRace(selector, leases, store, name=name, now=now)
         self._replicator = replicator
         self._writer = writer
         self._validity = validity
         self._versions = validity.versions
         self._order = validity.order
-        self._reachability = reachability
-        self._reader = TierReader(store, name)
+        self.reader = TierReader(store, name)
+        self.counter = RequestCounter(stats)
+        self._tiers = Tiers(name, store, self.reader, selector, writer, validity, reachability, now)
         self._encoder = encoder
         self._delegator = delegator
         self._fallback = ConversionFallback(validity.conversions, store, name)
@@ -129,19 +130,13 @@ class Lookup:
         self._last_image_at = 0.0  # The time of the last request that might need the encoder.
         self._flights: dict[object, asyncio.Task[FoundFeatures | None]] = {}
         self._streams = streams
-        self._batch = BatchLookup(
-            self._reader,
-            store=store,
-            search=BatchSearch(selector, accepts=validity.may_serve, now=now),
-            writer=writer,
-            order=validity.order,
-            streams=streams,
-            reachability=reachability,
-            now=now,
-            stats=stats,
-        )
 
-    # -- get ----------------------------------------------------------------------------------------------------
+    def options(self, query: FeatureQuery, wait_s: float | None, stream: str | None = None) -> LookupOptions:
+        """Return the options of a lookup for `query` that starts now and waits `wait_s` for unresponsive nodes."""
+        deadline = Deadline(self._now, wait_s, query.timeout_s if query.has_timeout else None)
+        return LookupOptions(deadline, query.scope, query.min_fidelity, stream, self._streams.eviction_hints(stream))
+
+    # -- counted requests ---------------------------------------------------------------------------------------
 
     async def get(
         self,
@@ -153,131 +148,158 @@ class Lookup:
         stream: str | None = None,
         allow_conversion: bool = True,
         wait_s: float | None = None,
+    ) -> FoundFeatures | None:
+        """Call `find` for a request that needs only this one lookup, and count it."""
+        started, found = time.perf_counter(), None
+        follows_miss = image is not None and self._stats.observer.claim_miss(key.packed)
+        options = LookupOptions(
+            Deadline(self._now, wait_s), scope, min_fidelity, stream, self._streams.eviction_hints(stream)
+        )
+        try:
+            found = await self.find(key, options, image, allow_conversion=allow_conversion)
+        finally:
+            self.counter.record(key.packed, found, time.perf_counter() - started, follows_miss=follows_miss)
+        return found
+
+    async def get_many(
+        self, keys: Sequence[FeatureKey], *, wait_s: float | None = None
+    ) -> dict[FeatureKey, FoundFeatures]:
+        """Call `find_many` for a request that needs only this one lookup, count it and return the hits."""
+        found: dict[FeatureKey, FoundFeatures] = {}
+        try:
+            await self.find_many(keys, LookupOptions(Deadline(self._now, wait_s)), found)
+        finally:
+            for key in dict.fromkeys(keys):
+                self.counter.record(key.packed, found.get(key))
+        return found
+
+    # -- lookups ------------------------------------------------------------------------------------------------
+
+    async def find(
+        self,
+        key: FeatureKey,
+        options: LookupOptions,
+        image: bytes | None = None,
+        *,
+        allow_conversion: bool = True,
         requester: Requester = Requester.USER,
-        has_fallback: bool = False,
     ) -> FoundFeatures | None:
         """Return the features of `key`. On a miss, encode `image`, or return None if there is no image.
 
-        Args:
-            stream: The camera or client that sent the request.
-            allow_conversion: Whether an older encoder's features may be converted (`FoundFeatures.converted_from`).
-            wait_s: How long to wait for unresponsive nodes. None selects the default.
-            has_fallback: Whether the caller tries another encoder after a miss, which then does not count.
+        `allow_conversion` permits converting an older encoder's features (`FoundFeatures.converted_from`).
 
         Raises:
             ImageError: If `image` is needed but invalid.
             EncoderUnavailable: If `image` is needed but no node can encode it.
-            InconclusiveMiss: If there is no image and a node that may hold the key has not responded after `wait_s`.
+            InconclusiveMiss: If there is no image and a node that may hold the key has not responded by the deadline.
         """
-        started = time.perf_counter()
-        is_user = requester is Requester.USER  # A delegated image is counted by the member that received it.
-        follows_miss = is_user and image is not None and self._stats.observer.claim_miss(key.packed)
-        counts_miss = is_user and not follows_miss and not has_fallback
-        self._stats.requests += counts_miss
-        if stream is not None:
-            self._feed.report(stream, (key.packed,))
-        if (found := self._reader.read_memory(key, min_fidelity)) is None:
-            allow_conversion = allow_conversion and self._has_conversions  # Lets equivalent requests coalesce.
-            attempt = partial(self._get_coalesced, key, image, scope, min_fidelity, stream, allow_conversion, requester)
-            found = await retry_until_deadline(attempt, wait_s, self._now, self._back_off)
-        return self._record_result(key, found, started, counts_miss) if is_user else found
+        if options.stream is not None:
+            self._feed.report(options.stream, (key.packed,))
+        allow_conversion = allow_conversion and self._has_conversions  # Lets equivalent requests coalesce.
+        attempt = partial(self._find_coalesced, key, options, image, allow_conversion, requester)
+        return await options.deadline.retry(attempt, self._back_off)
 
-    async def get_many(self, keys: Sequence[FeatureKey], **options: Any) -> dict[FeatureKey, FoundFeatures]:
-        """Return the features of the `keys` that are cached. See `BatchLookup.get`."""
-        return await self._batch.get(keys, **options)
+    async def find_many(
+        self, keys: Sequence[FeatureKey], options: LookupOptions, found: dict[FeatureKey, FoundFeatures]
+    ) -> None:
+        """Add the features of `keys` to `found` as they arrive. Batches neither encode nor convert.
+
+        Raises `InconclusiveBatch` if nodes that may hold some of the keys have not responded by the deadline.
+        """
+        unanswered: Collection[FeatureKey] = keys
+
+        async def attempt() -> None:
+            nonlocal unanswered
+            search = TierSearch(self._tiers, unanswered, options, found)
+            await search.read_local()
+            await search.fetch_remote()
+            unanswered = errors = search.unanswered()
+            if errors:
+                raise min(errors.values(), key=lambda error: error.is_persistent)
+
+        try:
+            await options.deadline.retry(attempt, self._back_off)
+        except InconclusiveMiss as error:
+            raise InconclusiveBatch(error, list(unanswered)) from None
+
+    async def locate(self, key: FeatureKey, options: LookupOptions | None = None) -> tuple[Source, str] | None:
+        """Return the tier and the name of a node that holds `key`, or None, without transferring the features.
+
+        Raises `InconclusiveMiss` if a node that may hold the key has not responded by the deadline.
+        """
+        options = options or LookupOptions(Deadline(self._now))
+
+        async def attempt() -> tuple[Source, str] | None:
+            search = TierSearch(self._tiers, [key], options, {})
+            if (place := await search.locate()) is None and (error := search.unanswered().get(key)) is not None:
+                raise error
+            return place
+
+        return await options.deadline.retry(attempt, self._back_off)
 
     async def _back_off(self, delay_s: float) -> None:
         """Wait before a retry, but only until the disk opens."""
         await (asyncio.sleep if self._store.is_disk_readable else self._store.wait_disk_readable)(delay_s)
 
-    async def _get_coalesced(
-        self,
-        key: FeatureKey,
-        image: bytes | None,
-        scope: LookupScope,
-        min_fidelity: float,
-        stream: str | None,
-        allow_conversion: bool,
-        requester: Requester,
+    async def _find_coalesced(
+        self, key: FeatureKey, options: LookupOptions, image: bytes | None, allow_conversion: bool, requester: Requester
     ) -> FoundFeatures | None:
-        """Check memory, and then start or join a single-flight lookup. Return None on a miss.
-
-        The arguments are those of `get`. A miss that raced with a write is retried, and raises `ConcurrentWrite` after
-        `ATTEMPTS_MAX` attempts.
-        """
-        for _ in range(ATTEMPTS_MAX):
-            if (found := self._reader.read_memory(key, min_fidelity)) is not None:
-                return found
-            stamp = self._order.stamp_of(key)  # A request must not join a lookup that began before the last write.
-            flight = (key.packed, stamp, image is not None, scope, min_fidelity, allow_conversion)
-            if (task := self._flights.get(flight)) is not None:
-                self._stats.coalesced += 1
-            else:
-                self._last_image_at = self._now() if image is not None else self._last_image_at
-                hints = self._streams.eviction_hints(stream)
-                task = asyncio.ensure_future(
-                    self._load(key, image, scope, min_fidelity, allow_conversion, hints, requester)
-                )
-                self._flights[flight] = task
-                task.add_done_callback(partial(self._finish_flight, flight))
-            # Shield the task, so that the other callers and the cache still get the result if one caller cancels.
-            found = await asyncio.shield(task)
-            if found is not None or self._order.stamp_of(key) == stamp:
-                return found
-        raise ConcurrentWrite
+        """Check memory, and then start or join a single-flight lookup. The arguments are those of `find`."""
+        if (found := self.reader.read_memory(key, options.min_fidelity)) is not None:
+            return found
+        stamp = self._order.stamp_of(key)  # A request must not join a lookup that began before the last write.
+        kind = image is not None, options.scope, options.min_fidelity, options.deadline.is_patient, allow_conversion
+        if (task := self._flights.get(flight := (key.packed, stamp, kind))) is not None:
+            self._stats.coalesced += 1
+        else:
+            self._last_image_at = self._now() if image is not None else self._last_image_at
+            task = asyncio.ensure_future(self._load(key, options, image, allow_conversion, requester))
+            self._flights[flight] = task
+            task.add_done_callback(partial(self._finish_flight, flight))
+        # Shield the task, so that the other callers and the cache still get the result if one caller cancels.
+        return await asyncio.shield(task)
 
     def get_from_disk_nowait(self, key: FeatureKey, min_fidelity: float, stream: str) -> FoundFeatures | None:
-        """Return and count a disk hit that needs no waiting. After None, the caller must use `get`."""
+        """Return and count a disk hit that needs no waiting. After None, the caller must use `find`."""
         started = time.perf_counter()
-        if (found := self._reader.read_disk_nowait(key, min_fidelity, self._streams.eviction_hints(stream))) is None:
-            return None
-        self._stats.requests += 1
-        self._feed.report_later(stream, key.packed)
-        return self._record_result(key, found, started)
+        if (found := self.reader.read_disk_nowait(key, min_fidelity, self._streams.eviction_hints(stream))) is not None:
+            self._feed.report_later(stream, key.packed)
+            self.counter.record(key.packed, found, time.perf_counter() - started)
+        return found
 
     def is_certain_miss(self, packed: bytes) -> bool:
-        """Return whether `get` would miss without consulting a peer, the cloud or a conversion."""
-        store = self._store
-        return not (
-            self._has_conversions
-            or packed in store
-            or store.is_disk_miss_inconclusive(packed)
-            or not store.is_missing_from_cloud(packed)
-            or self._selector.may_be_on_peer(packed)
-            or self._reachability.miss_error()
-        )
+        """Return whether `find` would miss without consulting the disk, a peer, the cloud or a conversion."""
+        return not self._has_conversions and self._tiers.is_certain_miss(packed)
 
     def memory_reader(self, access_log: AccessLog | None = None) -> MemoryReader[Any]:
-        """Create a reader through which a fast path serves memory hits without calling `get`."""
-        return MemoryReader(self._store, self._versions, self._stats, self._feed, access_log)
+        """Create a reader through which a fast path serves memory hits without calling `find`."""
+        return MemoryReader(self._store, self._versions, self.counter, self._feed, access_log)
 
     async def _load(
         self,
         key: FeatureKey,
+        options: LookupOptions,
         image: bytes | None,
-        scope: LookupScope,
-        min_fidelity: float,
-        allow_conversion: bool = True,
-        hints: EvictionHints = NO_HINTS,
+        allow_conversion: bool = False,
         requester: Requester = Requester.USER,
     ) -> FoundFeatures | None:
         """Resolve a memory miss from disk, peers or the cloud, or by conversion or encoding (steps 3 to 6).
 
         Fetched and encoded features are stored locally. Returns None for a certain miss without an image, and raises
-        the same errors as `get`.
+        the same errors as `find`.
         """
-        started = self._now()
-        entry_version = (
-            self._writer.version_for_fill(key)
-            if image is not None or self._has_conversions
-            else payloads.NO_ENTRY_VERSION
-        )
-        if (found := await self._reader.read_disk(key, min_fidelity, hints)) is not None:
-            return found
+        started, (_, scope, min_fidelity, _, hints) = self._now(), options
+        may_encode = image is not None or self._has_conversions
+        entry_version = self._writer.version_for_fill(key) if may_encode else payloads.NO_ENTRY_VERSION
+        hits: dict[FeatureKey, FoundFeatures] = {}
+        search = TierSearch(self._tiers, [key], options, hits)
+        await search.read_local()
+        if hits:
+            return hits[key]
         if (queued_image := self._fallback.queue.pop(key)) is not None:
             image, allow_conversion = image or queued_image, False  # This is the second request, so encode now.
         accepts = partial(self._validity.may_serve, min_fidelity=min_fidelity)
-        state = SearchState(key, accepts, scope, started, self.queue_depth, hints=hints)
+        state = RaceState(key, accepts, scope, started, self.queue_depth, hints=hints)
         delegator = self._delegator if requester is Requester.USER and scope is not LookupScope.LOCAL else None
 
         async def compute() -> FoundFeatures:
@@ -299,12 +321,14 @@ class Lookup:
             )
 
         if image is None or not self._can_encode(key):
-            found, miss_error = await self._search_remote(state)
-            if found is None and allow_conversion:
-                found = await self._convert(key, min_fidelity)
+            await search.fetch_remote()
+            if hits:
+                return hits[key]
+            found = await self._convert(key, min_fidelity) if allow_conversion else None
+            miss_error = search.unanswered().get(key)
             if found is None and image is not None:
                 delegated = self._delegate(key, image, min_fidelity, delegator, self._no_encoder_error(key, miss_error))
-                found = await self._reader.race_with_disk(delegated, key, min_fidelity, hints)
+                found = await self.reader.race_with_disk(delegated, key, min_fidelity, hints)
             if found is None and miss_error is not None:
                 raise miss_error
         elif scope is LookupScope.LOCAL or requester is Requester.LESSEE:
@@ -313,7 +337,7 @@ class Lookup:
             if delegator is not None:
                 delegator.prefetch_offers(key.encoder.digest, self._costs.encode_s(state.queue_depth))
             try:
-                found = await self._search.find_or_compute(state, compute)
+                found = await self._race.find_or_compute(state, compute)
             except EncoderUnavailable as error:
                 found = await self._delegate(key, image, min_fidelity, delegator, error)
         if found is not None and (found.source is Source.PEER or found.was_delegated):
@@ -336,29 +360,10 @@ class Lookup:
         except EncoderUnavailable as error:
             raise type(error)(f"{local_error}; {error}", min(local_error.retry_after_s, error.retry_after_s)) from error
 
-    async def _search_remote(self, state: SearchState) -> tuple[FoundFeatures | None, InconclusiveMiss | None]:
-        """Search peers and the cloud. Return the features, if any, and the error to raise if a miss is inconclusive."""
-        miss_error = self._reader.disk_miss_error(state.key)
-        if state.scope is LookupScope.LOCAL:
-            return None, miss_error
-        miss_error = miss_error or self._reachability.miss_error()
-        try:
-            found = await self._search.find(state)
-        except InconclusiveMiss as error:
-            return None, error
-        if found is not None:
-            return found, None
-        if state.scope is LookupScope.ANY:
-            miss_error = miss_error or self._reader.cloud_miss_error(state.key)
-        return (
-            found,
-            miss_error or self._reachability.miss_error(),
-        )  # Members may have become unreachable during the search.
-
     def _no_encoder_error(self, key: FeatureKey, miss_error: InconclusiveMiss | None) -> EncoderUnavailable:
         """Build the error for a miss on a key whose encoder this node does not run."""
         local_reason = f"this node does not run {self._versions.registry.display_name(key.encoder)}"
-        unreachable = self._selector.peers.describe_unreachable()
+        unreachable = self._peers.describe_unreachable()
         if miss_error is None and not unreachable:
             return EncoderUnavailable(f"no node holds these features, and {local_reason}", retry_after_s=60)
         reasons = [str(miss_error)] if miss_error is not None else []
@@ -384,7 +389,7 @@ class Lookup:
         key: FeatureKey,
         image: bytes,
         min_fidelity: float,
-        state: SearchState,
+        state: RaceState,
         requester: Requester,
         entry_version: EntryVersion,
     ) -> FoundFeatures:
@@ -452,7 +457,7 @@ class Lookup:
             if (waiting := self._fallback.queue.pop_newest()) is None:
                 return
             with contextlib.suppress(ImageError, EncoderUnavailable):
-                await self._load(*waiting, LookupScope.ANY, -1.0, allow_conversion=False)
+                await self._load(waiting[0], LookupOptions(Deadline(self._now)), waiting[1])
 
     def _finish_flight(self, flight: object, task: asyncio.Task[FoundFeatures | None]) -> None:
         """Remove a completed lookup from the single-flight table."""
@@ -460,75 +465,10 @@ class Lookup:
         if not task.cancelled():
             task.exception()  # Retrieve the exception, or asyncio would log it if all callers have canceled.
 
-    def _record_result(
-        self, key: FeatureKey, found: FoundFeatures | None, started: float, counts_miss: bool = True
-    ) -> FoundFeatures | None:
-        """Count `found` as a hit or a miss and return it. Newly encoded features count as a miss.
-
-        Without `counts_miss`, another lookup accounts for the request unless this one is a hit.
-        """
-        observer = self._stats.observer
-        observer.on_latency("miss" if found is None else found.source, time.perf_counter() - started)
-        if found is None:
-            observer.on_miss(key.packed)
-        if found is None or found.source is Source.ENCODER:
-            self._stats.misses += counts_miss
-            if counts_miss and found is not None:
-                observer.on_encoded()
-        else:
-            self._stats.requests += not counts_miss
-            self._stats.hits[found.source] += 1
-            observer.on_hit(found.payload)
-        return found
-
-    # -- has ----------------------------------------------------------------------------------------------------
-
-    async def locate(
-        self, key: FeatureKey, *, scope: LookupScope = LookupScope.ANY, wait_s: float | None = None
-    ) -> tuple[Source, str] | None:
-        """Return the tier and the name of a node that holds `key`, or None, without transferring the features.
-
-        Raises `InconclusiveMiss` if a node that may hold the key has not responded after `wait_s`.
-        """
-        return await retry_until_deadline(partial(self._locate_once, key, scope), wait_s, self._now, self._back_off)
-
-    def locate_locally(self, packed: bytes) -> tuple[Source, str] | None:
-        """Return the local tier that holds a key and this node's name, or None."""
-        if self._store.peek(packed) is not None:
-            return Source.MEMORY, self._name
-        return (Source.DISK, self._name) if self._store.is_on_disk(packed) else None
-
-    async def _locate_once(self, key: FeatureKey, scope: LookupScope) -> tuple[Source, str] | None:
-        """Return the tier and node name that hold `key`, or None. Raises `InconclusiveMiss` without retrying."""
-        packed = key.packed
-        if (place := self.locate_locally(packed)) is not None:
-            return place
-        miss_error = self._reader.disk_miss_error(key)
-        if scope is not LookupScope.LOCAL:
-            miss_error = miss_error or self._reachability.miss_error()
-            try:
-                if (node := await self._search.find_holder(packed)) is not None:
-                    return Source.PEER, self._selector.peers.name(node)
-            except InconclusiveMiss as error:
-                miss_error = error
-        if scope is LookupScope.ANY:
-            exists = await self._store.is_in_cloud(packed)
-            if exists and self._validity.may_reject_cloud(key):
-                exists = True if await self._store.get_from_cloud(packed) is not None else None
-            if exists:
-                return Source.CLOUD, self._name
-            miss_error = miss_error or (self._reader.cloud_miss_error(key) if exists is None else None)
-        if scope is not LookupScope.LOCAL:
-            miss_error = (
-                miss_error or self._reachability.miss_error()
-            )  # Members may have become unreachable during the search.
-        if miss_error is not None:
-            raise miss_error
-        return None
-
     async def fetch(self, key: FeatureKey, scope: LookupScope) -> Payload | None:
         """Return an entry for the node's own use, without counting a request. Raises `InconclusiveMiss`."""
-        found = self.peek(key) or await self._get_coalesced(key, None, scope, -1.0, None, False, Requester.USER)
+        options = LookupOptions(Deadline(self._now, 0.0, FETCH_TIMEOUT_S), scope)
+        found = self.peek(key) or await self.find(key, options, allow_conversion=False)
         return None if found is None else found.payload
 
     async def current_stamp(self, key: FeatureKey) -> int:
@@ -538,7 +478,7 @@ class Lookup:
         """
         if key.packed not in self._store and not self._order.stamp_of(key):
             with contextlib.suppress(InconclusiveMiss):  # The value may have outlived its tombstone.
-                await self._load(key, None, LookupScope.ANY, -1.0, allow_conversion=False)
+                await self._load(key, LookupOptions(Deadline(self._now)), None)
         return self._writer.version_for_fill(key).stamp
 
     def peek(self, key: FeatureKey) -> FoundFeatures | None:

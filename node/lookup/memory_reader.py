@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from ...protocol.features import Source
 from ...protocol.keys import DIGEST_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
 
-    from ...common.stats import Stats
     from ..access_log import AccessLog
     from ..catalog.versions import Versions
     from ..prefetch.feed import PrefetchFeed
     from ..store.tiered_store import TieredStore
+    from .counter import RequestCounter
 
 PARSED_REQUESTS_MAX = 1024
 LOCAL_STREAM = "127.0.0.1"
@@ -34,14 +33,14 @@ class MemoryReader(Generic[_ParsedT]):
         self,
         store: TieredStore,
         versions: Versions,
-        stats: Stats,
+        counter: RequestCounter,
         feed: PrefetchFeed,
         access_log: AccessLog | None = None,
     ) -> None:
         self.peek, self.peek_many = store.peek, store.peek_many
         self._store = store
         self._versions = versions
-        self._stats = stats
+        self._counter = counter
         self._feed = feed
         self._access_log = access_log
         self._parsed: dict[Hashable, _ParsedT] = {}
@@ -67,10 +66,7 @@ class MemoryReader(Generic[_ParsedT]):
 
         If `stream` is given, the hits also train the prefetcher.
         """
-        count = len(keys)
-        self._stats.requests += count
-        self._stats.hits[Source.MEMORY] += count
-        self._stats.observer.on_memory_hits(keys, count)
+        self._counter.record_memory_hits(keys, len(keys))
         self._store.memory.accesses.record_unchecked(keys)
         if stream is not None:
             for key in keys:
@@ -80,10 +76,8 @@ class MemoryReader(Generic[_ParsedT]):
 
     def record_misses(self, keys: Sequence[bytes], stream: str | None = None) -> None:
         """Record definite misses in the counters and the access log and, with `stream`, in the prefetcher."""
-        self._stats.requests += len(keys)
-        self._stats.misses += len(keys)
         for key in keys:
-            self._stats.observer.on_miss(key)
+            self._counter.record(key, None)
         if stream is not None:
             for key in keys:
                 self._feed.report_later(stream, key)
@@ -98,8 +92,6 @@ class MemoryReader(Generic[_ParsedT]):
 
     def record_shared_hits(self, count: int, recent_keys: Sequence[bytes]) -> None:
         """Record `count` reads that clients made through shared memory. `recent_keys` may have been evicted since."""
-        self._stats.requests += count
-        self._stats.hits[Source.MEMORY] += count
-        self._stats.observer.on_memory_hits(recent_keys, count)
+        self._counter.record_memory_hits(recent_keys, count)
         self._store.memory.accesses.record(recent_keys)
         self._feed.report(LOCAL_STREAM, recent_keys)

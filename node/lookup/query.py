@@ -45,6 +45,11 @@ class FeatureQuery:
     is_named: bool = False
     """Whether the path contains a custom name rather than a digest."""
 
+    @property
+    def has_timeout(self) -> bool:
+        """Whether the client chose the timeout."""
+        return self.timeout_s != TIMEOUT_S
+
     def storage_digest(self, digest: bytes) -> bytes:
         """Return the digest under which an image is stored, which differs from `digest` inside a namespace."""
         return storage_digest(digest, self.namespace)

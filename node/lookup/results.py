@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ...compat import StrEnum
 from ...protocol.features import Features
+from ..eviction.policy import NO_HINTS, EvictionHints
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
+    from .deadline import Deadline
 
 
 class LookupScope(StrEnum):
@@ -21,6 +23,17 @@ class LookupScope(StrEnum):
     LOCAL = "local"
     CLUSTER = "cluster"
     ANY = "any"
+
+
+class LookupOptions(NamedTuple):
+    """Where a lookup searches, what it accepts and how long it waits."""
+
+    deadline: Deadline
+    scope: LookupScope = LookupScope.ANY
+    min_fidelity: float = -1.0
+    stream: str | None = None
+    """The camera or client that sent the request."""
+    hints: EvictionHints = NO_HINTS
 
 
 class Requester(Enum):

@@ -89,11 +89,15 @@ class TierReader:
         payload = await self._store.get_from_cloud(key.packed, CLOUD_TIMEOUT_S, hints=hints)
         return self._to_result(payload, Source.CLOUD, min_fidelity)
 
-    def disk_miss_error(self, key: FeatureKey, *, was_read: bool = True) -> InconclusiveMiss | None:
-        """Return an error if a disk miss for `key` is inconclusive. `was_read` is False if time ran out first."""
-        if not self._store.is_disk_miss_inconclusive(key.packed) and (
-            was_read or not self._store.is_on_disk(key.packed)
-        ):
+    def locate(self, packed: bytes) -> tuple[Source, str] | None:
+        """Return the local tier that holds a key and this node's name, or None."""
+        if self._store.peek(packed) is not None:
+            return Source.MEMORY, self._name
+        return (Source.DISK, self._name) if self._store.is_on_disk(packed) else None
+
+    def disk_miss_error(self, key: FeatureKey) -> InconclusiveMiss | None:
+        """Return an error if a disk miss for `key` is inconclusive, or None if it is definite."""
+        if not self._store.is_disk_miss_inconclusive(key.packed):
             return None
         return InconclusiveMiss(
             f"the disk of {self._name} {'is slow' if self._store.is_disk_readable else 'is not open yet'}"

@@ -85,11 +85,6 @@ class PeerClient:
         """Return whether `node` is alive and its connection is responsive."""
         return self._connections.is_healthy(node)
 
-    def is_sending(self, node: NodeId) -> bool:
-        """Return whether `node` is in the middle of sending a large response."""
-        connection = self._connections.get(node)
-        return connection is not None and connection.is_sending
-
     def name(self, node: NodeId) -> str:
         """Return the display name of `node`, or its ID if it is not a member."""
         member = self._membership.get(node)
@@ -263,24 +258,16 @@ class PeerClient:
         return self._verify(connection, data, key, penalize=not start)  # Verify again to count and report the error.
 
     async def get_many(
-        self, node: NodeId, keys: Sequence[bytes], timeout_s: float
+        self, node: NodeId, keys: Sequence[bytes], timeout_s: float, found: dict[bytes, Payload | None]
     ) -> dict[bytes, Payload | None] | None:
-        """Fetch `keys` from `node` in batches, and map each key to its payload or to None for a miss.
-
-        Keys without a response in time are omitted. Returns None if the request fails before any result arrives.
-        """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        found: dict[bytes, Payload | None] = {}
+        """Fetch `keys` from `node` into `found`. See `Peers.get_many`. Each response renews `timeout_s`."""
         pending = list(keys)
         connection = await self._trusted_connection(node, timeout_s)
         while pending and connection is not None:
             batch, pending = pending[: messages.KEYS_MAX], pending[messages.KEYS_MAX :]
-            remaining_s = deadline - loop.time()
             on_partial = partial(self._salvage_batch, connection, batch, found)
-            response = await connection.request(
-                messages.BatchGet(batch, _to_ms(remaining_s)), remaining_s, on_partial=on_partial
-            )
+            request = messages.BatchGet(batch, _to_ms(timeout_s))
+            response = await connection.request(request, timeout_s, on_partial=on_partial)
             if response is None or not isinstance(response.response, messages.Batch) or not self._check_trusted(node):
                 return found or None
             sizes = response.response.sizes
@@ -297,7 +284,7 @@ class PeerClient:
                     found[key] = None
                     self._directory.record_miss(node, key)
             if len(deferred) == len(batch):
-                return found  # Nothing fit in the response, so a retry would make no progress.
+                return found  # The peer's disk is too slow, so an immediate retry would make no progress.
             pending = deferred + pending
         return found if connection is not None else None
 

@@ -1,14 +1,14 @@
 """Selects the peers that may store a key and are worth querying, and measures their responses.
 
 Every request for features passes through this module so that it is timed and counted exactly once. Responses and
-timeouts update the peer's cost estimate (`cost_model.py`) and circuit breaker. `lookup/search.py` decides which of the
-selected peers to query and how long to wait.
+timeouts update the peer's cost estimate (`cost_model.py`) and circuit breaker. `lookup/` decides which of the selected
+peers to query and how long to wait.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Sized
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
@@ -137,12 +137,11 @@ class PeerSelector:
         """
         return await self._measure(node, self.peers.claim(node, key, encode_s, timeout_s), _reply_size, is_fetch=True)
 
-    async def get_many(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> dict[bytes, Payload | None]:
-        """Fetch `keys` from `node`, mapping each to its payload or to None for a miss.
-
-        Keys that time out are omitted.
-        """
-        return await self._measure(node, self.peers.get_many(node, keys, timeout_s), _batch_size) or {}
+    async def get_many(
+        self, node: NodeId, keys: Sequence[bytes], timeout_s: float, found: dict[bytes, Payload | None]
+    ) -> None:
+        """Fetch `keys` from `node` and add each to `found`, with its payload or with None for a miss."""
+        await self._measure(node, self.peers.get_many(node, keys, timeout_s, found), _batch_size, progress=found)
 
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         """Return the subset of `keys` that `node` stores, or None if it does not respond."""
@@ -170,10 +169,12 @@ class PeerSelector:
         size: Callable[[_T], tuple[int, int] | None],
         *,
         is_fetch: bool = False,
+        progress: Sized = (),
     ) -> _T | None:
         """Await `request`, record the outcome in the cost model and circuit breaker of `node`, and return the response.
 
-        `size` returns the (bytes, payload count) of a response, or None to leave it out of the cost model.
+        `size` returns the (bytes, payload count) of a response, or None to leave it out of the cost model. A
+        cancellation is no failure if `progress` holds partial results.
         """
         started = self._now()
         breaker = self._breaker(node)
@@ -182,7 +183,7 @@ class PeerSelector:
             response = await request
         except BaseException:  # Usually a cancellation. An unreported trial would leave the breaker half-open forever.
             now = self._now()
-            if now - started > LATE_FACTOR * self.costs.fetch_s(node):
+            if not progress and now - started > LATE_FACTOR * self.costs.fetch_s(node):
                 self.costs.record_failure(now, node, now - started, is_fetch=is_fetch)
                 breaker.record_failure(now)
             else:

@@ -19,9 +19,11 @@ if TYPE_CHECKING:
     from .lease_table import LeaseBusy, LeaseGrant
     from .offer_table import Offer
 
-# The total timeout for peers when this node cannot encode. A LAN responds in milliseconds, and busy Wi-Fi in a few
+# How long a peer may stay silent when this node cannot encode. A LAN responds in milliseconds, and busy Wi-Fi in a few
 # hundred.
 FETCH_TIMEOUT_S = 2.0
+# The same for a client that would rather compute the features than wait.
+NO_WAIT_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,9 +64,6 @@ class Peers(Protocol):
     def is_healthy(self, node: NodeId) -> bool:
         """Return whether `node` is alive and its connection is responsive."""
 
-    def is_sending(self, node: NodeId) -> bool:
-        """Return whether `node` is in the middle of sending a large response, which needs extra time."""
-
     def name(self, node: NodeId) -> str:
         """Return the display name of `node`."""
 
@@ -84,11 +83,11 @@ class Peers(Protocol):
         """Release the encode lease for `key` at its owner `node`."""
 
     async def get_many(
-        self, node: NodeId, keys: Sequence[bytes], timeout_s: float
+        self, node: NodeId, keys: Sequence[bytes], timeout_s: float, found: dict[bytes, Payload | None]
     ) -> dict[bytes, Payload | None] | None:
-        """Fetch `keys` from `node`, mapping each to its payload or to None for a miss.
+        """Fetch `keys` from `node` and add each to `found`, with its payload or with None for a miss.
 
-        Keys that time out are omitted.
+        Unanswered keys are omitted. Returns `found`, or None if the request fails before any result arrives.
         """
 
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:

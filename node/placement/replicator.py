@@ -81,14 +81,20 @@ class Replicator:
             if node != selector.me and node not in accepted:
                 self.backlog.add(node, key)
 
-    async def replicate_in_background(self, payload: Payload, started: float, wait_s: float) -> None:
-        """Start replicating `payload`, whose encode began at the time `started`, and wait up to `wait_s`.
+    @property
+    def has_capacity(self) -> bool:
+        """Whether another replication may run in the background."""
+        return len(self._in_flight) < REPLICATIONS_MAX
 
-        Unfinished transfers continue afterward. Does nothing if `REPLICATIONS_MAX` are already in flight.
+    async def replicate_in_background(self, payload: Payload, started: float, wait_s: float) -> dict[NodeId, Applied]:
+        """Start `replicate`, and return its result if it finishes within `wait_s`, or else no responses.
+
+        Unfinished transfers continue afterward. Does nothing without `has_capacity`.
         """
-        if len(self._in_flight) >= REPLICATIONS_MAX:
-            return
-        await asyncio.wait({self._in_flight.start(self.replicate(payload, started))}, timeout=wait_s)
+        if not self.has_capacity:
+            return {}
+        done, _ = await asyncio.wait({self._in_flight.start(self.replicate(payload, started))}, timeout=wait_s)
+        return next((task.result() for task in done if not task.cancelled()), {})
 
     async def close(self) -> None:
         """Cancel all replications in flight."""

@@ -69,7 +69,9 @@ class Uploads:
             await self._encoders.refresh_usage()
             payload = await parse_upload(media_type, body, digest, query, versions)
         warning = await self._encoders.announce(payload.key.encoder, payload.dim)
-        stored = await self._writes.put(payload, stream=stream, is_fill=is_fill, is_deferred=is_deferred)
+        stored = await self._writes.put(
+            payload, stream=stream, is_fill=is_fill, is_deferred=is_deferred, no_wait=query.wait_s == 0
+        )
         payload = stored.payload
         versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
         if stored.copies == 0 and not is_deferred:

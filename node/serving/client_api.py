@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING
 from ...common.discovery.interfaces import is_loopback
 from ...protocol import messages
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
-from ...protocol.http import UNBOUND
+from ...protocol.http import TIMEOUT_MS_MAX, UNBOUND
 from ...protocol.keys import FeatureKey, SearchableKey, check_names
 from ...protocol.payload import parse
 from ..catalog.errors import UnknownEncoder
-from ..encoders.selector import EncoderSelector, find_first
 from ..inconclusive import InconclusiveMiss
 from ..lookup.query import FeatureQuery, RequestTimeout, deadline
 from .response import DECLINED, MISSING, PeerResponse, build_located_response
@@ -25,17 +24,15 @@ from .response import DECLINED, MISSING, PeerResponse, build_located_response
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ...protocol.keys import EncoderIdentity
-    from ..access_log import AccessLog
     from ..catalog.versions import Versions
-    from ..lookup.lookup import Lookup
     from ..persistent_state import PersistentState
+    from ..requests.reads import Reads
     from ..requests.uploads import Uploads
     from ..writes.coordinator import WriteCoordinator
 
 _WILDCARD_HOSTS = ("", "0.0.0.0", "::")
 _NOT_STORED = 0, "", ""
-_DEFAULT_QUERY = FeatureQuery(None, None)  # Socket requests carry no timeout, so they get the default of HTTP.
+_DEFAULT_QUERY = FeatureQuery(None, None)  # Requests without a timeout get the default of HTTP.
 
 _log = logging.getLogger(__name__)
 
@@ -60,64 +57,39 @@ class ClientApi:
     def __init__(
         self,
         *,
-        lookup: Lookup,
-        selector: EncoderSelector,
+        reads: Reads,
         uploads: Uploads,
         writes: WriteCoordinator,
         versions: Versions,
         persistence: PersistentState,
-        access_log: AccessLog | None,
     ) -> None:
-        self._lookup = lookup
-        self._selector = selector
+        self._reads = reads
         self._uploads = uploads
         self._writes = writes
         self._versions = versions
         self._persistence = persistence
-        self._access_log = access_log
         self._has_stored = False  # The first put waits for the node's own encoder, whose name it might otherwise take.
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
         """Respond as GET would or, with `locate`, as HEAD would."""
-        lookup, access_log = self._lookup, None if request.locate else self._access_log
-        encoders: Sequence[EncoderIdentity] = ()
-
-        async def attempt(encoder: EncoderIdentity, wait_s: float | None) -> PeerResponse | None:
-            key = FeatureKey(request.digest, encoder)
-            if not request.locate:
-                has_fallback = encoder in encoders[:-1]
-                found = await lookup.get(
-                    key, min_fidelity=request.min_fidelity, stream=stream, wait_s=wait_s, has_fallback=has_fallback
-                )
-                return None if found is None else build_located_response(found)
-            place = await lookup.locate(key, wait_s=wait_s)
-            return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(encoder)))
-
-        if access_log is not None:
-            access_log.record_requests([request.digest])
-        wait_s, unresolved = 0.0 if request.no_wait else None, None
         try:
-            query = _parse_query(request.encoder, request.version)
-            if (encoder := self._try_resolve(query)) is not None:
-                response = await attempt(encoder, wait_s)  # Each of its steps has a timeout.
+            query = _parse_query(
+                request.encoder, request.version, request.no_wait, request.min_fidelity, request.timeout_ms
+            )
+            if request.locate:
+                place = await self._reads.locate(request.digest, query)
+                if place.found is not None:
+                    encoder = self._versions.registry.display_name(place.encoder)
+                    return PeerResponse(messages.Located(*place.found, encoder))
+                unresolved = place.error
             else:
-                async with deadline(_DEFAULT_QUERY):
-                    encoders, unresolved = await self._selector.find_candidates(query)
-                    _, response = await find_first(encoders, attempt, wait_s)
+                result = await self._reads.get(request.digest, query, stream)
+                if result.found is not None:
+                    return build_located_response(result.found)
+                unresolved = result.error
         except Exception as error:
             return _describe_failure(error)
-        if response is not None:
-            return response
-        if access_log is not None:
-            access_log.record_misses([request.digest])
         return MISSING if unresolved is None else _describe_failure(unresolved)
-
-    def _try_resolve(self, query: FeatureQuery) -> EncoderIdentity | None:
-        """Return the encoder that `query` names, or None if finding it may involve waiting."""
-        try:
-            return self._versions.resolver.resolve(query.encoder, query.version) if query.encoder else None
-        except EdgeCacheError:
-            return None
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
         """Store routine puts on a node without peers. After None, nothing has been stored and `put` must be used."""
@@ -169,7 +141,7 @@ class ClientApi:
     ) -> tuple[int, str, str]:
         """Store one payload, and return its number of copies, its encoder's version and any warning."""
         try:
-            query = _parse_query(request.encoder, request.version)
+            query = _parse_query(request.encoder, request.version, request.no_wait)
             stored, warning = await self._uploads.store(
                 UNBOUND, bytes(body), item.digest, query,
                 stream=stream, is_fill=item.fill, is_deferred=request.deferred,
@@ -183,10 +155,18 @@ class ClientApi:
 
 
 @lru_cache(256)
-def _parse_query(encoder: str, version: str) -> FeatureQuery:
+def _parse_query(
+    encoder: str, version: str, no_wait: bool = False, min_fidelity: float = -1.0, timeout_ms: int = 0
+) -> FeatureQuery:
     """Return the equivalent HTTP query. Raises `InvalidValue` for a malformed name or version."""
     check_names(encoder or None, version or None)
-    return FeatureQuery(encoder or None, version or None)
+    return FeatureQuery(
+        encoder or None,
+        version or None,
+        min_fidelity=min_fidelity,
+        timeout_s=min(timeout_ms, TIMEOUT_MS_MAX) / 1000 or _DEFAULT_QUERY.timeout_s,
+        wait_s=0.0 if no_wait else None,
+    )
 
 
 def _split_blob(items: Sequence[messages.PutItem], blob: memoryview) -> list[memoryview]:

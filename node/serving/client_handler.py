@@ -7,8 +7,9 @@ Memory hits, disk hits in the page cache, certain misses and a lone node's singl
 from __future__ import annotations
 
 import asyncio
-from itertools import compress
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from ...common.network.peer_protocol import PENDING_BYTES_MAX, PeerProtocol
 from ...common.tasks import TaskSet
@@ -137,9 +138,10 @@ class ClientHandler:
         """Return a memory hit in a format that `client` reads, or None."""
         if (payload := self._peek(key, request)) is None:
             return None
+        if (converted := adapt_payload(payload, client)) is None:
+            return None
         self._memory.record_hits((key,), host)
-        converted = adapt_payload(payload, client)
-        return None if converted is None else PeerResponse(_FOUND, (converted.sendable,), converted.nbytes)
+        return PeerResponse(_FOUND, (converted.sendable,), converted.nbytes)
 
     def _peek(self, key: bytes, request: messages.ClientGet) -> Payload | None:
         """Return the payload in memory if `request` asks for it."""
@@ -157,7 +159,7 @@ class ClientHandler:
                 self._memory.record_misses((packed,), host)
             return MISSING
         if request.locate:
-            place = self._lookup.locate_locally(packed)
+            place = self._lookup.reader.locate(packed)
             return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(encoder)))
         key = FeatureKey(packed[:DIGEST_BYTES], encoder)
         if (found := self._lookup.get_from_disk_nowait(key, request.min_fidelity, host)) is None:
@@ -198,9 +200,12 @@ class ClientHandler:
 
     def _cache_request(self, request: messages.ClientGet, encoder: EncoderIdentity) -> None:
         """Cache the resolved encoder, so that later requests with the same options take the fast path."""
-        head = messages.encode(request)
-        frame = HEADER.pack(len(head), request.kind, PLAIN, len(head), 0, 0) + head
-        self._memory.cache_parsed(_frame_template(frame), (encoder, request))
+        heads = [messages.encode(request)]
+        if isinstance(request, messages.ClientLookup) and not request.timeout_ms:  # Older clients omit this field.
+            heads.append(msgspec.msgpack.encode(msgspec.structs.astuple(request)[:-1]))
+        for head in heads:
+            frame = HEADER.pack(len(head), request.kind, PLAIN, len(head), 0, 0) + head
+            self._memory.cache_parsed(_frame_template(frame), (encoder, request))
 
     def _resolve_encoder(self, name: str, version: str) -> EncoderIdentity | None:
         """Return the named encoder, or None if this node cannot resolve it alone."""
@@ -225,14 +230,19 @@ class ClientHandler:
             return build_batch_response(client, [None] * len(digests))
         keys = [digest + encoder.digest for digest in digests]
         payloads = self._memory.peek_many(keys)
-        is_complete = all(payloads)
-        self._memory.record_hits(keys if is_complete else list(compress(keys, payloads)))
+        if request.min_fidelity > -1:
+            payloads = [each if each and each.fidelity >= request.min_fidelity else None for each in payloads]
         response = build_batch_response(client, payloads)
+        assert isinstance(response.message, messages.Batch)
+        sizes = response.message.sizes
+        is_complete = min(sizes, default=1) > 0  # The client requests what did not fit again, and it counts then.
+        self._memory.record_hits(
+            keys if is_complete else [key for key, size in zip(keys, sizes, strict=True) if size > 0]
+        )
         if not is_complete and is_admitted and request.conclusive and request.encoder:
-            assert isinstance(response.message, messages.Batch)
             for index, key in enumerate(keys):
                 if payloads[index] is None and self._lookup.is_certain_miss(key):
-                    response.message.sizes[index] = messages.NOWHERE
+                    sizes[index] = messages.NOWHERE
                     self._memory.record_misses((key,))
         return response
 

@@ -14,7 +14,8 @@ from ...protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtoco
 from ...protocol.features import Source
 from ...protocol.keys import DIGEST_BYTES, FeatureKey, SearchableKey, digest_of
 from ...protocol.texts import is_text
-from ..lookup.results import Requester
+from ..lookup.deadline import Deadline
+from ..lookup.results import LookupOptions, Requester
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
@@ -97,10 +98,10 @@ class DelegationHandler:
                     await self._lookup.wait_for_local_encodes()
                 storage_digest = request.key[:DIGEST_BYTES]
                 is_searchable = storage_digest == request.digest and not is_text(data)
-                found = await self._lookup.get(
+                found = await self._lookup.find(  # The member that received the image counts the request.
                     (SearchableKey if is_searchable else FeatureKey)(storage_digest, own),
+                    LookupOptions(Deadline(self._now), min_fidelity=request.min_fidelity),
                     data,
-                    min_fidelity=request.min_fidelity,
                     allow_conversion=False,
                     requester=Requester.LESSEE if request.is_leased else Requester.MEMBER,
                 )

@@ -47,9 +47,10 @@ CONCURRENT_READS = 16
 
 
 _MISSING = PeerResponse(messages.Missing())
-# The peer treats this as inconclusive. `Missing` could make it report a false miss to its client.
 _DROP_WAIT_MS = 25_000  # The sender retries a refused delete, and gives up on an unanswered one after 30 s.
+# The peer treats a refusal as inconclusive. `Missing` could make it report a false miss to its client.
 _NOT_OPEN = PeerResponse(messages.Refused("the disk has not opened yet"))
+_DISK_IS_SLOW = PeerResponse(messages.Refused("the disk is slow"))
 _FOUND = messages.Found()
 _DIFFERENCE = messages.Difference()
 
@@ -204,9 +205,16 @@ class Responder:
         return self._build_hit_response(peer, stored, request.begun, request.like)
 
     async def _get_from_disk(self, peer: Hello, request: messages.Get | messages.Claim) -> PeerResponse:
-        """Respond with the payload from disk, or with `Missing` if the read fails or times out."""
-        stored = await self._store.get_from_disk(request.key, self._disk_timeout_s(request.left_ms))
-        return self._build_hit_response(peer, stored, request.begun, request.like) if stored is not None else _MISSING
+        """Respond with the payload from disk. A read that is too slow is refused, because the entry may exist."""
+        stored, is_answered = await self._read_disk(request.key, self._disk_budget_s(request.left_ms))
+        if stored is None:
+            return _MISSING if is_answered else _DISK_IS_SLOW
+        return self._build_hit_response(peer, stored, request.begun, request.like)
+
+    async def _read_disk(self, key: bytes, timeout_s: float) -> tuple[Payload | None, bool]:
+        """Return the payload of `key` or None, and whether the disk answered in time."""
+        stored = await self._store.get_from_disk(key, min(DISK_TIMEOUT_S, timeout_s)) or self._store.peek(key)
+        return stored, stored is not None or not self._store.is_disk_miss_inconclusive(key)
 
     def _handle_claim(self, peer: Hello, request: messages.Claim) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Respond with the payload if it is stored. Otherwise grant the encode lease or report that it is taken."""
@@ -228,9 +236,9 @@ class Responder:
         return self._build_hit_response(peer, stored) if stored is not None else _MISSING
 
     @staticmethod
-    def _disk_timeout_s(timeout_ms: int) -> float:
-        """Return the disk read timeout, capped at the peer's `timeout_ms` unless that is 0."""
-        return min(DISK_TIMEOUT_S, timeout_ms / 1000) if timeout_ms else DISK_TIMEOUT_S
+    def _disk_budget_s(timeout_ms: int) -> float:
+        """Return the time for disk reads: half of the peer's timeout, so that the response still arrives in time."""
+        return timeout_ms / 2000 if timeout_ms else math.inf
 
     def _build_hit_response(
         self,
@@ -276,7 +284,7 @@ class Responder:
         self, peer: Hello, keys: Sequence[bytes], payloads: list[Payload | None], timeout_ms: int
     ) -> PeerResponse:
         """Fill the gaps in `payloads` from disk until the response is full or time runs out, and return it."""
-        deadline = self._now() + timeout_ms / 1000 if timeout_ms else math.inf
+        deadline = self._now() + self._disk_budget_s(timeout_ms)
         total = sum(stored.nbytes for stored in payloads if stored is not None)
         on_disk = [
             index for index, stored in enumerate(payloads) if stored is None and self._store.is_on_disk(keys[index])
@@ -287,11 +295,12 @@ class Responder:
             if total > BATCH_BYTES_MAX or self._now() >= deadline:
                 unread.update(batch)
                 continue
-            timeout_s = min(DISK_TIMEOUT_S, deadline - self._now())
-            reads = await asyncio.gather(*(self._store.get_from_disk(keys[index], timeout_s) for index in batch))
-            for index, read in zip(batch, reads, strict=True):
-                payloads[index] = read
-                total += read.nbytes if read is not None else 0
+            reads = await asyncio.gather(*(self._read_disk(keys[index], deadline - self._now()) for index in batch))
+            for index, (stored, is_answered) in zip(batch, reads, strict=True):
+                payloads[index] = stored
+                total += stored.nbytes if stored is not None else 0
+                if not is_answered:
+                    unread.add(index)
         return self._finish_batch(peer, keys, payloads, unread)
 
     def _finish_batch(

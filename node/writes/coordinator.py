@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
 from ...protocol.messages import KEYS_MAX, Applied
 from ...protocol.payload import EntryVersion
+from ..peers.peers import NO_WAIT_S
 from ..validity.write_order import is_clear
 
 if TYPE_CHECKING:
@@ -89,6 +90,7 @@ class WriteCoordinator:
         stream: str | None = None,
         is_fill: bool = False,
         is_deferred: bool = False,
+        no_wait: bool = False,
         created_s: int = 0,
     ) -> PutResult:
         """Store `payload` here and on its replicas, superseding all older values.
@@ -99,6 +101,8 @@ class WriteCoordinator:
         `is_deferred` marks a fill whose call has already returned, so any write to the key may be newer. The fill is
         dropped if this node knows of one. Otherwise it gets the stamp 0, which loses to every write.
 
+        With `no_wait`, a fill that is stored here does not wait for slow replicas, which receive it afterward.
+
         `created_s` backdates an entry that must expire together with another.
         """
         if is_deferred and self._writer.version_for_fill(payload.key).stamp:
@@ -107,7 +111,7 @@ class WriteCoordinator:
         if is_fill:
             self._stats.observer.on_fill(payload)
         hints = self._streams.eviction_hints(stream)
-        if not is_fill or self._order.tombstones.get(payload.key.packed):
+        if self._needs_order(payload.key, is_fill):
             await self._persistence.wait_until_writable()
             # On a lone node, a small put never suspends, so it cannot be canceled halfway.
             is_atomic = payload.nbytes <= INLINE_BYTES_MAX and self.can_put_alone()
@@ -119,7 +123,11 @@ class WriteCoordinator:
             payload.nbytes, payload.with_entry_version, EntryVersion(stamp, created_s or now_s)
         )
         is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
-        return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
+        if no_wait and is_stored and self._replicator.has_capacity:
+            replicas = await self._replicator.replicate_in_background(payload, started, NO_WAIT_S)
+        else:
+            replicas = await self._replicator.replicate(payload, started)
+        return self._build_result(payload, is_stored, replicas.values())
 
     def can_put_alone(self) -> bool:
         """Return whether this node has no peers, so that a put has nothing to wait for."""
@@ -136,12 +144,24 @@ class WriteCoordinator:
         writer, hints = self._writer, self._streams.eviction_hints(stream)
         for key, _ in entries:
             self._replicator.add_hints_for_departed(key.packed)
-        fills = [unbound.with_key(key, writer.version_for_fill(key)) for key, unbound in entries if is_fill]
-        for fill in fills:
-            self._stats.observer.on_fill(fill)
-        if not is_fill or any(self._order.tombstones.get(key.packed) for key, _ in entries):
+        ordered, is_stored = [], {}
+        for key, unbound in entries:
+            if is_fill:
+                fill = unbound.with_key(key, writer.version_for_fill(key))
+                self._stats.observer.on_fill(fill)
+            if self._needs_order(key, is_fill):
+                ordered.append((key, unbound))
+            else:
+                is_stored[key] = writer.store(fill, self._now(), is_new=True, hints=hints, is_bulk=len(entries) > 1)
+        if len(ordered) == len(entries):
             return writer.put_alone(entries, hints)
-        return [writer.store(fill, self._now(), is_new=True, hints=hints, is_bulk=len(entries) > 1) for fill in fills]
+        if ordered:
+            is_stored.update(zip((key for key, _ in ordered), writer.put_alone(ordered, hints), strict=True))
+        return [is_stored[key] for key, _ in entries]
+
+    def _needs_order(self, key: FeatureKey, is_fill: bool) -> bool:
+        """Return whether a write must supersede older values, as a put and the fill of a key that was put must."""
+        return not is_fill or bool(self._order.tombstones.get(key.packed))
 
     async def _put(self, payload: Payload, hints: EvictionHints, created_s: int) -> PutResult:
         """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""

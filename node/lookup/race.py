@@ -1,33 +1,26 @@
-"""Searches peers and the cloud for one key, and decides when to encode locally instead.
+"""Races the local encoder against the peers and the cloud, for a request that comes with its image.
 
-Without an image, the node queries the replicas, cheapest first, and adds the next one as soon as one is late (hedged
-requests: Dean and Barroso, "The Tail at Scale", CACM 2013). It then tries other nodes that have the key, and finally
-the cloud. It reports a miss only once every node that may hold the key has responded (`inconclusive.py`).
-
-With an image, the node queries only peers that are likely to beat its encoder (`peers/cost_model.py`). After a tenth of
-the encode time it also starts encoding. The first result wins, and the other task is canceled. The encode is delayed
-slightly longer for a peer with stable latency, and much longer only while another node is encoding the same image and
-should finish in time (`peers/lease_table.py`). It is not delayed for a cloud that would report a miss too late.
+The node queries only peers that are likely to beat its encoder (`peers/cost_model.py`). After a tenth of the encode
+time it also starts encoding. The first result wins, and the other task is canceled. The encode is delayed slightly
+longer for a peer with stable latency, and much longer only while another node is encoding the same image and should
+finish in time (`peers/lease_table.py`). It is not delayed for a cloud that would report a miss too late.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ...common.tasks import TaskSet
-from ...protocol.connection import STALL_TIMEOUT_S
 from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
 from ..eviction.policy import NO_HINTS, EvictionHints
-from ..inconclusive import unresponsive_error
 from ..peers.cost_model import ENCODE_DEFAULT_S
 from ..peers.lease_table import LeaseBusy, LeaseGrant
 from ..peers.peers import FETCH_TIMEOUT_S
-from ..store.tiered_store import CLOUD_TIMEOUT_S
 from .results import FoundFeatures, LookupScope
 
 if TYPE_CHECKING:
@@ -54,7 +47,7 @@ def _set_signal(signal: asyncio.Future[None]) -> None:
 
 
 @dataclass(slots=True, eq=False)
-class SearchState:
+class RaceState:
     """The state that the search and the local encode of one request share."""
 
     key: FeatureKey
@@ -64,7 +57,6 @@ class SearchState:
     started: float
     queue_depth: int = 0
     """How many images the encoder must finish first."""
-    can_encode: bool = False
     encode_at: float = 0.0
     """The latest time at which to start encoding."""
     encode_requested: asyncio.Future[None] = field(default_factory=_create_signal)
@@ -75,8 +67,6 @@ class SearchState:
     """Set when the local encode has finished. Any features that a peer sends afterwards originated here."""
     granted_by: NodeId | None = None
     """The owner that granted this node the lease to encode."""
-    responded: set[NodeId] = field(default_factory=set)
-    """The nodes that have responded, including those that reported a miss."""
 
     def start_encode(self) -> None:
         """Signal that the local encode should start immediately."""
@@ -91,8 +81,8 @@ class _EncodeNow(Exception):
     """Aborts the search because the lease holder will not finish in time."""
 
 
-class RemoteSearch:
-    """Searches peers and the cloud for a single key."""
+class EncodeRace:
+    """Gets the features of one image from whichever source is fastest."""
 
     def __init__(
         self,
@@ -110,29 +100,13 @@ class RemoteSearch:
         self._name = name
         self._now = now
 
-    async def find(self, state: SearchState) -> FoundFeatures | None:
-        """Return the features from a peer or the cloud, or None on a miss. Use this when encoding is not an option.
-
-        Raises `InconclusiveMiss` if a node that may hold the key does not respond.
-        """
-        packed = state.key.packed
-        deadline = state.started + FETCH_TIMEOUT_S
-        holders = self._selector.sort_by_cost(self._selector.holders(packed))
-        found = await self._fetch_hedged(state, holders, deadline) or await self._search_beyond_replicas(
-            state, deadline
-        )
-        if found is None:
-            self._check_all_responded(packed, state.responded)
-        return found
-
     async def find_or_compute(
-        self, state: SearchState, compute: Callable[[], Coroutine[Any, Any, FoundFeatures]]
+        self, state: RaceState, compute: Callable[[], Coroutine[Any, Any, FoundFeatures]]
     ) -> FoundFeatures:
         """Return the features from a peer, the cloud or `compute`, which starts if the search misses or is slow.
 
         The slower task is canceled, and an unused encode lease is released.
         """
-        state.can_encode = True
         state.encode_at = state.started + self._costs.fetch_wait_s(state.queue_depth)
         searching = asyncio.ensure_future(self._search_fast_sources(state))
         computing: asyncio.Task[FoundFeatures] | None = None
@@ -166,27 +140,9 @@ class RemoteSearch:
             if state.granted_by is not None:
                 self._leases.abandon(state.granted_by, state.key.packed)
 
-    async def find_holder(self, key: bytes) -> NodeId | None:
-        """Return a peer that holds `key`, or None, without transferring the features.
-
-        Raises `InconclusiveMiss` if a node that may hold the key does not respond.
-        """
-        responded: set[NodeId] = set()
-        nodes = [node for node in self._selector.possible_holders(key) if self._selector.is_available(node)]
-        confirmed = await self._probe_holders(key, nodes, self._now() + FETCH_TIMEOUT_S, responded)
-        if not confirmed:
-            self._check_all_responded(key, responded)
-        return next(iter(confirmed), None)
-
-    def _check_all_responded(self, key: bytes, responded: Collection[NodeId]) -> None:
-        """Raise `InconclusiveMiss` if a node that may hold `key` is not in `responded`."""
-        selector = self._selector
-        if missing := [node for node in selector.possible_holders(key) if node not in responded]:
-            raise unresponsive_error([selector.peers.name(node) for node in missing])
-
     # -- search order -------------------------------------------------------------------------------------------
 
-    async def _search_fast_sources(self, state: SearchState) -> FoundFeatures | None:
+    async def _search_fast_sources(self, state: RaceState) -> FoundFeatures | None:
         """Search only the sources that are likely to beat the local encoder.
 
         Return None if the caller should encode.
@@ -202,52 +158,32 @@ class RemoteSearch:
         except _EncodeNow:
             return None
 
-    async def _search_beyond_replicas(self, state: SearchState, deadline: float) -> FoundFeatures | None:
+    async def _search_beyond_replicas(self, state: RaceState, deadline: float) -> FoundFeatures | None:
         """Try members that list the key, then those with unknown key lists, then the cloud. Return None on a miss."""
         packed = state.key.packed
-        listed = self._selector.extra_holders(packed)
-        queried = self._selector.holders(packed)
-        others = self._selector.unsynced_peers(exclude=queried)
-        if state.can_encode:
-            listed = self._selector.cheaper_than_encoding(listed, state.queue_depth)
-            others = self._selector.cheaper_than_encoding(others, state.queue_depth)
-        else:
-            listed = self._selector.sort_by_cost(listed)
+        selector = self._selector
+        listed = selector.cheaper_than_encoding(selector.extra_holders(packed), state.queue_depth)
+        others = selector.cheaper_than_encoding(selector.unsynced_peers(selector.holders(packed)), state.queue_depth)
         if listed and (found := await self._fetch_hedged(state, listed, deadline)) is not None:
             return found
-        while others and self._now() < deadline:
-            confirmed = await self._probe_holders(packed, others, deadline, state.responded)
+        if others and self._now() < deadline:
+            confirmed = await self._probe_holders(packed, others, deadline)
             if (found := await self._fetch_hedged(state, confirmed, deadline)) is not None:
                 return found
-            queried += others
-            others = [] if state.can_encode else self._selector.unsynced_peers(exclude=queried)
-        if state.scope is not LookupScope.ANY:
+        if state.scope is not LookupScope.ANY or (remaining_s := deadline - self._now()) <= 0:
             return None
-        if not state.can_encode:
-            payload = await self._store.get_from_cloud(packed, CLOUD_TIMEOUT_S, hints=state.hints)
-        elif (remaining_s := deadline - self._now()) > 0:
-            if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
-                state.start_encode()  # A cloud miss would arrive too late to wait for.
-            encode_s = self._costs.encode_s(state.queue_depth)
-            payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.hints)
-        else:
-            return None
+        if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
+            state.start_encode()  # A cloud miss would arrive too late to wait for.
+        encode_s = self._costs.encode_s(state.queue_depth)
+        payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.hints)
         return self._to_result(state, payload, Source.CLOUD, self._name)
 
-    async def _probe_holders(
-        self, key: bytes, nodes: Sequence[NodeId], deadline: float, responded: set[NodeId]
-    ) -> list[NodeId]:
-        """Query `nodes` concurrently, and return the confirmed holders of `key` as soon as there is one.
-
-        Nodes that report a miss are added to `responded`.
-        """
+    async def _probe_holders(self, key: bytes, nodes: Sequence[NodeId], deadline: float) -> list[NodeId]:
+        """Query `nodes` concurrently, and return the confirmed holders of `key` as soon as there is one."""
         remaining_s = deadline - self._now()
 
         async def probe(node: NodeId) -> NodeId | None:
-            present = await self._selector.has(node, [key], remaining_s)
-            if present is not None and not present:
-                responded.add(node)
-            return node if present else None
+            return node if await self._selector.has(node, [key], remaining_s) else None
 
         probes = [asyncio.ensure_future(probe(node)) for node in nodes]
         try:
@@ -265,24 +201,16 @@ class RemoteSearch:
         results = (task.result() for task in probes if task.done())
         return [node for node in results if node is not None]
 
-    async def _fetch_hedged(self, state: SearchState, nodes: Sequence[NodeId], deadline: float) -> FoundFeatures | None:
+    async def _fetch_hedged(self, state: RaceState, nodes: Sequence[NodeId], deadline: float) -> FoundFeatures | None:
         """Query `nodes` in order, adding the next after a miss or a delay. Return the first valid result, or None."""
-        if len(nodes) == 1 and not state.can_encode and (wait_s := deadline - self._now()) > 0:
-            return await self._fetch_from(state, nodes[0], wait_s)  # There is nothing to hedge with.
         waiting = deque(nodes)
-        queried: list[NodeId] = []
         in_flight: TaskSet[FoundFeatures | None] = TaskSet()
         try:
             while waiting or in_flight:
-                until = max(deadline, self._encode_finish_time(state)) if state.can_encode else deadline
-                if (wait_s := until - self._now()) <= 0:
-                    if state.can_encode or not any(map(self._selector.peers.is_sending, queried)):
-                        return None
-                    waiting.clear()
-                    wait_s = STALL_TIMEOUT_S
+                if (wait_s := max(deadline, self._encode_finish_time(state)) - self._now()) <= 0:
+                    return None
                 if waiting:
                     node = waiting.popleft()
-                    queried.append(node)
                     in_flight.start(self._fetch_from(state, node, wait_s))
                     if waiting:
                         wait_s = min(wait_s, self._costs.hedge_after_s(node))
@@ -297,22 +225,19 @@ class RemoteSearch:
 
     # -- requests to one peer -----------------------------------------------------------------------------------
 
-    async def _fetch_from(self, state: SearchState, node: NodeId, timeout_s: float) -> FoundFeatures | None:
+    async def _fetch_from(self, state: RaceState, node: NodeId, timeout_s: float) -> FoundFeatures | None:
         """Return valid features from `node`, or None if it has none or does not respond.
 
-        If this node can encode, this may postpone `state.encode_at`, and also claims the lease if `node` owns the key.
+        This may postpone `state.encode_at`, and also claims the lease if `node` owns the key.
         """
-        if state.can_encode:
-            hold_s = self._costs.peer_wait_s(self._now(), node, state.queue_depth)
-            state.encode_at = max(state.encode_at, state.started + hold_s)
-        if state.can_encode and node == self._selector.owner(state.key.packed):
+        hold_s = self._costs.peer_wait_s(self._now(), node, state.queue_depth)
+        state.encode_at = max(state.encode_at, state.started + hold_s)
+        if node == self._selector.owner(state.key.packed):
             return await self._claim(state, node, timeout_s)
         reply = await self._selector.get(node, state.key.packed, timeout_s)
-        if reply is not None:
-            state.responded.add(node)
         return self._to_peer_result(state, node, reply.payload if reply is not None else None)
 
-    async def _claim(self, state: SearchState, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
+    async def _claim(self, state: RaceState, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
         """Request the features or the encode lease from `owner`, waiting if another node holds the lease.
 
         Returns None if there are no valid features. A granted lease is recorded in `state.granted_by`. Raises
@@ -347,7 +272,7 @@ class RemoteSearch:
             return await self._race_lease_holder(state, owner, encode_s)
         return found
 
-    async def _race_lease_holder(self, state: SearchState, owner: NodeId, encode_s: float) -> FoundFeatures | None:
+    async def _race_lease_holder(self, state: RaceState, owner: NodeId, encode_s: float) -> FoundFeatures | None:
         """Start the local encode. Return the owner's features if they arrive first, or else raise `_EncodeNow`.
 
         `encode_s` is the expected local encode time. On a lossy link, a lease holder that appears lost is usually about
@@ -376,21 +301,19 @@ class RemoteSearch:
             raise _EncodeNow
         return found
 
-    def _to_peer_result(self, state: SearchState, node: NodeId, payload: Payload | None) -> FoundFeatures | None:
+    def _to_peer_result(self, state: RaceState, node: NodeId, payload: Payload | None) -> FoundFeatures | None:
         """Wrap a payload from `node`, which may be this node, as a result. Return None if it is missing or invalid."""
         if node == self._selector.me:
             return self._to_result(state, payload, Source.MEMORY, self._name)
         return self._to_result(state, payload, Source.PEER, self._selector.peers.name(node))
 
-    def _to_result(
-        self, state: SearchState, payload: Payload | None, source: Source, node: str
-    ) -> FoundFeatures | None:
+    def _to_result(self, state: RaceState, payload: Payload | None, source: Source, node: str) -> FoundFeatures | None:
         """Wrap `payload` as a result, or return None if it is missing or the request does not accept it."""
         if payload is None or not state.accepts(payload):
             return None
         return FoundFeatures(payload, source, node)
 
-    def _encode_finish_time(self, state: SearchState) -> float:
+    def _encode_finish_time(self, state: RaceState) -> float:
         """Return when the local encode is expected to finish, after which a peer's response is useless."""
         begins_at = max(state.started + self._costs.fetch_wait_s(state.queue_depth), state.encode_at)
         return begins_at + (self._costs.encode_s(state.queue_depth) or FETCH_TIMEOUT_S)

@@ -1,0 +1,49 @@
+"""Counts requests. Each is counted once, when it is answered, as either a hit or a miss."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ...protocol.features import Source
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ...common.stats import Stats
+    from .results import FoundFeatures
+
+
+class RequestCounter:
+    """The only writer of a node's request, hit and miss counters."""
+
+    def __init__(self, stats: Stats) -> None:
+        self._stats = stats
+
+    def record(
+        self, key: bytes, found: FoundFeatures | None, seconds: float | None = None, *, follows_miss: bool = False
+    ) -> None:
+        """Count a request that took `seconds`, if it was timed. Unanswered keys and new encodes are misses.
+
+        `follows_miss` marks an upload after a lookup that has already been counted as a miss.
+        """
+        stats, observer = self._stats, self._stats.observer
+        if seconds is not None:
+            observer.on_latency("miss" if found is None else found.source, seconds)
+        if found is not None and found.source is not Source.ENCODER:
+            stats.requests += 1
+            stats.hits[found.source] += 1
+            observer.on_hit(found.payload)
+        elif not follows_miss:
+            stats.requests += 1
+            stats.misses += 1
+            if found is None:
+                observer.on_miss(key)
+            else:
+                observer.on_encoded()
+
+    def record_memory_hits(self, keys: Sequence[bytes], count: int) -> None:
+        """Count `count` hits on a fast path. `keys` may be a sample of them."""
+        stats = self._stats
+        stats.requests += count
+        stats.hits[Source.MEMORY] += count
+        stats.observer.on_memory_hits(keys, count)

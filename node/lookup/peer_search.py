@@ -1,0 +1,153 @@
+"""Searches peers for one key or many, when encoding is not an option.
+
+The search queries the replicas, cheapest first, and adds the next one as soon as one is late (hedged requests: Dean and
+Barroso, "The Tail at Scale", CACM 2013). It then tries members that list the key, and finally those whose key lists are
+unknown. Each round sends one request per peer, and each request ends by itself once its peer has been silent too long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Collection, Iterable
+from typing import TYPE_CHECKING
+
+from ...common.tasks import TaskSet
+from ..inconclusive import InconclusiveMiss, unresponsive_error
+
+if TYPE_CHECKING:
+    from ...protocol.payload import Payload
+    from ..members.ring import NodeId
+    from ..peers.peer_selector import PeerSelector
+    from .deadline import Deadline
+
+
+class PeerSearch:
+    """One attempt to find packed `keys` on peers."""
+
+    def __init__(
+        self, selector: PeerSelector, keys: Iterable[bytes], deadline: Deadline, now: Callable[[], float]
+    ) -> None:
+        self._selector = selector
+        self._missing = dict.fromkeys(keys)
+        self._deadline = deadline
+        self._now = now
+        self._in_flight: TaskSet[None] = TaskSet()
+        self._misses: set[tuple[NodeId, bytes]] = set()
+
+    def miss_error(self, key: bytes) -> InconclusiveMiss | None:
+        """Return an error unless every peer that may hold `key` has reported a miss."""
+        nodes = [node for node in self._selector.possible_holders(key) if (node, key) not in self._misses]
+        return unresponsive_error(list(map(self._selector.peers.name, nodes))) if nodes else None
+
+    async def fetch(self, accept: Callable[[NodeId, Payload], bool]) -> None:
+        """Pass the payload of each key to `accept`, which returns False to continue the search for that key.
+
+        If this is canceled, `accept` still receives the payloads that have arrived in full.
+        """
+        selector, self._accept = self._selector, accept
+        try:
+            await self._fetch_by_rank({key: self._rank(selector.holders(key)) for key in self._missing})
+            await self._fetch_by_rank({key: self._rank(selector.extra_holders(key)) for key in self._missing})
+            await self._fetch_from_unsynced()
+            await self._wait()
+        finally:
+            self._in_flight.cancel()
+            if self._missing and self._in_flight:
+                await self._in_flight.close()
+
+    async def locate(self) -> NodeId | None:
+        """Return a peer that holds the only key, or None, without transferring the features."""
+        (key,), selector, holders = self._missing, self._selector, []
+
+        async def probe(node: NodeId) -> None:
+            if await self._probe(node, [key]):
+                holders.append(node)
+                self._missing.clear()
+
+        available = filter(selector.is_available, selector.possible_holders(key))
+        try:
+            for node in dict.fromkeys([*self._rank(selector.holders(key)), *available]):
+                self._in_flight.start(probe(node))
+            await self._wait()
+        finally:
+            self._in_flight.cancel()
+        return holders[0] if holders else None
+
+    def _rank(self, nodes: list[NodeId]) -> list[NodeId]:
+        """Return the `nodes` that are worth querying, cheapest first."""
+        ranked = self._selector.sort_by_cost(nodes)
+        return ranked if self._deadline.is_patient else list(filter(self._selector.is_available, ranked))
+
+    async def _fetch_by_rank(self, nodes: dict[bytes, list[NodeId]]) -> None:
+        """Fetch in rounds. Round n requests each missing key from the n-th of its `nodes`."""
+        for rank in range(max(map(len, nodes.values()), default=0)):
+            plan: dict[NodeId, list[bytes]] = {}
+            for key in self._missing:
+                if rank < len(nodes.get(key, ())):
+                    plan.setdefault(nodes[key][rank], []).append(key)
+            for node, keys in plan.items():
+                self._in_flight.start(self._fetch_from(node, keys))
+            if plan:
+                await self._wait(max(self._selector.costs.hedge_after_s(node, len(plan[node])) for node in plan))
+
+    async def _fetch_from_unsynced(self) -> None:
+        """Probe members whose key lists are unknown, and fetch each key from those that confirm it, one at a time."""
+        selector = self._selector
+        confirmed: dict[bytes, list[NodeId]] = {}
+
+        async def probe(node: NodeId, keys: list[bytes]) -> None:
+            present = await self._probe(node, keys)
+            first = [key for key in present if key in self._missing and key not in confirmed]
+            for key in present:
+                confirmed.setdefault(key, []).append(node)
+            if first:
+                await self._fetch_from(node, first)
+
+        probed: list[NodeId] = []
+        while self._missing and (group := selector.unsynced_peers(exclude=probed)):
+            probed += group
+            for node in group:
+                if keys := [key for key in self._missing if node not in selector.holders(key)]:
+                    self._in_flight.start(probe(node, keys))
+            await self._wait(max(map(selector.costs.hedge_after_s, group)))
+        await self._wait()
+        await self._fetch_by_rank({key: nodes[1:] for key, nodes in confirmed.items()})
+
+    async def _probe(self, node: NodeId, keys: list[bytes]) -> Collection[bytes]:
+        """Return the `keys` that `node` confirms, and record its misses."""
+        if (present := await self._selector.has(node, keys, self._timeout_s(node))) is None:
+            return ()
+        self._misses.update((node, key) for key in keys if key not in present)
+        return [key for key in keys if key in present]
+
+    async def _fetch_from(self, node: NodeId, keys: list[bytes]) -> None:
+        """Fetch `keys` from `node`, and record each as found or as a miss on that node."""
+        received: dict[bytes, Payload | None] = {}
+        try:
+            if len(keys) > 1:
+                await self._selector.get_many(node, keys, self._timeout_s(node), received)
+            elif reply := await self._selector.get(node, keys[0], self._timeout_s(node)):  # It can resume a transfer.
+                received[keys[0]] = reply.payload
+        finally:
+            for key, payload in received.items():
+                if payload is not None and key in self._missing and self._accept(node, payload):
+                    del self._missing[key]
+                else:
+                    self._misses.add((node, key))
+
+    def _timeout_s(self, node: NodeId) -> float:
+        """Return how long `node` may stay silent. A distant peer always gets its usual response time."""
+        return max(self._deadline.silence_s(), self._selector.late_after_s(node))
+
+    async def _wait(self, timeout_s: float = math.inf) -> None:
+        """Wait until all keys are found, all requests have ended or `timeout_s` has passed."""
+        until = self._now() + timeout_s
+        while self._in_flight and self._missing and (remaining_s := until - self._now()) > 0:
+            done, _ = await asyncio.wait(
+                tuple(self._in_flight),
+                timeout=None if remaining_s == math.inf else remaining_s,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            for task in done:
+                task.result()
