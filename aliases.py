@@ -35,7 +35,7 @@ ALIASES = {
     "node.client.video.shots.Photograph": "client.video.raw_frames.FileFrame",
     "node.client.vlm.asking.Asking": "client.integrations.cached_method.CachedMethod",
     "node.client.vlm.outputs.ImageFeatures": "client.integrations.old_pickles.ImageFeatures",
-    "node.client.vlm.sharing.Patience": "client.integrations.model_cache.AdaptiveTimeout",
+    "node.client.vlm.sharing.Patience": "client.read_through.AdaptiveTimeout",
     "node.client.vlm.sharing._again": "client.integrations.model_cache._unpickle",
     "node.client.vlm.tower.Tower": "client.integrations.old_pickles.DiscardedState",
     "node.client.vlm.tower.Towers": "client.integrations.old_pickles.DiscardedState",

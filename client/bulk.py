@@ -13,15 +13,19 @@ from .puts import PutBatch, PutRequest
 
 if TYPE_CHECKING:
     from .execution import Executor
+    from .images.snapshot import ImageSnapshot
 
 # This many images are held in memory and uploaded together, which keeps a node's encoder busy.
 UPLOADS_MAX = 8
+# For the user's own function, this many are held in memory and looked up together.
+LOOKUPS_MAX = 64
+# A group of either kind ends once its images exceed this size.
+GROUP_BYTES_MAX = 128 * 1024 * 1024
 
 Progress: TypeAlias = Callable[[int], object]
 """A function that receives the number of items that have just finished, such as `tqdm.update`."""
 
 _T = TypeVar("_T")
-_S = TypeVar("_S")
 
 
 async def put_all(
@@ -62,42 +66,51 @@ async def put_all(
     return results
 
 
-async def encode_in_turn(
-    images: Iterable[Any], encode: Callable[[Any], Awaitable[_T]], progress: Progress | None
+async def encode_all(
+    images: Iterable[Any],
+    snapshot: Callable[[Any], Awaitable[ImageSnapshot]],
+    encode_group: Callable[[list[ImageSnapshot], Progress], Awaitable[list[_T | Exception]]],
+    group_max: int,
+    progress: Progress | None,
 ) -> list[_T | Exception]:
-    """Encode one image at a time, because a user's model need not be thread-safe."""
-    results, report = [], _check_progress(progress)
-    for image in _iterate("images", images):
-        results.append(await _capture(encode(image)))
-        report(1)
+    """Encode `images` in groups. Each is copied before the next is requested, as cameras reuse buffers."""
+    results: list[Any] = []
+    group: dict[int, ImageSnapshot] = {}
+    report = _check_progress(progress)
+
+    async def finish() -> None:
+        for position, result in zip(group, await encode_group(list(group.values()), report), strict=True):
+            results[position] = result
+        group.clear()
+
+    for position, image in enumerate(_iterate("images", images)):
+        results.append(copy := await _capture(snapshot(image)))
+        if isinstance(copy, Exception):
+            report(1)
+            continue
+        group[position] = copy
+        if len(group) >= group_max or sum(each.file.nbytes for each in group.values()) >= GROUP_BYTES_MAX:
+            await finish()
+    if group:
+        await finish()
     return results
 
 
-async def encode_concurrently(
-    images: Iterable[Any],
-    snapshot: Callable[[Any], Awaitable[_S]],
-    upload: Callable[[_S], Awaitable[_T]],
-    executor: Executor,
-    progress: Progress | None,
+async def upload_group(
+    upload: Callable[[ImageSnapshot], Awaitable[_T]], executor: Executor, images: list[ImageSnapshot], report: Progress
 ) -> list[_T | Exception]:
-    """Upload `UPLOADS_MAX` images at a time. Each is copied before the next is requested, as cameras reuse buffers."""
-    results: list[_T | Exception] = []
-    remaining, report = _iterate("images", images), _check_progress(progress)
+    """Upload `images` concurrently, and return each one's features or error."""
 
-    async def finish(image: _S | Exception) -> _T | Exception:
-        return image if isinstance(image, Exception) else await _capture(upload(image))
-
-    async def finish_all(group: list[_S | Exception]) -> list[_T | Exception]:
-        tasks = [asyncio.ensure_future(finish(image)) for image in group]
+    async def upload_all() -> list[_T | Exception]:
+        tasks = [asyncio.ensure_future(_capture(upload(image))) for image in images]
         try:
             return await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
 
-    while group := [await _capture(snapshot(image)) for _, image in zip(range(UPLOADS_MAX), remaining, strict=False)]:
-        results += await executor.wait(finish_all(group))
-        report(len(group))
+    results = await executor.wait(upload_all())
+    report(len(results))
     return results
 
 

@@ -40,6 +40,7 @@ from .arguments import (
 )
 from .bulk import Progress
 from .defaults import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
+from .encoding import LocalEncoding, NodeEncoding
 from .errors import Refused
 from .execution import ON_LOOP, Executor
 from .frame_labels import FrameLabeler
@@ -48,7 +49,7 @@ from .models import BatchResult, FeatureLocation, RequestOptions
 from .options import OptionResolver, WarningLog
 from .pipeline import RequestPipeline
 from .puts import FILL_HEADERS, PutBatch, PutRequest
-from .read_through import ReadThroughEncoder
+from .read_through import ReadThroughCache
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, build_query, rank_candidates, warn_if_partial
 from .transports.http import HttpTransport
@@ -117,8 +118,9 @@ class Client:
         self._warnings = WarningLog()
         scope = None if namespace is None else Namespace(namespace)
         self._options = OptionResolver(encoder, version, scope, self._warnings, has_local_encoder=encode is not None)
-        self._read_through = ReadThroughEncoder(self._pipeline, self._warnings)
-        self._read_through.uploads_eagerly = not self._http.is_read_only
+        self._read_through = ReadThroughCache(self._pipeline, self._http)
+        self._local_encoding = LocalEncoding(self._read_through, self._pipeline, self._warnings)
+        self._node_encoding = NodeEncoding(self._pipeline, uploads_eagerly=not self._http.is_read_only)
         self._streams: dict[tuple[str, float, bool], Stream] = {}
 
     async def __aenter__(self) -> Self:
@@ -132,6 +134,7 @@ class Client:
     async def close(self) -> None:
         """Close all connections."""
         await asyncio.gather(*(stream.close() for stream in self._streams.values()))
+        await self._read_through.close()
         await self._http.close()
 
     # -- features -----------------------------------------------------------------------------------------------
@@ -171,8 +174,8 @@ class Client:
         encode = encode or self._encode
         snapshot = await take_snapshot(image, for_node=encode is None, executor=executor)
         if encode is None:
-            return await self._read_through.encode_on_node(snapshot, options, executor)
-        return await self._read_through.encode_locally(snapshot, options, encode, executor)
+            return await self._node_encoding.encode(snapshot, options, executor)
+        return await self._local_encoding.encode(snapshot, options, encode, executor)
 
     async def encode_many(
         self,
@@ -187,8 +190,8 @@ class Client:
     ) -> list[Features | Exception]:
         """Return a list in input order with each image's features, or the exception that `encode` raised for it.
 
-        Your `encode` function receives one image at a time, whereas a node receives several concurrently. `progress`
-        is called with the number of images that have just finished.
+        Your `encode` function receives one image at a time, and the images are looked up and stored in batches. A node
+        receives several concurrently. `progress` is called with the number of images that have just finished.
 
         Raises:
             NoNodeAnswers: If there is no `encode` function and no node responds.
@@ -205,12 +208,14 @@ class Client:
         executor: Executor,
     ) -> list[Features | Exception]:
         check_callable(encode)
-        if encode is not None or self._encode is not None:
-            encode_one = partial(self._encode_image, encode=encode, options=options, executor=executor)
-            return await bulk.encode_in_turn(images, encode_one, progress)
-        snapshot = partial(take_snapshot, for_node=True, executor=executor)
-        upload = partial(self._read_through.encode_on_node, options=options, executor=ON_LOOP)
-        return await bulk.encode_concurrently(images, snapshot, upload, executor, progress)
+        encode = encode or self._encode
+        snapshot = partial(take_snapshot, for_node=encode is None, executor=executor)
+        if encode is not None:
+            compute = partial(self._local_encoding.encode_group, options=options, encode=encode, executor=executor)
+            return await bulk.encode_all(images, snapshot, compute, bulk.LOOKUPS_MAX, progress)
+        upload = partial(self._node_encoding.encode, options=options, executor=ON_LOOP)
+        upload_group = partial(bulk.upload_group, upload, executor)
+        return await bulk.encode_all(images, snapshot, upload_group, bulk.UPLOADS_MAX, progress)
 
     async def get(
         self,
@@ -253,11 +258,11 @@ class Client:
         """Return the cached features of several images, keyed by the digests as you passed them.
 
         Misses are omitted. The result's `unanswered` lists the misses that an unresponsive node may hold. The options
-        are those of `get`; `reuse` costs one more request per miss.
+        are those of `get`; `reuse` costs one request per image that is not in the node's memory.
 
         Raises:
             Refused: If the node rejects the request.
-            NoNodeAnswers: If no node responds.
+            NoNodeAnswers: If no node responds, or if there is no hit and some digests are unanswered.
         """
         options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
         return await self._pipeline.run(GetManyRequest(digests, options, copy))
@@ -338,7 +343,7 @@ class Client:
 
         async def send(batch: PutBatch) -> list[int | Exception]:
             if (queue := self._read_through.write_behind) is not None and queue.pending:
-                await executor.wait(queue.flush())  # A generator of items may itself have called `encode`.
+                await executor.block(queue.flush)  # A generator of items may itself have called `encode`.
             return await self._pipeline.run_with(executor, batch, strict=False)
 
         return await bulk.put_all(items, build, send, executor, progress)
@@ -351,7 +356,7 @@ class Client:
         version: str | int | None,
         note: Mapping[str, object] | None,
         copy: bool = True,
-        **flags: bool,
+        **flags: Any,
     ) -> PutRequest:
         """Validate the arguments of `put` and return its request. Only a blocking call may skip the `copy`."""
         fidelity = 1.0

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, TypeVar
 
 from ..protocol import messages
 from ..protocol import payload as payloads
 from ..protocol.features import Features
-from ..protocol.http import NAMESPACE_HEADER
+from ..protocol.http import NAMESPACE_HEADER, TIMEOUT_MS_MAX
+from ..protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
 from ..protocol.namespaces import Namespace, storage_digest
 
 if TYPE_CHECKING:
@@ -16,6 +18,12 @@ if TYPE_CHECKING:
 
 
 _DigestT = TypeVar("_DigestT", str, bytes)
+_declared_encoder = lru_cache(64)(EncoderIdentity.declared)
+
+
+def to_timeout_ms(timeout_s: float) -> int:
+    """Convert a timeout to milliseconds within the range that nodes accept."""
+    return max(1, round(min(1000 * timeout_s, TIMEOUT_MS_MAX)))
 
 
 class BatchResult(dict[_DigestT, Features]):
@@ -44,17 +52,33 @@ class RequestOptions:
         return {name: value for name, value in query.items() if value is not None}
 
     def lookup_message(
-        self, digest: bytes, all_tiers: bool = False, no_wait: bool = False, locate: bool = False
+        self,
+        digest: bytes,
+        all_tiers: bool = False,
+        no_wait: bool = False,
+        locate: bool = False,
+        timeout_s: float | None = None,
     ) -> messages.ClientGet:
         """Build the socket message that looks up `digest` in a node's memory or in `all_tiers`."""
         min_fidelity = -1.0 if self.min_fidelity is None else float(self.min_fidelity)
         fields = storage_digest(digest, self.namespace), self.encoder or "", self.version or "", min_fidelity
-        return messages.ClientLookup(*fields, no_wait, locate) if all_tiers else messages.ClientGet(*fields)
+        if not all_tiers:
+            return messages.ClientGet(*fields)
+        return messages.ClientLookup(*fields, no_wait, locate, 0 if timeout_s is None else to_timeout_ms(timeout_s))
 
     def batch_lookup_message(self, digests: Sequence[bytes]) -> messages.ClientBatchGet:
-        """Build the socket message for a batch lookup. It has no fidelity field, so the client filters the response."""
+        """Build the socket message that looks up `digests` in a node's memory."""
         stored_digests = [storage_digest(digest, self.namespace) for digest in digests]
-        return messages.ClientBatchGet(stored_digests, self.encoder or "", self.version or "", self.reuse is None)
+        min_fidelity = -1.0 if self.min_fidelity is None else float(self.min_fidelity)
+        return messages.ClientBatchGet(
+            stored_digests, self.encoder or "", self.version or "", self.reuse is None, min_fidelity
+        )
+
+    def declared_key(self, digest: bytes, version: str | None = None) -> FeatureKey:
+        """Return the key of features that the caller computed. `version` overrides the requested one."""
+        version = version or self.version
+        version = VERSION_USUAL if version is None else without_fingerprint(version)
+        return FeatureKey(digest, _declared_encoder(self.encoder or UNNAMED, version))
 
     def headers(self) -> dict[str, str]:
         """Return the HTTP header that carries the namespace, if there is one."""

@@ -10,9 +10,14 @@ pipeline decides only the order and the thread.
 
 from __future__ import annotations
 
+import math
+import time
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..common.tasks import offload_if_large
+from ..compat import aio
 from ..protocol.notes import EMPTY_NOTE
 from .errors import NoNodeAnswers
 from .execution import Executor, InlineExecutor
@@ -28,8 +33,12 @@ if TYPE_CHECKING:
     from .models import RequestOptions
     from .requests import Request
     from .transports.http import HttpTransport
+    from .transports.socket import SocketTransport
 
 _T = TypeVar("_T")
+
+# A node responds when a request's budget ends. The response then has this long to arrive.
+RESPONSE_GRACE_S = 0.25
 
 
 class RequestPipeline:
@@ -44,9 +53,9 @@ class RequestPipeline:
         self._fail_open = fail_open
 
     @property
-    def accepts_deferred_fills(self) -> bool:
-        """Whether the socket is open to a node that can take a `DeferredFills` request."""
-        return (transport := self._http.socket) is not None and transport.accepts_deferred_fills
+    def accepts_deferred_fills(self) -> bool | None:
+        """Whether the node honors `PutRequest.deferred`, or None if no socket is open to tell."""
+        return None if (transport := self._http.socket) is None else transport.accepts_deferred_fills
 
     async def run(self, request: Request[_T], *, strict: bool = False) -> _T:
         """Run `request` on the event loop and return its result. Large payloads are decoded in a worker thread.
@@ -62,17 +71,21 @@ class RequestPipeline:
                     request.estimate_read_bytes(memory), request.read_memory, memory
                 ):
                     return request.result
-                self._http.refresh_if_due()
-                for message, blob, handle in request.socket_exchanges(transport):
-                    response = await transport.send(message, blob)
-                    decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
-                    if await offload_if_large(decoded_bytes, handle, transport, response):
-                        return request.result
-            await request.send_http(self._http)
+            await _until(_expiry(request), partial(self._send, request, transport))
         except NoNodeAnswers:
             if strict or not self._fail_open:
                 raise
         return request.result
+
+    async def _send(self, request: Request[Any], transport: SocketTransport | None) -> None:
+        if transport is not None:
+            self._http.refresh_if_due()
+            for message, blob, handle in request.socket_exchanges(transport):
+                response = await transport.send(message, blob)
+                decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
+                if await offload_if_large(decoded_bytes, handle, transport, response):
+                    return
+        await request.send_http(self._http)
 
     def run_blocking(
         self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, None]], None], strict: bool = False
@@ -86,11 +99,13 @@ class RequestPipeline:
                 memory = transport.memory  # Read it once: another thread clears it when the node exits.
                 if memory is not None and request.read_memory(memory):
                     return request.result
+            expires_at = _expiry(request)
+            if transport is not None:
                 self._http.refresh_if_due()
                 for message, blob, handle in request.socket_exchanges(transport):
-                    if handle(transport, transport.send_blocking(message, blob)):
+                    if handle(transport, transport.send_blocking(message, blob, expires_at)):
                         return request.result
-            run_on_loop(request.send_http(self._http))
+            run_on_loop(_until(expires_at, partial(request.send_http, self._http)))
         except NoNodeAnswers:
             if strict or not self._fail_open:
                 raise
@@ -119,3 +134,18 @@ class RequestPipeline:
         request = PutRequest(digest, tensor, options, note=note, fill=fill)
         await offload_if_large(request.input_bytes, request.prepare)
         await self.run(request, strict=True)
+
+
+def _expiry(request: Request[Any]) -> float:
+    """Return the monotonic time at which to stop waiting for a request that is sent now."""
+    return math.inf if request.budget_s is None else time.monotonic() + request.budget_s + RESPONSE_GRACE_S
+
+
+async def _until(expires_at: float, send: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Await `send()`. At `expires_at`, cancel it and raise `NoNodeAnswers`."""
+    if expires_at == math.inf:
+        return await send()
+    with suppress(TimeoutError):
+        async with aio.timeout(expires_at - time.monotonic()):
+            return await send()
+    raise NoNodeAnswers("no node responded before the features could have been computed")

@@ -26,7 +26,7 @@ from . import responses
 from .arguments import Digest, digest_bytes
 from .errors import Refused
 from .models import RequestOptions
-from .requests import Exchange, Request, features_path
+from .requests import NO_WAIT_HEADERS, Exchange, Request, features_path
 from .transports.payload_decoder import SocketResponse
 from .transports.socket import SocketTransport
 
@@ -52,18 +52,25 @@ class PutRequest(Request[Stored]):
     exact: bool = False
     fill: bool = False
     deferred: bool = False
+    no_wait: bool = False
+    """Whether the node responds to a fill before slow replicas have."""
     fidelity: float = 1.0
     """The fidelity of `tensor` itself, which is below 1 if it was read from the cache in a lossy format."""
     warnings: WarningLog | None = None
     """Where to log a warning in the node's response."""
+    on_error: Callable[[Exception], object] = bool
+    """Receives the failure of a fill, which the read-through cache does not raise."""
 
     def __post_init__(self) -> None:
         self._digest = digest_bytes(self.digest)
         self.input_bytes = self.tensor.values.nbytes
         self.result = Stored(copies=0)
+        self._is_prepared = False
 
     def prepare(self) -> None:
-        """Quantize the features into `body`. Raises `InvalidValue` if they cannot be stored."""
+        """Quantize the features into `body`, once. Raises `InvalidValue` if they cannot be stored."""
+        if self._is_prepared:
+            return
         is_named, namespace = isinstance(self.digest, str) and is_name(self.digest), self.options.namespace
         if self.deferred and (is_named or not self.fill):
             raise InvalidValue("deferred=True: expected fill=True and a digest, not a name")
@@ -75,16 +82,16 @@ class PutRequest(Request[Stored]):
         self.item = messages.PutItem(
             storage_digest(self._digest, namespace), len(self.body), bool(self.fill) and not is_named
         )
+        self._is_prepared = True
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
-        return _build_exchanges(
-            (self,), transport, lambda _, response: _record_response((self,), response), deferred=self.deferred
-        )
+        return _build_exchanges((self,), transport, lambda _, response: _record_response((self,), response))
 
     async def send_http(self, http: HttpTransport) -> None:
         fill = {FILL_HEADER: "deferred"} if self.deferred else FILL_HEADERS if self.item.fill else {}
+        wait = NO_WAIT_HEADERS if self.no_wait else {}
         try:
-            await self._upload(http, self.body, {"Content-Type": UNBOUND} | fill, {})
+            await self._upload(http, self.body, {"Content-Type": UNBOUND} | fill | wait, {})
         except Refused as error:
             if error.status != 415:
                 raise
@@ -107,12 +114,6 @@ class PutRequest(Request[Stored]):
         headers = headers | self.options.headers()
         path = features_path(self._digest)
         self.complete(await http.request("PUT", path, responses.parse_stored, query=query, headers=headers, body=body))
-
-    def warn_not_cached(self, error: Exception) -> None:
-        """Log that the node rejected the output of an `encode` function."""
-        if self.warnings is not None:
-            detail = error.detail if isinstance(error, Refused) else str(error)
-            self.warnings.warn_once(f"the output of encode= for {self.options.encoder} was not cached", detail)
 
     def complete(self, result: Stored) -> None:
         """Set `result` and log its warning."""
@@ -167,31 +168,19 @@ class PutBatch(Request[list[int | Exception]]):
                 raise error
 
 
-class DeferredFills(PutBatch):
-    """Stores fills whose calls have returned, unless their keys have been written. A dropped fill has 0 copies."""
-
-    def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
-        if not transport.accepts_deferred_fills:
-            return ()
-        return _build_exchanges(self.requests, transport, self._handle_response, deferred=True)
-
-    async def send_http(self, http: HttpTransport) -> None:
-        """Send nothing, because a fill over HTTP could replace a later write."""
-
-
 def _build_exchanges(
     requests: Sequence[PutRequest],
     transport: SocketTransport,
     handle: Callable[[SocketTransport, SocketResponse | None], bool],
-    *,
-    deferred: bool = False,
 ) -> Iterable[Exchange]:
-    """Return the exchange that stores `requests`, which share their options, or none if they need HTTP."""
+    """Return the exchange that stores `requests`, which share their options and flags, or none if they need HTTP."""
     first = requests[0]
     if not transport.serves_all_tiers or first.durable or first.item.size > messages.PUT_BYTES_MAX:
         return ()
     items = [request.item for request in requests]
-    message = messages.ClientPut(items, first.options.encoder or "", first.options.version or "", bool(deferred))
+    message = messages.ClientPut(
+        items, first.options.encoder or "", first.options.version or "", bool(first.deferred), first.no_wait
+    )
     return ((message, [request.body for request in requests], handle),)
 
 

@@ -1,151 +1,198 @@
-"""The read-through logic behind `Client.encode`.
+"""The read-through cache behind `encode=`, `encode_many`, `cached` and the engine integrations.
 
-1. Look up the features by the image's digest.
-2. On a miss, upload the image to a node, or call the user's `encode` function in this process.
-3. Store locally computed features in the cluster for other clients.
+1. `find` reads shared memory on the caller's thread, and looks up the rest in one batch within a time budget.
+2. The caller computes whatever is missing.
+3. `store` sends the results in one batch, in the background if possible.
+
+These callers can always compute, so no failure of the cluster is an error: an unanswered key is a miss.
 """
 
 from __future__ import annotations
 
-import secrets
-import time
+import asyncio
 from contextlib import suppress
-from functools import lru_cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from ..common.tasks import TaskSet
+from ..protocol import payload as payloads
+from ..protocol.errors import EdgeCacheError, InvalidValue
 from ..protocol.features import Features, Source
-from ..protocol.keys import DIGEST_BYTES, UNNAMED, VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
-from . import tensors
+from . import bulk, responses
 from .errors import InconclusiveMiss, NoNodeAnswers, Refused
-from .execution import InlineExecutor
-from .puts import PutRequest
-from .requests import EncodeRequest, GetRequest, SharedMemoryProbe
+from .execution import InlineExecutor, run_inline
+from .requests import GetManyRequest, GetRequest
+from .write_behind import WriteBehind
 
 if TYPE_CHECKING:
-    from ..protocol.input_tensor import InputTensor
-    from ..protocol.notes import Note
-    from .arguments import Encode
+    from collections.abc import Sequence
+
     from .execution import Executor
-    from .images.snapshot import ImageSnapshot
     from .models import RequestOptions
-    from .options import WarningLog
     from .pipeline import RequestPipeline
-    from .write_behind import WriteBehind
+    from .puts import PutBatch, PutRequest
+    from .transports.http import HttpTransport
+    from .transports.shared_memory import SharedMemoryTransport
 
-# On a LAN, uploading an image up to this size costs less than first checking whether it is cached.
-EAGER_UPLOAD_BYTES_MAX = 64 * 1024
-TRACKED_FUNCTIONS_MAX = 64
-# A slower model waits for its put, which then adds a few percent at most.
-WRITE_BEHIND_MODEL_MAX_S = 0.05
-
-# The output of an unnamed function gets a random identity, so that two processes never share it by mistake.
-_ANONYMOUS_ENCODER = EncoderIdentity(UNNAMED, "0", secrets.token_bytes(DIGEST_BYTES))
-_declared_encoder = lru_cache(TRACKED_FUNCTIONS_MAX)(EncoderIdentity.declared)
+# The budget until this process has timed its model.
+FETCH_TIMEOUT_S: Final = 10.0
+# Budgets are multiples of this, so that requests repeat exactly and stay on the node's fast path.
+FETCH_TIMEOUT_MIN_S: Final = 0.25
+# How long a call waits to learn whether a node that has failed is back. A local one responds in a few milliseconds.
+PROBE_WAIT_S: Final = 0.05
+ENCODERS_MAX: Final = 64
 
 
-class ReadThroughEncoder:
-    """Returns the cached features of an image, and computes and caches them on a miss."""
+class AdaptiveTimeout:
+    """Limits a lookup to half the time that the model would need. Instances are pickled with models."""
 
-    def __init__(self, pipeline: RequestPipeline, warnings: WarningLog) -> None:
-        self._pipeline = pipeline
-        self._warnings = warnings
-        self._nodes_read_tiff = True
-        self.uploads_eagerly = True
-        """Whether small images are uploaded without a lookup. A read-only token can only look up."""
+    def __init__(self) -> None:
+        self._unit_s: float | None = None
+
+    def record(self, size: int, seconds: float) -> None:
+        """Record that inference took `seconds` for an input of `size`, in any consistent unit."""
+        self._unit_s = seconds / max(1, size)
+
+    def timeout_s(self, size: int) -> float:
+        """Return the budget for an input of `size`, which is `FETCH_TIMEOUT_S` before any measurement."""
+        return FETCH_TIMEOUT_S if self._unit_s is None else size * self._unit_s / 2
+
+
+class ReadThroughCache:
+    """Finds and stores features for callers that can compute them. It is safe to use from several threads."""
+
+    def __init__(self, pipeline: RequestPipeline, http: HttpTransport) -> None:
+        self.is_responsive: bool | None = None
+        """Whether a node responded to the latest request, or None before the first."""
+        self.failure: Exception | None = None
+        """Why no node responded."""
         self.write_behind: WriteBehind | None = None
-        """The queue for the output of fast models. Only the sync client has one."""
-        # The dimensions that each `encode` function has produced. A different model may use the same encoder name.
-        self._dimensions: dict[tuple[str | None, str | None, object], set[int]] = {}
+        self._pipeline = pipeline
+        self._http = http
+        self._probes: TaskSet[None] = TaskSet()
+        self._may_defer: dict[tuple[str | None, str | None], bool] = {}  # By encoder and version.
 
-    async def encode_on_node(self, image: ImageSnapshot, options: RequestOptions, executor: Executor) -> Features:
-        """Return the features of `image`, uploading it to a node's encoder on a miss.
+    @property
+    def is_available(self) -> bool:
+        """Whether a lookup can have hits without a probe."""
+        return bool(self.is_responsive) or self._get_live_memory() is not None
 
-        Raises:
-            Refused: If no node can encode the image.
-            NoNodeAnswers: If no node responds.
+    def enable_write_behind(self, executor: InlineExecutor) -> WriteBehind:
+        """Let `store` return before its fills are sent, which `executor` then does on another thread."""
+
+        def send(fills: list[PutRequest]) -> None:
+            if self._pipeline.accepts_deferred_fills is not False:  # An older node would let them replace later writes.
+                run_inline(self._send(fills, executor))
+
+        self.write_behind = WriteBehind(send)
+        return self.write_behind
+
+    async def find(
+        self, digests: Sequence[bytes], options: RequestOptions, budget_s: float, executor: Executor
+    ) -> dict[bytes, Features]:
+        """Return the features of the distinct `digests` that arrive within `budget_s`, or `FETCH_TIMEOUT_MIN_S`."""
+        found = self._find_pending(digests, options)
+        if self.is_responsive is False and (memory := self._get_live_memory()) is not None:
+            found |= {digest: hit for digest in digests if digest not in found and (hit := memory.get(digest, options))}
+        digests = [digest for digest in digests if digest not in found] if found else digests
+        if not digests or (self.is_responsive is False and not await executor.wait(self.probe())):
+            return found
+        budget_s = max(1, budget_s // FETCH_TIMEOUT_MIN_S) * FETCH_TIMEOUT_MIN_S
+        request: GetRequest | GetManyRequest[bytes] = (
+            GetRequest(digests[0], options, no_wait=True, budget_s=budget_s)
+            if len(digests) == 1
+            else GetManyRequest(digests, options, budget_s=budget_s)
+        )
+        try:
+            with suppress(InconclusiveMiss, Refused):  # The node itself has responded.
+                await self._pipeline.run_with(executor, request)  # type: ignore[misc]
+            self.is_responsive = True
+        except NoNodeAnswers as error:
+            self.is_responsive, self.failure = False, error
+        return found | request.hits
+
+    async def store(self, fills: Sequence[PutRequest], executor: Executor, *, defer: bool) -> None:
+        """Store `fills`, which share their options. Each that fails is passed to its `on_error`.
+
+        With `defer`, they are sent in the background if possible. Otherwise, as when the queue is full, this waits for
+        the node. They are dropped only if no node is responding.
         """
-        if not self._nodes_read_tiff:
-            image = await image.to_legacy_format(executor) or image
-        hit = None
-        if image.file.nbytes > EAGER_UPLOAD_BYTES_MAX or not self.uploads_eagerly:
-            with suppress(InconclusiveMiss):
-                hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
-        else:
-            hit = await self._pipeline.run_with(executor, SharedMemoryProbe(image.digest, options))
-        if hit is not None and hit.key.encoder.name != UNNAMED:  # Unnamed features did not come from a node's encoder.
-            return hit
+        if not fills or (self.is_responsive is False and not await executor.wait(self.probe())):
+            return
+        queue, encoder = self.write_behind, (fills[0].options.encoder, fills[0].options.version)
+        may_defer = self._may_defer.get(encoder)
+        if queue is not None and may_defer is not False and self._pipeline.accepts_deferred_fills is not False:
+            # A deferred fill loses to every put, delete and clear, since any of them may be newer. An encoder's first
+            # fills are marked too, but awaited. If they lose, it has been cleared, and they can still be repeated.
+            for fill in fills:
+                fill.deferred = fill.fill
+            if may_defer is None:
+                if len(self._may_defer) >= ENCODERS_MAX:
+                    self._may_defer.clear()
+                self._may_defer[encoder] = True
+                fills = await self._send(fills, executor)
+            elif defer and isinstance(executor, InlineExecutor) and queue.offer(fills):
+                return
+            for fill in fills:
+                fill.deferred = False
+        await self._send(fills, executor)
+
+    async def probe(self) -> bool:
+        """Return whether a node is responding. Only the first probe is awaited in full; later ones continue alone."""
+        wait_s = PROBE_WAIT_S if self.start_probe() else 0.0
+        await asyncio.wait(tuple(self._probes), timeout=None if self.is_responsive is None else wait_s)
+        return bool(self.is_responsive)
+
+    def start_probe(self) -> bool:
+        """Start a probe on the running event loop, or return False if one is in flight."""
+        if is_idle := not self._probes:
+            self._probes.start(self._probe_once())
+        return is_idle
+
+    async def close(self) -> None:
+        """Cancel the probe in flight."""
+        await self._probes.close()
+
+    async def _probe_once(self) -> None:
         try:
-            data = await executor.compute(image.file.nbytes, image.file.to_bytes)
-            return await self._pipeline.run_with(executor, EncodeRequest(image.digest, data, options))
-        except Refused as error:
-            if error.status == 413 and image.is_pixels:
-                remedy = "Downscale the image, or pass the path of a JPEG, which has a higher pixel limit."
-                raise Refused(413, f"{error.detail.rstrip('.')}. {remedy}") from None
-            if error.status != 415 or (fallback := await image.to_legacy_format(executor)) is None:
-                raise
-        self._nodes_read_tiff = False  # The next grayscale image is then uploaded only once.
-        return await self.encode_on_node(fallback, options, executor)
+            await self._http.request("GET", "/v1/stats", responses.parse_stats)
+            self.is_responsive = True
+        except EdgeCacheError as error:
+            self.is_responsive, self.failure = False, error
 
-    async def encode_locally(
-        self, image: ImageSnapshot, options: RequestOptions, encode: Encode, executor: Executor
-    ) -> Features:
-        """Return the features of `image`, calling `encode` and storing its output on a miss.
+    def _get_live_memory(self) -> SharedMemoryTransport | None:
+        memory = None if (transport := self._http.socket) is None else transport.memory
+        return memory if memory is not None and memory.is_alive else None
 
-        A cluster that is unreachable or rejects the request counts as a miss.
-        """
-        if options.encoder is None:
-            self._warnings.warn_unnamed_encoder()
-            tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image, executor))
-            return _wrap_output(tensor, note, FeatureKey(image.digest, _ANONYMOUS_ENCODER))
-        function = options.encoder, options.version, getattr(encode, "__code__", type(encode))
-        hit, is_reachable = None, True
-        queue = self.write_behind if isinstance(executor, InlineExecutor) else None
-        if queue is not None and image.digest in queue.pending:
-            await executor.wait(queue.flush())
+    def _find_pending(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
+        """Return the features that are still in the queue, exactly as the node is going to store them."""
+        found: dict[bytes, Features] = {}
+        pending = {} if self.write_behind is None else self.write_behind.pending
+        for digest in digests if pending else ():
+            if fill := pending.get((digest, options.encoder, options.version)):
+                with suppress(InvalidValue):
+                    fill.prepare()
+                    payload, key = payloads.parse(fill.body), options.declared_key(digest)
+                    if payload.fidelity >= (options.min_fidelity or -1.0):
+                        found[digest] = Features(payload, key, payload.fidelity, payload.codec.label, Source.MEMORY, "")
+        return found
+
+    async def _send(self, fills: Sequence[PutRequest], executor: Executor) -> list[PutRequest]:
+        """Send `fills` in batches, and return the deferred ones that lost to another write."""
+
+        async def send(batch: PutBatch) -> list[int | Exception]:
+            return await self._pipeline.run_with(executor, batch)
+
+        outcomes: Sequence[int | Exception]
         try:
-            hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
-        except (Refused, InconclusiveMiss):
-            pass
-        except NoNodeAnswers:
-            is_reachable = False
-        if hit is not None and (function not in self._dimensions or hit.shape[1] in self._dimensions[function]):
-            return hit
-        started = time.monotonic()
-        tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image, executor))
-        # A function's first output waits for the node, which may reject it or has to choose the version.
-        is_routine = hit is None and options.version is not None and tensor.dim in self._dimensions.get(function, ())
-        if not is_routine or time.monotonic() - started > WRITE_BEHIND_MODEL_MAX_S:
-            queue = None
-        if function in self._dimensions or len(self._dimensions) < TRACKED_FUNCTIONS_MAX:
-            self._dimensions.setdefault(function, set()).add(tensor.dim)
-        version = options.version
-        if is_reachable:
-            exact = options.min_fidelity == 1.0
-            request = PutRequest(
-                image.digest, tensor, options, note=note, exact=exact, fill=hit is None, warnings=self._warnings
-            )
-            await executor.compute(request.input_bytes, request.prepare)
-            if queue is None or not queue.offer(image.digest, request):
-                version = await self._try_store(request, executor) or version
-        version = VERSION_USUAL if version is None else without_fingerprint(version)
-        return _wrap_output(tensor, note, FeatureKey(image.digest, _declared_encoder(options.encoder, version)))
-
-    async def _try_store(self, request: PutRequest, executor: Executor) -> str | None:
-        """Run a best-effort put. Return the encoder version that the node used, or None if the put failed."""
-        try:
-            return (await self._pipeline.run_with(executor, request)).version
-        except Refused as error:  # For example, two different encoders share a name.
-            request.warn_not_cached(error)
-        except NoNodeAnswers:
-            pass
-        return None
-
-
-async def _call_encoder(encode: Encode, image: ImageSnapshot, executor: Executor) -> object:
-    """Call the user's encoder on `image` and return its output."""
-    return await image.encode_with(partial(executor.call_user, encode), executor)
-
-
-def _wrap_output(tensor: InputTensor, note: Note, key: FeatureKey) -> Features:
-    """Wrap the output of a local encoder as lossless `Features`."""
-    return Features(tensor, key, 1.0, tensor.type.label, Source.ENCODER, "", note=note)
+            outcomes = await bulk.put_all(enumerate(fills), lambda _, fill: fill, send, executor, None)
+        except NoNodeAnswers as error:
+            self.is_responsive, self.failure = False, error
+            outcomes = [fill.result.copies or error for fill in fills]
+        lost = []
+        for fill, outcome in zip(fills, outcomes, strict=True):
+            if isinstance(outcome, Exception):
+                fill.on_error(outcome)
+            elif not outcome:  # Only a fill that its caller awaits can refill such a key.
+                self._may_defer[fill.options.encoder, fill.options.version] = False
+                lost.append(fill)
+        return lost

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
@@ -16,6 +18,7 @@ from ..protocol.features import Features
 from ..protocol.frames import Buffer
 from ..protocol.http import (
     BATCH_BYTES_MAX,
+    TIMEOUT_HEADER,
     VERSION_2,
     BatchMediaType,
     MediaType,
@@ -24,7 +27,8 @@ from ..protocol.messages import Message
 from . import responses
 from .arguments import Digest, DigestT, batches, digest_bytes, parse_digests
 from .errors import InconclusiveMiss, Refused
-from .models import BatchResult, FeatureLocation, RequestOptions
+from .models import BatchResult, FeatureLocation, RequestOptions, to_timeout_ms
+from .transports.http import QUICK_REQUESTS_MAX
 from .transports.payload_decoder import SocketResponse
 from .transports.socket import SocketTransport
 
@@ -33,9 +37,11 @@ if TYPE_CHECKING:
     from .transports.shared_memory import SharedMemoryTransport
 
 JSON_HEADERS = {"Content-Type": "application/json"}
-_NO_WAIT_HEADERS = {"Prefer": "wait=0"}  # Do not wait for unresponsive nodes (RFC 7240, section 4.3).
+NO_WAIT_HEADERS = {"Prefer": "wait=0"}  # Do not wait for unresponsive nodes (RFC 7240, section 4.3).
 _ACCEPT_PAYLOAD = {"Accept": MediaType.PAYLOAD + VERSION_2}
 _RESPONSE_BYTES_MAX = 2 * payloads.PAYLOAD_BYTES_MAX
+# A node has this share of the client's timeout for a batch, so that it can still send the hits that it has.
+_BATCH_TIMEOUT_SHARE = 0.9
 
 _T = TypeVar("_T")
 
@@ -55,6 +61,8 @@ class Request(ABC, Generic[_T]):
 
     __slots__ = ("result",)
     result: _T
+    budget_s: float | None = None
+    """How long the node may take, if the caller would rather compute than wait. Shared memory does not count."""
 
     def estimate_read_bytes(self, memory: SharedMemoryTransport) -> int:
         """Estimate how many bytes `read_memory` will produce, so that large reads can move off the event loop."""
@@ -79,15 +87,27 @@ class GetRequest(Request[Features | None]):
     With `no_wait`, the node does not wait for unresponsive peers, which suits a caller that can encode the image.
     """
 
-    __slots__ = ("_copy", "_digest", "_generation", "_is_miss", "_no_wait", "_options")
+    __slots__ = ("_copy", "_digest", "_generation", "_no_wait", "_options", "budget_s")
 
-    def __init__(self, digest: Digest, options: RequestOptions, copy: bool = True, no_wait: bool = False) -> None:
+    def __init__(
+        self,
+        digest: Digest,
+        options: RequestOptions,
+        copy: bool = True,
+        no_wait: bool = False,
+        budget_s: float | None = None,
+    ) -> None:
         self._digest = digest_bytes(digest)
         self._options = options
         self._copy = copy
         self._no_wait = no_wait
-        self._is_miss = False
+        self.budget_s = budget_s
         self.result = None
+
+    @property
+    def hits(self) -> dict[bytes, Features]:
+        """The result in the form of a batch."""
+        return {} if self.result is None else {self._digest: self.result}
 
     def estimate_read_bytes(self, memory: SharedMemoryTransport) -> int:
         return memory.estimate_bytes(self._options, copy=self._copy)
@@ -101,14 +121,18 @@ class GetRequest(Request[Features | None]):
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
         self._generation = transport.generation
-        message = self._options.lookup_message(self._digest, transport.serves_all_tiers, self._no_wait)
+        all_tiers = self._searches_all_tiers(transport)
+        message = self._options.lookup_message(self._digest, all_tiers, self._no_wait, timeout_s=self.budget_s)
         return ((message, (), self._handle_response),)
+
+    def _searches_all_tiers(self, transport: SocketTransport) -> bool:
+        """Return whether the socket can settle a miss. Only HTTP follows links."""
+        return transport.serves_all_tiers and self._options.reuse is None
 
     def _handle_response(self, transport: SocketTransport, response: SocketResponse | None) -> bool:
         """Decode a socket response into `result`, and return whether the request is complete."""
-        if transport.serves_all_tiers and _is_definite_miss(response):
-            self._is_miss = True
-            return self._options.reuse is None
+        if self._searches_all_tiers(transport) and _is_definite_miss(response):
+            return True
         self.result = transport.decoder.decode(response, self._digest, self._options, copy=self._copy)
         if response is None or self.result is None:
             return False
@@ -118,17 +142,22 @@ class GetRequest(Request[Features | None]):
 
     async def send_http(self, http: HttpTransport) -> None:
         digest, options = self._digest, self._options
-        if not self._is_miss:
-            self.result = await http.request(
-                "GET",
-                features_path(digest),
-                lambda response: responses.parse_optional_features(response, digest, options),
-                query=options.query(),
-                headers=_ACCEPT_PAYLOAD | options.headers() | (_NO_WAIT_HEADERS if self._no_wait else {}),
-                bytes_max=_RESPONSE_BYTES_MAX,
-            )
-        if self.result is None and options.reuse is not None:
-            self.result = await _follow_link(http, digest, options)
+        send = partial(
+            http.request,
+            "GET",
+            features_path(digest),
+            lambda response: responses.parse_linked_features(response, digest, options),
+            headers=_ACCEPT_PAYLOAD | options.headers() | _wait_headers(self._no_wait, self.budget_s),
+            bytes_max=_RESPONSE_BYTES_MAX,
+        )
+        if options.reuse is not None:
+            try:
+                self.result = await send(query=options.query() | {"reuse": f"{options.reuse:.9f}"})
+                return
+            except Refused as error:
+                if error.status != 400:  # Older releases do not support links.
+                    raise
+        self.result = await send(query=options.query())
 
 
 class SharedMemoryProbe(GetRequest):
@@ -151,16 +180,22 @@ class SharedMemoryProbe(GetRequest):
 
 
 class GetManyRequest(Request[BatchResult[DigestT]]):
-    """Looks up several images. Each transport sees only the digests that the previous ones missed."""
+    """Looks up several images. Each transport sees only the digests that the previous ones missed.
 
-    __slots__ = ("_copy", "_digests", "_distinct_count", "_hits", "_keys", "_misses", "_options")
+    Unanswered digests raise `InconclusiveMiss` only if there is no hit at all.
+    """
 
-    def __init__(self, digests: Iterable[DigestT], options: RequestOptions, copy: bool = True) -> None:
+    __slots__ = ("_copy", "_digests", "_distinct_count", "_keys", "_misses", "_options", "budget_s", "hits")
+
+    def __init__(
+        self, digests: Iterable[DigestT], options: RequestOptions, copy: bool = True, budget_s: float | None = None
+    ) -> None:
+        self.budget_s = budget_s
         self._keys: list[DigestT]  # The digests as the caller spelled them.
         self._keys, self._digests = parse_digests(digests)
         self._options = options
         self._copy = copy
-        self._hits: BatchResult[Any] = BatchResult()  # Keyed by raw digest.
+        self.hits: BatchResult[Any] = BatchResult()  # The hits so far, by raw digest.
         self._misses: set[bytes] = set()  # Definite misses that the socket reported.
         self._distinct_count = 0  # Computed on demand, so that a batch of hits does not pay for it.
 
@@ -176,8 +211,10 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
             found += (memory.view(digest, self._options) for digest in self._digests)
         if all(found):
             self.result = BatchResult(zip(self._keys, found, strict=True))
+            if self.budget_s is not None:  # Such a caller passes raw digests.
+                self.hits = self.result
             return True
-        self._hits.update(compress(zip(self._digests, found, strict=True), found))
+        self.hits.update(compress(zip(self._digests, found, strict=True), found))
         return self._finish_if_complete()
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterator[Exchange]:
@@ -194,34 +231,52 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         """Decode the socket response to `batch`, and return whether every digest has now been found."""
         if hits := transport.decoder.decode_batch(response, batch, self._options, copy=self._copy):
             transport.record_encoder(self._options, next(iter(hits.values())), generation)
-            self._hits.update(hits)
+            self.hits.update(hits)
         if len(hits) < len(batch) and response is not None and isinstance(response[0], messages.Batch):
             sizes = zip(batch, response[0].sizes, strict=False)
             self._misses.update(digest for digest, size in sizes if size == messages.NOWHERE)
         return self._finish_if_complete()
 
     async def send_http(self, http: HttpTransport) -> None:
+        missing, failures = self._missing_digests(), []
+
+        async def fetch(batch: list[bytes]) -> None:
+            try:
+                await (self._fetch_batch if self._options.reuse is None else self._follow_link)(http, batch)
+            except InconclusiveMiss as error:
+                self.hits.unanswered |= {digest for digest in batch if digest not in self.hits}
+                failures.append(error)
+
         try:
-            for batch in batches(self._missing_digests()):
-                await self._fetch_batch(http, batch)
-            if self._options.reuse is not None:
-                await self._follow_links(http)
+            if self._options.reuse is not None:  # The batch route does not follow links, so each digest is a request.
+                for start in range(0, len(missing), QUICK_REQUESTS_MAX):
+                    await _gather(fetch([digest]) for digest in missing[start : start + QUICK_REQUESTS_MAX])
+            elif self.budget_s is not None:
+                await _gather(map(fetch, batches(missing)))
+            else:
+                for batch in batches(missing):
+                    await fetch(batch)
         finally:
             self._build_result()  # A pipeline that fails open returns the hits so far.
+        if failures and not self.hits:
+            raise failures[0]
 
     async def _fetch_batch(self, http: HttpTransport, batch: list[bytes]) -> None:
         """Fetch `batch` over HTTP and record its hits, splitting it in half whenever the response is too large."""
-        options = self._options
+        options, budget_s = self._options, self.budget_s
+        headers = {"Accept": BatchMediaType.PAYLOADS + VERSION_2, **JSON_HEADERS, **options.headers()}
+        headers |= _wait_headers(budget_s is not None, min(budget_s or math.inf, _BATCH_TIMEOUT_SHARE * http.timeout_s))
         try:
             hits = await http.request(
                 "POST",
                 "/v1/features:batchGet",
                 lambda response: responses.parse_batch(response, batch, options),
                 query=options.query(),
-                headers={"Accept": BatchMediaType.PAYLOADS + VERSION_2, **JSON_HEADERS, **options.headers()},
+                headers=headers,
                 body=json.dumps({"digests": [digest.hex() for digest in batch]}).encode(),
                 bytes_max=2 * BATCH_BYTES_MAX,
                 is_quick=False,
+                reserves_failover=False,
             )
         except Refused as error:
             if error.status == 404:  # No node knows the encoder.
@@ -229,32 +284,26 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
             if error.status != 413 or len(batch) == 1:
                 raise
         else:
-            self._hits.update(hits)
-            self._hits.unanswered |= hits.unanswered
+            self.hits.update(hits)
+            self.hits.unanswered |= hits.unanswered
             return
         half = len(batch) // 2
         await self._fetch_batch(http, batch[:half])
         await self._fetch_batch(http, batch[half:])
 
-    async def _follow_links(self, http: HttpTransport) -> None:
-        """Try the reuse link of each definite miss. The batch route does not follow links, so each takes a request."""
-        for digest in self._missing_digests():
-            if digest in self._hits.unanswered:
-                continue
-            try:
-                if (features := await _follow_link(http, digest, self._options)) is not None:
-                    self._hits[digest] = features
-            except InconclusiveMiss:
-                self._hits.unanswered |= {digest}
+    async def _follow_link(self, http: HttpTransport, batch: list[bytes]) -> None:
+        request = GetRequest(batch[0], self._options)
+        await request.send_http(http)
+        self.hits.update(request.hits)
 
     def _missing_digests(self) -> list[bytes]:
         """Return the distinct digests that are neither hits nor definite misses yet."""
-        hits = self._hits
+        hits = self.hits
         return [digest for digest in dict.fromkeys(self._digests) if digest not in hits and digest not in self._misses]
 
     def _finish_if_complete(self) -> bool:
         """Set `result` and return True if every digest is a hit or a definite miss."""
-        count = len(self._hits) + len(self._misses)
+        count = len(self.hits) + len(self._misses)
         if count < len(self._digests):
             self._distinct_count = self._distinct_count or len(set(self._digests))
             if count < self._distinct_count:
@@ -264,7 +313,7 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
 
     def _build_result(self) -> None:
         """Set `result` to the hits, keyed and ordered as the caller passed the digests."""
-        hits: BatchResult[Any] = self._hits
+        hits: BatchResult[Any] = self.hits
         if [*hits] == self._keys:
             self.result = hits
             return
@@ -332,21 +381,17 @@ def _is_definite_miss(response: SocketResponse | None) -> bool:
     return isinstance(message, messages.Missing)
 
 
-async def _follow_link(http: HttpTransport, digest: bytes, options: RequestOptions) -> Features | None:
-    """Return the features of the earlier image that `digest` links to, or None if no link meets `options.reuse`."""
-    try:
-        return await http.request(
-            "GET",
-            features_path(digest),
-            lambda response: responses.parse_linked_features(response, digest, options),
-            query=options.query() | {"reuse": f"{options.reuse:.9f}"},
-            headers=_ACCEPT_PAYLOAD | options.headers(),
-            bytes_max=_RESPONSE_BYTES_MAX,
-        )
-    except Refused as error:
-        if error.status == 400:  # Older releases do not support links.
-            return None
-        raise
+def _wait_headers(no_wait: bool, timeout_s: float | None) -> dict[str, str]:
+    """Return the headers that limit how long the node waits for others, and for the whole request."""
+    timeout = {} if timeout_s is None else {TIMEOUT_HEADER: str(to_timeout_ms(timeout_s))}
+    return NO_WAIT_HEADERS | timeout if no_wait else timeout
+
+
+async def _gather(calls: Iterable[Awaitable[None]]) -> None:
+    """Run `calls` concurrently until all have ended, and then raise the first error."""
+    for error in await asyncio.gather(*calls, return_exceptions=True):
+        if error is not None:
+            raise error
 
 
 def features_path(digest: bytes) -> str:

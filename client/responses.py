@@ -55,7 +55,8 @@ def parse_optional_features(response: HttpResponse, digest: bytes, options: Requ
 
 def parse_linked_features(response: HttpResponse, digest: bytes, options: RequestOptions) -> Features | None:
     """Return the verified features of `digest` or of the earlier image that it links to, or None on a miss."""
-    if (earlier := response.headers.get("EdgeCache-Reused-From")) is None or response.status != 200:
+    earlier = response.headers.get("EdgeCache-Reused-From")
+    if earlier is None or options.reuse is None or response.status != 200:
         return parse_optional_features(response, digest, options)
     try:
         features = parse_features(response, parse_digest(earlier), options)

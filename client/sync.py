@@ -31,7 +31,7 @@ from .video import watch as watches
 from .video.reuse import PROMISE
 from .video.sampling import FPS
 from .video.sync import Stream, Watch
-from .write_behind import WriteBehind
+from .write_behind import LINGER_S, WriteBehind
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -108,9 +108,9 @@ class SyncClient:
         self._lock = threading.Lock()  # Guards `_is_closed`, so that no call starts after `close`.
         self._client = self._client_factory()
         self._loop = asyncio.new_event_loop()
-        self._writes = WriteBehind(self._client._pipeline, self._loop)
-        if not _is_worker_process():
-            self._client._read_through.write_behind = self._writes
+        executor = InlineExecutor(partial(_wait_for, self._loop))  # It must not keep this object alive.
+        self._writes = self._client._read_through.enable_write_behind(executor)
+        self._client._local_encoding.may_defer = not _is_worker_process()
         self._thread = threading.Thread(target=self._loop.run_forever, name="edgecache client", daemon=True)
         self._thread.start()
         self._pid = _pid
@@ -140,14 +140,14 @@ class SyncClient:
         self._finalizer.detach()
         if was_closed or self._pid != _pid:
             return
+        self._writes.close()
         asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
     async def _shut_down(self) -> None:
-        """Flush deferred writes, cancel the calls in flight and close the async client."""
-        await self._writes.close()
+        """Cancel the calls in flight and close the async client."""
         in_flight = asyncio.all_tasks() - {asyncio.current_task()}
         for call in in_flight:
             call.cancel()
@@ -187,9 +187,7 @@ class SyncClient:
         """Return each image's features or error, once all are stored. See `Client.encode_many`."""
         client = self._get_client()
         options = client._options.resolve(encoder, version, min_fidelity, exact)
-        results = run_inline(client._encode_many(images, encode, options, progress, InlineExecutor(self._run_on_loop)))
-        self._get_client()
-        return results
+        return run_inline(client._encode_many(images, encode, options, progress, InlineExecutor(self._run_on_loop)))
 
     def get(
         self,
@@ -407,8 +405,8 @@ class SyncClient:
                 if self._pid != _pid and not self._is_closed:
                     self._inherited.append((self._client, self._loop))
                     self._start()
-        if flush and self._writes.pending:
-            self._run_on_loop(self._writes.flush())
+        if flush and self._writes.pending and threading.current_thread() is not self._thread:
+            self._writes.flush()
         return self._client
 
     def _run_on_loop(self, call: Coroutine[Any, Any, _T]) -> _T:
@@ -434,6 +432,11 @@ class SyncClient:
         return result
 
 
+def _wait_for(loop: asyncio.AbstractEventLoop, call: Coroutine[Any, Any, _T]) -> _T:
+    """Run `call` on another thread's `loop` and block until it returns."""
+    return asyncio.run_coroutine_threadsafe(call, loop).result()
+
+
 def _again(args: tuple[Any, ...], kwargs: dict[str, Any]) -> SyncClient:
     """Rebuild a pickled `SyncClient`. Existing pickles refer to this function by name."""
     return SyncClient(*args, **kwargs)
@@ -447,7 +450,8 @@ def _close_abandoned(
         return
 
     async def end() -> None:
-        await writes.close()
+        while writes.pending:  # noqa: ASYNC110 (another thread is sending them)
+            await asyncio.sleep(LINGER_S)
         await client.close()
         loop.stop()
 

@@ -19,8 +19,8 @@ from ...compat import file_sha256
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import InputTensor
 from ...protocol.monitoring import compute_note, read_compute_s
+from ..read_through import AdaptiveTimeout
 from .hashing import Unhashable, hash_value
-from .model_cache import AdaptiveTimeout
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import check_names
+from ..read_through import AdaptiveTimeout
 from .function_batches import BatchError, join_results, select_inputs, split_inputs, split_result
 from .function_keys import ArgumentKey, TorchMode
 from .hashing import Unhashable, hash_value
-from .model_cache import AdaptiveTimeout
 from .statistics import FASTER_THAN_LOOKUP, BreakEven
 
 if TYPE_CHECKING:

@@ -1,19 +1,21 @@
-"""Cache access for model integrations: lookups that time out before inference would finish, and background puts."""
+"""Connects a cached model to its client's read-through cache, and keeps the model's statistics."""
 
 from __future__ import annotations
 
 import logging
-import threading
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
 from typing import TYPE_CHECKING, Any, Final
 
-from ...protocol.errors import EdgeCacheError, InvalidValue
+from ...protocol.errors import InvalidValue
 from ...protocol.features import to_input_tensor
+from ..execution import InlineExecutor, run_inline
+from ..puts import PutRequest
+from ..read_through import AdaptiveTimeout as AdaptiveTimeout  # Pickled models refer to it here.
+from ..read_through import ReadThroughCache
 from ..sync import SyncClient
-from ..tensors import convert_features
+from ..tensors import convert_features, convert_note
 from .packing import CachedResult, PackedResult, PackingError, pack, unpack
 from .saved_client import SavedClient
 from .statistics import CacheStatistics
@@ -26,14 +28,6 @@ if TYPE_CHECKING:
 
 # Per request. This is enough to transfer the 64 MB that a 4-megapixel image may produce over poor Wi-Fi.
 TIMEOUT_S: Final = 10.0
-# Bounds the puts that are waiting for a slow node. Further puts are dropped.
-PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
-PENDING_ENTRIES_MAX: Final = 1024
-FIRST_PUT_WAIT_S: Final = 0.25
-
-# The fetch timeout until this process has measured its vision tower.
-FETCH_TIMEOUT_S: Final = 10.0
-FETCH_TIMEOUT_MIN_S: Final = 0.25
 
 NO_NODE: Final = "no node is responding"
 _PUT_FAILED: Final = "failed to store an image's features"
@@ -41,37 +35,15 @@ _PUT_FAILED: Final = "failed to store an image's features"
 _log = logging.getLogger(__name__)
 
 
-class AdaptiveTimeout:
-    """Limits a cache lookup to half the time that the vision tower would need. Instances are pickled with models."""
-
-    def __init__(self) -> None:
-        self._unit_s: float | None = None
-
-    def record(self, size: int, seconds: float) -> None:
-        """Record that inference took `seconds` for an input of `size`, in any consistent unit."""
-        self._unit_s = seconds / max(1, size)
-
-    def timeout_s(self, size: int) -> float:
-        """Return the lookup timeout in seconds: half the predicted inference time, but at least `FETCH_TIMEOUT_MIN_S`.
-
-        `size` has the same unit as in `record`. Before any measurement, the timeout is `FETCH_TIMEOUT_S`.
-        """
-        return FETCH_TIMEOUT_S if self._unit_s is None else max(FETCH_TIMEOUT_MIN_S, size * self._unit_s / 2)
-
-
 class ModelCache:
     """Gets and stores one model's image features, treating node failures as misses.
 
-    It starts probing for a node when it is created. An unresponsive node is probed again in the background on each
-    call, and callers do not wait for it until it has responded.
+    It starts probing for a node when it is created.
     """
 
     def __init__(self, client: SyncClient | SavedClient | None, *, exact: bool) -> None:
         self.statistics = CacheStatistics()
         self._exact = exact
-        self._may_defer = self._is_first_put = True
-        self._is_responsive: bool | None = None
-        self._pending: dict[tuple[bytes, str, str], PackedResult] = {}
         self._warned: set[str] = set()
         self._saved = client if isinstance(client, SavedClient) else None
         self._disabled_reason: str | None = None
@@ -82,7 +54,9 @@ class ModelCache:
                 self._disabled_reason = str(error)
                 return
         self._client = SyncClient(timeout_s=TIMEOUT_S) if client is None else client
-        self._request_thread = self._start_request(self._client.stats)
+        with suppress(RuntimeError):  # The client is closed.
+            cache, _ = self._connect()
+            self._client._loop.call_soon_threadsafe(cache.start_probe)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the configuration without secrets."""
@@ -98,32 +72,30 @@ class ModelCache:
         return self
 
     def probe_node(self) -> bool:
-        """Return whether a node is responding, and start a background probe if not. Only the first call blocks."""
+        """Return whether a node is responding, so that a caller can skip hashing if none is."""
         if self._disabled_reason:
             self.statistics.record_bypass(self._disabled_reason)
             return False
-        is_responsive = self._is_responsive
-        if not is_responsive and not self._request_thread.is_alive():  # A fork also ends the first probe.
-            self._request_thread = self._start_request(self._client.stats)
-        if is_responsive is None:
-            self._request_thread.join()
-            is_responsive = self._is_responsive
-        if not is_responsive:
-            self.statistics.record_bypass(NO_NODE, warn=False)  # The failed request has logged its error.
-        return bool(is_responsive)
+        failure: Exception | None
+        try:
+            cache, executor = self._connect()
+            if cache.is_available or executor.run_on_loop(cache.probe()):
+                return True
+            failure = cache.failure
+        except RuntimeError as error:  # The client is closed.
+            failure = error
+        self._warn_once("Bypassing the cache until a node responds", failure)
+        self.statistics.record_bypass(NO_NODE, warn=False)
+        return False
 
     def load(
         self, digests: Sequence[bytes], encoder: str, version: str, timeout_s: float, device: object = None
     ) -> dict[bytes, CachedResult]:
         """Return the results saved by `store` that arrive within `timeout_s`. Unreadable entries are misses."""
-        entries = {digest: entry for digest in digests if (entry := self._pending.get((digest, encoder, version)))}
-        if remaining := [digest for digest in digests if digest not in entries]:
-            for digest, features in self.get(remaining, encoder, version, timeout_s).items():
-                entries[digest] = PackedResult(to_input_tensor(features), features.note)
         results = {}
-        for digest, entry in entries.items():
+        for digest, features in self.get(digests, encoder, version, timeout_s).items():
             with suppress(PackingError):
-                results[digest] = unpack(entry, device)
+                results[digest] = unpack(PackedResult(to_input_tensor(features), features.note), device)
         return results
 
     def store(
@@ -135,92 +107,53 @@ class ModelCache:
         except PackingError as error:
             self.statistics.record_bypass(str(error))
         else:
-            self._start_puts(entries, encoder, version)
+            self._store(entries, encoder, version)
 
     def get(self, digests: Sequence[bytes], encoder: str, version: str, timeout_s: float) -> dict[bytes, Features]:
         """Return the cached features that arrive within `timeout_s`, by digest."""
-        found: dict[bytes, Features] = {}
-        deadline = time.monotonic() + timeout_s
-
-        def fetch() -> None:
-            for digest in digests:
-                features = self._client.get(digest, encoder=encoder, version=version, exact=self._exact)
-                if features is not None:
-                    found[digest] = features
-                if time.monotonic() > deadline:
-                    break
-
-        thread = self._request_thread = self._start_request(fetch)  # Another calling thread may replace the attribute.
-        thread.join(timeout_s)
-        return found.copy()
+        with suppress(InvalidValue, RuntimeError):  # `_store` reports an invalid name or a closed client.
+            cache, executor = self._connect()
+            options = self._client._client._options.resolve(encoder, version, exact=self._exact)
+            return run_inline(cache.find(digests, options, timeout_s, executor))
+        return {}
 
     def put(
         self, entries: Mapping[bytes, Tensor | InputTensor], encoder: str, version: str, note: Mapping[str, str]
     ) -> None:
-        """Store `entries` on a background thread, which the process waits for at exit.
-
-        The entries are dropped if the node is unresponsive or `PENDING_BYTES_MAX` would be exceeded.
-        """
+        """Store `entries` in the background if possible. The process waits for them at exit."""
         try:
             packed = {digest: PackedResult(convert_features(features), note) for digest, features in entries.items()}
         except InvalidValue as error:
             self._warn_once(_PUT_FAILED, error)
         else:
-            self._start_puts(packed, encoder, version)
+            self._store(packed, encoder, version)
 
-    def _start_puts(self, entries: Mapping[bytes, PackedResult], encoder: str, version: str) -> None:
-        if not self._is_responsive or not entries:
+    def _store(self, entries: Mapping[bytes, PackedResult], encoder: str, version: str) -> None:
+        if self._disabled_reason:
             return
-        pending = [*self._pending.values(), *entries.values()]
-        if sum(entry.nbytes for entry in pending) > PENDING_BYTES_MAX or len(self._pending) >= PENDING_ENTRIES_MAX:
-            self.statistics.record_bypass("the results exceed the buffer for pending writes")
-            return
-        self._pending.update({(digest, encoder, version): entry for digest, entry in entries.items()})
+        try:
+            cache, executor = self._connect()
+            options = self._client._client._options.resolve(encoder, version)
+            fills = [
+                PutRequest(
+                    digest, entry.features, options, note=convert_note(entry.note), fill=True, no_wait=True,
+                    exact=self._exact or entry.must_be_exact, on_error=self._record_failed_put,
+                )
+                for digest, entry in entries.items()
+            ]  # fmt: skip
+            run_inline(cache.store(fills, executor, defer=True))
+        except (InvalidValue, RuntimeError) as error:
+            self._record_failed_put(error)
 
-        def send(deferred: bool) -> None:
-            try:
-                for digest, entry in entries.items():
-                    exact = self._exact or entry.must_be_exact
-                    features, note = entry
-                    if not self._client.put(
-                        digest, features, encoder=encoder, version=version, exact=exact, note=note,
-                        fill=True, deferred=deferred,
-                    ):  # fmt: skip
-                        self._may_defer = False
-            except (EdgeCacheError, RuntimeError) as error:
-                self.statistics.record_bypass(_PUT_FAILED, warn=False)
-                self._warn_once(_PUT_FAILED, error)
-            finally:
-                for digest in entries:
-                    self._pending.pop((digest, encoder, version), None)
+    def _connect(self) -> tuple[ReadThroughCache, InlineExecutor]:
+        """Return this process's read-through cache and its executor. Raises `RuntimeError` if the client is closed."""
+        return self._client._get_client(flush=False)._read_through, InlineExecutor(self._client._run_on_loop)
 
-        # A background fill must lose to every put and delete, since any of them may be newer. Only a fill that the
-        # caller waits for can refill such a key. Waiting for the first fill reveals an encoder that has been cleared.
-        if self._may_defer:
-            thread = threading.Thread(target=send, args=(True,), name="edgecache vlm put", daemon=False)
-            thread.start()
-            if self._is_first_put:
-                self._is_first_put = False
-                thread.join(FIRST_PUT_WAIT_S)
-        if not self._may_defer:
-            send(deferred=False)
+    def _record_failed_put(self, error: Exception) -> None:
+        self.statistics.record_bypass(_PUT_FAILED, warn=False)
+        self._warn_once(_PUT_FAILED, error)
 
-    def _start_request(self, request: Callable[[], object]) -> threading.Thread:
-        """Run `request` on a daemon thread that records whether the node responded, and return the thread."""
-
-        def run() -> None:
-            try:
-                request()
-                self._is_responsive = True
-            except (EdgeCacheError, RuntimeError) as error:  # RuntimeError means that the client was closed.
-                self._is_responsive = False
-                self._warn_once("Bypassing the cache until a node responds", error)
-
-        thread = threading.Thread(target=run, name="edgecache vlm get", daemon=True)
-        thread.start()
-        return thread
-
-    def _warn_once(self, message: str, error: Exception) -> None:
+    def _warn_once(self, message: str, error: Exception | None) -> None:
         """Log `message` with `error`, unless that message has been logged before."""
         if message not in self._warned:
             self._warned.add(message)

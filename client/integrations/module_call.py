@@ -17,12 +17,13 @@ from typing import Any, Final
 import torch
 import xxhash
 
+from ..read_through import AdaptiveTimeout
 from .call_policy import CallPolicy
 from .fingerprint import Fingerprinter, random_state, torch_settings
 from .hashing import Unhashable, hash_value
 from .independence import find_layout
 from .inputs import Arguments, Batch
-from .model_cache import AdaptiveTimeout, ModelCache
+from .model_cache import ModelCache
 from .outputs import Layout, LayoutMismatch, join_results, split_result
 from .packing import CachedResult
 from .statistics import BreakEven

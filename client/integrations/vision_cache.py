@@ -22,9 +22,10 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import FloatType, InputTensor
 from ...protocol.monitoring import compute_note
+from ..read_through import AdaptiveTimeout
 from .hashing import Unhashable, hash_value
 from .mlx_keys import ImageKey, TowerFingerprint, install_image_keys
-from .model_cache import AdaptiveTimeout, ModelCache
+from .model_cache import ModelCache
 
 if TYPE_CHECKING:
     from ...protocol.features import Features

@@ -118,7 +118,7 @@ class _HttpRequest:
     headers: Mapping[str, str]
     body: bytes | memoryview | None
     bytes_max: int
-    is_quick: bool
+    reserves_failover: bool
 
 
 class HttpTransport:
@@ -143,7 +143,7 @@ class HttpTransport:
         self._channels = ChannelSelector(keys, has_token=bool(tokens))
         self.is_read_only = any(token.startswith(READ_ONLY_PREFIX) for token in tokens)
         try:
-            self._timeout_s = float(timeout_s)
+            self.timeout_s = float(timeout_s)
         except (TypeError, ValueError):
             raise InvalidValue(f"timeout_s {timeout_s!a:.80}: expected a number of seconds") from None
         self._urls: list[str] = [] if self._configured_url is None else [self._configured_url]
@@ -186,11 +186,13 @@ class HttpTransport:
         body: bytes | memoryview | None = None,
         bytes_max: int = CLUSTER_BYTES_MAX,
         is_quick: bool = True,
+        reserves_failover: bool = True,
     ) -> _T:
         """Send a request and return the result of calling `parse` on the first valid response.
 
         The next node is tried if one is unreachable, hung or unavailable, or if `parse` raises `CorruptPayload`. Pass
-        `is_quick=False` for encodes and batches, which have their own concurrency limit.
+        `is_quick=False` for encodes and batches, which have their own concurrency limit. They leave half of the timeout
+        for another node, unless `reserves_failover` is false because the node has been told when to respond.
 
         Raises:
             NoNodeAnswers: If every node fails or the timeout expires.
@@ -198,15 +200,17 @@ class HttpTransport:
         """
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        deadline = started_at + self._timeout_s
+        deadline = started_at + self.timeout_s
         slots = self._quick_slots if is_quick else self._slow_slots
-        request = _HttpRequest(method, path, query or {}, headers or {}, body, bytes_max, is_quick)
+        request = _HttpRequest(
+            method, path, query or {}, headers or {}, body, bytes_max, reserves_failover and not is_quick
+        )
         try:
             async with aio.timeout_at(deadline):
                 await slots.acquire()
         except aio.TIMEOUT_ERRORS:
             raise NoNodeAnswers(
-                f"timed out after {self._timeout_s:g} s queued behind this client's other calls"
+                f"timed out after {self.timeout_s:g} s queued behind this client's other calls"
             ) from None
         waited_s = loop.time() - started_at
         try:
@@ -214,7 +218,7 @@ class HttpTransport:
         except NoNodeAnswers as error:
             if waited_s < REPORTED_QUEUE_TIME_MIN_S:
                 raise
-            message = f"{error}; spent {waited_s:.1f} of {self._timeout_s:g} s queued behind this client's other calls"
+            message = f"{error}; spent {waited_s:.1f} of {self.timeout_s:g} s queued behind this client's other calls"
             raise NoNodeAnswers(message) from None
         finally:
             slots.release()
@@ -233,8 +237,8 @@ class HttpTransport:
         for url in urls:
             sent_at = loop.time()
             remaining_s = deadline - sent_at
-            if not request.is_quick and url != urls[-1]:  # A slow request must leave time to try another node.
-                remaining_s = min(self._timeout_s / 2, remaining_s)
+            if request.reserves_failover and url != urls[-1]:
+                remaining_s = min(self.timeout_s / 2, remaining_s)
             if remaining_s <= 0:
                 break
             target = URL(f"{url}{request.path}", encoded=True).update_query(request.query)
@@ -266,7 +270,7 @@ class HttpTransport:
         if refusal is not None:  # An unreachable node may have been able to serve it, so list the failures too.
             raise Refused(refusal.status, "; ".join([refusal.detail, *failures]), refusal.retry_after_s)
         self._needs_discovery = self._configured_url is None  # The next call runs discovery again.
-        raise NoNodeAnswers("; ".join(failures) or f"{', '.join(urls)}: no response within {self._timeout_s:g} s")
+        raise NoNodeAnswers("; ".join(failures) or f"{', '.join(urls)}: no response within {self.timeout_s:g} s")
 
     async def _await_with_health_checks(
         self, url: str, sending: Coroutine[Any, Any, HttpResponse], timeout_s: float
@@ -294,7 +298,7 @@ class HttpTransport:
 
     async def get_once(self, url: str, path: str) -> HttpResponse:
         """GET `path` from the node at `url` without failover. Connection errors and timeouts propagate unchanged."""
-        return await self._send("GET", URL(f"{url}{path}"), {}, None, self._timeout_s, CLUSTER_BYTES_MAX)
+        return await self._send("GET", URL(f"{url}{path}"), {}, None, self.timeout_s, CLUSTER_BYTES_MAX)
 
     async def get_from_each(
         self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]
@@ -429,7 +433,7 @@ class HttpTransport:
     def _mark_hung(self, url: str) -> None:
         """Skip the node at `url` for a while. A short timeout is weaker evidence, as in `_check_health`."""
         assert self._loop is not None
-        self._down_until[url] = self._loop.time() + COOLDOWN_S * min(1.0, self._timeout_s / 2 / CONNECT_TIMEOUT_S)
+        self._down_until[url] = self._loop.time() + COOLDOWN_S * min(1.0, self.timeout_s / 2 / CONNECT_TIMEOUT_S)
 
     async def _refresh(self, url: str, timeout_s: float) -> None:
         """Fetch the member list from `url`, and open the socket transport unless it already leads to that node."""
@@ -443,7 +447,7 @@ class HttpTransport:
         if self.socket is None or self.socket.endpoint != endpoint:
             self._close_socket()
             if endpoint is not None and not self.is_read_only:  # The Unix socket would ignore the token's scope.
-                transport = SocketTransport(endpoint, self._keys, self._timeout_s, partial(self._mark_hung, url))
+                transport = SocketTransport(endpoint, self._keys, self.timeout_s, partial(self._mark_hung, url))
                 self._open_task = asyncio.ensure_future(self._open_socket(transport))
         configured = [] if self._configured_url is None else [self._configured_url]
         self._urls = list(dict.fromkeys([url, *others, *configured]))[:NODES_MAX]
@@ -478,7 +482,7 @@ class HttpTransport:
                     await self._search_nodes(deadline)
                     self._searched_at = asyncio.get_running_loop().time()
         except aio.TIMEOUT_ERRORS:
-            raise NoNodeAnswers(f"no node found within {self._timeout_s:g} s") from None
+            raise NoNodeAnswers(f"no node found within {self.timeout_s:g} s") from None
         if not self._urls:
             raise NoNodeAnswers(
                 f"no node responds at {DEFAULT_URL}, and none was found by mDNS; start edgecache-node, or pass a URL"

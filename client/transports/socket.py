@@ -139,14 +139,18 @@ class BlockingConnection:
         self.last_used_at = time.monotonic()
 
     def send(
-        self, request: messages.Message, blob: Sequence[Buffer] = (), is_canceled: Callable[[], bool] = bool
+        self,
+        request: messages.Message,
+        blob: Sequence[Buffer] = (),
+        is_canceled: Callable[[], bool] = bool,
+        expires_at: float = math.inf,
     ) -> SocketResponse:
         """Send `request` and wait for its response while the node answers probes. Close the connection after an error.
 
         Raises:
             OSError: If the connection fails, the node hangs or `is_canceled` returns True.
             RemoteProtocolError: If the node violates the protocol.
-            RequestExpired: If the timeout passes.
+            RequestExpired: If the timeout or the monotonic time `expires_at` passes.
         """
         size, count = sum(map(len, blob)), None
         stream: int | None = _DIRECT_STREAM
@@ -161,10 +165,15 @@ class BlockingConnection:
             if (response := _parse_whole_response(buffer, count)) is not None:
                 return response
             self._connection.expect_response(_DIRECT_STREAM)
-        return self._await_response(request, stream, count, is_canceled)
+        return self._await_response(request, stream, count, is_canceled, expires_at)
 
     def _await_response(
-        self, request: messages.Message, stream: int | None, count: int | None, is_canceled: Callable[[], bool]
+        self,
+        request: messages.Message,
+        stream: int | None,
+        count: int | None,
+        is_canceled: Callable[[], bool],
+        expires_at: float,
     ) -> SocketResponse:
         """Read until the response on `stream` is complete. `count` is the result of a first `_read`, if any."""
         watchdog, has_received = None, False
@@ -182,6 +191,8 @@ class BlockingConnection:
                 watchdog.check(has_received)
                 self._connection.send_request(PROBE, math.inf)
                 self._flush()
+            if time.monotonic() >= expires_at:
+                raise RequestExpired
             has_received = count > 0
             count = self._read(self._connection.buffer())
 
@@ -316,7 +327,9 @@ class SocketTransport:
             self._memory_socket.close()
         self.memory = self._memory_socket = None
 
-    def send_blocking(self, request: messages.Message, blob: Sequence[Buffer] = ()) -> SocketResponse | None:
+    def send_blocking(
+        self, request: messages.Message, blob: Sequence[Buffer] = (), expires_at: float = math.inf
+    ) -> SocketResponse | None:
         """Send `request` on a pooled connection and block for the response. This method is thread-safe.
 
         On failure, it returns None and marks the transport as broken. Raises `NoNodeAnswers` on a timeout.
@@ -326,11 +339,13 @@ class SocketTransport:
         try:
             connection = self._acquire_connection()
             try:
-                response = connection.send(request, blob, lambda: self._is_canceled)
+                response = connection.send(request, blob, lambda: self._is_canceled, expires_at)
             except BaseException:  # After an interrupt, the next request would receive this response.
                 connection.close()
                 raise
         except (OSError, RemoteProtocolError, RequestExpired) as error:
+            if time.monotonic() >= expires_at and isinstance(error, RequestExpired):
+                raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond in time") from None
             self._record_failure(request, error)
             return None
         if len(self._idle) < IDLE_CONNECTIONS_MAX and not self._is_closed:

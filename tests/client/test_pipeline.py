@@ -65,6 +65,16 @@ class Caller:
         return record
 
 
+def limit_transports(monkeypatch, fastest):
+    """Disable the transports that are faster than `fastest`."""
+
+    async def unavailable(_self):
+        return False
+
+    if fastest != "shared memory":
+        monkeypatch.setattr(SocketTransport, "open" if fastest == "http" else "attach", unavailable)
+
+
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
     processes = Processes(tmp_path_factory.mktemp("pipeline"))
@@ -95,16 +105,8 @@ def namespace() -> str | None:
 async def caller(request, url, transport, method, namespace, monkeypatch):
     """Yield a connected caller whose fastest transport is `transport`."""
 
-    async def unavailable(_self) -> bool:
-        return False
-
-    if transport != "shared memory":
-        monkeypatch.setattr(
-            SocketTransport,
-            (SocketTransport.open if transport == "http" else SocketTransport.attach).__name__,
-            unavailable,
-        )
-    if transport == "older node":  # It neither announces these capabilities nor reads the last field of a batch.
+    limit_transports(monkeypatch, transport)
+    if transport == "older node":  # It neither announces these capabilities nor reads the last fields of a batch.
         batch_get = messages.ClientBatchGet
         monkeypatch.setattr(messages, "CLIENT_CALLS", 0)
         monkeypatch.setattr(messages, "DEFERRED_FILLS", 0)
@@ -168,7 +170,7 @@ async def test_reuse_follows_a_link_only_after_a_miss(caller, transport) -> None
     assert await caller.read(later) is None
     assert await caller.read(later, reuse=0.99) is None
     assert (await caller.read(later, reuse=0.9)).reused_from == earlier.hex()
-    assert caller.round_trips == [*caller.undecided_miss(transport), "http"]
+    assert caller.round_trips == (["http"] if transport == "http" else ["socket", "http"])
 
 
 async def test_invalid_arguments_are_rejected_even_on_a_hit(caller) -> None:
@@ -223,9 +225,9 @@ async def test_put_and_has_take_one_round_trip(caller, transport) -> None:
 @single_only
 @pytest.mark.parametrize("namespace", [None, "a-namespace-secret"])
 async def test_names_and_namespaces_stay_hidden_from_similarity_search(caller, namespace) -> None:
-    for digest, is_open in ((os.urandom(32), namespace is None), ("name:private", False)):
+    for digest, is_searchable in ((os.urandom(32), namespace is None), ("name:private", False)):
         await caller.call("put", digest, VALUES)
-        assert (await caller.read(digest, copy=False))._values.is_searchable == is_open
+        assert (await caller.read(digest, copy=False))._values.is_searchable == is_searchable
 
 
 @single_only

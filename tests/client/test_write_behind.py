@@ -9,7 +9,7 @@ import sys
 import numpy as np
 import pytest
 from edgecache import InvalidValue, SyncClient
-from edgecache.client import read_through, sync, write_behind
+from edgecache.client import encoding, sync, write_behind
 from edgecache.protocol.keys import digest_of
 
 from tests.client.test_pipeline import ENCODER, VALUES
@@ -20,7 +20,7 @@ from tests.system.nodes import until
 @pytest.fixture
 def cache(url, monkeypatch):
     monkeypatch.setattr(write_behind, "LINGER_S", 3600)
-    monkeypatch.setattr(read_through, "WRITE_BEHIND_MODEL_MAX_S", 3600)
+    monkeypatch.setattr(encoding, "WRITE_BEHIND_MODEL_MAX_S", 3600)
     with SyncClient(url, encode=lambda image: VALUES * (1 if image else np.nan), **ENCODER) as client:
         client.encode(os.urandom(40))  # A function's first output is never deferred.
         until(lambda: client._client._pipeline.accepts_deferred_fills, "the socket is open")
@@ -56,7 +56,8 @@ def test_deferred_write_does_not_overtake_later_writes(cache, other) -> None:
     assert other.get(replaced).shape == other.get(digest_of(image)).shape == (1, 64)
 
 
-def test_full_queue_writes_through_and_close_flushes(cache, other) -> None:
+def test_full_queue_writes_through_and_close_flushes(cache, other, monkeypatch) -> None:
+    monkeypatch.setattr(write_behind, "PENDING_MAX", 40)
     digests = [encode_new(cache) for _ in range(write_behind.PENDING_MAX + 1)]
     assert list(other.get_many(digests)) == digests[-1:]
     cache.close()
@@ -70,7 +71,7 @@ def test_idle_client_sends_its_writes(cache, other, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "limit"), [(read_through, "WRITE_BEHIND_MODEL_MAX_S"), (write_behind, "ENTRY_BYTES_MAX")]
+    ("module", "limit"), [(encoding, "WRITE_BEHIND_MODEL_MAX_S"), (write_behind, "PENDING_BYTES_MAX")]
 )
 def test_slow_models_and_large_features_write_through(cache, other, monkeypatch, module, limit) -> None:
     monkeypatch.setattr(module, limit, -1)
@@ -90,13 +91,14 @@ def test_invalid_output_raises_in_the_call(cache) -> None:
 
 def test_exit_without_close_flushes(url, other) -> None:
     program = f"""
-import edgecache, edgecache.client.write_behind as queue, edgecache.client.sync as sync
-queue.LINGER_S = sync.CLOSE_TIMEOUT_S = 60
+import edgecache, edgecache.client.write_behind as queue
+queue.LINGER_S, queue.IDLE_POLLS_MAX = 0.2, 1
 cache = edgecache.SyncClient({url!r}, encode=lambda _: [1.0] * 64, **{ENCODER})
 cache.encode(b"first")
 while not cache._client._pipeline.accepts_deferred_fills:
     cache.stats()
 cache.encode(b"last")
+assert cache._writes.pending
 """
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
     assert other.has(digest_of(b"last"))

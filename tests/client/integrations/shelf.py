@@ -1,65 +1,74 @@
-"""A fake `SyncClient` that stores features in a dict and supports fault injection."""
+"""A `SyncClient` whose node is a dict, with fault injection. Everything above the HTTP request is real."""
 
-from __future__ import annotations
-
+import asyncio
+import json
 import threading
-import time
-from collections.abc import Mapping
-from contextlib import suppress
-from typing import Any
+import weakref
+from functools import partial
 
-from edgecache import NoNodeAnswers
-from edgecache.client import tensors
+from edgecache import NoNodeAnswers, SyncClient
+from edgecache.client.models import BatchResult
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.api import Stored
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 
 class Shelf:
-    def __init__(self) -> None:
-        self.held: dict[tuple[bytes, str, str], Features] = {}
+    def __init__(self):
+        self.held = {}
+        """The features by digest, encoder and version."""
         self.gets = 0
+        """The number of digests looked up."""
         self.dies_after = 1 << 30
-        """As many more questions are answered."""
-        self.answer_s = 0.0
+        """The number of further requests that get a response."""
+        self.response_s = 0.0
+        self._connect()
 
-    def stats(self) -> dict[str, Any]:
-        self._answer()
-        return {}
+    def _connect(self):
+        self._real = SyncClient("http://127.0.0.1:1")
+        self._real._client._http.request = partial(Shelf._respond, weakref.proxy(self))
 
-    def get(self, digest: bytes, *, encoder: str, version: str, exact: bool) -> Features | None:
-        self._answer()
-        self.gets += 1
-        return self.held.get((digest, encoder, version))
+    def __getattr__(self, name):
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self._real, name)
 
-    def put(
-        self,
-        digest: bytes,
-        array: Any,
-        *,
-        encoder: str,
-        version: str,
-        exact: bool,
-        note: Mapping[str, object],
-        fill: bool = False,
-        deferred: bool = False,
-    ) -> int:
-        self._answer()
-        key = FeatureKey(digest, EncoderIdentity.declared(encoder, version))
-        self.held[digest, encoder, version] = Features(
-            tensors.convert_features(array), key, 1.0, "bfloat16", Source.MEMORY, "", note=tensors.convert_note(note)
+    def __getstate__(self):
+        held = {key: bytes(features._values.data) for key, features in self.held.items()}
+        return held, self.gets
+
+    def __setstate__(self, state):
+        self.__init__()
+        held, self.gets = state
+        for key, data in held.items():
+            self._store(key, data)
+
+    def _store(self, key, data):
+        payload, identity = payloads.parse(bytes(data)), EncoderIdentity.declared(*key[1:])
+        self.held[key] = Features(
+            payload, FeatureKey(key[0], identity), payload.fidelity, payload.codec.label, Source.MEMORY, ""
         )
-        return 1
 
-    def _answer(self) -> None:
-        time.sleep(self.answer_s)
+    async def _respond(self, method, path, parse, *, query=None, body=None, **options):
+        await asyncio.sleep(self.response_s)
         self.dies_after -= 1
         if self.dies_after < 0:
             raise NoNodeAnswers("it is dead")
+        if path == "/v1/stats":
+            return {}
+        names = json.loads(body)["digests"] if method == "POST" else [path.rpartition("/")[2]]
+        keys = [(bytes.fromhex(name), query["encoder"], query["version"]) for name in names]
+        if method == "PUT":
+            self._store(keys[0], body)
+            return Stored(copies=1)
+        self.gets += len(keys)
+        hits = BatchResult({key[0]: self.held[key] for key in keys if key in self.held})
+        return hits if method == "POST" else hits.get(keys[0][0])
 
 
-def settled() -> None:
-    """Wait until all that was made has been handed over."""
-    while threads := [thread for thread in threading.enumerate() if thread.name.startswith("edgecache vlm")]:
-        for thread in threads:
-            with suppress(RuntimeError):  # it is just starting
-                thread.join()
+def settled():
+    """Wait until the results in write-behind queues have been sent."""
+    for thread in threading.enumerate():
+        if thread.name == "edgecache write-behind":
+            thread.join()

@@ -193,19 +193,18 @@ def test_without_a_node_the_model_works_as_before(caplog) -> None:
     assert "until a node responds: it is dead" in record.message
 
 
-def test_slow_node_times_out_relative_to_encoding_time(monkeypatch) -> None:
-    monkeypatch.setattr(model_cache, "FETCH_TIMEOUT_MIN_S", 0.01)
+def test_slow_node_times_out_relative_to_encoding_time() -> None:
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
     model.answer(asked(model.model, [CAT]))
     question = asked(model.model, [DOG])
-    shelf.answer_s, model.runs = 5.0, 0
+    shelf.response_s, model.runs = 5.0, 0
     began = time.monotonic()
     with torch.no_grad():
         model.model(**question)
     assert time.monotonic() - began < 4
     assert edgecache.cache_info(model.model).misses == 2
-    shelf.answer_s = 0.0
+    shelf.response_s = 0.0
 
 
 # -- what goes the plain way -----------------------------------------------------------------------------------

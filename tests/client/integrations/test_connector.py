@@ -209,10 +209,10 @@ def test_slow_or_dead_node_times_out_relative_to_encoding_time(vllm, model, monk
     engine = Engine(model, shelf, monkeypatch)
     engine.answer(picture(1))
     engine.answer(picture(2))  # now it knows what encoding takes: here, next to nothing
-    shelf.answer_s = 1.0
+    shelf.response_s = 1.0
     assert engine.answer(picture(3)) == 1
     assert engine.deferred_s < 0.5
-    shelf.answer_s, shelf.dies_after = 0.0, 0
+    shelf.response_s, shelf.dies_after = 0.0, 0
     assert engine.answer(picture(4)) == 1
     assert engine.answer(picture(5)) == 1
 

@@ -21,7 +21,7 @@ from tests.client.integrations.shelf import Shelf, settled
 def environment(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(BreakEven, "should_bypass", lambda *_: False)
-    monkeypatch.setattr("edgecache.client.integrations.model_cache.FETCH_TIMEOUT_MIN_S", 30)
+    monkeypatch.setattr("edgecache.client.read_through.FETCH_TIMEOUT_MIN_S", 30)
     Path("frame.jpg").write_text("red")
 
 

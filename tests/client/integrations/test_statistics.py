@@ -1,6 +1,7 @@
 """Tests for bypass accounting and the break-even decision."""
 
 import pytest
+from edgecache.client import write_behind
 from edgecache.client.integrations import model_cache
 from edgecache.client.integrations.statistics import REASONS_MAX, RETRY_INTERVAL, WINDOW, BreakEven, CacheStatistics
 
@@ -27,11 +28,19 @@ def test_slow_lookups_are_bypassed_until_a_retry_is_fast():
     assert not break_even.should_bypass(100)
 
 
-@pytest.mark.parametrize("bound", ["PENDING_BYTES_MAX", "PENDING_ENTRIES_MAX"])
-def test_dropped_write_is_reported(monkeypatch, bound):
-    monkeypatch.setattr(model_cache, bound, 0)
-    cache = model_cache.ModelCache(Shelf(), exact=True)
+@pytest.mark.parametrize("bound", ["PENDING_BYTES_MAX", "PENDING_MAX"])
+def test_full_queue_applies_backpressure(monkeypatch, bound):
+    monkeypatch.setattr(write_behind, bound, 0)
+    cache = model_cache.ModelCache(shelf := Shelf(), exact=True)
+    for count in (1, 2, 3):
+        cache.store({bytes([count]) * 32: 1}, "model", "1", 1.0)
+        assert len(shelf.held) == count
+    assert cache.statistics.snapshot().bypasses == {}
+
+
+def test_failed_write_is_reported():
+    cache = model_cache.ModelCache(shelf := Shelf(), exact=True)
     assert cache.probe_node()
+    shelf.dies_after = 0
     cache.store({bytes(32): 1}, "model", "1", 1.0)
-    assert not cache.load([bytes(32)], "model", "1", 10.0)
-    assert list(cache.statistics.snapshot().bypasses) == ["the results exceed the buffer for pending writes"]
+    assert list(cache.statistics.snapshot().bypasses) == ["failed to store an image's features"]

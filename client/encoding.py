@@ -1,0 +1,219 @@
+"""The logic behind `Client.encode` and `encode_many`, which run either a node's encoder or the user's function."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ..protocol.features import Features, Source
+from ..protocol.keys import DIGEST_BYTES, UNNAMED, EncoderIdentity, FeatureKey
+from . import tensors
+from .errors import InconclusiveMiss, NoNodeAnswers, Refused
+from .puts import PutRequest
+from .read_through import AdaptiveTimeout
+from .requests import EncodeRequest, GetRequest, SharedMemoryProbe
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .arguments import Encode
+    from .bulk import Progress
+    from .execution import Executor
+    from .images.snapshot import ImageSnapshot
+    from .models import RequestOptions
+    from .options import WarningLog
+    from .pipeline import RequestPipeline
+    from .read_through import ReadThroughCache
+
+# On a LAN, uploading an image up to this size costs less than first checking whether it is cached.
+EAGER_UPLOAD_BYTES_MAX = 64 * 1024
+TRACKED_FUNCTIONS_MAX = 64
+# A slower model waits for its put, which then adds a few percent at most.
+WRITE_BEHIND_MODEL_MAX_S = 0.05
+# While a slow model works through a batch, its outputs are stored this often, so that other devices can use them.
+STORE_INTERVAL_S = 1.0
+
+# The output of an unnamed function gets a random identity, so that two processes never share it by mistake.
+_ANONYMOUS_ENCODER = EncoderIdentity(UNNAMED, "0", secrets.token_bytes(DIGEST_BYTES))
+
+
+class NodeEncoding:
+    """Returns the cached features of an image, and has a node encode it on a miss."""
+
+    def __init__(self, pipeline: RequestPipeline, *, uploads_eagerly: bool) -> None:
+        """With `uploads_eagerly`, small images are uploaded without a lookup. A read-only token can only look up."""
+        self._pipeline = pipeline
+        self._uploads_eagerly = uploads_eagerly
+        self._nodes_read_tiff = True
+
+    async def encode(self, image: ImageSnapshot, options: RequestOptions, executor: Executor) -> Features:
+        """Return the features of `image`, uploading it to a node's encoder on a miss.
+
+        Raises:
+            Refused: If no node can encode the image.
+            NoNodeAnswers: If no node responds.
+        """
+        if not self._nodes_read_tiff:
+            image = await image.to_legacy_format(executor) or image
+        hit = None
+        if image.file.nbytes > EAGER_UPLOAD_BYTES_MAX or not self._uploads_eagerly:
+            with suppress(InconclusiveMiss):
+                hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
+        else:
+            hit = await self._pipeline.run_with(executor, SharedMemoryProbe(image.digest, options))
+        if hit is not None and hit.key.encoder.name != UNNAMED:  # Unnamed features did not come from a node's encoder.
+            return hit
+        try:
+            data = await executor.compute(image.file.nbytes, image.file.to_bytes)
+            return await self._pipeline.run_with(executor, EncodeRequest(image.digest, data, options))
+        except Refused as error:
+            if error.status == 413 and image.is_pixels:
+                remedy = "Downscale the image, or pass the path of a JPEG, which has a higher pixel limit."
+                raise Refused(413, f"{error.detail.rstrip('.')}. {remedy}") from None
+            if error.status != 415 or (fallback := await image.to_legacy_format(executor)) is None:
+                raise
+        self._nodes_read_tiff = False  # The next grayscale image is then uploaded only once.
+        return await self.encode(fallback, options, executor)
+
+
+@dataclass(slots=True)
+class _Function:
+    """What the client has learned about an `encode` function."""
+
+    timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
+    dimensions: set[int] = field(default_factory=set)
+    """The widths of its outputs. A different model may use the same encoder name."""
+
+    def accepts(self, hit: Features) -> bool:
+        return not self.dimensions or hit.shape[1] in self.dimensions
+
+
+class LocalEncoding:
+    """Returns the cached features of images, and calls the user's `encode` function for the misses."""
+
+    def __init__(self, cache: ReadThroughCache, pipeline: RequestPipeline, warnings: WarningLog) -> None:
+        self.may_defer = True
+        """Whether the output of a fast function may be stored after `encode` has returned."""
+        self._cache = cache
+        self._pipeline = pipeline
+        self._warnings = warnings
+        self._functions: dict[tuple[str | None, str | None, object], _Function] = {}
+
+    async def encode(
+        self, image: ImageSnapshot, options: RequestOptions, encode: Encode, executor: Executor
+    ) -> Features:
+        """Return the features of `image`. An unreachable cluster or a rejected request counts as a miss."""
+        function = self._get_function(options, encode)
+        hit = (await self._find([image], options, function, executor)).get(image.digest)
+        if hit is not None and function.accepts(hit):
+            return hit
+        known, started = len(function.dimensions), time.monotonic()
+        fill = await self._compute(image, options, encode, function, executor, is_miss=hit is None)
+        # A function's first output waits for the node, which may reject it or has to choose the version.
+        is_routine = fill.fill and options.version is not None and len(function.dimensions) == known
+        is_fast = time.monotonic() - started <= WRITE_BEHIND_MODEL_MAX_S
+        defer = self.may_defer and is_routine and is_fast and bool(self._pipeline.accepts_deferred_fills)
+        if options.encoder is not None:
+            await self._cache.store([fill], executor, defer=defer)
+        return _wrap_output(image.digest, fill)
+
+    async def encode_group(
+        self,
+        images: Sequence[ImageSnapshot],
+        report: Progress,
+        options: RequestOptions,
+        encode: Encode,
+        executor: Executor,
+    ) -> list[Features | Exception]:
+        """Return each image's features or error once all are stored, and `report` each image as it finishes.
+
+        The function receives one image at a time, because a model need not be thread-safe.
+        """
+        function = self._get_function(options, encode)
+        results: dict[int, Features | Exception] = {}
+        fills: dict[int, PutRequest] = {}
+
+        async def store() -> None:
+            if options.encoder is not None:
+                await self._cache.store(list(fills.values()), executor, defer=False)
+            results.update((index, _wrap_output(images[index].digest, fill)) for index, fill in fills.items())
+            fills.clear()
+
+        while remaining := [index for index in range(len(images)) if index not in results]:
+            # A repeated image waits for the next round, in which it is a hit.
+            indexes = sorted({images[index].digest: index for index in reversed(remaining)}.values())
+            hits = await self._find([images[index] for index in indexes], options, function, executor)
+            stored_at = time.monotonic()
+            for index in indexes:
+                if (hit := hits.get(images[index].digest)) is not None and function.accepts(hit):
+                    results[index] = hit
+                else:
+                    try:
+                        fills[index] = await self._compute(
+                            images[index], options, encode, function, executor, is_miss=hit is None
+                        )
+                    except Exception as error:
+                        results[index] = error
+                if time.monotonic() - stored_at > STORE_INTERVAL_S:
+                    await store()
+                    stored_at = time.monotonic()
+                report(1)
+            await store()
+        return [results[index] for index in range(len(images))]
+
+    def _get_function(self, options: RequestOptions, encode: Encode) -> _Function:
+        key = options.encoder, options.version, getattr(encode, "__code__", type(encode))
+        function = self._functions.get(key) or _Function()
+        if len(self._functions) < TRACKED_FUNCTIONS_MAX:
+            self._functions[key] = function
+        return function
+
+    async def _find(
+        self, images: Sequence[ImageSnapshot], options: RequestOptions, function: _Function, executor: Executor
+    ) -> dict[bytes, Features]:
+        if options.encoder is None:
+            self._warnings.warn_unnamed_encoder()
+            return {}
+        budget_s = function.timeout.timeout_s(len(images))
+        return await self._cache.find([image.digest for image in images], options, budget_s, executor)
+
+    async def _compute(
+        self,
+        image: ImageSnapshot,
+        options: RequestOptions,
+        encode: Encode,
+        function: _Function,
+        executor: Executor,
+        *,
+        is_miss: bool,
+    ) -> PutRequest:
+        """Call `encode` and return the request that stores its output. Raises `InvalidValue` for an invalid one."""
+        started = time.monotonic()
+        output = await image.encode_with(partial(executor.call_user, encode), executor)
+        function.timeout.record(1, time.monotonic() - started)
+        tensor, note = tensors.convert_encoder_output(output)
+        function.dimensions.add(tensor.dim)
+        fill = PutRequest(
+            image.digest, tensor, options, note=note, exact=options.min_fidelity == 1.0, fill=is_miss, no_wait=True,
+            warnings=self._warnings, on_error=partial(self._warn_not_cached, options),
+        )  # fmt: skip
+        if options.encoder is not None:
+            await executor.compute(fill.input_bytes, fill.prepare)
+        return fill
+
+    def _warn_not_cached(self, options: RequestOptions, error: Exception) -> None:
+        if not isinstance(error, NoNodeAnswers):  # For example, two different encoders share a name.
+            detail = error.detail if isinstance(error, Refused) else str(error)
+            self._warnings.warn_once(f"the output of encode= for {options.encoder} was not cached", detail)
+
+
+def _wrap_output(digest: bytes, fill: PutRequest) -> Features:
+    """Wrap the output of a local encoder as lossless `Features`, with the version that the node chose, if any."""
+    options, tensor = fill.options, fill.tensor
+    is_named = options.encoder is not None
+    key = options.declared_key(digest, fill.result.version) if is_named else FeatureKey(digest, _ANONYMOUS_ENCODER)
+    return Features(tensor, key, 1.0, tensor.type.label, Source.ENCODER, "", note=fill.note)
