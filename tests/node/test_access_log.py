@@ -38,7 +38,7 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
         clock.now += 1.5
         log.record_requests([A])
         log.write()
-        clock.now -= 0.5  # a clock is corrected
+        clock.now -= 0.5  # The clock is set back.
     requests = read_log(path)
     assert requests.times.tolist() == pytest.approx([0, 0, 1.5, 1.5, 1.5, 2.5])
     assert requests.devices.tolist() == [0, 0, 0, 1, 1, 1]
@@ -94,14 +94,14 @@ def test_partial_last_line_is_truncated(tmp_path: Path, clock: Clock) -> None:
 def test_full_disk_drops_rows_and_warns_once(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    path, write, room = tmp_path / "access.csv", os.write, [40]
-    monkeypatch.setattr(os, "write", lambda file, data: write(file, data[: room[0]]))
+    path, write, free_bytes = tmp_path / "access.csv", os.write, [40]
+    monkeypatch.setattr(os, "write", lambda file, data: write(file, data[: free_bytes[0]]))
     log = AccessLog(path, "cam", clock)
     for digest in (A, B):
         log.record_requests([digest])
         log.write()
     assert path.read_bytes() == b""
-    room[0] = 1000
+    free_bytes[0] = 1000
     log.record_requests([C])
     log.write()
     assert images(path) == [C]

@@ -57,9 +57,9 @@ def test_a_name_that_is_too_long_is_refused(flag: str) -> None:
 def test_an_unknown_eviction_policy_is_refused() -> None:
     assert load([], {}).eviction == "predictive-lru-k"
     assert load(["--eviction", "s3-fifo"], {}).eviction == "s3-fifo"
-    for named in ("belady", "LRU", ""):
+    for policy in ("belady", "LRU", ""):
         with pytest.raises(InvalidValue, match=r"--eviction: .*expected one of fifo, lru, .*predictive-lru-k"):
-            load(["--eviction", named], {})
+            load(["--eviction", policy], {})
 
 
 def test_a_disk_has_a_minimum_size_or_is_switched_off(tmp_path: Path) -> None:
@@ -80,8 +80,8 @@ def test_disk_admit_has_two_values() -> None:
 
 
 def test_the_default_disk_size_does_not_shrink_as_it_fills(tmp_path: Path) -> None:
-    there = os.statvfs(tmp_path)
-    share = there.f_bavail * there.f_frsize // 10
+    filesystem = os.statvfs(tmp_path)
+    share = filesystem.f_bavail * filesystem.f_frsize // 10
     chosen = default_disk_bytes(tmp_path, 0)
     assert chosen in (0, 4 * 1024**3) or abs(chosen - share) < share // 10
     assert default_disk_bytes(tmp_path, 10 * 1024**4) == 4 * 1024**3
@@ -149,11 +149,12 @@ def test_a_cluster_key_and_insecure_exclude_each_other_in_any_source(tmp_path: P
 
 def test_a_cloud_is_an_object_store_or_a_cloud_node(tmp_path: Path) -> None:
     assert load(["--cloud", "s3://bucket/prefix"], {}).cloud == "s3://bucket/prefix"
-    given = ["--cloud", "edgecache://cloud.example:7441", "--cluster-key", "key"]
-    assert cloud_node_address(load(given, {}).cloud or "") == ("cloud.example", 7441)
+    arguments = ["--cloud", "edgecache://cloud.example:7441", "--cluster-key", "key"]
+    assert cloud_node_address(load(arguments, {}).cloud or "") == ("cloud.example", 7441)
     assert cloud_node_address("s3://bucket") is None
-    assert load(["--cloud", "edgecache://127.0.0.1:7441"], {}).cluster_key is None  # an ssh tunnel, say
-    for flags in (given[:2], [*given[:2], "--insecure"]):
+    # For example, through an SSH tunnel.
+    assert load(["--cloud", "edgecache://127.0.0.1:7441"], {}).cluster_key is None
+    for flags in (arguments[:2], [*arguments[:2], "--insecure"]):
         with pytest.raises(InvalidValue, match=r"--cloud edgecache://cloud\.example:7441: .* needs --cluster-key FILE"):
             load(flags, {})
     for url in ("edgecache://", "edgecache://host", "edgecache://host:7441/path", "edgecache://user@host:port"):
@@ -245,9 +246,9 @@ def test_the_peer_port_follows_the_http_port_unless_it_is_taken() -> None:
 def test_advertised_address_must_be_reachable() -> None:
     assert load(["--advertise", "nas.lan:17441"], {}).advertise == ("nas.lan", 17441)
     assert load([], {"EDGECACHE_ADVERTISE": "[fd00::2]:7441"}).advertise == ("fd00::2", 7441)
-    for nowhere in ("0.0.0.0:7441", "10.0.0.1:0"):
+    for unreachable in ("0.0.0.0:7441", "10.0.0.1:0"):
         with pytest.raises(InvalidValue, match=r"--advertise: .*: expected an address at which other devices reach"):
-            load(["--advertise", nowhere], {})
+            load(["--advertise", unreachable], {})
 
 
 def test_the_default_memory_has_a_plausible_size() -> None:

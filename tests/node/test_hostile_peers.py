@@ -37,16 +37,16 @@ from edgecache.protocol.messages import (
 
 from .victim import (
     BOOT,
-    HELD,
     IDENTITY,
     NODE_ID,
     PATIENCE_S,
+    STORED,
+    connect_peer,
     features,
     frame,
     hello,
     is_served,
-    linked,
-    started,
+    start_node,
     until,
 )
 
@@ -55,8 +55,8 @@ OTHER_IDENTITY = EncoderIdentity("theirs", "2", IDENTITY.fingerprint)
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    """A node that holds one image's features, and still gives them to an honest peer after the test."""
-    node = await started()
+    """A node that stores one image's features and must still serve them to an honest peer after the test."""
+    node = await start_node()
     try:
         yield node
         assert await is_served(node)
@@ -66,16 +66,16 @@ async def node() -> AsyncIterator[Node]:
 
 
 def _coded(body: bytes) -> bytes:
-    """A Put of 100 bytes, coded as that."""
+    """Return a `Put` of 100 bytes whose compressed body is `body`."""
     head = encode(Put(0))
     return struct.pack("<IBBHII", len(head) + len(body), Put.kind, 1, len(head), 1, 100) + head + body
 
 
-async def _attack(node: Node, *said: bytes) -> bytes:
-    """Say it on a raw socket, the second part after the handshake; what the node says until it ends the connection."""
+async def _attack(node: Node, *parts: bytes) -> bytes:
+    """Send `parts` on a raw socket, the second after the handshake, and return what the node sends until it closes."""
     reader, writer = await asyncio.open_connection(*node.peer_address)
-    for part in said:
-        if part is not said[0]:
+    for part in parts:
+        if part is not parts[0]:
             await until(lambda: any(protocol.connection.peer for protocol in node.inbound.protocols))
         writer.write(part)
     try:
@@ -90,7 +90,7 @@ async def _attack(node: Node, *said: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("said", "reason"),
+    ("data", "reason"),
     [
         (b"\x00" * 3 + b"garbage" * 500, "frame"),
         (b"GET / HTTP/1.1\r\nHost: victim\r\n\r\n", "frame of 542393671 bytes, at most"),
@@ -102,23 +102,23 @@ async def _attack(node: Node, *said: bytes) -> bytes:
         (frame(hello(name="x" * 300)), "Hello cannot be decoded"),
         (frame(hello(peer_port=70000)), "Hello cannot be decoded"),
         (frame(hello(peer_host="a\r\nb")), "Hello cannot be decoded"),
-        (frame(Get(HELD.key.packed)), "Get before Hello"),
+        (frame(Get(STORED.key.packed)), "Get before Hello"),
         (frame(Refused("no" * 30_000)), "refused by the peer"),
         (frame(99, head=b"\x90"), "message of kind 99"),
         (frame(Hello.kind, head=b"\x91" * 60_000), "Hello cannot be decoded"),
     ],
-    ids=lambda value: value if isinstance(value, str) else "said",
+    ids=lambda value: value if isinstance(value, str) else "data",
 )
-async def test_invalid_hello_is_refused_with_reason(node: Node, said: bytes, reason: str) -> None:
-    assert reason.encode() in await _attack(node, said)
+async def test_invalid_hello_is_refused_with_reason(node: Node, data: bytes, reason: str) -> None:
+    assert reason.encode() in await _attack(node, data)
     assert node.stats.refused_handshakes == 1
     assert node.stats.protocol_errors == 0
 
 
 async def test_missing_hello_times_out(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.05)
-    for said in (b"", frame(hello())[:-1], struct.pack("<I", 100)):
-        assert b"no Hello within" in await _attack(node, said)
+    for data in (b"", frame(hello())[:-1], struct.pack("<I", 100)):
+        assert b"no Hello within" in await _attack(node, data)
     assert node.stats.refused_handshakes == 3
 
 
@@ -127,14 +127,14 @@ async def test_one_byte_at_a_time_does_not_keep_a_handshake_open(
 ) -> None:
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.1)
     reader, writer = await asyncio.open_connection(*node.peer_address)
-    heard = asyncio.ensure_future(reader.read())
+    read_task = asyncio.ensure_future(reader.read())
     for byte in frame(hello()) * 1000:
-        if heard.done():
+        if read_task.done():
             break
         writer.write(bytes([byte]))
-        await asyncio.wait([heard], timeout=0.02)
-    await asyncio.wait([heard])  # what it was given is lost where a further byte met the end of the connection
-    heard.exception()
+        await asyncio.wait([read_task], timeout=0.02)
+    await asyncio.wait([read_task])  # The response is lost if another byte arrives after the connection closes.
+    read_task.exception()
     assert "no Hello within" in caplog.text
     writer.close()
 
@@ -156,15 +156,15 @@ async def test_duplicate_id_is_disconnected_and_newer_node_detects_it(node: Node
 
 
 async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
-    await _attack(node, frame(hello(id=NODE_ID)) + frame(Drop([HELD.key.packed])))
-    assert HELD.key.packed in node.store
+    await _attack(node, frame(hello(id=NODE_ID)) + frame(Drop([STORED.key.packed])))
+    assert STORED.key.packed in node.store
 
 
 # -- after the handshake -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("said", "reason"),
+    ("data", "reason"),
     [
         (struct.pack("<IBBHII", 0xFFFFFFFF, 17, 0, 2, 1, 0xFFFFFFFF), "frame of 4294967295 bytes"),
         (struct.pack("<IBBHII", BODY_BYTES_MAX + 1, 17, 0, 2, 1, 0), "at most"),
@@ -173,7 +173,7 @@ async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
         (frame(77, head=b"\x90"), "message of kind 77"),
         (frame(DATA, 5, b"piece", b""), "DATA on stream 5"),
         (frame(hello()), "Hello from the dialing side"),
-        (frame(Found(), 1, bytes(HELD.data)), "Found from the dialing side"),
+        (frame(Found(), 1, bytes(STORED.data)), "Found from the dialing side"),
         (frame(Get.kind, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get cannot be decoded"),
         (frame(Has([b"short"])), "key of 5 bytes: 64 expected"),
         (frame(Has([bytes(64)] * 900)), "900 keys in one request; the limit is 512"),
@@ -191,15 +191,15 @@ async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
         (_coded(zstandard.ZstdCompressor().compress(bytes(2**26))), "compressed bytes expand to 67108864: at most"),
         (_coded(zstandard.ZstdCompressor().compress(bytes(2**17))), "compressed bytes expand to 131072: at most"),
         (_coded(bytes(5000)), "5000 compressed bytes cannot be decompressed"),
-        (_coded(zstandard.ZstdCompressor().compress(bytes(HELD.data))), "Put with 240 bytes of a blob of 100"),
+        (_coded(zstandard.ZstdCompressor().compress(bytes(STORED.data))), "Put with 240 bytes of a blob of 100"),
     ],
-    ids=lambda value: value if isinstance(value, str) else "said",
+    ids=lambda value: value if isinstance(value, str) else "data",
 )
-async def test_protocol_violation_is_refused_with_reason(node: Node, said: bytes, reason: str) -> None:
-    assert reason.encode() in await _attack(node, frame(hello()), said)
+async def test_protocol_violation_is_refused_with_reason(node: Node, data: bytes, reason: str) -> None:
+    assert reason.encode() in await _attack(node, frame(hello()), data)
     assert node.stats.protocol_errors == 1
     assert len(node.store.memory) == 1
-    assert HELD.key.packed in node.store
+    assert STORED.key.packed in node.store
 
 
 async def test_an_incomplete_frame_times_out_and_stores_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,23 +218,23 @@ async def test_one_byte_at_a_time_does_not_keep_a_frame_open(
     monkeypatch.setattr(limits, "FRAME_TIMEOUT_S", 0.1)
     reader, writer = await asyncio.open_connection(*node.peer_address)
     writer.write(frame(hello()))
-    heard = asyncio.ensure_future(reader.read())
+    read_task = asyncio.ensure_future(reader.read())
     for byte in frame(Put(0), 1, bytes(features(b"another").data)):
-        if heard.done():
+        if read_task.done():
             break
         writer.write(bytes([byte]))
-        await asyncio.wait([heard], timeout=0.02)
-    await asyncio.wait([heard])
-    heard.exception()
+        await asyncio.wait([read_task], timeout=0.02)
+    await asyncio.wait([read_task])
+    read_task.exception()
     assert "made no progress within" in caplog.text
     writer.close()
 
 
 async def test_a_put_with_any_flipped_bit_is_rejected_and_counted(node: Node) -> None:
-    whole = bytes(features(b"another").data)
-    bits = [0, 33, 64, 130, 160, 200, 260, 330, 700, 1500, 8 * len(whole) - 1]
+    intact = bytes(features(b"another").data)
+    bits = [0, 33, 64, 130, 160, 200, 260, 330, 700, 1500, 8 * len(intact) - 1]
     for bit in bits:
-        damaged = bytearray(whole)
+        damaged = bytearray(intact)
         damaged[bit // 8] ^= 1 << bit % 8
         assert await _attack(node, frame(hello()), frame(Put(0), 1, bytes(damaged)))
     assert node.stats.rejected_payloads == node.stats.protocol_errors == len(bits)
@@ -242,74 +242,74 @@ async def test_a_put_with_any_flipped_bit_is_rejected_and_counted(node: Node) ->
 
 
 async def test_put_is_served_only_under_its_own_key(node: Node) -> None:
-    link = await linked(node)
+    connection = await connect_peer(node)
     put, other = features(b"another"), features(b"a third")
-    done = await link.request(Put(0), PATIENCE_S, (put.data,), put.nbytes)
-    assert done is not None
-    assert done.response == Done(1)
-    by_another = FeatureKey(put.key.digest, OTHER_IDENTITY)
-    for key, answer in ((put.key, Found()), (other.key, Missing()), (by_another, Missing())):
-        got = await link.request(Get(key.packed), PATIENCE_S)
-        assert got is not None
-        assert got.response == answer
-    for wrong in (b"", b"../../etc/passwd", put.key.packed[:63], put.key.packed + b"\0", put.key.digest):
-        got = await link.request(Get(wrong), PATIENCE_S)
-        assert got is not None
-        assert got.response == Missing()
-    link.protocol.close()
+    response = await connection.request(Put(0), PATIENCE_S, (put.data,), put.nbytes)
+    assert response is not None
+    assert response.response == Done(1)
+    other_encoder_key = FeatureKey(put.key.digest, OTHER_IDENTITY)
+    for key, expected in ((put.key, Found()), (other.key, Missing()), (other_encoder_key, Missing())):
+        result = await connection.request(Get(key.packed), PATIENCE_S)
+        assert result is not None
+        assert result.response == expected
+    for invalid_key in (b"", b"../../etc/passwd", put.key.packed[:63], put.key.packed + b"\0", put.key.digest):
+        result = await connection.request(Get(invalid_key), PATIENCE_S)
+        assert result is not None
+        assert result.response == Missing()
+    connection.protocol.close()
 
 
 async def test_an_invalidation_replayed_or_old_changes_nothing(node: Node) -> None:
-    link = await linked(node)
+    connection = await connect_peer(node)
     node.versions.table.make_current("theirs", "1")
     node.versions.table.make_current("theirs", "1")
     for counter in (1, 2):
-        said = await link.request(State([], [], [CurrentVersion("theirs", "0", counter)]), PATIENCE_S)
-        assert said is not None
-        assert said.response == Done(1)
+        state = await connection.request(State([], [], [CurrentVersion("theirs", "0", counter)]), PATIENCE_S)
+        assert state is not None
+        assert state.response == Done(1)
     assert node.versions.table.is_current(IDENTITY)
-    assert HELD.key.packed in node.store
-    link.protocol.close()
+    assert STORED.key.packed in node.store
+    connection.protocol.close()
 
 
 async def test_members_without_an_address_are_not_added(node: Node) -> None:
-    link = await linked(node)
-    given = [
+    connection = await connect_peer(node)
+    members = [
         Member("ghost", BOOT, "\x1b[2J", "127.0.0.1", 1),
         Member("nameless", BOOT, "", "", 1),
         Member("portless", BOOT, "", "127.0.0.1", 0),
         Member("odd", BOOT, "", "x" * 255, 1),
         Member(NODE_ID, BOOT, "", "127.0.0.1", 2),
     ]
-    said = await link.request(State(given, [], []), PATIENCE_S)
-    assert said is not None
-    assert said.response == Done(1)
+    state = await connection.request(State(members, [], []), PATIENCE_S)
+    assert state is not None
+    assert state.response == Done(1)
     assert [member.id for member in node.membership.all()] == ["ghost", "odd"]
-    link.protocol.close()
+    connection.protocol.close()
 
 
 async def test_leave_from_non_member_is_ignored(node: Node) -> None:
-    link = await linked(node)
-    assert await link.request(Leave(), PATIENCE_S) is not None
+    connection = await connect_peer(node)
+    assert await connection.request(Leave(), PATIENCE_S) is not None
     assert node.membership.all() == []
-    link.protocol.close()
+    connection.protocol.close()
 
 
-# -- many, and those that do not read ------------------------------------------------------------------------------
+# -- connection limits and peers that do not read ------------------------------------------------------------------
 
 
 async def test_connections_are_limited_and_those_within_the_limit_served(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inbound, "INBOUND_MAX", 3)
-    links = [await linked(node) for _ in range(3)]
+    connections = [await connect_peer(node) for _ in range(3)]
     for _ in range(5):
         assert b"more than 3 connections" in await _attack(node, frame(hello()))
-    for link in links:
-        got = await link.request(Get(HELD.key.packed), PATIENCE_S)
-        assert got is not None
-        assert got.response == Found()
-        link.protocol.close()
+    for connection in connections:
+        result = await connection.request(Get(STORED.key.packed), PATIENCE_S)
+        assert result is not None
+        assert result.response == Found()
+        connection.protocol.close()
     await until(lambda: node.counters()["peer_connections"] == 0)
 
 
@@ -322,11 +322,11 @@ async def test_peer_that_reads_no_responses_does_not_block_others(node: Node, mo
     for stream in range(1, 1000):
         writer.write(frame(Get(large.key.packed), stream))
     await until(lambda: any(not protocol._may_read for protocol in node.inbound.protocols))
-    (deaf,) = node.inbound.protocols
-    assert deaf._transport is not None
-    assert deaf._transport.get_write_buffer_size() < 2 * 1024 * 1024
+    (stalled,) = node.inbound.protocols
+    assert stalled._transport is not None
+    assert stalled._transport.get_write_buffer_size() < 2 * 1024 * 1024
     assert await is_served(node)
-    deaf.close("enough")
-    # Although the other side takes nothing of what it was sent.
-    await until(lambda: deaf not in node.inbound.protocols)
+    stalled.close("enough")
+    # This holds even though the peer reads none of the responses.
+    await until(lambda: stalled not in node.inbound.protocols)
     writer.close()

@@ -33,24 +33,24 @@ from edgecache.protocol.messages import (
 )
 from edgecache.simulations.cluster import ModeledEncoder
 
-from .victim import IDENTITY, PATIENCE_S, features, frame, hello, is_served, started, until
+from .victim import IDENTITY, PATIENCE_S, features, frame, hello, is_served, start_node, until
 
 
-class Neighbour:
-    """A member that the node dials, and what it answers to a Get or Claim."""
+class StubMember:
+    """A member that the node dials, with a scripted response to `Get` and `Claim`."""
 
-    def __init__(self, name: str, gives: Callable[[bytes], tuple[Message, Sequence[bytes]]]) -> None:
+    def __init__(self, name: str, respond: Callable[[bytes], tuple[Message, Sequence[bytes]]]) -> None:
         self.id = name
-        self.gets: list[bytes] = []
+        self.requested_keys: list[bytes] = []
         self.closed = 0
-        self._gives = gives
+        self._respond = respond
         self._port = 0
         self._server: asyncio.Server | None = None
 
     async def start(self) -> Address:
         def protocol() -> PeerProtocol:
-            me = hello(self.id, peer_port=self._port)
-            return PeerProtocol(me, is_dialer=False, on_event=self._on_event, on_lost=self._on_lost)
+            own_hello = hello(self.id, peer_port=self._port)
+            return PeerProtocol(own_hello, is_dialer=False, on_event=self._on_event, on_lost=self._on_lost)
 
         self._server = await asyncio.get_running_loop().create_server(protocol, "127.0.0.1", 0)
         self._port = self._server.sockets[0].getsockname()[1]
@@ -59,21 +59,21 @@ class Neighbour:
     def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
         if not isinstance(event, RequestReceived):
             return
-        answer: Message
+        response: Message
         blob: Sequence[bytes] = ()
         match event.request:
             case Get() | Claim():
-                self.gets.append(event.request.key)
-                answer, blob = self._gives(event.request.key)
+                self.requested_keys.append(event.request.key)
+                response, blob = self._respond(event.request.key)
             case Has():
-                answer = HasResult(b"\1" * len(event.request.keys))
+                response = HasResult(b"\1" * len(event.request.keys))
             case Ping():
-                answer = Ack(bytes(16), 0)
+                response = Ack(bytes(16), 0)
             case GetState():
-                answer = State([], [], [])
+                response = State([], [], [])
             case _:
-                answer = Done(1)
-        protocol.connection.send_response(event.stream, answer, blob, sum(map(len, blob)))
+                response = Done(1)
+        protocol.connection.send_response(event.stream, response, blob, sum(map(len, blob)))
 
     def _on_lost(self, protocol: PeerProtocol, reason: str) -> None:
         self.closed += 1
@@ -95,8 +95,8 @@ LIES: dict[str, tuple[Message, Sequence[bytes]]] = {
 }
 
 
-def _asked_first(node: Node, liar: str) -> FeatureKey:
-    """A key for which the node asks `liar` before any other."""
+def _key_routed_to(node: Node, liar: str) -> FeatureKey:
+    """Return a key for which the node queries `liar` first."""
     keys = (FeatureKey(digest_of(struct.pack("<I", number)), IDENTITY) for number in range(10_000))
     return next(key for key in keys if node.peer_selector.holders(key.packed)[:1] == [liar])
 
@@ -104,19 +104,19 @@ def _asked_first(node: Node, liar: str) -> FeatureKey:
 @pytest.mark.parametrize("lie", LIES)
 async def test_invalid_payload_disconnects_peer_and_tries_next_replica(lie: str) -> None:
     truth: dict[bytes, bytes] = {}
-    liar = Neighbour("liar", lambda key: LIES[lie])
-    honest = Neighbour("honest", lambda key: (Found(), [truth[key]]))
-    node = await started(seeds=(await liar.start(), await honest.start()))
+    liar = StubMember("liar", lambda key: LIES[lie])
+    honest = StubMember("honest", lambda key: (Found(), [truth[key]]))
+    node = await start_node(seeds=(await liar.start(), await honest.start()))
     try:
         await until(lambda: set(node.roster.connections.nodes()) == {"liar", "honest"})
-        key = _asked_first(node, "liar")
-        right = payloads.encode(np.full((2, 3), 7.5, np.float32), key)
-        truth[key.packed] = bytes(right.data)
+        key = _key_routed_to(node, "liar")
+        expected = payloads.encode(np.full((2, 3), 7.5, np.float32), key)
+        truth[key.packed] = bytes(expected.data)
         found = await node.lookup.get(key)
-        assert liar.gets == [key.packed]
+        assert liar.requested_keys == [key.packed]
         assert found is not None
         assert (found.source, found.node) == (Source.PEER, "honest")
-        assert np.array_equal(found.payload.array(), right.array())
+        assert np.array_equal(found.payload.array(), expected.array())
         assert (node.stats.rejected_payloads, node.stats.protocol_errors) == (1, 1)
         await until(lambda: liar.closed == 1)
         assert honest.closed == 0
@@ -129,21 +129,21 @@ async def test_invalid_payload_disconnects_peer_and_tries_next_replica(lie: str)
 
 async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None:
     encoder = ModeledEncoder(encode_s=0.0)
-    liar = Neighbour("liar", lambda key: LIES["the features of another image"])
-    node = await started(seeds=(await liar.start(),), encoder=encoder)
+    liar = StubMember("liar", lambda key: LIES["the features of another image"])
+    node = await start_node(seeds=(await liar.start(),), encoder=encoder)
     try:
         await until(lambda: node.roster.connections.nodes() == ["liar"])
-        node.persistence.mark_caught_up()  # the liar is all there is
+        node.persistence.mark_caught_up()  # The liar is the only peer.
         image = b"a photograph"
         assert await node.lookup.get(FeatureKey(digest_of(image), IDENTITY)) is None
         await until(lambda: liar.closed == 1)
-        await until(lambda: node.roster.connections.nodes() == ["liar"])  # dialled again, and given another chance
+        await until(lambda: node.roster.connections.nodes() == ["liar"])  # The node redials the peer.
         key = FeatureKey(digest_of(image), encoder.known.identity)
         found = await node.lookup.get(key, image)
         assert found is not None
         assert found.source is Source.ENCODER
-        right = payloads.encode(await encoder.encode(image), key)
-        assert np.array_equal(found.payload.array(), right.array())
+        expected = payloads.encode(await encoder.encode(image), key)
+        assert np.array_equal(found.payload.array(), expected.array())
         assert node.stats.rejected_payloads == 2
     finally:
         await node.stop()
@@ -151,14 +151,14 @@ async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None
 
 
 async def test_response_of_wrong_kind_is_ignored() -> None:
-    answers: list[tuple[Message, Sequence[bytes]]] = [
+    responses: list[tuple[Message, Sequence[bytes]]] = [
         (Done(1), []), (Refused("no\r\n"), []), (State([], [], []), []), (HasResult(b"\1"), []),
     ]  # fmt: skip
-    odd = Neighbour("odd", lambda key: answers.pop())
-    node = await started(seeds=(await odd.start(),))
+    odd = StubMember("odd", lambda key: responses.pop())
+    node = await start_node(seeds=(await odd.start(),))
     try:
         await until(lambda: node.roster.connections.nodes() == ["odd"])
-        while answers:
+        while responses:
             assert await node.peers.get("odd", WANTED.key.packed, PATIENCE_S) is None
         assert odd.closed == 0
     finally:
@@ -170,8 +170,8 @@ async def test_endless_response_is_bounded_by_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     head = encode(Found())
-    begun = struct.pack("<IBBHII", len(head) + 9, Found.kind, 0, len(head), 0, 50_000_000) + head + bytes(9)
-    asked = asyncio.Event()
+    partial_frame = struct.pack("<IBBHII", len(head) + 9, Found.kind, 0, len(head), 0, 50_000_000) + head + bytes(9)
+    requested = asyncio.Event()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(frame(hello("slow", peer_port=port), 0))
@@ -181,22 +181,22 @@ async def test_endless_response_is_bounded_by_deadline(
             size, kind, _, _, stream, _ = struct.unpack("<IBBHII", header)
             await reader.readexactly(size)
             if kind == Get.kind:
-                writer.write(begun[:8] + struct.pack("<I", stream) + begun[12:])
-                asked.set()
+                writer.write(partial_frame[:8] + struct.pack("<I", stream) + partial_frame[12:])
+                requested.set()
             elif kind == Ping.kind:
                 writer.write(frame(Ack(bytes(16), 0), stream))
         writer.close()
 
     server = await asyncio.start_server(accept, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    node = await started(seeds=(("127.0.0.1", port),))
+    node = await start_node(seeds=(("127.0.0.1", port),))
     try:
         await until(lambda: node.roster.connections.nodes() == ["slow"])
         assert await node.peers.get("slow", WANTED.key.packed, 0.2) is None
-        assert asked.is_set()
-        link = node.roster.connections.get("slow")
-        assert link is not None
-        assert link.protocol.connection._arriving_bytes == 0
+        assert requested.is_set()
+        connection = node.roster.connections.get("slow")
+        assert connection is not None
+        assert connection.protocol.connection._arriving_bytes == 0
         assert await is_served(node)
     finally:
         await node.stop()

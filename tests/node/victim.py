@@ -25,7 +25,7 @@ from edgecache.simulations.cluster import ModeledEncoder
 
 NODE_ID = "77" * 16
 BOOT = "55" * 16
-PATIENCE_S = 10.0  # how long a test waits for what should happen at once
+PATIENCE_S = 10.0  # The timeout for events that should happen immediately.
 IDENTITY = EncoderIdentity("theirs", "1", digest_of(b"weights"))
 
 
@@ -34,10 +34,10 @@ def features(image: bytes, tokens: int = 4, dim: int = 8) -> Payload:
     return payloads.encode(rng.standard_normal((tokens, dim), np.float32), FeatureKey(digest_of(image), IDENTITY))
 
 
-HELD = features(b"what the node holds")
+STORED = features(b"what the node holds")
 
 
-async def started(*, seeds: tuple[Address, ...] = (), encoder: ModeledEncoder | None = None) -> Node:
+async def start_node(*, seeds: tuple[Address, ...] = (), encoder: ModeledEncoder | None = None) -> Node:
     settings = Settings("victim", "home", 2, 64 * 1024 * 1024, ("127.0.0.1", 0), ("127.0.0.1", 0), seeds=seeds)
     node = Node(
         settings,
@@ -45,28 +45,28 @@ async def started(*, seeds: tuple[Address, ...] = (), encoder: ModeledEncoder | 
         Machine(network=TcpNetwork(), seed="0", encoder=encoder),
     )
     await node.start()
-    node.store.put(HELD)
+    node.store.put(STORED)
     return node
 
 
 async def is_served(node: Node) -> bool:
-    honest = await linked(node)
-    got = await honest.request(Get(HELD.key.packed), PATIENCE_S)
+    honest = await connect_peer(node)
+    response = await honest.request(Get(STORED.key.packed), PATIENCE_S)
     honest.protocol.close()
-    return got is not None and bytes(got.blob) == bytes(HELD.data)
+    return response is not None and bytes(response.blob) == bytes(STORED.data)
 
 
 def hello(name: str = "stranger", **changes: Any) -> Hello:
-    usual: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "protocol": PROTOCOL_VERSION, "cluster": "home", "id": name, "boot": BOOT, "name": name, "peer_host": "",
         "peer_port": 0, "http_host": "", "http_port": 0, "capacity_bytes": 2**26,
     }  # fmt: skip
-    return Hello(**usual | changes)
+    return Hello(**defaults | changes)
 
 
-async def linked(node: Node, said: Hello | None = None) -> PeerConnection:
-    """A connection that says what it should."""
-    return await aio.wait_for(dial(TcpNetwork(), said or hello(), node.peer_address), PATIENCE_S)
+async def connect_peer(node: Node, peer_hello: Hello | None = None) -> PeerConnection:
+    """Open a connection with a valid handshake."""
+    return await aio.wait_for(dial(TcpNetwork(), peer_hello or hello(), node.peer_address), PATIENCE_S)
 
 
 def frame(message: Message | int, stream: int = 1, blob: bytes = b"", head: bytes | None = None) -> bytes:

@@ -19,35 +19,35 @@ def invalidated() -> Versions:
     return versions
 
 
-def recalled(path: Path | None) -> dict[str, VersionRecord]:
+def restore_current(path: Path | None) -> dict[str, VersionRecord]:
     versions = Versions()
     VersionStore(path).restore(versions)
     return versions.table.current()
 
 
 async def test_pending_versions_survive_restart(tmp_path: Path) -> None:
-    versions, again = invalidated(), Versions()
+    versions, restored = invalidated(), Versions()
     versions.table.make_pending("other", "8", "a user")
     assert await VersionStore(tmp_path / "versions.json").save(versions)
-    VersionStore(tmp_path / "versions.json").restore(again)
-    assert again.table.pending() == versions.table.pending()
-    assert again.table.pending()["other"].by == "a user"
+    VersionStore(tmp_path / "versions.json").restore(restored)
+    assert restored.table.pending() == versions.table.pending()
+    assert restored.table.pending()["other"].by == "a user"
 
 
 async def test_current_versions_survive_a_restart(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     assert await VersionStore(path).save(invalidated())
-    assert recalled(path) == invalidated().table.current()
+    assert restore_current(path) == invalidated().table.current()
 
 
 async def test_unchanged_state_is_not_written(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
-    remembered = VersionStore(path)
-    assert await remembered.save(Versions())
+    store = VersionStore(path)
+    assert await store.save(Versions())
     assert not path.exists()
-    await remembered.save(invalidated())
+    await store.save(invalidated())
     path.unlink()
-    assert await remembered.save(invalidated())
+    assert await store.save(invalidated())
     assert not path.exists()
 
 
@@ -66,7 +66,7 @@ async def test_a_file_that_cannot_be_used_is_set_aside(
 ) -> None:
     path = tmp_path / "versions.json"
     path.write_bytes(content)
-    assert recalled(path) == {}
+    assert restore_current(path) == {}
     assert (tmp_path / "versions.json.corrupt").exists()
     assert "renamed it to" in caplog.text
 
@@ -74,39 +74,39 @@ async def test_a_file_that_cannot_be_used_is_set_aside(
 async def test_invalid_entries_in_the_file_are_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "versions.json"
     path.write_text('{"mine": {"counter": 9007199254740993, "version": "2"}, "other": {"counter": 1, "version": "7"}}')
-    assert set(recalled(path)) == {"other"}
+    assert set(restore_current(path)) == {"other"}
     assert "counter" in caplog.text
 
 
 async def test_a_failing_disk_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    remembered = VersionStore(tmp_path / "missing" / "versions.json")
+    store = VersionStore(tmp_path / "missing" / "versions.json")
     for _ in range(3):
-        assert not await remembered.save(invalidated())
+        assert not await store.save(invalidated())
     assert caplog.text.count("not persisted") == 1
 
 
 async def test_nothing_is_persisted_without_path() -> None:
     assert not await VersionStore(None).save(invalidated())
-    assert recalled(None) == {}
+    assert restore_current(None) == {}
 
 
-# -- lengths ------------------------------------------------------------------------------------------------------
+# -- dimensions ---------------------------------------------------------------------------------------------------
 
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 async def test_dimensions_set_by_puts_survive_restart(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     before, after = Versions(), Versions()
-    before.registry.register_put(MINE, 512)
-    remembered = VersionStore(path)
-    assert remembered.needs_save(before)
-    assert await remembered.save(before)
-    assert not remembered.needs_save(before)
+    before.registry.register_put(ENCODER, 512)
+    store = VersionStore(path)
+    assert store.needs_save(before)
+    assert await store.save(before)
+    assert not store.needs_save(before)
     assert not path.exists()  # no version is current
     VersionStore(path).restore(after)
     with pytest.raises(DimensionMismatch):
-        after.registry.register_put(MINE, 768)
+        after.registry.register_put(ENCODER, 768)
 
 
 @pytest.mark.parametrize("content", [b"[]", b'{"mine": [0, 1, 512]}', b'{"%s": [0, 1, -1]}' % (b"0" * 64)])
@@ -114,5 +114,5 @@ async def test_corrupt_dimensions_file_leaves_invalidations_intact(tmp_path: Pat
     path = tmp_path / "versions.json"
     await VersionStore(path).save(invalidated())
     (tmp_path / DIMENSIONS_FILE).write_bytes(content)
-    assert recalled(path) == invalidated().table.current()
+    assert restore_current(path) == invalidated().table.current()
     assert (tmp_path / f"{DIMENSIONS_FILE}.corrupt").exists()

@@ -24,7 +24,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 TINY = EncoderIdentity("edgecache/tiny", "1", bytes(32))
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 def test_missing_name_resolves_to_local_encoder() -> None:
@@ -41,27 +41,27 @@ def test_only_known_encoder_is_default_without_local_one() -> None:
     versions = Versions()
     with pytest.raises(UnknownEncoder):
         versions.resolver.resolve(None, None)
-    versions.registry.register(MINE)
-    assert versions.resolver.resolve(None, None) == MINE
+    versions.registry.register(ENCODER)
+    assert versions.resolver.resolve(None, None) == ENCODER
     versions.registry.register(EncoderIdentity.declared("yours", "1"))
     with pytest.raises(UnknownEncoder, match="mine, yours"):
         versions.resolver.resolve(None, None)
 
 
 def test_users_encoders_do_not_change_the_default_if_a_node_runs_one() -> None:
-    versions = knowing(MINE, EncoderIdentity.declared("yours", "1"), TINY)
+    versions = versions_with(ENCODER, EncoderIdentity.declared("yours", "1"), TINY)
     assert versions.resolver.resolve(None, None) == TINY
-    versions.registry.set_usage(running=[], stored=[MINE.digest])  # its node is away
+    versions.registry.set_usage(running=[], stored=[ENCODER.digest])  # Its node is unreachable.
     assert versions.resolver.resolve(None, None) == TINY
 
 
 def test_running_encoder_is_default_among_several_names() -> None:
-    versions = knowing(MINE, TINY, TUNED)
+    versions = versions_with(ENCODER, TINY, TUNED)
     with pytest.raises(AmbiguousEncoder, match="edgecache/tiny, vit"):
         versions.resolver.resolve(None, None)
-    versions.registry.set_usage(running=[TUNED.digest], stored=[MINE.digest, TINY.digest])
+    versions.registry.set_usage(running=[TUNED.digest], stored=[ENCODER.digest, TINY.digest])
     assert versions.resolver.resolve(None, None) == TUNED
-    versions.registry.set_usage(running=[], stored=[MINE.digest, TINY.digest])
+    versions.registry.set_usage(running=[], stored=[ENCODER.digest, TINY.digest])
     with pytest.raises(UnknownEncoder):
         versions.resolver.resolve(None, None)
 
@@ -70,7 +70,7 @@ def test_a_declared_encoder_is_the_same_on_every_node() -> None:
     assert (
         Versions().resolver.resolve("mine", "1", declare=True)
         == Versions(TINY).resolver.resolve("mine", "1", declare=True)
-        == MINE
+        == ENCODER
     )
 
 
@@ -81,19 +81,19 @@ def test_an_undeclared_encoder_is_unknown() -> None:
 
 def test_missing_version_resolves_to_only_known_one() -> None:
     versions = Versions(TINY)
-    versions.registry.register(MINE)
-    assert versions.resolver.resolve("mine", None) == MINE
+    versions.registry.register(ENCODER)
+    assert versions.resolver.resolve("mine", None) == ENCODER
     versions.registry.register(EncoderIdentity.declared("mine", "2"))
     with pytest.raises(InvalidValue, match="1, 2"):
         versions.resolver.resolve("mine", None)
 
 
-# -- two of one name and version ---------------------------------------------------------------------------------
+# -- encoders with the same name and version ---------------------------------------------------------------------
 
-TUNED, AGAIN = EncoderIdentity("vit", "local", b"a" * 32), EncoderIdentity("vit", "local", b"b" * 32)
+TUNED, RETUNED = EncoderIdentity("vit", "local", b"a" * 32), EncoderIdentity("vit", "local", b"b" * 32)
 
 
-def knowing(*identities: EncoderIdentity, own: EncoderIdentity | None = None) -> Versions:
+def versions_with(*identities: EncoderIdentity, own: EncoderIdentity | None = None) -> Versions:
     versions = Versions(own)
     for identity in identities:
         versions.registry.register(identity)
@@ -101,14 +101,14 @@ def knowing(*identities: EncoderIdentity, own: EncoderIdentity | None = None) ->
 
 
 def test_fingerprints_distinguish_encoders_of_one_name_and_version() -> None:
-    versions = knowing(TUNED, AGAIN)
+    versions = versions_with(TUNED, RETUNED)
     for version in ("local", None):
         with pytest.raises(
             AmbiguousEncoder, match=r"2 encoders.* add version=local~61616161 or version=local~62626262"
         ):
             versions.resolver.resolve("vit", version)
     assert versions.resolver.resolve("vit", "local~61616161") == TUNED
-    assert versions.resolver.resolve("vit", "local~6262626262") == AGAIN
+    assert versions.resolver.resolve("vit", "local~6262626262") == RETUNED
     assert [versions.registry.display_name(known) for known in versions.registry.known()] == [
         "vit@local~61616161",
         "vit@local~62626262",
@@ -116,13 +116,13 @@ def test_fingerprints_distinguish_encoders_of_one_name_and_version() -> None:
 
 
 def test_a_running_encoder_is_preferred_and_others_need_their_fingerprint() -> None:
-    versions = knowing(TUNED, AGAIN)
-    versions.registry.set_usage(running=[AGAIN.digest], stored=[TUNED.digest, AGAIN.digest])
+    versions = versions_with(TUNED, RETUNED)
+    versions.registry.set_usage(running=[RETUNED.digest], stored=[TUNED.digest, RETUNED.digest])
     assert (
         versions.resolver.resolve("vit", "local")
         == versions.resolver.resolve("vit", None)
         == versions.resolver.resolve(None, None)
-        == AGAIN
+        == RETUNED
     )
     assert versions.resolver.resolve("vit", "local~61616161") == TUNED
     versions.registry.clear_usage()
@@ -131,33 +131,33 @@ def test_a_running_encoder_is_preferred_and_others_need_their_fingerprint() -> N
 
 
 def test_encoder_with_stored_features_is_preferred_if_none_runs() -> None:
-    versions = knowing(TUNED, AGAIN)
+    versions = versions_with(TUNED, RETUNED)
     versions.registry.set_usage(running=[], stored=[TUNED.digest])
     assert versions.resolver.resolve("vit", None) == TUNED
 
 
 def test_local_encoder_is_preferred_among_same_name() -> None:
-    versions = knowing(AGAIN, own=TUNED)
+    versions = versions_with(RETUNED, own=TUNED)
     assert versions.resolver.resolve("vit", "local") == versions.resolver.resolve("vit", None) == TUNED
-    assert versions.resolver.resolve("vit", "local~62626262") == AGAIN
+    assert versions.resolver.resolve("vit", "local~62626262") == RETUNED
 
 
 def test_a_declared_version_may_look_like_a_fingerprint() -> None:
-    versions = knowing(MINE)
-    looks_so = versions.resolver.resolve("mine", "1~deadbeef", declare=True)
-    assert looks_so == EncoderIdentity.declared("mine", "1~deadbeef")
-    versions.registry.register(looks_so)
-    assert versions.resolver.resolve("mine", "1~deadbeef") == looks_so
-    assert versions.resolver.resolve("mine", "1") == MINE
+    versions = versions_with(ENCODER)
+    lookalike = versions.resolver.resolve("mine", "1~deadbeef", declare=True)
+    assert lookalike == EncoderIdentity.declared("mine", "1~deadbeef")
+    versions.registry.register(lookalike)
+    assert versions.resolver.resolve("mine", "1~deadbeef") == lookalike
+    assert versions.resolver.resolve("mine", "1") == ENCODER
 
 
 def test_a_version_with_an_unknown_fingerprint_cannot_become_current() -> None:
     with pytest.raises(UnknownEncoder, match="mine@1"):
-        knowing(MINE).table.make_current("mine", "1~deadbeef")
+        versions_with(ENCODER).table.make_current("mine", "1~deadbeef")
 
 
 _VERSIONS = ["1", "2", "local", "1~11111111", "local~22222222"]
-_FINGERPRINTS = [b"\x11" * 32, b"\x11" * 31 + b"\x12", b"\x22" * 32, MINE.fingerprint]
+_FINGERPRINTS = [b"\x11" * 32, b"\x11" * 31 + b"\x12", b"\x22" * 32, ENCODER.fingerprint]
 _identities = st.builds(
     EncoderIdentity, st.sampled_from(["a", "b", UNNAMED]), st.sampled_from(_VERSIONS), st.sampled_from(_FINGERPRINTS)
 )
@@ -182,42 +182,48 @@ def test_a_request_resolves_to_one_encoder_or_an_error_with_the_choices(
     version: str | None,
     declare: bool,
 ) -> None:
-    versions = knowing(*known, own=own)
+    versions = versions_with(*known, own=own)
     if current is not None:
         versions.table.merge_current(current[0], VersionRecord(1, current[1]))
     if in_use is not None:
-        versions.registry.set_usage(*([one.digest for at, one in enumerate(known) if at in used] for used in in_use))
-    alive = [one for one in versions.registry.known() if versions.table.is_current(one)]
-    for one in alive:
-        assert versions.resolver.resolve(one.name, versions.registry.version_of(one)) == one, (
-            "what is shown names it, and no other"
+        versions.registry.set_usage(
+            *([identity.digest for index, identity in enumerate(known) if index in used] for used in in_use)
         )
-    match answer_of(versions, name, version, declare):
-        case EncoderIdentity() as meant:
-            assert name in (None, meant.name)
-            assert version in (None, meant.version) or meant.is_spelled(version)
-            assert versions.table.is_current(meant)
-            assert declare or meant in alive
-            assert name is not None or (meant.name == UNNAMED) is declare
+    alive = [identity for identity in versions.registry.known() if versions.table.is_current(identity)]
+    for identity in alive:
+        assert versions.resolver.resolve(identity.name, versions.registry.version_of(identity)) == identity, (
+            "the displayed version must resolve to this encoder"
+        )
+    match resolve_or_error(versions, name, version, declare):
+        case EncoderIdentity() as resolved:
+            assert name in (None, resolved.name)
+            assert version in (None, resolved.version) or resolved.is_spelled(version)
+            assert versions.table.is_current(resolved)
+            assert declare or resolved in alive
+            assert name is not None or (resolved.name == UNNAMED) is declare
         case AmbiguousEncoder() as error:
             assert len(set(error.candidates)) == len(error.candidates) > 1
-            assert name is None or {one.name for one in error.candidates} == {name}
-            names = sorted({one.name for one in error.candidates})
-            works = names if len(names) > 1 else [versions.registry.version_of(one) for one in error.candidates]
-            assert all(one in str(error) for one in works[:LISTED_NAMES_MAX])
+            assert name is None or {identity.name for identity in error.candidates} == {name}
+            names = sorted({identity.name for identity in error.candidates})
+            choices = (
+                names if len(names) > 1 else [versions.registry.version_of(identity) for identity in error.candidates]
+            )
+            assert all(identity in str(error) for identity in choices[:LISTED_NAMES_MAX])
         case StaleVersion() as error:
-            now = {it.version for it in versions.table.current().values()} | (
+            current_versions = {record.version for record in versions.table.current().values()} | (
                 {own.version} if own is not None else set()
             )
-            assert any(str(error).endswith(f"{one} is current") for one in now)
+            assert any(str(error).endswith(f"{identity} is current") for identity in current_versions)
         case UnknownEncoder() as error:
             assert not declare
-            assert all(versions.registry.display_name(one) in str(error) for one in alive if one.name == name)
+            assert all(
+                versions.registry.display_name(identity) in str(error) for identity in alive if identity.name == name
+            )
         case other:
             raise AssertionError(other)
 
 
-def answer_of(
+def resolve_or_error(
     versions: Versions, name: str | None, version: str | None, declare: bool
 ) -> EncoderIdentity | EdgeCacheError:
     try:
@@ -226,11 +232,11 @@ def answer_of(
         return error
 
 
-# -- without a name -----------------------------------------------------------------------------------------------
+# -- unnamed features ---------------------------------------------------------------------------------------------
 
 
 def test_features_put_without_a_name_belong_to_no_encoder() -> None:
-    for versions in (Versions(TINY), Versions(), knowing(MINE)):
+    for versions in (Versions(TINY), Versions(), versions_with(ENCODER)):
         assert versions.resolver.resolve(None, None, declare=True) == EncoderIdentity.declared(UNNAMED, "1")
         assert versions.resolver.resolve(None, "7", declare=True) == EncoderIdentity.declared(UNNAMED, "7")
 
@@ -238,33 +244,33 @@ def test_features_put_without_a_name_belong_to_no_encoder() -> None:
 def test_unnamed_features_do_not_count_as_a_known_encoder() -> None:
     unnamed = EncoderIdentity.declared(UNNAMED, "1")
     with pytest.raises(UnknownEncoder):
-        knowing(unnamed).resolver.resolve(None, None)
-    assert knowing(unnamed, MINE).resolver.resolve(None, None) == MINE
-    assert knowing(unnamed, MINE).resolver.unnamed_fallbacks(None) == [unnamed]
+        versions_with(unnamed).resolver.resolve(None, None)
+    assert versions_with(unnamed, ENCODER).resolver.resolve(None, None) == ENCODER
+    assert versions_with(unnamed, ENCODER).resolver.unnamed_fallbacks(None) == [unnamed]
 
 
 def test_a_name_alone_is_enough_to_put_features() -> None:
-    assert Versions().resolver.resolve("mine", None, declare=True) == MINE
+    assert Versions().resolver.resolve("mine", None, declare=True) == ENCODER
     second = EncoderIdentity.declared("mine", "2")
-    assert knowing(second).resolver.resolve("mine", None, declare=True) == second
+    assert versions_with(second).resolver.resolve("mine", None, declare=True) == second
     with pytest.raises(AmbiguousEncoder, match="1, 2"):
-        knowing(MINE, second).resolver.resolve("mine", None, declare=True)
+        versions_with(ENCODER, second).resolver.resolve("mine", None, declare=True)
 
 
-# -- lengths, and what is over ------------------------------------------------------------------------------------
+# -- dimensions and retirement ------------------------------------------------------------------------------------
 
 
 def test_dimension_is_fixed_until_encoder_is_retired() -> None:
     versions = Versions()
-    assert versions.registry.register_put(MINE, 512)
-    assert not versions.registry.register_put(MINE, 512)
+    assert versions.registry.register_put(ENCODER, 512)
+    assert not versions.registry.register_put(ENCODER, 512)
     with pytest.raises(DimensionMismatch, match=r"mine@1.* dimension 512, .* 768: .* another version"):
-        versions.registry.register_put(MINE, 768)
+        versions.registry.register_put(ENCODER, 768)
     assert versions.registry.register_put(EncoderIdentity.declared("mine", "2"), 768)
-    versions.registry.retire(MINE)
-    assert MINE not in versions.registry.known()
-    assert versions.registry.register_put(MINE, 768)
-    assert MINE in versions.registry.known()
+    versions.registry.retire(ENCODER)
+    assert ENCODER not in versions.registry.known()
+    assert versions.registry.register_put(ENCODER, 768)
+    assert ENCODER in versions.registry.known()
 
 
 def test_unnamed_features_may_have_any_dimension() -> None:
@@ -276,7 +282,7 @@ def test_unnamed_features_may_have_any_dimension() -> None:
 def test_dimension_of_running_encoder_applies_on_every_node() -> None:
     runs, other = Versions(), Versions()
     runs.registry.set_local(TINY, (64, 192))
-    other.registry.register_put(TINY, 7)  # before it has heard
+    other.registry.register_put(TINY, 7)  # The node does not know the dimension yet.
     runs.registry.merge(TINY, other.registry.dimension(TINY))
     other.registry.merge(TINY, runs.registry.dimension(TINY))
     assert runs.registry.dimension(TINY) == other.registry.dimension(TINY)
@@ -285,32 +291,34 @@ def test_dimension_of_running_encoder_applies_on_every_node() -> None:
 
 
 def test_retired_encoder_is_revived_by_node_with_its_features() -> None:
-    held: Counter[bytes] = Counter()
-    over, other, holder = Versions(), Versions(), Versions(count_entries=lambda encoder: held[encoder])
-    for versions in (over, other, holder):
-        versions.registry.register_put(MINE, 512)
-    over.registry.retire(MINE)
-    held[MINE.digest] = 1
+    stored_counts: Counter[bytes] = Counter()
+    retired, other, holder = Versions(), Versions(), Versions(count_entries=lambda encoder: stored_counts[encoder])
+    for versions in (retired, other, holder):
+        versions.registry.register_put(ENCODER, 512)
+    retired.registry.retire(ENCODER)
+    stored_counts[ENCODER.digest] = 1
     for versions in (other, holder):
-        versions.registry.merge(MINE, over.registry.dimension(MINE))
-        versions.registry.merge(MINE)  # from one that tells no length
-    assert (other.registry.known(), holder.registry.known()) == ([], [MINE])
-    for versions in (over, other):  # and hear of it
-        versions.registry.merge(MINE, holder.registry.dimension(MINE))
-        assert versions.registry.known() == [MINE]
-        assert versions.registry.dimension(MINE).dim == 512
+        versions.registry.merge(ENCODER, retired.registry.dimension(ENCODER))
+        versions.registry.merge(ENCODER)  # This peer reports no dimension.
+    assert (other.registry.known(), holder.registry.known()) == ([], [ENCODER])
+    for versions in (retired, other):  # The other nodes learn of the revival.
+        versions.registry.merge(ENCODER, holder.registry.dimension(ENCODER))
+        assert versions.registry.known() == [ENCODER]
+        assert versions.registry.dimension(ENCODER).dim == 512
 
 
 def test_first_peer_payload_sets_unknown_dimension() -> None:
     versions = Versions()
     for dim in (4, 8):
-        versions.registry.register_payload(payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), MINE)))
-    assert versions.registry.dimension(MINE) == DimensionRecord(0, 1, 4)
+        versions.registry.register_payload(
+            payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), ENCODER))
+        )
+    assert versions.registry.dimension(ENCODER) == DimensionRecord(0, 1, 4)
 
 
 def test_usage_flags_report_running_and_stored_encoders() -> None:
-    versions = Versions(TINY, count_entries=lambda encoder: 3 if encoder in (TINY.digest, MINE.digest) else 0)
-    assert [versions.registry.usage_flags(digest) for digest in (TINY.digest, MINE.digest, bytes(32))] == [
+    versions = Versions(TINY, count_entries=lambda encoder: 3 if encoder in (TINY.digest, ENCODER.digest) else 0)
+    assert [versions.registry.usage_flags(digest) for digest in (TINY.digest, ENCODER.digest, bytes(32))] == [
         RUNS | HOLDS,
         HOLDS,
         0,
@@ -322,17 +330,17 @@ def test_usage_flags_report_running_and_stored_encoders() -> None:
 
 def test_known_older_version_still_resolves() -> None:
     old = EncoderIdentity(TINY.name, "0", b"o" * 32)
-    assert knowing(old, own=TINY).resolver.resolve(TINY.name, "0") == old
-    assert knowing(old, own=TINY).resolver.resolve(TINY.name, None) == TINY
+    assert versions_with(old, own=TINY).resolver.resolve(TINY.name, "0") == old
+    assert versions_with(old, own=TINY).resolver.resolve(TINY.name, None) == TINY
     with pytest.raises(StaleVersion):
-        knowing(old, own=TINY).resolver.resolve(TINY.name, "0", declare=True)
+        versions_with(old, own=TINY).resolver.resolve(TINY.name, "0", declare=True)
 
 
 def test_an_invalidation_outdates_other_versions() -> None:
     versions = Versions(TINY)
-    versions.registry.register(MINE)
+    versions.registry.register(ENCODER)
     versions.table.make_current("mine", "2")
-    assert not versions.table.is_current(MINE)
+    assert not versions.table.is_current(ENCODER)
     with pytest.raises(StaleVersion):
         versions.resolver.resolve("mine", "1")
     assert versions.resolver.resolve("mine", "2", declare=True) == EncoderIdentity.declared("mine", "2")
@@ -342,12 +350,12 @@ def test_an_invalidation_outdates_other_versions() -> None:
 
 def test_nodes_agree_on_the_last_invalidation_in_any_order() -> None:
     first, second = VersionRecord(1, "2"), VersionRecord(2, "1")
-    one, other = Versions(), Versions()
-    assert one.table.merge_current("mine", first)
-    assert one.table.merge_current("mine", second)
-    assert other.table.merge_current("mine", second)
-    assert not other.table.merge_current("mine", first)  # an old one, replayed
-    assert one.table.current() == other.table.current() == {"mine": second}
+    local, remote = Versions(), Versions()
+    assert local.table.merge_current("mine", first)
+    assert local.table.merge_current("mine", second)
+    assert remote.table.merge_current("mine", second)
+    assert not remote.table.merge_current("mine", first)  # An old record is replayed.
+    assert local.table.current() == remote.table.current() == {"mine": second}
 
 
 def test_new_invalidation_has_highest_counter() -> None:
@@ -358,19 +366,19 @@ def test_new_invalidation_has_highest_counter() -> None:
 
 
 def test_pending_version_has_no_effect_until_promoted() -> None:
-    one, other = Versions(TINY), Versions()
-    one.table.make_pending(TINY.name, "11", "a user")
-    ((name, coming),) = one.table.pending().items()
-    assert (name, coming, coming.by) == (TINY.name, VersionRecord(1, "11"), "a user")
-    assert one.resolver.resolve(None, None) == TINY
-    assert one.table.is_current(TINY)
-    assert other.table.merge_pending(name, coming)
-    assert not other.table.merge_pending(name, coming)
-    other.table.promote(name)
-    assert one.table.merge_current(name, other.table.current()[name])
-    assert one.table.pending() == other.table.pending() == {}
-    assert not one.table.is_current(TINY)
-    assert not other.table.merge_pending(name, coming)  # an old word, replayed
+    first, second = Versions(TINY), Versions()
+    first.table.make_pending(TINY.name, "11", "a user")
+    ((name, pending),) = first.table.pending().items()
+    assert (name, pending, pending.by) == (TINY.name, VersionRecord(1, "11"), "a user")
+    assert first.resolver.resolve(None, None) == TINY
+    assert first.table.is_current(TINY)
+    assert second.table.merge_pending(name, pending)
+    assert not second.table.merge_pending(name, pending)
+    second.table.promote(name)
+    assert first.table.merge_current(name, second.table.current()[name])
+    assert first.table.pending() == second.table.pending() == {}
+    assert not first.table.is_current(TINY)
+    assert not second.table.merge_pending(name, pending)  # An old record is replayed.
 
 
 def test_unknown_fingerprint_cannot_become_pending() -> None:
@@ -379,17 +387,17 @@ def test_unknown_fingerprint_cannot_become_pending() -> None:
 
 
 def test_later_invalidation_cancels_pending_version() -> None:
-    one, other = Versions(TINY), Versions()
-    one.table.make_pending(TINY.name, "11")
-    other.table.merge_pending(TINY.name, one.table.pending()[TINY.name])
-    one.table.make_current(TINY.name, TINY.version)
-    assert other.table.merge_current(TINY.name, one.table.current()[TINY.name])
-    assert one.table.pending() == other.table.pending() == {}
-    assert one.table.is_current(TINY)
+    first, second = Versions(TINY), Versions()
+    first.table.make_pending(TINY.name, "11")
+    second.table.merge_pending(TINY.name, first.table.pending()[TINY.name])
+    first.table.make_current(TINY.name, TINY.version)
+    assert second.table.merge_current(TINY.name, first.table.current()[TINY.name])
+    assert first.table.pending() == second.table.pending() == {}
+    assert first.table.is_current(TINY)
 
 
 def test_node_encoders_exclude_declared_ones() -> None:
-    versions = knowing(MINE, own=TINY)
+    versions = versions_with(ENCODER, own=TINY)
     assert (versions.registry.node_encoders("mine"), versions.registry.node_encoders(TINY.name)) == ([], [TINY])
     assert versions.registry.node_encoders(TINY.name, "11") == []
 
@@ -409,39 +417,40 @@ def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
 
 
 def test_current_and_pending_versions_are_bounded() -> None:
-    one = Versions()
+    versions = Versions()
     for number in range(IDENTITIES_MAX):
-        one.table.make_current(f"n{number}", "1")
-        one.table.make_pending(f"n{number}", "2")
-    for more in (one.table.make_pending, one.table.make_current):  # the latter cancels what is coming
+        versions.table.make_current(f"n{number}", "1")
+        versions.table.make_pending(f"n{number}", "2")
+    # `make_current` cancels the pending version.
+    for add_version in (versions.table.make_pending, versions.table.make_current):
         with pytest.raises(InvalidValue, match=f"^n64: {IDENTITIES_MAX} other encoders have a"):
-            more("n64", "1")
-        more("n3", "3")  # a name that has one already
-    assert len(one.table.current()) == IDENTITIES_MAX
+            add_version("n64", "1")
+        add_version("n3", "3")  # This name already has a version.
+    assert len(versions.table.current()) == IDENTITIES_MAX
 
 
 def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
-    one, other = Versions(), Versions()
+    first, second = Versions(), Versions()
     for number in range(IDENTITIES_MAX - 1):
-        one.table.make_current(f"n{number}", "1")
-        one.table.make_pending(f"m{number}", "1")
-    for name, current in one.table.current().items():
-        other.table.merge_current(name, current)
-    for name, coming in one.table.pending().items():
-        other.table.merge_pending(name, coming)
-    one.table.make_current("here", "1")
-    other.table.make_current("there", "1")
-    one.table.make_pending("here", "2")
-    other.table.make_pending("there", "2")
-    for versions, told in (
-        (one, (other.table.current(), other.table.pending())),
-        (other, (one.table.current(), one.table.pending())),
+        first.table.make_current(f"n{number}", "1")
+        first.table.make_pending(f"m{number}", "1")
+    for name, current in first.table.current().items():
+        second.table.merge_current(name, current)
+    for name, pending in first.table.pending().items():
+        second.table.merge_pending(name, pending)
+    first.table.make_current("here", "1")
+    second.table.make_current("there", "1")
+    first.table.make_pending("here", "2")
+    second.table.make_pending("there", "2")
+    for versions, remote_state in (
+        (first, (second.table.current(), second.table.pending())),
+        (second, (first.table.current(), first.table.pending())),
     ):
-        for name, current in told[0].items():
+        for name, current in remote_state[0].items():
             versions.table.merge_current(name, current)
-        for name, coming in told[1].items():
-            versions.table.merge_pending(name, coming)
-    assert one.table.current() == other.table.current()
-    assert one.table.pending() == other.table.pending()
-    assert len(one.table.current()) == len(one.table.pending()) == IDENTITIES_MAX
-    assert {"here", "there"} <= one.table.current().keys() & one.table.pending().keys()
+        for name, pending in remote_state[1].items():
+            versions.table.merge_pending(name, pending)
+    assert first.table.current() == second.table.current()
+    assert first.table.pending() == second.table.pending()
+    assert len(first.table.current()) == len(first.table.pending()) == IDENTITIES_MAX
+    assert {"here", "there"} <= first.table.current().keys() & first.table.pending().keys()

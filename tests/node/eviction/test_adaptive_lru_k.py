@@ -17,9 +17,9 @@ from edgecache.node.eviction.shadow import ShadowCache
 CAPACITY = 100
 
 
-def hits(policy: EvictionPolicy[int], uses: list[int]) -> float:
+def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
     store = ShadowCache(policy, CAPACITY)
-    for key in uses:
+    for key in accesses:
         store.access(key, 1)
     return store.hits
 
@@ -32,8 +32,8 @@ def drifting(seed: int) -> list[int]:
 
 def scanned(seed: int) -> list[int]:
     """Return a trace of a few popular keys interleaved with a scan."""
-    rng, once = random.Random(seed), itertools.count(1_000_000)
-    return [rng.randrange(120) if rng.random() < 0.3 else next(once) for _ in range(10_000)]
+    rng, scan_keys = random.Random(seed), itertools.count(1_000_000)
+    return [rng.randrange(120) if rng.random() < 0.3 else next(scan_keys) for _ in range(10_000)]
 
 
 def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
@@ -48,9 +48,9 @@ def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
 
 
 def test_adaptive_lru_k_nearly_equals_the_better_of_lru_and_lru_2() -> None:
-    for uses in (drifting(2), scanned(2)):
-        best = max(hits(LRU(), uses), hits(LRUK(2), uses))
-        assert hits(AdaptiveLRUK(CAPACITY), uses) > 0.97 * best
+    for accesses in (drifting(2), scanned(2)):
+        best = max(hits(LRU(), accesses), hits(LRUK(2), accesses))
+        assert hits(AdaptiveLRUK(CAPACITY), accesses) > 0.97 * best
 
 
 def test_shadow_sample_size_is_bounded() -> None:
@@ -63,29 +63,31 @@ def test_shadow_sample_size_is_bounded() -> None:
     assert all(200 < len(shadow) < 600 for shadow in policy._shadows.shadows)
 
 
-def told_of(facts: Callable[[int], EvictionHints], uses: list[int]) -> tuple[AdaptiveLRUK[int], dict[int, int]]:
+def replay_with_hints(
+    hints_for: Callable[[int], EvictionHints], accesses: list[int]
+) -> tuple[AdaptiveLRUK[int], dict[int, int]]:
     """Replay a trace and return the policy and each key's eviction count."""
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
-    gone: dict[int, int] = {}
-    for key in uses:
+    evictions: dict[int, int] = {}
+    for key in accesses:
         if key in policy:
             policy.hit(key)
             continue
         if len(policy) == CAPACITY:
             victim = policy.evict()
-            gone[victim] = gone.get(victim, 0) + 1
-        policy.admit(key, 1, facts(key))
+            evictions[victim] = evictions.get(victim, 0) + 1
+        policy.admit(key, 1, hints_for(key))
     policy.check()
-    return policy, gone
+    return policy, evictions
 
 
 def test_expensive_entries_stay_longer() -> None:
     rng = random.Random(3)
-    uses = [rng.randrange(300) for _ in range(6000)]
-    policy, gone = told_of(lambda key: EvictionHints(cost_ms=100.0 if key % 2 else 5.0), uses)
-    dear = sum(count for key, count in gone.items() if key % 2)
-    cheap = sum(gone.values()) - dear
-    assert dear < 0.8 * cheap
+    accesses = [rng.randrange(300) for _ in range(6000)]
+    policy, evictions = replay_with_hints(lambda key: EvictionHints(cost_ms=100.0 if key % 2 else 5.0), accesses)
+    expensive = sum(count for key, count in evictions.items() if key % 2)
+    cheap = sum(evictions.values()) - expensive
+    assert expensive < 0.8 * cheap
     assert policy.counters()["importance"][2] > 0.2  # The cost weight grew from its initial value.
 
 
@@ -93,22 +95,24 @@ def test_unusual_entries_stay_longer_than_similar_ones(monkeypatch: pytest.Monke
     monkeypatch.setattr(importance, "LEARNING_RATE", 0.0)  # Keep the weights fixed.
     rng = random.Random(4)
     sketches = [rng.getrandbits(64) for _ in range(300)]
-    uses = [rng.randrange(300) for _ in range(6000)]
-    _, gone = told_of(lambda key: EvictionHints(sketch=sketches[key] if key % 2 else sketches[0]), uses)
-    unique = sum(count for key, count in gone.items() if key % 2)
-    assert unique < 0.9 * (sum(gone.values()) - unique)
+    accesses = [rng.randrange(300) for _ in range(6000)]
+    _, evictions = replay_with_hints(
+        lambda key: EvictionHints(sketch=sketches[key] if key % 2 else sketches[0]), accesses
+    )
+    unique = sum(count for key, count in evictions.items() if key % 2)
+    assert unique < 0.9 * (sum(evictions.values()) - unique)
 
 
 def test_importance_is_not_computed_without_hints() -> None:
-    policy, _ = told_of(lambda key: EvictionHints(stream=1, hour=2), list(range(300)))
+    policy, _ = replay_with_hints(lambda key: EvictionHints(stream=1, hour=2), list(range(300)))
     assert policy.counters().keys() == {"k", "regret"}
 
 
 def test_uniform_hints_barely_affect_hit_ratio() -> None:
-    uses = scanned(5)
-    alike = EvictionHints(cost_ms=10.0)
+    accesses = scanned(5)
+    uniform = EvictionHints(cost_ms=10.0)
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
     store = ShadowCache(policy, CAPACITY)
-    for key in uses:
-        store.access(key, 1, alike)
-    assert store.hits > 0.97 * hits(AdaptiveLRUK(CAPACITY), uses)
+    for key in accesses:
+        store.access(key, 1, uniform)
+    assert store.hits > 0.97 * hits(AdaptiveLRUK(CAPACITY), accesses)

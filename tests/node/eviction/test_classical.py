@@ -22,42 +22,44 @@ from edgecache.node.eviction.slots import TIME_MAX
 Policy = EvictionPolicy[str]
 
 
-def victims(policy: Policy, uses: str, capacity: int) -> str:
+def victims(policy: Policy, accesses: str, capacity: int) -> str:
     """Replay a trace with one letter per access and return the evicted keys."""
-    held: set[str] = set()
-    gone = ""
-    for key in uses:
-        if key in held:
+    resident: set[str] = set()
+    evicted = ""
+    for key in accesses:
+        if key in resident:
             policy.hit(key)
             continue
-        if len(held) == capacity:
+        if len(resident) == capacity:
             victim = policy.evict()
-            held.remove(victim)
-            gone += victim
+            resident.remove(victim)
+            evicted += victim
         policy.admit(key)
-        held.add(key)
-    return gone
+        resident.add(key)
+    return evicted
 
 
-def hits(policy: EvictionPolicy[int], uses: list[int], capacity: int) -> int:
-    held: set[int] = set()
+def hits(policy: EvictionPolicy[int], accesses: list[int], capacity: int) -> int:
+    resident: set[int] = set()
     count = 0
-    for key in uses:
-        if key in held:
+    for key in accesses:
+        if key in resident:
             count += 1
             policy.hit(key)
             continue
-        if len(held) == capacity:
-            held.remove(policy.evict())
+        if len(resident) == capacity:
+            resident.remove(policy.evict())
         policy.admit(key)
-        held.add(key)
+        resident.add(key)
     return count
 
 
 def scanned(rounds: int = 60, scan: int = 15) -> list[int]:
     """Return a trace in which rounds over ten hot keys alternate with scans."""
-    once = iter(range(1000, 1_000_000))
-    return [use for _ in range(rounds) for use in [*range(10), *range(10), *(next(once) for _ in range(scan))]]
+    scan_keys = iter(range(1000, 1_000_000))
+    return [
+        access for _ in range(rounds) for access in [*range(10), *range(10), *(next(scan_keys) for _ in range(scan))]
+    ]
 
 
 def test_fifo_ignores_accesses() -> None:
@@ -83,7 +85,8 @@ def test_lru_2_coalesces_correlated_accesses() -> None:
 
 
 def test_lru_2_protects_entry_during_correlated_period() -> None:
-    assert victims(LRUK(2, correlated_share=0.4), "aabbcd", 3) == "a"  # c has one use, but a chance for a second
+    # c has only one access, but is still in its correlated period.
+    assert victims(LRUK(2, correlated_share=0.4), "aabbcd", 3) == "a"
 
 
 def test_lru_2_retains_history_of_evicted_entries() -> None:
@@ -96,55 +99,55 @@ def test_lru_3_requires_three_accesses() -> None:
     assert victims(LRUK(3, correlated_share=0.0), "aaabbcbcd", 3) == "c"
 
 
-def plain_lru_k(k: int, share: float, uses: list[int], capacity: int) -> list[int]:
-    """Figure 2.1 of O'Neil's paper with dictionaries, and a history without bound: the victims.
+def reference_lru_k(k: int, share: float, accesses: list[int], capacity: int) -> list[int]:
+    """Return the victims of figure 2.1 in O'Neil's paper, implemented with dictionaries and an unbounded history.
 
-    It searches for ended periods as often as `LRUK` does.
+    It scans for expired correlated periods as often as `LRUK` does.
     """
     history: dict[int, list[int]] = {}
     last: dict[int, int] = {}
-    held: dict[int, None] = {}
-    gone: list[int] = []
-    looked = look_at = 0
-    for now, key in enumerate(uses, 1):
-        if key in held:
-            if now - last[key] > int(share * len(held)):
+    resident: dict[int, None] = {}
+    evicted: list[int] = []
+    cutoff = next_scan = 0
+    for now, key in enumerate(accesses, 1):
+        if key in resident:
+            if now - last[key] > int(share * len(resident)):
                 burst = last[key] - history[key][0]
-                history[key] = [now, *(use + burst if use else 0 for use in history[key][: k - 1])]
+                history[key] = [now, *(access + burst if access else 0 for access in history[key][: k - 1])]
             last[key] = now
             continue
-        if len(held) == capacity:
-            if now - 1 >= look_at:
-                looked = now - 1 - int(share * len(held))
-                look_at = now - 1 + SCAN_INTERVAL_MIN
-            ripe = [other for other in held if last[other] <= looked]
-            victim = min(ripe, key=lambda other: (history[other][k - 1], last[other]), default=None)
+        if len(resident) == capacity:
+            if now - 1 >= next_scan:
+                cutoff = now - 1 - int(share * len(resident))
+                next_scan = now - 1 + SCAN_INTERVAL_MIN
+            eligible = [other for other in resident if last[other] <= cutoff]
+            victim = min(eligible, key=lambda other: (history[other][k - 1], last[other]), default=None)
             if victim is None:
-                victim = min(held, key=lambda other: last[other])
-            del held[victim]
-            gone.append(victim)
+                victim = min(resident, key=lambda other: last[other])
+            del resident[victim]
+            evicted.append(victim)
         history[key] = [now, *history.get(key, [0] * k)[: k - 1]]
         last[key] = now
-        held[key] = None
-    return gone
+        resident[key] = None
+    return evicted
 
 
 @pytest.mark.parametrize("share", [0.0, 0.3])
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_lru_k_matches_reference_implementation(k: int, share: float) -> None:
     rng = random.Random(k)
-    uses = [min(int(rng.paretovariate(0.5)), 900) for _ in range(8000)]
+    accesses = [min(int(rng.paretovariate(0.5)), 900) for _ in range(8000)]
     policy: LRUK[int] = LRUK(k, share, history_per_entry=50)
-    gone: list[int] = []
-    for key in uses:
+    evicted: list[int] = []
+    for key in accesses:
         if key in policy:
             policy.hit(key)
             continue
         if len(policy) == 150:
-            gone.append(policy.evict())
+            evicted.append(policy.evict())
         policy.admit(key)
     policy.check()
-    assert gone == plain_lru_k(k, share, uses, 150)
+    assert evicted == reference_lru_k(k, share, accesses, 150)
 
 
 def test_lru_2_survives_clock_overflow() -> None:
@@ -178,12 +181,12 @@ def test_2q_keeps_only_entries_that_returned() -> None:
 
 
 def test_scan_resistant_policies_survive_a_scan() -> None:
-    uses = scanned()
-    lru = hits(LRU(), uses, 20)
-    assert lru == 600  # each entry's second use of a round, and none of the first
+    accesses = scanned()
+    lru = hits(LRU(), accesses, 20)
+    assert lru == 600  # Only each entry's second access in a round is a hit.
     scan_proof: list[EvictionPolicy[int]] = [TwoQ(20), LIRS(20), S3FIFO(20), WTinyLFU(20), ARC(20), LRUK(2)]
     for policy in scan_proof:
-        assert hits(policy, uses, 20) > 1.1 * lru, policy
+        assert hits(policy, accesses, 20) > 1.1 * lru, policy
 
 
 def test_arc_grows_list_on_ghost_hit() -> None:
@@ -191,7 +194,7 @@ def test_arc_grows_list_on_ghost_hit() -> None:
     victims(policy, "aabbcdef", 4)
     assert policy._recent_target == 0.0
     policy.evict()
-    policy.admit("c")  # lost from the entries seen once
+    policy.admit("c")  # This is a ghost hit in the recency list.
     assert policy._recent_target >= 1.0
     policy.check()
 
@@ -203,7 +206,7 @@ def test_lirs_keeps_part_of_a_loop_larger_than_itself() -> None:
 
 
 def test_sieve_does_not_move_survivors() -> None:
-    assert victims(Sieve(), "abcdab" + "efg", 4) == "cde"  # the hand goes on; a and b are behind it
+    assert victims(Sieve(), "abcdab" + "efg", 4) == "cde"  # The hand has already passed a and b.
 
 
 def test_s3_fifo_drops_one_hit_wonders_and_keeps_returning_ghosts() -> None:
@@ -231,14 +234,14 @@ def test_w_tinylfu_admits_by_frequency() -> None:
     policy: WTinyLFU[int] = WTinyLFU(10)
     hits(policy, list(range(10)) * 3, 10)
     hits_of_the_many = [10] * 6 + [11]
-    held = set(range(10))
+    resident = set(range(10))
     for key in hits_of_the_many:
-        if key in held:
+        if key in resident:
             policy.hit(key)
         else:
-            held.remove(policy.evict())
+            resident.remove(policy.evict())
             policy.admit(key)
-            held.add(key)
+            resident.add(key)
     assert 10 in policy
     assert 11 in policy
 
@@ -250,16 +253,16 @@ def test_belady_evicts_the_entry_needed_last() -> None:
 def test_belady_equals_an_exhaustive_search() -> None:
     rng = random.Random(5)
     for _ in range(50):
-        uses = [rng.randrange(5) for _ in range(10)]
-        assert hits(Belady(uses), uses, 2) == _most_hits(uses, frozenset(), 2)
+        accesses = [rng.randrange(5) for _ in range(10)]
+        assert hits(Belady(accesses), accesses, 2) == _most_hits(accesses, frozenset(), 2)
 
 
-def _most_hits(uses: list[int], held: frozenset[int], capacity: int) -> int:
-    if not uses:
+def _most_hits(accesses: list[int], resident: frozenset[int], capacity: int) -> int:
+    if not accesses:
         return 0
-    first, rest = uses[0], uses[1:]
-    if first in held:
-        return 1 + _most_hits(rest, held, capacity)
-    if len(held) < capacity:
-        return _most_hits(rest, held | {first}, capacity)
-    return max(_most_hits(rest, held - {victim} | {first}, capacity) for victim in sorted(held))
+    first, rest = accesses[0], accesses[1:]
+    if first in resident:
+        return 1 + _most_hits(rest, resident, capacity)
+    if len(resident) < capacity:
+        return _most_hits(rest, resident | {first}, capacity)
+    return max(_most_hits(rest, resident - {victim} | {first}, capacity) for victim in sorted(resident))

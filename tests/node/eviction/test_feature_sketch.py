@@ -7,9 +7,9 @@ import pytest
 from edgecache.node.eviction.feature_sketch import BITS, sketch
 
 
-def similarity(one: int, other: int) -> float:
+def similarity(first: int, second: int) -> float:
     """Estimate cosine similarity from two sketches, clamped at 0."""
-    return max(0.0, float(np.cos(np.pi / BITS * (one ^ other).bit_count())))
+    return max(0.0, float(np.cos(np.pi / BITS * (first ^ second).bit_count())))
 
 
 @pytest.mark.parametrize("cosine", [1.0, 0.9, 0.5, 0.0])
@@ -17,9 +17,9 @@ def test_sketches_estimate_the_cosine_of_their_features(cosine: float) -> None:
     rng = np.random.default_rng(7)
     errors = []
     for _ in range(30):
-        one, noise = np.linalg.qr(rng.standard_normal((768, 2)))[0].T.astype(np.float32)
-        other = cosine * one + np.sqrt(1 - cosine**2) * noise
-        errors.append(similarity(sketch(one[None]), sketch(other[None])) - cosine)
+        base, noise = np.linalg.qr(rng.standard_normal((768, 2)))[0].T.astype(np.float32)
+        other = cosine * base + np.sqrt(1 - cosine**2) * noise
+        errors.append(similarity(sketch(base[None]), sketch(other[None])) - cosine)
     assert abs(np.mean(errors)) < 0.15
     assert np.abs(errors).max() < 0.6
 

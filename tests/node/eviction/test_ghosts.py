@@ -7,13 +7,13 @@ from array import array
 from edgecache.node.eviction.frequency_sketch import key_digest
 from edgecache.node.eviction.ghosts import GhostTable
 
-ROOM = 1000
+CAPACITY = 1000
 
 
 def filled(count: int) -> tuple[GhostTable, array[int]]:
     left_at = array("I")
     ghosts = GhostTable(left_at)
-    ghosts.reserve(ROOM)
+    ghosts.reserve(CAPACITY)
     for key in range(count):
         left_at[ghosts.put(key_digest(key))] = key
     return ghosts, left_at
@@ -40,15 +40,15 @@ def test_removed_or_unknown_ghost_is_not_found() -> None:
 def test_growing_loses_no_ghosts() -> None:
     ghosts, left_at = filled(5000)
     known = {key for key in range(5000) if ghosts.find(key_digest(key)) >= 0}
-    ghosts.reserve(5 * ROOM)
+    ghosts.reserve(5 * CAPACITY)
     ghosts.check()
-    assert len(ghosts) >= 3 * ROOM
+    assert len(ghosts) >= 3 * CAPACITY
     assert {key for key in range(5000) if ghosts.find(key_digest(key)) >= 0} == known
     assert all(left_at[ghosts.find(key_digest(key))] == key for key in known)
 
 
 def test_table_size_matches_reservation() -> None:
     ghosts, _ = filled(1)
-    assert abs(len(ghosts) - ROOM) <= 4
-    ghosts.reserve(1.4 * ROOM)
-    assert abs(len(ghosts) - ROOM) <= 4
+    assert abs(len(ghosts) - CAPACITY) <= 4
+    ghosts.reserve(1.4 * CAPACITY)
+    assert abs(len(ghosts) - CAPACITY) <= 4

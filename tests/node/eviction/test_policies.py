@@ -18,22 +18,22 @@ from hypothesis import strategies as st
 CAPACITY = 20
 
 Policy = EvictionPolicy[int]
-Make = Callable[[int, Sequence[int]], Policy]
+PolicyFactory = Callable[[int, Sequence[int]], Policy]
 
 
-def online(name: str) -> Make:
-    return lambda capacity, uses: POLICIES[name](capacity)
+def online(name: str) -> PolicyFactory:
+    return lambda capacity, accesses: POLICIES[name](capacity)
 
 
-MAKERS = {name: online(name) for name in POLICIES} | {"belady": lambda capacity, uses: Belady(uses)}
+FACTORIES = {name: online(name) for name in POLICIES} | {"belady": lambda capacity, accesses: Belady(accesses)}
 
-every_policy = pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS.keys())
+every_policy = pytest.mark.parametrize("factory", FACTORIES.values(), ids=FACTORIES.keys())
 
-USE = st.tuples(st.just("use"), st.integers(0, 40), st.integers(1, 8))
+ACCESS = st.tuples(st.just("use"), st.integers(0, 40), st.integers(1, 8))
 REMOVE = st.tuples(st.just("remove"), st.integers(0, 40), st.just(0))
 EVICT = st.tuples(st.just("evict"), st.just(0), st.just(0))
 RESIZE = st.tuples(st.just("resize"), st.just(0), st.integers(8, 60))
-OPERATIONS = st.lists(st.one_of(USE, USE, USE, USE, REMOVE, EVICT, RESIZE), max_size=300)
+OPERATIONS = st.lists(st.one_of(ACCESS, ACCESS, ACCESS, ACCESS, REMOVE, EVICT, RESIZE), max_size=300)
 
 
 class Store:
@@ -73,11 +73,11 @@ class Store:
             self.evict()
 
 
-def uses_of(operations: list[tuple[str, int, int]]) -> list[int]:
+def accessed_keys(operations: list[tuple[str, int, int]]) -> list[int]:
     return [key for operation, key, _ in operations if operation == "use"]
 
 
-def play(policy: Policy, keys: list[int], capacity: int = CAPACITY) -> Store:
+def replay(policy: Policy, keys: list[int], capacity: int = CAPACITY) -> Store:
     store = Store(policy, capacity)
     for key in keys:
         store.access(key)
@@ -92,8 +92,10 @@ def skewed(seed: int, requests: int = 4000, keys: int = 200) -> list[int]:
 @every_policy
 @given(operations=OPERATIONS)
 @example(operations=[("resize", 0, 8), ("use", 0, 8), ("use", 0, 8)])
-def test_invariants_hold_after_random_operations(make: Make, operations: list[tuple[str, int, int]]) -> None:
-    store = Store(make(CAPACITY, uses_of(operations)), CAPACITY)
+def test_invariants_hold_after_random_operations(
+    factory: PolicyFactory, operations: list[tuple[str, int, int]]
+) -> None:
+    store = Store(factory(CAPACITY, accessed_keys(operations)), CAPACITY)
     for operation, key, size in operations:
         if operation == "use":
             store.access(key, size)
@@ -109,9 +111,9 @@ def test_invariants_hold_after_random_operations(make: Make, operations: list[tu
 
 
 @every_policy
-def test_a_store_may_be_emptied_and_filled_again(make: Make) -> None:
+def test_a_store_may_be_emptied_and_filled_again(factory: PolicyFactory) -> None:
     keys = [*range(CAPACITY), *range(CAPACITY)]
-    store = play(make(CAPACITY, keys), keys[:CAPACITY])
+    store = replay(factory(CAPACITY, keys), keys[:CAPACITY])
     for _ in range(CAPACITY):
         store.evict()
     assert sorted(store.victims) == list(range(CAPACITY))
@@ -124,29 +126,29 @@ def test_a_store_may_be_emptied_and_filled_again(make: Make) -> None:
 
 
 @every_policy
-def test_capacity_of_one_entry(make: Make) -> None:
+def test_capacity_of_one_entry(factory: PolicyFactory) -> None:
     keys = skewed(seed=1, requests=500)
-    store = play(make(1, keys), keys, capacity=1)
-    assert store.hits == sum(one == two for one, two in itertools.pairwise(keys))
+    store = replay(factory(1, keys), keys, capacity=1)
+    assert store.hits == sum(previous == current for previous, current in itertools.pairwise(keys))
 
 
 @every_policy
-def test_nothing_is_evicted_while_everything_fits(make: Make) -> None:
+def test_nothing_is_evicted_while_everything_fits(factory: PolicyFactory) -> None:
     keys = [key % CAPACITY for key in skewed(seed=2)]
-    assert play(make(CAPACITY, keys), keys).victims == []
+    assert replay(factory(CAPACITY, keys), keys).victims == []
 
 
 @every_policy
-def test_eviction_is_deterministic(make: Make) -> None:
+def test_eviction_is_deterministic(factory: PolicyFactory) -> None:
     keys = skewed(seed=3)
-    assert play(make(CAPACITY, keys), keys).victims == play(make(CAPACITY, keys), keys).victims
+    assert replay(factory(CAPACITY, keys), keys).victims == replay(factory(CAPACITY, keys), keys).victims
 
 
 @every_policy
-def test_no_policy_beats_belady(make: Make) -> None:
+def test_no_policy_beats_belady(factory: PolicyFactory) -> None:
     for seed in range(5):
         keys = skewed(seed)
-        assert play(make(CAPACITY, keys), keys).hits <= play(Belady(keys), keys).hits
+        assert replay(factory(CAPACITY, keys), keys).hits <= replay(Belady(keys), keys).hits
 
 
 @pytest.mark.parametrize("name", POLICIES)
@@ -155,7 +157,7 @@ def test_resized_policy_converges_to_new_policy_of_same_size(name: str, before: 
     first, rest = skewed(seed=4, requests=1000), skewed(seed=5, requests=4000)
     hits = []
     for capacity in (before, CAPACITY):
-        store = play(POLICIES[name](capacity), first, capacity)
+        store = replay(POLICIES[name](capacity), first, capacity)
         store.resize(CAPACITY)
         store.hits = 0
         for key in rest:
@@ -169,17 +171,17 @@ VICTIMS_OF_BYTES = """
 import hashlib
 from edgecache.node.eviction.policies import POLICIES
 for name in POLICIES:
-    policy, held = POLICIES[name](20), set()
+    policy, resident = POLICIES[name](20), set()
     for number in range(3000):
         key = hashlib.sha256(bytes([number * number % 251 % 97])).digest()
-        if key in held:
+        if key in resident:
             policy.hit(key)
             continue
-        if len(held) == 20:
-            held.remove(victim := policy.evict())
+        if len(resident) == 20:
+            resident.remove(victim := policy.evict())
             print(name, victim.hex())
         policy.admit(key)
-        held.add(key)
+        resident.add(key)
 """
 
 

@@ -27,36 +27,36 @@ from edgecache.node.eviction.slots import TIME_MAX
 CAPACITY = 200
 
 
-def hits(policy: EvictionPolicy[int], uses: list[int]) -> float:
+def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
     store = ShadowCache(policy, CAPACITY)
-    for key in uses:
+    for key in accesses:
         store.access(key, 1)
     return store.hits
 
 
-def twice_and_never_again(pairs: int = 15_000) -> list[int]:
+def paired_accesses(pairs: int = 15_000) -> list[int]:
     """Return a trace in which every scene appears exactly twice, 50 scenes apart."""
     lag = 300
     return [key for now in range(pairs) for key in ((now, now - lag) if now >= lag else (now,))]
 
 
 def test_learns_that_entries_accessed_twice_never_return() -> None:
-    uses = twice_and_never_again()
-    assert hits(LRU(), uses) == 0
-    assert hits(S3FIFO(CAPACITY), uses) < 0.1 * len(uses)
-    assert hits(PredictiveLRUK(CAPACITY), uses) > 0.12 * len(uses)
+    accesses = paired_accesses()
+    assert hits(LRU(), accesses) == 0
+    assert hits(S3FIFO(CAPACITY), accesses) < 0.1 * len(accesses)
+    assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.12 * len(accesses)
 
 
 def test_matches_lru_on_recency_workload() -> None:
     rng = random.Random(1)
-    uses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(30_000)]
-    assert hits(PredictiveLRUK(CAPACITY), uses) > 0.98 * hits(LRU(), uses)
+    accesses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(30_000)]
+    assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.98 * hits(LRU(), accesses)
 
 
 def test_approaches_best_expert_without_learnable_pattern() -> None:
     rng = random.Random(2)
-    uses = [rng.randrange(1000) for _ in range(30_000)]
-    assert hits(PredictiveLRUK(CAPACITY), uses) > 0.95 * hits(LRU(), uses)
+    accesses = [rng.randrange(1000) for _ in range(30_000)]
+    assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.95 * hits(LRU(), accesses)
 
 
 def test_entry_accessed_after_ranking_is_not_evicted() -> None:
@@ -64,10 +64,10 @@ def test_entry_accessed_after_ranking_is_not_evicted() -> None:
     for key in range(CAPACITY):
         policy.admit(key)
     policy.evict()
-    doomed = policy._slots.keys[policy._victims[-1]]
-    assert doomed is not None
-    policy.hit(doomed)
-    assert doomed not in [policy.evict() for _ in policy._victims[:-1]]
+    victim = policy._slots.keys[policy._victims[-1]]
+    assert victim is not None
+    policy.hit(victim)
+    assert victim not in [policy.evict() for _ in policy._victims[:-1]]
 
 
 def test_readmitted_entry_regains_history() -> None:
@@ -88,25 +88,25 @@ def test_learns_from_accesses_to_evicted_entries() -> None:
         policy.admit(key)
         if len(policy) > CAPACITY:
             policy.evict()
-    never_again = policy._forecast.score(policy._bins(policy._next_partition())).mean()
+    no_reuse_score = policy._forecast.score(policy._bins(policy._next_partition())).mean()
     for key in range(3000, 9000):
-        for use in (key, key - 300):
-            if use in policy:
-                policy.hit(use)
+        for access in (key, key - 300):
+            if access in policy:
+                policy.hit(access)
                 continue
-            policy.admit(use)
+            policy.admit(access)
             if len(policy) > CAPACITY:
                 policy.evict()
-    assert policy._forecast.score(policy._bins(policy._next_partition())).mean() > never_again
+    assert policy._forecast.score(policy._bins(policy._next_partition())).mean() > no_reuse_score
 
 
 def test_survives_clock_overflow() -> None:
     rng = random.Random(5)
-    uses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
+    accesses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
     early: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     late: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     late._now = late._turnover_at = TIME_MAX - 10_000
-    assert abs(hits(late, uses) - hits(early, uses)) < 0.01 * len(uses)
+    assert abs(hits(late, accesses) - hits(early, accesses)) < 0.01 * len(accesses)
     late.check()
     assert late._now < TIME_MAX - 10_000
 
@@ -150,18 +150,18 @@ def lead(policy: PredictiveLRUK[int], leader: int) -> None:
 
 def test_matches_lru_when_lru_leads() -> None:
     rng = random.Random(6)
-    uses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(10_000)]
+    accesses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(10_000)]
     policy: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     lead(policy, RECENCY)
-    assert hits(policy, uses) == hits(LRU(), uses)
+    assert hits(policy, accesses) == hits(LRU(), accesses)
 
 
 def test_approximates_s3_fifo_when_s3_fifo_leads() -> None:
     rng = random.Random(7)
-    uses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
+    accesses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
     policy: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     lead(policy, QUEUES)
-    assert abs(hits(policy, uses) / hits(S3FIFO(CAPACITY), uses) - 1) < 0.03
+    assert abs(hits(policy, accesses) / hits(S3FIFO(CAPACITY), accesses) - 1) < 0.03
 
 
 def test_shadow_sample_size_is_bounded() -> None:
@@ -178,10 +178,12 @@ def test_a_forecast_separates_entries_with_different_outcomes() -> None:
     forecast = ReusePredictor()
     count = 64
     gaps = np.array([10, 5000] * (count // 2))
-    none = np.zeros(count, np.uint8)
+    zeros = np.zeros(count, np.uint8)
     rates = np.ones(count)
     codes = np.array([quarter_octave(gap) for gap in gaps.tolist()], np.uint8)
-    bins = forecast.quantize(np.full(count, 20), (codes, none, none), np.full(count, 2, np.uint8), rates, turnover=1000)
+    bins = forecast.quantize(
+        np.full(count, 20), (codes, zeros, zeros), np.full(count, 2, np.uint8), rates, turnover=1000
+    )
     for _ in range(100):
         forecast.train(bins, gaps == 10)
     scores = forecast.score(bins)
@@ -201,11 +203,11 @@ def cost_of(kind: int) -> EvictionHints:
 def test_learns_reuse_from_hints(facts_of: Callable[[int], EvictionHints]) -> None:
     """Every third entry returns once, after more than a turnover, and only its hints identify it."""
     lag = 189
-    uses = [key for now in range(6000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
+    accesses = [key for now in range(6000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
 
     def hits_where(facts: Callable[[int], EvictionHints]) -> float:
         store = ShadowCache(PredictiveLRUK[int](CAPACITY), CAPACITY)
-        for key in uses:
+        for key in accesses:
             store.access(key, 1, facts(int(key % 3 == 0)))
         return store.hits
 
@@ -214,25 +216,25 @@ def test_learns_reuse_from_hints(facts_of: Callable[[int], EvictionHints]) -> No
 
 def test_batched_accesses_match_individual_accesses() -> None:
     rng = random.Random(9)
-    together: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
-    singly: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
+    batched: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
+    individual: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     for key in range(CAPACITY):
-        together.admit(key)
-        singly.admit(key)
+        batched.admit(key)
+        individual.admit(key)
     for _ in range(20):
-        uses = [min(int(rng.paretovariate(0.5)), CAPACITY - 1) for _ in range(rng.randrange(VECTORIZE_MIN, 200))]
-        together.hit_many(uses)
-        together._flush_accesses()
-        for use in uses:
-            singly.hit(use)
-            singly._flush_accesses()
-    assert (together._gaps, together._counts, together._flags) == (singly._gaps, singly._counts, singly._flags)
-    assert together._last == singly._last
-    assert np.allclose(together._rates, singly._rates, atol=256)  # One access is 256, and each step rounds down.
+        accesses = [min(int(rng.paretovariate(0.5)), CAPACITY - 1) for _ in range(rng.randrange(VECTORIZE_MIN, 200))]
+        batched.hit_many(accesses)
+        batched._flush_accesses()
+        for access in accesses:
+            individual.hit(access)
+            individual._flush_accesses()
+    assert (batched._gaps, batched._counts, batched._flags) == (individual._gaps, individual._counts, individual._flags)
+    assert batched._last == individual._last
+    assert np.allclose(batched._rates, individual._rates, atol=256)  # One access is 256, and each step rounds down.
 
 
 def test_vectorized_quarter_octaves_match_scalar() -> None:
-    edges = [int(2 ** (code / 4)) + more for code in range(128) for more in (0, 1)]
+    edges = [int(2 ** (code / 4)) + offset for code in range(128) for offset in (0, 1)]
     numbers = [0, *edges, 2**32 - 1]
     assert quarter_octaves(np.array(numbers)).tolist() == [quarter_octave(number) for number in numbers]
 

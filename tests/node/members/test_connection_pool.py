@@ -45,7 +45,7 @@ class PoolHarness:
             network=self.network.host("me"),
             membership=self.membership,
             stats=Stats(),
-            on_connected=self._met,
+            on_connected=self._on_connected,
             on_lost=self.lost.append,
             on_id_conflict=lambda hello: None,
             receive_into=allocate_uninitialized,
@@ -53,22 +53,22 @@ class PoolHarness:
         for node in others:
             self.membership.handle_handshake(0.0, hello(node), (node, 7441), ("", 0))
 
-    def _met(self, link: PeerConnection) -> None:
-        self.membership.handle_handshake(0.0, link.hello, link.address, ("", 0))
+    def _on_connected(self, connection: PeerConnection) -> None:
+        self.membership.handle_handshake(0.0, connection.hello, connection.address, ("", 0))
 
-    async def serve(self, node: str, at: str = "") -> None:
-        """Serve `node` on the host `at`, which defaults to the node's name."""
+    async def serve(self, node: str, host: str = "") -> None:
+        """Serve `node` on the address `host`, which defaults to the node's name."""
 
-        def answer(protocol: PeerProtocol, event: Event) -> None:
+        def respond(protocol: PeerProtocol, event: Event) -> None:
             if isinstance(event, RequestReceived):
                 protocol.connection.send_response(event.stream, messages.Ack(DIGEST, 0))
 
         def accept() -> PeerProtocol:
-            protocol = PeerProtocol(hello(node), is_dialer=False, on_event=answer, on_lost=lambda *_: None)
+            protocol = PeerProtocol(hello(node), is_dialer=False, on_event=respond, on_lost=lambda *_: None)
             self.accepted.append(protocol)
             return protocol
 
-        await self.network.host(at or node).listen(accept, (at or node, 7441))
+        await self.network.host(host or node).listen(accept, (host or node, 7441))
 
 
 @in_virtual_time
@@ -113,14 +113,14 @@ async def test_member_can_be_reaped_during_ping() -> None:
 @in_virtual_time
 async def test_working_alternate_address_becomes_primary() -> None:
     harness = PoolHarness("b")
-    await harness.serve("b", at="elsewhere")
-    await harness.serve("another", at="b")  # has its old address now
+    await harness.serve("b", host="elsewhere")
+    await harness.serve("another", host="b")  # Another node has taken over its old address.
     member = harness.membership.get("b")
     assert member is not None
     harness.membership.add_alternate_address(member, ("elsewhere", 7441))
-    link = await harness.connections.connect("b", 1.0)
-    assert link is not None
-    assert link.hello.id == "b"
+    connection = await harness.connections.connect("b", 1.0)
+    assert connection is not None
+    assert connection.hello.id == "b"
     assert member.peer == ("elsewhere", 7441)
     assert member.alternate_addresses == [("b", 7441)]
     await harness.connections.close()
@@ -138,9 +138,9 @@ async def test_ping_does_not_wait_for_stale_address() -> None:
     harness.membership.add_alternate_address(member, ("b-anew", 7441))
     assert await harness.connections.ping("b", 0.5) == DIGEST
     assert member.peer == ("b-anew", 7441)
-    link = harness.connections.get("b")
-    assert link is not None
-    assert link.address == ("b-anew", 7441)
+    connection = harness.connections.get("b")
+    assert connection is not None
+    assert connection.address == ("b-anew", 7441)
     assert harness.lost == []
     await harness.connections.close()
 
@@ -149,10 +149,10 @@ async def test_ping_does_not_wait_for_stale_address() -> None:
 async def test_unresponsive_connection_is_closed_and_reported_lost() -> None:
     harness = PoolHarness("b")
     await harness.serve("b")
-    link = await harness.connections.connect("b", 1.0)
-    assert link is not None
+    connection = await harness.connections.connect("b", 1.0)
+    assert connection is not None
     harness.network.freeze("b")
-    assert await link.request(messages.Ping(b"", 0), 0.1) is None
+    assert await connection.request(messages.Ping(b"", 0), 0.1) is None
     assert not harness.connections.is_healthy("b")
     await asyncio.sleep(UNRESPONSIVE_TIMEOUT_S + 3 * module.PING_INTERVAL_S)
     assert harness.lost == ["b"]

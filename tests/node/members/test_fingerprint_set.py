@@ -13,46 +13,46 @@ STEPS = st.lists(st.tuples(st.booleans(), st.integers(0, 400)), max_size=600)
 
 @given(st.sets(st.integers(0, 400), max_size=300), STEPS)
 def test_matches_builtin_set(first: set[int], steps: list[tuple[bool, int]]) -> None:
-    held, expected = FingerprintSet(), set(first)
-    held.replace(array("I", sorted(first)))
+    actual, expected = FingerprintSet(), set(first)
+    actual.replace(array("I", sorted(first)))
     for is_added, fingerprint in steps:
         changes = (fingerprint in expected) is not is_added
-        assert (held.add(fingerprint) if is_added else held.discard(fingerprint)) is changes
+        assert (actual.add(fingerprint) if is_added else actual.discard(fingerprint)) is changes
         (expected.add if is_added else expected.discard)(fingerprint)
-    held.check()
-    assert len(held) == len(expected)
-    assert [value for value in range(401) if value in held] == sorted(expected)
-    assert list(held.fingerprints()) == sorted(expected)
-    held.check()
+    actual.check()
+    assert len(actual) == len(expected)
+    assert [value for value in range(401) if value in actual] == sorted(expected)
+    assert list(actual.fingerprints()) == sorted(expected)
+    actual.check()
 
 
 def test_buffered_changes_match_in_place_changes() -> None:
-    held, expected = FingerprintSet(), set(range(0, 60_000, 3))
-    held.replace(array("I", sorted(expected)))
+    actual, expected = FingerprintSet(), set(range(0, 60_000, 3))
+    actual.replace(array("I", sorted(expected)))
     for fingerprint in range(0, 3_000):
         is_added = fingerprint % 2 == 0
-        assert (held.add if is_added else held.discard)(fingerprint) is ((fingerprint in expected) is not is_added)
+        assert (actual.add if is_added else actual.discard)(fingerprint) is ((fingerprint in expected) is not is_added)
         (expected.add if is_added else expected.discard)(fingerprint)
-        assert (fingerprint in held) is is_added
-    held.check()
-    assert list(held.fingerprints()) == sorted(expected)
+        assert (fingerprint in actual) is is_added
+    actual.check()
+    assert list(actual.fingerprints()) == sorted(expected)
 
 
 @given(st.sets(st.integers(0, 400), max_size=300), st.lists(st.tuples(*2 * [st.lists(st.integers(0, 400))])))
 def test_update_matches_builtin_set(first: set[int], steps: list[tuple[list[int], list[int]]]) -> None:
-    held, expected = FingerprintSet(), set(first)
-    held.replace(array("I", sorted(first)))
+    actual, expected = FingerprintSet(), set(first)
+    actual.replace(array("I", sorted(first)))
     for added, removed in steps:
         before = len(expected)
         expected = (expected | set(added)) - set(removed)
-        assert held.update(added, removed) == len(expected) - before
-    held.check()
-    assert list(held.fingerprints()) == sorted(expected)
+        assert actual.update(added, removed) == len(expected) - before
+    actual.check()
+    assert list(actual.fingerprints()) == sorted(expected)
 
 
 def test_bulk_update_equals_individual_changes() -> None:
-    held = FingerprintSet()
-    held.update(range(0, 10_000, 2), ())
-    held.update(range(1, 100, 2), range(0, 100, 2))
-    held.check()
-    assert list(held.fingerprints())[:52] == [*range(1, 100, 2), 100, 102]
+    actual = FingerprintSet()
+    actual.update(range(0, 10_000, 2), ())
+    actual.update(range(1, 100, 2), range(0, 100, 2))
+    actual.check()
+    assert list(actual.fingerprints())[:52] == [*range(1, 100, 2), 100, 102]

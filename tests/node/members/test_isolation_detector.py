@@ -21,7 +21,7 @@ def members(*names: str) -> Membership:
     return membership
 
 
-def die(membership: Membership, name: str, now: float) -> None:
+def mark_dead(membership: Membership, name: str, now: float) -> None:
     membership.handle_suspect(now, Suspected(name, 0, "me"))
     membership.tick(now + SUSPICION_MAX_S)
 
@@ -37,9 +37,9 @@ def test_isolated_when_several_members_fail_together() -> None:
     membership = members("a", "b", "c")
     contact = IsolationDetector(membership)
     contact.record_message(100.0)
-    for at, name in enumerate("abc"):
-        die(membership, name, 110.0 + 20 * at)
-        assert contact.is_isolated(130.0 + 20 * at)
+    for index, name in enumerate("abc"):
+        mark_dead(membership, name, 110.0 + 20 * index)
+        assert contact.is_isolated(130.0 + 20 * index)
     membership.handle_alive(200.0, Alive("a", 1, "boot", "a", "a.lan", 7441, "", 0, 1))
     contact.record_message(200.0)
     assert not contact.is_isolated(201.0)
@@ -50,7 +50,7 @@ def test_long_unreachable_members_are_assumed_switched_off() -> None:
     contact = IsolationDetector(membership)
     contact.record_message(100.0)
     for name in "ab":
-        die(membership, name, 110.0)
+        mark_dead(membership, name, 110.0)
     assert contact.is_isolated(110.0 + ISOLATION_MAX_S)
     assert not contact.is_isolated(110.0 + SUSPICION_MAX_S + ISOLATION_MAX_S)
 
@@ -62,10 +62,10 @@ def test_not_isolated_when_members_leave_one_by_one(refuses: bool) -> None:
     contact.record_message(100.0)
     if refuses:
         contact.record_refusal("a")
-    die(membership, "a", 101.0)
+    mark_dead(membership, "a", 101.0)
     if not refuses:
         contact.record_message(200.0)
-    die(membership, "b", 201.0)
+    mark_dead(membership, "b", 201.0)
     assert not contact.is_isolated(300.0)
 
 

@@ -12,18 +12,18 @@ class JournalHarness:
     """A journal together with the keys that are actually stored."""
 
     def __init__(self, boot: str = "boot") -> None:
-        self.held: set[bytes] = set()
-        self.journal = Journal(boot, self.held.__contains__)
+        self.stored: set[bytes] = set()
+        self.journal = Journal(boot, self.stored.__contains__)
 
     def put(self, *numbers: int) -> int:
         for number in numbers:
-            self.held.add(key(number))
+            self.stored.add(key(number))
             self.journal.mark_dirty(key(number))
         return self.journal.flush()
 
     def remove(self, *numbers: int) -> int:
         for number in numbers:
-            self.held.discard(key(number))
+            self.stored.discard(key(number))
             self.journal.mark_dirty(key(number))
         return self.journal.flush()
 
@@ -59,7 +59,7 @@ def test_unchanged_dirty_key_is_not_logged() -> None:
     harness = JournalHarness()
     before = harness.put(1)
     assert harness.put(1) == harness.remove(7) == before
-    harness.held.discard(key(1))  # The journal is not notified.
+    harness.stored.discard(key(1))  # The journal is not notified.
     harness.journal.record_miss(key(7))
     assert harness.journal.flush() == before
     harness.journal.record_miss(key(1))  # A miss reveals the removal.
@@ -71,11 +71,11 @@ def test_unchanged_dirty_key_is_not_logged() -> None:
 def test_small_snapshot_is_sent_in_datagram() -> None:
     harness = JournalHarness()
     harness.put(*range(DATAGRAM_CHANGES_MAX))
-    news = harness.journal.changes(0)
-    assert news is not None
-    assert (news.since, len(news.added), news.removed) == (0, messages.CHANGES_BYTES_MAX, b"")
+    update = harness.journal.changes(0)
+    assert update is not None
+    assert (update.since, len(update.added), update.removed) == (0, messages.CHANGES_BYTES_MAX, b"")
     other_boot = JournalHarness("another").put(*range(5))
-    assert harness.journal.changes(other_boot) == news
+    assert harness.journal.changes(other_boot) == update
     harness.put(DATAGRAM_CHANGES_MAX)
     assert harness.journal.changes(0) is None
 
@@ -132,9 +132,9 @@ def test_key_list_is_capped_at_protocol_limit(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_version_from_other_boot_gets_snapshot() -> None:
-    one, other = JournalHarness("one"), JournalHarness("other")
-    one.put(*range(300))
-    version = other.put(*range(200))
-    assert boot_of(version) != boot_of(one.journal.flush())
-    assert one.journal.build_response(version)[0].since == 0
+    first, second = JournalHarness("one"), JournalHarness("other")
+    first.put(*range(300))
+    version = second.put(*range(200))
+    assert boot_of(version) != boot_of(first.journal.flush())
+    assert first.journal.build_response(version)[0].since == 0
     assert version < 2**63

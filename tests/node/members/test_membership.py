@@ -43,7 +43,7 @@ def membership_with(*nodes: str, me: str = "a") -> Membership:
     return membership
 
 
-def the(membership: Membership, node: str = "b") -> Member:
+def get_member(membership: Membership, node: str = "b") -> Member:
     member = membership.get(node)
     assert member is not None
     return member
@@ -83,12 +83,15 @@ def test_update_order_does_not_matter() -> None:
         strongest = max((first, second, third), key=CLAIMS.index)
         expected = membership_with("b")
         apply_rumor(expected, strongest)
-        assert (the(membership).incarnation, the(membership).state) == (the(expected).incarnation, the(expected).state)
+        assert (get_member(membership).incarnation, get_member(membership).state) == (
+            get_member(expected).incarnation,
+            get_member(expected).state,
+        )
 
 
 def test_a_suspect_stays_in_the_ring_and_a_dead_member_does_not() -> None:
     membership = membership_with("b")
-    assert membership.handle_suspect(1.0, Suspected("b", 0, "c")) == [the(membership)]
+    assert membership.handle_suspect(1.0, Suspected("b", 0, "c")) == [get_member(membership)]
     assert [member.id for member in membership.in_ring()] == ["b"]
     assert not membership.is_alive("b")
     membership.handle_dead(2.0, Gone("b", 0, False))
@@ -100,16 +103,16 @@ def test_a_dead_member_returns_only_by_its_own_announcement() -> None:
     membership = membership_with("b")
     membership.handle_dead(1.0, Gone("b", 0, False))
     assert membership.handle_alive(2.0, alive("b", 0)) == []
-    assert membership.handle_alive(2.0, alive("b", 1)) == [the(membership)]
+    assert membership.handle_alive(2.0, alive("b", 1)) == [get_member(membership)]
     assert membership.is_alive("b")
 
 
 def test_a_later_boot_replaces_the_earlier_one() -> None:
     membership = membership_with("b")
-    the(membership).used_bytes = 17
+    get_member(membership).used_bytes = 17
     version = membership.version
     membership.handle_handshake(1.0, hello(boot="2"), PEER, HTTP)
-    assert (the(membership).boot, the(membership).used_bytes) == ("2", 0)
+    assert (get_member(membership).boot, get_member(membership).used_bytes) == ("2", 0)
     assert membership.version > version
     assert membership.handle_alive(2.0, alive(boot="1")) == []
 
@@ -119,13 +122,15 @@ def test_a_node_that_left_returns_only_with_a_later_boot() -> None:
     membership.handle_leave(1.0, "b", "another boot")
     assert membership.is_alive("b")
     membership.handle_leave(1.0, "b", "1")
-    assert the(membership).state is MemberState.LEFT
+    assert get_member(membership).state is MemberState.LEFT
     assert membership.handle_handshake(2.0, hello(), PEER, HTTP) == []
     restarted = Membership("b", "2", RumorQueue())
     restarted.announce(hello("b", "2"))
     restarted.merge(2.0, membership.snapshot())
-    (said,) = [rumor for rumor in rumors_of(restarted) if isinstance(rumor, Alive) and rumor.id == "b"]
-    assert membership.handle_alive(2.1, Alive("b", said.incarnation, "2", "b", *PEER, *HTTP, 1)) == [the(membership)]
+    (announcement,) = [rumor for rumor in rumors_of(restarted) if isinstance(rumor, Alive) and rumor.id == "b"]
+    assert membership.handle_alive(2.1, Alive("b", announcement.incarnation, "2", "b", *PEER, *HTTP, 1)) == [
+        get_member(membership)
+    ]
 
 
 # Rumors about this node
@@ -174,11 +179,11 @@ def time_to_death(others: int, confirmations: int) -> float:
     membership = membership_with("b", *(f"c{number}" for number in range(others)))
     for number in range(confirmations + 1):
         membership.handle_suspect(0.0, Suspected("b", 0, f"c{number}"))
-        membership.handle_suspect(0.0, Suspected("b", 0, f"c{number}"))  # the same accuser again confirms nothing
+        membership.handle_suspect(0.0, Suspected("b", 0, f"c{number}"))  # A repeated accuser is not a confirmation.
     ends_at = membership.deadline()
     assert membership.tick(ends_at - 0.001) == []
-    assert membership.tick(ends_at) == [the(membership)]
-    assert the(membership).state is MemberState.DEAD
+    assert membership.tick(ends_at) == [get_member(membership)]
+    assert get_member(membership).state is MemberState.DEAD
     membership.check()
     return ends_at
 
@@ -191,7 +196,7 @@ def test_each_confirmation_shortens_a_suspicion() -> None:
 
 
 def test_without_possible_confirmations_a_suspicion_is_short() -> None:
-    assert time_to_death(0, 0) == SUSPICION_MIN_S  # this node and the accused
+    assert time_to_death(0, 0) == SUSPICION_MIN_S  # The cluster has only this node and the suspect.
     assert time_to_death(1, 0) == SUSPICION_MAX_S
     assert time_to_death(1, 1) == SUSPICION_MIN_S
 
@@ -217,7 +222,7 @@ def test_local_stall_extends_suspicion_timeouts() -> None:
     membership.handle_suspect(0.0, Suspected("b", 0, "a"))
     membership.extend_suspicions(20.0)
     assert membership.tick(20.0) == []
-    assert membership.tick(20.0 + SUSPICION_MIN_S) == [the(membership)]
+    assert membership.tick(20.0 + SUSPICION_MIN_S) == [get_member(membership)]
 
 
 def test_a_member_can_be_informed_of_its_suspicion() -> None:
@@ -234,26 +239,30 @@ def test_a_member_can_be_informed_of_its_suspicion() -> None:
 
 
 def test_member_dead_in_remote_state_becomes_suspect() -> None:
-    ours, theirs = membership_with("b", "c"), membership_with("b", "c", me="d")
-    theirs.handle_dead(1.0, Gone("b", 0, False))
-    theirs.handle_dead(1.0, Gone("c", 0, True))
-    ours.merge(2.0, theirs.snapshot())
-    assert (the(ours, "b").state, the(ours, "c").state, the(ours, "d").state) == ("suspect", "left", "alive")
-    ours.check()
+    local, remote = membership_with("b", "c"), membership_with("b", "c", me="d")
+    remote.handle_dead(1.0, Gone("b", 0, False))
+    remote.handle_dead(1.0, Gone("c", 0, True))
+    local.merge(2.0, remote.snapshot())
+    assert (get_member(local, "b").state, get_member(local, "c").state, get_member(local, "d").state) == (
+        "suspect",
+        "left",
+        "alive",
+    )
+    local.check()
 
 
 def test_unknown_dead_members_in_remote_state_are_ignored() -> None:
-    theirs = membership_with("b", me="d")
-    theirs.handle_dead(1.0, Gone("b", 0, False))
-    ours = membership_with()
-    ours.merge(2.0, theirs.snapshot())
-    assert [member.id for member in ours.all()] == ["d"]
+    remote = membership_with("b", me="d")
+    remote.handle_dead(1.0, Gone("b", 0, False))
+    local = membership_with()
+    local.merge(2.0, remote.snapshot())
+    assert [member.id for member in local.all()] == ["d"]
 
 
 def test_rumor_without_address_keeps_known_address() -> None:
     membership = membership_with("b")
     membership.handle_alive(1.0, Alive("b", 1, "1", "b", "", 7441, "", 0, 1024))
-    assert (the(membership).peer, the(membership).http) == (PEER, HTTP)
+    assert (get_member(membership).peer, get_member(membership).http) == (PEER, HTTP)
     assert membership.handle_alive(1.0, Alive("nowhere", 0, "1", "", "", 7441, "", 0, 1)) == []
     assert membership.get("nowhere") is None
 
@@ -263,12 +272,12 @@ def test_rumor_without_address_keeps_known_address() -> None:
 NEAR, FAR, NEW = ("10.0.0.2", 7441), ("192.168.7.2", 7441), ("10.0.0.9", 7441)
 
 
-def alive_at(at: tuple[str, int], incarnation: int, boot: str = "1") -> Alive:
-    return Alive("b", incarnation, boot, "b", *at, at[0], 7440, 1024)
+def alive_at(address: tuple[str, int], incarnation: int, boot: str = "1") -> Alive:
+    return Alive("b", incarnation, boot, "b", *address, address[0], 7440, 1024)
 
 
-def handshake(membership: Membership, at: tuple[str, int], boot: str = "1") -> list[Member]:
-    return membership.handle_handshake(1.0, hello(boot=boot), at, (at[0], 7440))
+def handshake(membership: Membership, address: tuple[str, int], boot: str = "1") -> list[Member]:
+    return membership.handle_handshake(1.0, hello(boot=boot), address, (address[0], 7440))
 
 
 def test_verified_address_takes_precedence_over_advertised() -> None:
@@ -276,8 +285,8 @@ def test_verified_address_takes_precedence_over_advertised() -> None:
     handshake(membership, FAR)
     for incarnation in (1, 2):
         membership.handle_alive(1.0, alive_at(NEAR, incarnation))  # This node is on the member's other network.
-        assert the(membership).peer == FAR
-    assert the(membership).alternate_addresses == [NEAR]
+        assert get_member(membership).peer == FAR
+    assert get_member(membership).alternate_addresses == [NEAR]
 
 
 def test_changed_advertised_address_moves_member() -> None:
@@ -286,21 +295,21 @@ def test_changed_advertised_address_moves_member() -> None:
     membership.handle_alive(1.0, alive_at(NEAR, 1))
     version = membership.version
     membership.handle_alive(2.0, alive_at(NEW, 2))
-    assert (the(membership).peer, the(membership).http) == (NEW, (NEW[0], 7440))
-    assert the(membership).alternate_addresses == [NEAR]
+    assert (get_member(membership).peer, get_member(membership).http) == (NEW, (NEW[0], 7440))
+    assert get_member(membership).alternate_addresses == [NEAR]
     assert membership.version > version
     membership.handle_alive(3.0, Alive("b", 3, "1", "b", "", 7441, "", 7440, 1024))
-    assert the(membership).peer == NEW
+    assert get_member(membership).peer == NEW
 
 
 def test_a_handshake_updates_the_address_even_of_a_dead_member() -> None:
     membership = membership_with("b")
     membership.handle_dead(1.0, Gone("b", 5, False))
-    assert handshake(membership, NEW, boot="2") == [the(membership)]
+    assert handshake(membership, NEW, boot="2") == [get_member(membership)]
     # The member must refute its death itself.
-    assert (the(membership).peer, the(membership).state) == (NEW, MemberState.DEAD)
+    assert (get_member(membership).peer, get_member(membership).state) == (NEW, MemberState.DEAD)
     membership.handle_alive(2.0, Alive("b", 6, "2", "b", "", 7441, "", 7440, 1024))
-    assert (the(membership).peer, the(membership).state) == (NEW, MemberState.ALIVE)
+    assert (get_member(membership).peer, get_member(membership).state) == (NEW, MemberState.ALIVE)
     membership.check()
 
 
@@ -316,27 +325,29 @@ def test_address_change_supersedes_earlier_rumors() -> None:
     membership.set_advertised_addresses(AdvertisedAddresses(NEAR, NEAR), has_moved=False)
     assert membership.incarnation == 7
     membership.set_advertised_addresses(AdvertisedAddresses(NEW, NEW), has_moved=True)
-    (said,) = [rumor for rumor in rumors_of(membership) if isinstance(rumor, Alive) and rumor.id == "a"]
-    assert (said.incarnation, said.peer_host) == (8, NEW[0])
+    (announcement,) = [rumor for rumor in rumors_of(membership) if isinstance(rumor, Alive) and rumor.id == "a"]
+    assert (announcement.incarnation, announcement.peer_host) == (8, NEW[0])
 
 
 def test_alternate_addresses_are_bounded() -> None:
     membership = membership_with("b")
     for number in range(9):
-        assert membership.add_alternate_address(the(membership), (f"10.0.1.{number}", 7441))
-    assert the(membership).alternate_addresses == [("10.0.1.8", 7441), ("10.0.1.7", 7441), ("10.0.1.6", 7441)]
+        assert membership.add_alternate_address(get_member(membership), (f"10.0.1.{number}", 7441))
+    assert get_member(membership).alternate_addresses == [("10.0.1.8", 7441), ("10.0.1.7", 7441), ("10.0.1.6", 7441)]
 
 
 def test_loopback_address_is_not_gossiped() -> None:
-    for tells, expected in ((False, ["a"]), (True, ["a", "b"])):
-        membership = Membership("a", "1", RumorQueue(), gossip_loopback=tells)
+    for gossip_loopback, expected in ((False, ["a"]), (True, ["a", "b"])):
+        membership = Membership("a", "1", RumorQueue(), gossip_loopback=gossip_loopback)
         membership.announce(hello("a"))
-        nowhere = replace(hello("b"), peer_host="")
-        membership.handle_handshake(0.0, nowhere, ("127.0.0.1", 7441), ("127.0.0.1", 7440))
+        hostless = replace(hello("b"), peer_host="")
+        membership.handle_handshake(0.0, hostless, ("127.0.0.1", 7441), ("127.0.0.1", 7440))
         assert [member.id for member in membership.snapshot()] == expected
         assert sorted(rumor.id for rumor in rumors_of(membership) if isinstance(rumor, Alive)) == expected
         membership.handle_handshake(0.0, hello("b"), ("127.0.0.1", 7441), ("127.0.0.1", 7440))
-        assert [member.peer_host for member in membership.snapshot()][1:] == ["127.0.0.1" if tells else PEER[0]]
+        assert [member.peer_host for member in membership.snapshot()][1:] == [
+            "127.0.0.1" if gossip_loopback else PEER[0]
+        ]
 
 
 def test_equal_rings_have_equal_digests() -> None:
@@ -374,9 +385,10 @@ def test_departed_members_are_reaped_after_an_hour() -> None:
 
 def test_tick_exactly_at_deadline_makes_progress() -> None:
     rng = random.Random(1)
-    for went_at in (rng.uniform(0, 20_000) for _ in range(200)):  # With floats, (t + 3600) - t is often less than 3600.
+    # With floats, (t + 3600) - t is often less than 3600.
+    for departed_at in (rng.uniform(0, 20_000) for _ in range(200)):
         membership = membership_with("b")
-        membership.handle_leave(went_at, "b", "1")
+        membership.handle_leave(departed_at, "b", "1")
         membership.tick(membership.deadline())
         assert membership.all() == []
         assert membership.deadline() == math.inf

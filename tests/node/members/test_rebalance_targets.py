@@ -11,31 +11,31 @@ GIB = 1024**3
 KEYS = [sha256(bytes([n % 256, n // 256])).digest() * 2 for n in range(3000)]
 
 
-def ring(*numbers: int, copies: int = 2) -> Ring:
-    return Ring({f"node-{n:02}": GIB for n in numbers}, copies)
+def ring(*numbers: int, replicas: int = 2) -> Ring:
+    return Ring({f"node-{n:02}": GIB for n in numbers}, replicas)
 
 
 def moves(before: Ring, after: Ring) -> dict[tuple[str, bytes], list[str]]:
     """Return the senders for each (new holder, key), assuming that the surviving holders still have their keys."""
-    brought: dict[tuple[str, bytes], list[str]] = {}
+    transfers: dict[tuple[str, bytes], list[str]] = {}
     for key in KEYS:
-        held = [node for node in before.holders(key) if node in after.nodes]
-        for me in held:
-            others = [node for node in held if node != me]
-            for node in rebalance_targets(key, me, before, after, lambda key, others=others: others):  # type: ignore[misc]
-                brought.setdefault((node, key), []).append(me)
-    return brought
+        survivors = [node for node in before.holders(key) if node in after.nodes]
+        for sender in survivors:
+            others = [node for node in survivors if node != sender]
+            for node in rebalance_targets(key, sender, before, after, lambda key, others=others: others):  # type: ignore[misc]
+                transfers.setdefault((node, key), []).append(sender)
+    return transfers
 
 
-@pytest.mark.parametrize("copies", [1, 2, 3])
+@pytest.mark.parametrize("replicas", [1, 2, 3])
 @pytest.mark.parametrize(
     ("before", "after"),
     [(range(8), range(9)), (range(9), range(8)), (range(8), range(1, 9)), (range(4), range(8)), (range(1), range(2))],
     ids=["join", "leave", "replaced", "healed", "second"],
 )
-def test_exactly_one_previous_holder_sends_key_to_each_new_holder(before: range, after: range, copies: int) -> None:
-    old, new = ring(*before, copies=copies), ring(*after, copies=copies)
-    brought = moves(old, new)
+def test_exactly_one_previous_holder_sends_key_to_each_new_holder(before: range, after: range, replicas: int) -> None:
+    old, new = ring(*before, replicas=replicas), ring(*after, replicas=replicas)
+    transfers = moves(old, new)
     expected = {
         (node, key)
         for key in KEYS
@@ -43,8 +43,8 @@ def test_exactly_one_previous_holder_sends_key_to_each_new_holder(before: range,
         for node in new.holders(key)
         if node not in old.holders(key)
     }
-    assert set(brought) == expected
-    assert all(len(bringers) == 1 for bringers in brought.values())
+    assert set(transfers) == expected
+    assert all(len(senders) == 1 for senders in transfers.values())
 
 
 @pytest.mark.parametrize("size", [2, 8, 32])
@@ -59,14 +59,16 @@ def test_one_caching_node_sends_key_if_no_previous_holder_remains() -> None:
     before, after = ring(*range(6)), ring(*range(2, 6))
     lost = next(key for key in KEYS if set(before.holders(key)) == {"node-00", "node-01"})
     new = list(after.holders(lost))
-    havers = [node for node in after.nodes if node not in new]
-    assert len(havers) == 2
-    bringers = [
-        me
-        for me in havers
-        if rebalance_targets(lost, me, before, after, lambda key, me=me: [node for node in havers if node != me])  # type: ignore[misc]
+    caching_nodes = [node for node in after.nodes if node not in new]
+    assert len(caching_nodes) == 2
+    senders = [
+        sender
+        for sender in caching_nodes
+        if rebalance_targets(
+            lost, sender, before, after, lambda key, sender=sender: [node for node in caching_nodes if node != sender]
+        )  # type: ignore[misc]
     ]
-    assert bringers == havers[:1]
+    assert senders == caching_nodes[:1]
 
 
 def test_next_previous_holder_replaces_one_that_lost_key() -> None:

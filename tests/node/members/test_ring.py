@@ -11,8 +11,8 @@ GIB = 1024**3
 KEYS = [sha256(bytes([n % 256, n // 256])).digest() * 2 for n in range(4000)]
 
 
-def ring(size: int, copies: int = 2) -> Ring:
-    return Ring({f"node-{n}": GIB for n in range(size)}, copies)
+def ring(size: int, replicas: int = 2) -> Ring:
+    return Ring({f"node-{n}": GIB for n in range(size)}, replicas)
 
 
 def test_every_node_computes_the_same_holders_in_any_order() -> None:
@@ -29,11 +29,11 @@ def test_holder_count_is_replica_count_capped_by_cluster_size(size: int, expecte
 
 
 def test_walk_starts_with_holders_and_visits_each_node_once() -> None:
-    eight = ring(8)
+    eight_nodes = ring(8)
     for key in KEYS[:200]:
-        walk = list(eight.walk(key))
-        assert tuple(walk[:2]) == eight.holders(key)
-        assert sorted(walk) == list(eight.nodes)
+        walk = list(eight_nodes.walk(key))
+        assert tuple(walk[:2]) == eight_nodes.holders(key)
+        assert sorted(walk) == list(eight_nodes.nodes)
 
 
 def test_removing_node_promotes_replica_and_moves_no_other_keys() -> None:
@@ -44,10 +44,10 @@ def test_removing_node_promotes_replica_and_moves_no_other_keys() -> None:
 
 
 def test_keys_are_evenly_distributed() -> None:
-    eight = ring(8)
-    owned = dict.fromkeys(eight.nodes, 0)
+    eight_nodes = ring(8)
+    owned = dict.fromkeys(eight_nodes.nodes, 0)
     for key in KEYS:
-        owned[eight.holders(key)[0]] += 1
+        owned[eight_nodes.holders(key)[0]] += 1
     assert max(owned.values()) < 1.3 * len(KEYS) / 8
     assert min(owned.values()) > 0.7 * len(KEYS) / 8
 

@@ -14,16 +14,16 @@ KEYS = [bytes([number]) * 64 for number in range(100)]
 class HistoryHarness:
     """A ring history with a clock and membership controlled by the test."""
 
-    def __init__(self, copies: int = 1) -> None:
+    def __init__(self, replicas: int = 1) -> None:
         self.now = 100.0
         self.membership = Membership("me", "boot", RumorQueue())
-        self.rings = RingHistory(self.membership, GIB, copies, lambda: self.now)
-        self._said = 0
+        self.rings = RingHistory(self.membership, GIB, replicas, lambda: self.now)
+        self._incarnation = 0
 
     def join(self, node: str, boot: str = "1") -> None:
-        self._said += 1  # The higher incarnation wins.
-        said = Alive(node, self._said, boot, node, "10.0.0.9", 7441, "10.0.0.9", 7440, GIB)
-        assert self.membership.handle_alive(self.now, said)
+        self._incarnation += 1  # The higher incarnation wins.
+        rumor = Alive(node, self._incarnation, boot, node, "10.0.0.9", 7441, "10.0.0.9", 7440, GIB)
+        assert self.membership.handle_alive(self.now, rumor)
         self.rings.tick()
 
     def leave(self, node: str, boot: str = "1") -> None:
@@ -41,7 +41,7 @@ class HistoryHarness:
         self.rings.finish(change)
 
 
-def with_three() -> HistoryHarness:
+def three_node_harness() -> HistoryHarness:
     harness = HistoryHarness()
     harness.join("a")
     harness.join("b")
@@ -51,14 +51,14 @@ def with_three() -> HistoryHarness:
 
 def test_ring_is_rebuilt_only_when_membership_changes() -> None:
     harness = HistoryHarness()
-    alone = harness.rings.ring()
-    assert alone.nodes == ("me",)
+    single_node_ring = harness.rings.ring()
+    assert single_node_ring.nodes == ("me",)
     harness.join("a")
-    both = harness.rings.ring()
-    assert both.nodes == ("a", "me")
-    assert harness.rings.ring() is both
+    two_node_ring = harness.rings.ring()
+    assert two_node_ring.nodes == ("a", "me")
+    assert harness.rings.ring() is two_node_ring
     harness.join("a", boot="2")  # The same device, so key placement is unchanged.
-    assert harness.rings.ring() is both
+    assert harness.rings.ring() is two_node_ring
 
 
 def test_rebalance_is_due_once_membership_is_stable() -> None:
@@ -75,7 +75,7 @@ def test_rebalance_is_due_once_membership_is_stable() -> None:
 
 
 def test_a_short_absence_moves_no_keys() -> None:
-    harness = with_three()
+    harness = three_node_harness()
     harness.leave("a")
     harness.now += REBALANCE_DELAY_S / 2
     harness.join("a")
@@ -85,7 +85,7 @@ def test_a_short_absence_moves_no_keys() -> None:
 
 
 def test_a_restarted_member_counts_as_new() -> None:
-    harness = with_three()
+    harness = three_node_harness()
     harness.leave("a")
     harness.join("a", boot="2")
     change = harness.settle()
@@ -94,7 +94,7 @@ def test_a_restarted_member_counts_as_new() -> None:
 
 
 def test_previous_holders_expire_some_time_after_rebalance() -> None:
-    harness = with_three()
+    harness = three_node_harness()
     before = harness.rings.ring()
     harness.join("c")
     for key in KEYS:
@@ -111,7 +111,7 @@ def test_previous_holders_expire_some_time_after_rebalance() -> None:
 
 
 def test_newer_change_supersedes_pending_one() -> None:
-    harness = with_three()
+    harness = three_node_harness()
     harness.join("c")
     change = harness.settle()
     assert change is not None
@@ -121,7 +121,7 @@ def test_newer_change_supersedes_pending_one() -> None:
 
 
 def test_unfinished_rebalance_is_retried() -> None:
-    harness = with_three()
+    harness = three_node_harness()
     harness.join("c")
     assert harness.settle() is not None
     harness.rings.retry()

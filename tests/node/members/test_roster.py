@@ -38,19 +38,19 @@ class RecordingListener:
     """Records membership events."""
 
     def __init__(self) -> None:
-        self.heard: list[str] = []
+        self.events: list[str] = []
 
     def on_member_up(self, member: Member) -> None:
-        self.heard.append(f"{member.id} is there")
+        self.events.append(f"{member.id} is up")
 
     def on_member_down(self, member: Member) -> None:
-        self.heard.append(f"{member.id} is away")
+        self.events.append(f"{member.id} is down")
 
     def on_round_trip(self, node: str, round_trip_s: float) -> None:
-        self.heard.append(f"{node} answered")
+        self.events.append(f"{node} responded")
 
     def on_caught_up(self) -> None:
-        self.heard.append("caught up")
+        self.events.append("caught up")
 
 
 class StubConnection:
@@ -69,7 +69,7 @@ class RosterHarness:
     """The roster of a node called `me`."""
 
     def __init__(self, *, is_cloud: bool = False) -> None:
-        self.follows = RecordingListener()
+        self.listener = RecordingListener()
         self.versions = Versions()
         self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
         validity = ValidityChecker(self.versions, WriteOrder(random.Random(1)), ConversionTable(()), Retention())
@@ -84,7 +84,7 @@ class RosterHarness:
             store=self.store,
             validity=validity,
             sweep=Sweeper(validity, self.store),
-            listener=self.follows,
+            listener=self.listener,
             stats=Stats(),
             seed="0",
             gossip_loopback=False,
@@ -114,15 +114,15 @@ async def test_listener_is_notified_of_joins_and_leaves(caplog: pytest.LogCaptur
     harness.roster.sync.has_synced = True
     harness.roster.merge_state(messages.State([member("a"), member("c")], [], []))
     harness.roster.merge_state(messages.State([member("a", incarnation=1)], [], []))
-    assert harness.follows.heard == ["a is there", "c is there", "caught up", "a is there", "caught up"]
+    assert harness.listener.events == ["a is up", "c is up", "caught up", "a is up", "caught up"]
     assert caplog.text.count("'a' at host of a:7441 is alive") == 1
     assert harness.roster.membership.size == 3
     for _ in range(2):  # A leave arrives over each connection and by datagram.
         harness.roster.handle_leave(hello("a"))
-    assert harness.follows.heard[5:] == ["a is away"]
+    assert harness.listener.events[5:] == ["a is down"]
     assert caplog.text.count("is left") == 1
     harness.roster.handle_leave(hello("nobody has heard of it"))
-    assert len(harness.follows.heard) == 6
+    assert len(harness.listener.events) == 6
     await harness.roster.close()
 
 
@@ -134,7 +134,7 @@ async def test_gossiped_invalidation_drops_outdated_features() -> None:
     assert harness.store.put(payloads.encode(np.ones((4, 8), np.float32), key))
     harness.roster.merge_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))
     assert key.packed not in harness.store
-    assert harness.follows.heard == []  # That was not the peer's full state.
+    assert harness.listener.events == []  # That was not the peer's full state.
     await harness.roster.close()
 
 

@@ -21,7 +21,7 @@ def test_history_keeps_exactly_the_last_hour() -> None:
     assert history.series(total, COARSE_STEP_S) == [None] * 60
 
 
-def test_first_request_appears_at_once() -> None:
+def test_first_request_appears_immediately() -> None:
     assert TrafficHistory(0).series(traffic(1), COARSE_STEP_S) == [traffic(1)]
 
 

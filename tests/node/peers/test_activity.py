@@ -15,10 +15,10 @@ class Members:
     """Stub peers. Those whose names start with "old" never respond."""
 
     def __init__(self) -> None:
-        self.asked: Counter[str] = Counter()
+        self.requests: Counter[str] = Counter()
 
     async def activity(self, node: str, timeout_s: float) -> Activity | None:
-        self.asked[node] += 1
+        self.requests[node] += 1
         await asyncio.sleep(0)
         return None if node.startswith("old") else BUSY
 
@@ -28,10 +28,10 @@ async def test_concurrent_dashboards_share_one_request_per_member() -> None:
     activities = ActivityCollector(members, lambda: now[0])
     first, second = await asyncio.gather(*(activities.collect(["a", "old", "b"]) for _ in range(2)))
     assert first == second == {"a": BUSY, "b": BUSY}
-    assert set(members.asked.values()) == {1}
+    assert set(members.requests.values()) == {1}
     now[0] = 1.0
     assert await activities.collect(["a"]) == {"a": BUSY}
-    assert members.asked["a"] == 2
+    assert members.requests["a"] == 2
 
 
 async def test_canceled_caller_does_not_cancel_shared_fetch() -> None:
@@ -45,4 +45,4 @@ async def test_canceled_caller_does_not_cancel_shared_fetch() -> None:
 async def test_queried_members_are_bounded() -> None:
     members = Members()
     await ActivityCollector(members, lambda: 0.0).collect([str(number) for number in range(2 * PEERS_MAX)])
-    assert len(members.asked) == PEERS_MAX
+    assert len(members.requests) == PEERS_MAX

@@ -30,10 +30,10 @@ PAYLOAD = 150_000
 
 def costs(encode_s: float | None = 0.06, prices: EnergyPrices | None = None) -> CostModel:
     """Return a cost model with measured encodes of `encode_s`, or without any if it is None."""
-    made = CostModel(prices or EnergyPrices())
+    model = CostModel(prices or EnergyPrices())
     for _ in range(10 if encode_s is not None else 0):
-        made.record_encode(encode_s or 0.0, 0)
-    return made
+        model.record_encode(encode_s or 0.0, 0)
+    return model
 
 
 # Quantiles
@@ -53,61 +53,61 @@ def test_quantiles_cover_only_recent_samples(values: list[float], share: float) 
 
 
 def test_round_trip_and_bandwidth_are_measured_separately() -> None:
-    known = costs()
+    model = costs()
     for now in range(30):
-        known.record_response(now, "a", 0.010)
-        known.record_response(now, "a", 0.010 + PAYLOAD / 5e6, PAYLOAD)
-    assert known.round_trip_s("a") == pytest.approx(0.010)
-    assert known.bytes_per_s("a") == pytest.approx(5e6, rel=0.01)
-    assert known.fetch_s("a") == pytest.approx(0.010 + PAYLOAD / 5e6, rel=0.01)
+        model.record_response(now, "a", 0.010)
+        model.record_response(now, "a", 0.010 + PAYLOAD / 5e6, PAYLOAD)
+    assert model.round_trip_s("a") == pytest.approx(0.010)
+    assert model.bytes_per_s("a") == pytest.approx(5e6, rel=0.01)
+    assert model.fetch_s("a") == pytest.approx(0.010 + PAYLOAD / 5e6, rel=0.01)
 
 
 def test_round_trip_estimate_ignores_one_outlier() -> None:
-    known = costs()
+    model = costs()
     for now in range(20):
-        known.record_response(now, "a", 0.5 if now == 10 else 0.001)
-    assert known.round_trip_s("a") == pytest.approx(0.001)
+        model.record_response(now, "a", 0.5 if now == 10 else 0.001)
+    assert model.round_trip_s("a") == pytest.approx(0.001)
 
 
 def test_failure_rate_decays_with_time_and_successes() -> None:
-    known = costs()
+    model = costs()
     for _ in range(8):
-        known.record_failure(0.0, "a", 0.1)
-    failing = known.failure_rate(0.0, "a")
+        model.record_failure(0.0, "a", 0.1)
+    failing = model.failure_rate(0.0, "a")
     assert failing == pytest.approx(0.9, abs=0.01)
-    assert known.failure_rate(30.0, "a") == pytest.approx(failing / 2)
-    known.record_response(0.0, "a", 0.001)
-    assert known.failure_rate(0.0, "a") < failing
+    assert model.failure_rate(30.0, "a") == pytest.approx(failing / 2)
+    model.record_response(0.0, "a", 0.001)
+    assert model.failure_rate(0.0, "a") < failing
 
 
 def test_the_number_of_known_peers_is_bounded() -> None:
-    known = costs()
+    model = costs()
     for number in range(2 * PEERS_MAX):
-        known.record_failure(0.0, f"{number}", 0.1)
-    assert known.failure_rate(0.0, "0") == 0.0
-    assert known.failure_rate(0.0, f"{2 * PEERS_MAX - 1}") > 0.0
-    assert len(known._peers) == PEERS_MAX
+        model.record_failure(0.0, f"{number}", 0.1)
+    assert model.failure_rate(0.0, "0") == 0.0
+    assert model.failure_rate(0.0, f"{2 * PEERS_MAX - 1}") > 0.0
+    assert len(model._peers) == PEERS_MAX
 
 
 # Encode estimates
 
 
 def test_first_encode_is_excluded_as_warmup() -> None:
-    known = CostModel()
-    known.record_encode(8.0, 0)
-    assert known.encode_s(0) is None
-    known.record_encode(0.05, 0)
-    assert known.encode_s(0) == 0.05
+    model = CostModel()
+    model.record_encode(8.0, 0)
+    assert model.encode_s(0) is None
+    model.record_encode(0.05, 0)
+    assert model.encode_s(0) == 0.05
 
 
 def test_encode_estimate_includes_queue() -> None:
-    known = costs(0.06)
-    assert known.encode_s(0) == pytest.approx(0.06)
-    assert known.encode_s(3) == pytest.approx(0.24)
-    for _ in range(50):  # in a batch, an image takes a third
-        known.record_encode(0.08, 3)
-    assert known.encode_s(3) == pytest.approx(0.08)
-    assert known.encode_s(0) == pytest.approx(0.06)
+    model = costs(0.06)
+    assert model.encode_s(0) == pytest.approx(0.06)
+    assert model.encode_s(3) == pytest.approx(0.24)
+    for _ in range(50):  # Batching cuts the time per image to a third.
+        model.record_encode(0.08, 3)
+    assert model.encode_s(3) == pytest.approx(0.08)
+    assert model.encode_s(0) == pytest.approx(0.06)
 
 
 # Choices
@@ -115,60 +115,60 @@ def test_encode_estimate_includes_queue() -> None:
 
 @given(st.floats(0.0005, 20.0), st.integers(0, 20))
 def test_waits_stay_within_latency_budget(encode_s: float, ahead: int) -> None:
-    known = costs(encode_s)
-    expected_s = known.encode_s(ahead)
+    model = costs(encode_s)
+    expected_s = model.encode_s(ahead)
     assert expected_s is not None
-    before_s = known.fetch_wait_s(ahead)
-    after_s = known.replication_wait_s(ahead)
+    before_s = model.fetch_wait_s(ahead)
+    after_s = model.replication_wait_s(ahead)
     assert before_s <= min(FETCH_WAIT_FRACTION * expected_s, PEER_WAIT_MAX_S) * (1 + 1e-9)
     assert after_s <= min(REPLICATION_WAIT_FRACTION * expected_s, PEER_WAIT_MAX_S) * (1 + 1e-9)
 
 
 def test_fetch_wait_is_based_on_fast_encodes() -> None:
-    known = CostModel()
+    model = CostModel()
     for number in range(64):
-        known.record_encode(1.0 if number % 2 else 0.01, 0)  # large and small images in turn
-    assert known.fetch_wait_s(0) == pytest.approx(FETCH_WAIT_FRACTION * 0.01)
+        model.record_encode(1.0 if number % 2 else 0.01, 0)  # Large and small images alternate.
+    assert model.fetch_wait_s(0) == pytest.approx(FETCH_WAIT_FRACTION * 0.01)
 
 
 def test_lease_wait_is_longer_before_first_encode() -> None:
-    known = costs(None)
-    assert known.fetch_wait_s(0) == PEER_WAIT_DEFAULT_S
-    assert known.lease_wait_s(0.5, 1.0, "a", 0) == pytest.approx(ENCODE_DEFAULT_S - 0.5)
-    assert known.lease_wait_s(0.5, 2.0, "a", 0) == 0.0
+    model = costs(None)
+    assert model.fetch_wait_s(0) == PEER_WAIT_DEFAULT_S
+    assert model.lease_wait_s(0.5, 1.0, "a", 0) == pytest.approx(ENCODE_DEFAULT_S - 0.5)
+    assert model.lease_wait_s(0.5, 2.0, "a", 0) == 0.0
 
 
 def test_remote_encode_is_awaited_only_within_latency_budget() -> None:
-    known = costs(0.1)
-    fetches_s = 2 * known.fetch_s("a")
-    assert known.lease_wait_s(0.001, 0.1, "a", 0) == pytest.approx(0.1 + fetches_s + LEASE_GRACE_FRACTION * 0.1)
-    assert known.lease_wait_s(0.05, 0.03, "a", 0) == pytest.approx(0.03 + fetches_s + LEASE_GRACE_FRACTION * 0.1)
-    assert known.lease_wait_s(0.001, 0.13, "a", 0) == 0.0
-    assert known.lease_wait_s(0.05, 0.1, "a", 0) == 0.0
+    model = costs(0.1)
+    fetches_s = 2 * model.fetch_s("a")
+    assert model.lease_wait_s(0.001, 0.1, "a", 0) == pytest.approx(0.1 + fetches_s + LEASE_GRACE_FRACTION * 0.1)
+    assert model.lease_wait_s(0.05, 0.03, "a", 0) == pytest.approx(0.03 + fetches_s + LEASE_GRACE_FRACTION * 0.1)
+    assert model.lease_wait_s(0.001, 0.13, "a", 0) == 0.0
+    assert model.lease_wait_s(0.05, 0.1, "a", 0) == 0.0
     for now in range(40):
-        known.record_response(now, "slow", 0.3)
-    assert known.lease_wait_s(0.001, 0.1, "slow", 0) == 0.0
+        model.record_response(now, "slow", 0.3)
+    assert model.lease_wait_s(0.001, 0.1, "slow", 0) == 0.0
 
 
 def test_peers_slower_than_an_encode_are_left_out_and_others_sorted_by_cost() -> None:
-    known = costs(0.06)
+    model = costs(0.06)
     for now in range(40):
-        known.record_response(now, "far", 0.008)
-        known.record_response(now, "near", 0.001)
-        known.record_response(now, "slow", 0.3)
-        known.record_response(now, "thin", 0.001)
-        known.record_response(now, "thin", 0.3, PAYLOAD)
-    assert known.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 0) == ["near", "far"]
-    assert known.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 9) == ["near", "far"]
-    assert known.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 40) == ["near", "far", "thin", "slow"]
+        model.record_response(now, "far", 0.008)
+        model.record_response(now, "near", 0.001)
+        model.record_response(now, "slow", 0.3)
+        model.record_response(now, "thin", 0.001)
+        model.record_response(now, "thin", 0.3, PAYLOAD)
+    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 0) == ["near", "far"]
+    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 9) == ["near", "far"]
+    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 40) == ["near", "far", "thin", "slow"]
 
 
 def test_a_failed_put_does_not_count_as_a_slow_fetch() -> None:
-    known = costs(0.06)
+    model = costs(0.06)
     for now in range(3):
-        known.record_failure(now, "full", 0.5, is_fetch=False)
-        known.record_failure(now, "slow", 0.5)
-    assert known.cheaper_than_encoding(90, ["full", "slow"], 0) == ["full"]
+        model.record_failure(now, "full", 0.5, is_fetch=False)
+        model.record_failure(now, "slow", 0.5)
+    assert model.cheaper_than_encoding(90, ["full", "slow"], 0) == ["full"]
 
 
 def test_sort_is_stable_for_equal_costs() -> None:
@@ -176,86 +176,87 @@ def test_sort_is_stable_for_equal_costs() -> None:
 
 
 def test_slow_peers_are_queried_before_first_encode() -> None:
-    known = costs(None)
+    model = costs(None)
     for now in range(40):
-        known.record_response(now, "slow", 0.3)
-    assert known.cheaper_than_encoding(40, ["slow"], 0) == ["slow"]
+        model.record_response(now, "slow", 0.3)
+    assert model.cheaper_than_encoding(40, ["slow"], 0) == ["slow"]
 
 
 def test_failing_peer_is_skipped_temporarily() -> None:
-    known = costs(0.06)
-    asked = 0
-    while known.cheaper_than_encoding(0, ["a"], 0):
-        known.record_failure(0, "a", 0.1)
-        asked += 1
-        assert asked < 20
-    assert asked == FETCH_SAMPLES_MIN  # One or two lost packets do not exclude a peer.
-    assert known.cheaper_than_encoding(60, ["a"], 0) == []
-    assert known.cheaper_than_encoding(FETCH_SAMPLES_TTL_S + 1, ["a"], 0) == ["a"]
-    known.reset_peer("a")
-    assert known.cheaper_than_encoding(60, ["a"], 0) == ["a"]
+    model = costs(0.06)
+    requests = 0
+    while model.cheaper_than_encoding(0, ["a"], 0):
+        model.record_failure(0, "a", 0.1)
+        requests += 1
+        assert requests < 20
+    assert requests == FETCH_SAMPLES_MIN  # One or two lost packets do not exclude a peer.
+    assert model.cheaper_than_encoding(60, ["a"], 0) == []
+    assert model.cheaper_than_encoding(FETCH_SAMPLES_TTL_S + 1, ["a"], 0) == ["a"]
+    model.reset_peer("a")
+    assert model.cheaper_than_encoding(60, ["a"], 0) == ["a"]
 
 
 def test_peer_is_queried_if_expected_before_encode_starts() -> None:
-    known = costs(0.06)
+    model = costs(0.06)
     for now in range(FETCH_SAMPLES_MIN):
-        assert known.cheaper_than_encoding(now, ["near", "far"], 0) == ["near", "far"]  # nothing is known yet
-        known.record_response(now, "near", 0.008, PAYLOAD)
-        known.record_response(now, "far", 0.015, PAYLOAD)
-    assert known.peer_wait_s(FETCH_SAMPLES_MIN, "near", 0) == 0.008  # A stable peer is worth the wait.
-    assert known.peer_wait_s(FETCH_SAMPLES_MIN, "far", 0) == known.fetch_wait_s(0)  # This exceeds the latency budget.
-    assert known.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], 0) == ["near"]
-    assert known.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], 1) == ["near", "far"]  # behind another image
+        assert model.cheaper_than_encoding(now, ["near", "far"], 0) == ["near", "far"]  # There are no measurements yet.
+        model.record_response(now, "near", 0.008, PAYLOAD)
+        model.record_response(now, "far", 0.015, PAYLOAD)
+    assert model.peer_wait_s(FETCH_SAMPLES_MIN, "near", 0) == 0.008  # A stable peer is worth the wait.
+    assert model.peer_wait_s(FETCH_SAMPLES_MIN, "far", 0) == model.fetch_wait_s(0)  # This exceeds the latency budget.
+    assert model.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], 0) == ["near"]
+    # Another image is queued first.
+    assert model.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], 1) == ["near", "far"]
 
 
 def test_only_stable_peer_gets_longer_wait() -> None:
-    known = costs(0.06)
+    model = costs(0.06)
     for now in range(40):
-        known.record_response(now, "moody", 0.5 if now % 10 == 0 else 0.004, PAYLOAD)
-        known.record_response(now, "steady", 0.008, PAYLOAD)
-    assert known.peer_wait_s(40, "moody", 0) == known.fetch_wait_s(0)
-    assert known.cheaper_than_encoding(40, ["moody"], 0) == ["moody"]
-    assert known.peer_wait_s(40, "steady", 0) == 0.008
-    known.record_failure(40, "steady", 0.06)
-    assert known.peer_wait_s(40, "steady", 0) == known.fetch_wait_s(0)
+        model.record_response(now, "moody", 0.5 if now % 10 == 0 else 0.004, PAYLOAD)
+        model.record_response(now, "steady", 0.008, PAYLOAD)
+    assert model.peer_wait_s(40, "moody", 0) == model.fetch_wait_s(0)
+    assert model.cheaper_than_encoding(40, ["moody"], 0) == ["moody"]
+    assert model.peer_wait_s(40, "steady", 0) == 0.008
+    model.record_failure(40, "steady", 0.06)
+    assert model.peer_wait_s(40, "steady", 0) == model.fetch_wait_s(0)
 
 
 def test_energy_prices_change_decision() -> None:
     radio = EnergyPrices(seconds_per_joule=1.0, joules_per_byte=1e-6, joules_per_encode=0.01)
     assert costs(0.06, radio).cheaper_than_encoding(0, ["a"], 0) == []  # 0.15 J to receive, 0.01 to encode
     encoder = EnergyPrices(seconds_per_joule=1.0, joules_per_byte=1e-9, joules_per_encode=5.0)
-    known = costs(0.06, encoder)
+    model = costs(0.06, encoder)
     for now in range(40):
-        known.record_response(now, "slow", 0.3)
-    assert known.cheaper_than_encoding(40, ["slow"], 0) == ["slow"]  # slower by 0.24 s, and saves 5 J
-    assert known.fetch_wait_s(0) == costs(0.06).fetch_wait_s(
+        model.record_response(now, "slow", 0.3)
+    assert model.cheaper_than_encoding(40, ["slow"], 0) == ["slow"]  # slower by 0.24 s, and saves 5 J
+    assert model.fetch_wait_s(0) == costs(0.06).fetch_wait_s(
         0
     )  # Energy prices do not override the 1.2 × latency budget.
 
 
 def test_hedge_delay_follows_peer_latency() -> None:
-    known = costs()
-    assert known.hedge_after_s("new") == HEDGE_DEFAULT_S
+    model = costs()
+    assert model.hedge_after_s("new") == HEDGE_DEFAULT_S
     for now in range(40):
-        known.record_response(now, "near", 0.0005)
-        known.record_response(now, "far", 0.1)
-        known.record_response(now, "moon", 2.5)
-    assert known.hedge_after_s("near") == HEDGE_MIN_S
-    assert 0.1 < known.hedge_after_s("far") < 0.11
-    assert known.hedge_after_s("moon") == HEDGE_MAX_S
+        model.record_response(now, "near", 0.0005)
+        model.record_response(now, "far", 0.1)
+        model.record_response(now, "moon", 2.5)
+    assert model.hedge_after_s("near") == HEDGE_MIN_S
+    assert 0.1 < model.hedge_after_s("far") < 0.11
+    assert model.hedge_after_s("moon") == HEDGE_MAX_S
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.floats(0, 100), st.integers(0, 10**7)), max_size=50))
 def test_estimates_stay_within_bounds_for_any_observations(seen: list[tuple[str, float, int]]) -> None:
-    known = CostModel()
+    model = CostModel()
     for now, (node, seconds, nbytes) in enumerate(seen):
         if seconds > 90:
-            known.record_failure(now, node, 0.1)
+            model.record_failure(now, node, 0.1)
         else:
-            known.record_response(now, node, seconds, nbytes)
-        known.record_encode(seconds, nbytes % 5)
+            model.record_response(now, node, seconds, nbytes)
+        model.record_encode(seconds, nbytes % 5)
         for peer in "abc":
-            assert 0.0 <= known.fetch_s(peer) < math.inf
-            assert 0.0 <= known.failure_rate(now, peer) < 1.0
-            assert HEDGE_MIN_S <= known.hedge_after_s(peer) <= HEDGE_MAX_S
-        assert 0.0 <= known.fetch_wait_s(0) <= PEER_WAIT_MAX_S
+            assert 0.0 <= model.fetch_s(peer) < math.inf
+            assert 0.0 <= model.failure_rate(now, peer) < 1.0
+            assert HEDGE_MIN_S <= model.hedge_after_s(peer) <= HEDGE_MAX_S
+        assert 0.0 <= model.fetch_wait_s(0) <= PEER_WAIT_MAX_S

@@ -32,12 +32,12 @@ def test_an_expired_lease_goes_to_the_next_claimant() -> None:
 def test_overdue_holder_is_expected_to_need_its_delay_again() -> None:
     leases = LeaseTable()
     leases.claim(0.0, KEY, "a", 0.1)
-    held = leases.status(0.13, KEY)
-    assert held is not None
-    assert held.expected_s == pytest.approx(0.03)
-    held = leases.status(0.19, KEY)
-    assert held is not None
-    assert held.expected_s == pytest.approx(0.01)  # no longer than the lease
+    status = leases.status(0.13, KEY)
+    assert status is not None
+    assert status.expected_s == pytest.approx(0.03)
+    status = leases.status(0.19, KEY)
+    assert status is not None
+    assert status.expected_s == pytest.approx(0.01)  # no longer than the lease
 
 
 def test_revoke_all_affects_only_that_holder() -> None:
@@ -101,21 +101,21 @@ _Steps = st.lists(
 @given(_Steps)
 def test_at_most_one_node_has_a_lease_at_any_time(steps: list[tuple[str, str, str]]) -> None:
     leases, now = LeaseTable(), 0.0
-    held: dict[bytes, tuple[str, float]] = {}  # the model: who, until when
+    model: dict[bytes, tuple[str, float]] = {}  # Each key's holder and expiry time.
     for step, key_text, node in steps:
         key = key_text.encode()
         if step == "claim":
-            answer = leases.claim(now, key, node, 0.1)
-            holder, until = held.get(key, (node, now))
-            assert isinstance(answer, LeaseGrant) == (holder == node or now >= until)
-            if isinstance(answer, LeaseGrant):
-                held[key] = (node, now + answer.lease_s)
+            result = leases.claim(now, key, node, 0.1)
+            holder, until = model.get(key, (node, now))
+            assert isinstance(result, LeaseGrant) == (holder == node or now >= until)
+            if isinstance(result, LeaseGrant):
+                model[key] = (node, now + result.lease_s)
         elif step == "made":
-            assert leases.complete(key) == (held.pop(key, None) is not None)
+            assert leases.complete(key) == (model.pop(key, None) is not None)
         elif step == "gone":
-            freed = [key for key, (holder, _) in held.items() if holder == node]
+            freed = [key for key, (holder, _) in model.items() if holder == node]
             assert sorted(leases.revoke_all(node)) == sorted(freed)
             for key in freed:
-                del held[key]
+                del model[key]
         else:
             now += 0.05

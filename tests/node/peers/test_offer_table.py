@@ -14,66 +14,66 @@ IMAGE_BYTES = 100_000
 
 def offers(**speeds: float | None) -> OfferTable:
     """Return a table with offers from these members for the tiny encoder, received at time 0."""
-    made = OfferTable(CostModel())
+    table = OfferTable(CostModel())
     for node, encode_s in speeds.items():
-        made.record_offer(0.0, node, TINY, Offer(0.0, encode_s, 1 << 20))
-    return made
+        table.record_offer(0.0, node, TINY, Offer(0.0, encode_s, 1 << 20))
+    return table
 
 
-def quickest(offers: OfferTable, *nodes: str, nbytes: int = IMAGE_BYTES, since: float = 0.0) -> str | None:
+def fastest(offers: OfferTable, *nodes: str, nbytes: int = IMAGE_BYTES, since: float = 0.0) -> str | None:
     choice = offers.select_fastest(nodes, PHOTO, nbytes, since)
     return None if choice is None else choice.node
 
 
 def test_selects_earliest_expected_finish() -> None:
-    known = offers(slow=0.4, quick=0.02)
-    assert quickest(known, "slow", "quick") == "quick"
-    known.record_offer(1.0, "quick", TINY, Offer(0.5, 0.02, 1 << 20))  # it has a queue now
-    assert quickest(known, "slow", "quick") == "slow"
+    table = offers(slow=0.4, quick=0.02)
+    assert fastest(table, "slow", "quick") == "quick"
+    table.record_offer(1.0, "quick", TINY, Offer(0.5, 0.02, 1 << 20))  # The peer now has a queue.
+    assert fastest(table, "slow", "quick") == "slow"
 
 
 def test_in_flight_images_count_as_queued() -> None:
-    known = offers(one=0.1, other=0.15)
-    known.record_start("one")
-    assert quickest(known, "one", "other") == "other"
-    known.record_finish("one")
-    assert quickest(known, "one", "other") == "one"
+    table = offers(one=0.1, other=0.15)
+    table.record_start("one")
+    assert fastest(table, "one", "other") == "other"
+    table.record_finish("one")
+    assert fastest(table, "one", "other") == "one"
 
 
 def test_estimate_includes_transfer_time() -> None:
     costs = CostModel()
     for _ in range(8):
         costs.record_response(0.0, "far", 0.5, 150_000)
-    known = OfferTable(costs)
-    known.record_offer(0.0, "far", TINY, Offer(0.0, 0.02, 1 << 20))
-    known.record_offer(0.0, "near", TINY, Offer(0.0, 0.2, 1 << 20))
-    assert quickest(known, "far", "near") == "near"
+    table = OfferTable(costs)
+    table.record_offer(0.0, "far", TINY, Offer(0.0, 0.02, 1 << 20))
+    table.record_offer(0.0, "near", TINY, Offer(0.0, 0.2, 1 << 20))
+    assert fastest(table, "far", "near") == "near"
 
 
 def test_a_member_of_unknown_speed_is_tried_first_with_one_image() -> None:
-    known = offers(quick=0.02, new=None)
-    assert quickest(known, "quick", "new") == "new"
-    known.record_start("new")
-    assert quickest(known, "quick", "new") == "quick"
-    assert quickest(known, "new") == "new"  # there is no other
+    table = offers(quick=0.02, new=None)
+    assert fastest(table, "quick", "new") == "new"
+    table.record_start("new")
+    assert fastest(table, "quick", "new") == "quick"
+    assert fastest(table, "new") == "new"  # It is the only candidate.
 
 
 def test_full_peers_and_stale_offers_are_skipped() -> None:
-    known = offers(one=0.1)
-    assert quickest(known, "one", nbytes=(1 << 20) + 1) is None
-    assert quickest(known, "one", since=0.1) is None
-    assert known.select_fastest(["one"], FeatureKey(bytes(32), CLIP), IMAGE_BYTES, 0.0) is None
+    table = offers(one=0.1)
+    assert fastest(table, "one", nbytes=(1 << 20) + 1) is None
+    assert fastest(table, "one", since=0.1) is None
+    assert table.select_fastest(["one"], FeatureKey(bytes(32), CLIP), IMAGE_BYTES, 0.0) is None
 
 
 def test_peer_without_encoder_is_skipped_temporarily() -> None:
-    known = offers(one=0.1)
-    known.record_offer(0.0, "camera", TINY, NO_OFFER)
-    assert known.peers_to_query(1.0, ["camera", "one", "new"], TINY) == ["new", "one"]
-    assert known.peers_to_query(1.0, ["camera", "one"], TINY, faster_than_s=0.1) == []
-    assert known.peers_to_query(NO_OFFER_TTL_S + 1, ["one", "camera"], TINY) == ["camera", "one"]
-    assert known.peers_to_query(OFFER_TTL_S + 1, ["one"], TINY, faster_than_s=0.1) == [
+    table = offers(one=0.1)
+    table.record_offer(0.0, "camera", TINY, NO_OFFER)
+    assert table.peers_to_query(1.0, ["camera", "one", "new"], TINY) == ["new", "one"]
+    assert table.peers_to_query(1.0, ["camera", "one"], TINY, faster_than_s=0.1) == []
+    assert table.peers_to_query(NO_OFFER_TTL_S + 1, ["one", "camera"], TINY) == ["camera", "one"]
+    assert table.peers_to_query(OFFER_TTL_S + 1, ["one"], TINY, faster_than_s=0.1) == [
         "one"
-    ]  # it may be quicker by now
+    ]  # The peer may have become faster.
 
 
 def test_large_cluster_queries_fastest_peers() -> None:
@@ -85,12 +85,12 @@ def test_large_cluster_queries_fastest_peers() -> None:
 
 def test_all_nodes_pick_the_same_member_of_unknown_speed_for_an_image() -> None:
     members = [f"n{number}" for number in range(8)]
-    known = offers(**dict.fromkeys(members))
+    table = offers(**dict.fromkeys(members))
     picked = {}
     for number in range(50):
         key = FeatureKey(bytes([number]) * 32, PHOTO.encoder)
-        choices = {known.select_fastest(order, key, 1, 0.0).node for order in (members, members[::-1])}
+        choices = {table.select_fastest(order, key, 1, 0.0).node for order in (members, members[::-1])}
         assert len(choices) == 1
         picked |= dict.fromkeys(choices)
-        assert known.select_fastest(members, key, 1, 0.0, measured_only=True) is None
+        assert table.select_fastest(members, key, 1, 0.0, measured_only=True) is None
     assert len(picked) > 4

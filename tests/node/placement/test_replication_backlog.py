@@ -6,23 +6,23 @@ from edgecache.node.placement.replicator import HINTS_MAX, TRIES_MAX, Replicatio
 
 
 def test_hint_is_retried_until_discarded() -> None:
-    owed = ReplicationBacklog()
+    backlog = ReplicationBacklog()
     for node in ("a", "b", "a"):
-        owed.add(node, b"key")
-    assert owed.next_attempts() == [("a", b"key"), ("b", b"key")]
-    owed.discard("a", b"key")
-    assert owed.next_attempts() == [("b", b"key")]
+        backlog.add(node, b"key")
+    assert backlog.next_attempts() == [("a", b"key"), ("b", b"key")]
+    backlog.discard("a", b"key")
+    assert backlog.next_attempts() == [("b", b"key")]
 
 
 def test_hint_retries_are_limited() -> None:
-    owed = ReplicationBacklog()
-    owed.add("a", b"key")
-    assert [len(owed.next_attempts()) for _ in range(TRIES_MAX + 1)] == [1] * TRIES_MAX + [0]
+    backlog = ReplicationBacklog()
+    backlog.add("a", b"key")
+    assert [len(backlog.next_attempts()) for _ in range(TRIES_MAX + 1)] == [1] * TRIES_MAX + [0]
 
 
 def test_backlog_size_is_bounded() -> None:
-    owed = ReplicationBacklog()
+    backlog = ReplicationBacklog()
     for number in range(HINTS_MAX + 10):
-        owed.add("a", b"%d" % number)
-    assert len(owed) == HINTS_MAX
-    assert owed.next_attempts()[-1] == ("a", b"%d" % (HINTS_MAX + 9))
+        backlog.add("a", b"%d" % number)
+    assert len(backlog) == HINTS_MAX
+    assert backlog.next_attempts()[-1] == ("a", b"%d" % (HINTS_MAX + 9))

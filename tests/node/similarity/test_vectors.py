@@ -74,7 +74,7 @@ def test_spare_memory_saves_reranks() -> None:
 
 @pytest.mark.parametrize("value", [0, 1, 1e-40, 1e38])
 @pytest.mark.parametrize("spare_bytes", [0, 1 << 20])
-def test_identical_vectors_end_the_search_at_once(value: float, spare_bytes: int) -> None:
+def test_identical_vectors_end_the_search_immediately(value: float, spare_bytes: int) -> None:
     vectors, query = normalize(np.full((100, 4), value, np.float32)), np.array([1, 0, 0, 0], np.float32)
     assert vectors[0, 0] == (0.5 if value else 0)
     found, reranked = search(build_table(vectors, spare_bytes), query, vectors @ query)

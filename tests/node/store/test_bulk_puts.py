@@ -13,10 +13,10 @@ from .test_tiered_store import payload
 async def test_bulk_put_evicts_nothing_but_replaces_values_in_memory():
     _, store = await filled_store()
     hot, new = set(store.memory.keys()), [payload(1000), OLD[0].with_stamp(1), OLD[-1].with_stamp(1)]
-    for made in new:
+    for entry in new:
         assert set(store.memory.keys()) == hot
-        assert store.put(made, is_bulk=True)
-        assert (await store.read(made.key.packed)).data == made.data
+        assert store.put(entry, is_bulk=True)
+        assert (await store.read(entry.key.packed)).data == entry.data
     await store.close()
 
 
@@ -28,18 +28,18 @@ async def test_crashed_disk_writer_is_reported_and_bulk_puts_use_memory(monkeypa
     assert not await store.flush(OLD[0].key.packed)
     assert not await store.flush()
     assert "ZeroDivisionError" in store.disk.tier.last_error
-    assert store.put(made := payload(1000), is_bulk=True)
-    assert made.key.packed in store.memory
+    assert store.put(entry := payload(1000), is_bulk=True)
+    assert entry.key.packed in store.memory
     await store.close()
 
 
 def test_raising_many_stamps_equals_raising_each():
-    rng, each, many = random.Random(0), StampTable(), StampTable()
+    rng, individual, bulk = random.Random(0), StampTable(), StampTable()
     digests = [rng.randbytes(32) for _ in range(500)] + [number.to_bytes(32, "big") for number in range(500)]
     for _ in range(2):
         rows = [(rng.choice(digests) + rng.choice([b"", bytes(32)]), rng.randrange(9)) for _ in range(2000)]
-        many.raise_many(rows)
+        bulk.raise_many(rows)
         for row in rows:
-            each.raise_to(*row)
-        many.check()
-        assert (many.checksum, len(many)) == (each.checksum, len(each))
+            individual.raise_to(*row)
+        bulk.check()
+        assert (bulk.checksum, len(bulk)) == (individual.checksum, len(individual))

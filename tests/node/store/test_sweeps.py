@@ -21,15 +21,15 @@ from .memory import test_shared
 from .test_tiered_store import MINE, OTHER, payload
 
 OLD = [payload(image) for image in range(500)]
-KEYS = [made.key.packed for made in OLD]
+KEYS = [entry.key.packed for entry in OLD]
 
 
 async def filled_store():
     shared, memory = test_shared.store(MIB // 2)
     store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
-    for made in OLD:
-        store.put(made)
-        if made is OLD[400]:  # The rest stays queued.
+    for entry in OLD:
+        store.put(entry)
+        if entry is OLD[400]:  # The rest stays queued.
             await store.flush()
     assert 2 * sweeps.SLICE_KEYS < len(memory) < len(OLD)
     return shared, store
@@ -59,9 +59,9 @@ async def test_entries_stored_during_a_sweep_survive_or_are_refused(monkeypatch)
     _, store = await filled_store()
     store.sweeps.start(Sweep())
     new = [payload(image, seed=1) for image in (0, 499, 498)]
-    assert [store.put(made) for made in new] == [True, True, False]
+    assert [store.put(entry) for entry in new] == [True, True, False]
     await store.sweeps.wait()
-    assert await store.read_many(store.keys()) == [made.data for made in new[:2]]
+    assert await store.read_many(store.keys()) == [entry.data for entry in new[:2]]
     assert store.put(new[2])
     await store.close()
 
@@ -70,8 +70,8 @@ async def test_entries_stored_during_a_sweep_survive_or_are_refused(monkeypatch)
 async def test_oldest_sweep_finishes_when_too_many_are_running(monkeypatch):
     monkeypatch.setattr(sweeps, "SWEEPS_MAX", 2)
     _, store = await filled_store()
-    for doomed in KEYS[:3]:
-        store.sweeps.start(Sweep(lambda key, label, doomed=doomed: key == doomed, must_finish=True))
+    for target in KEYS[:3]:
+        store.sweeps.start(Sweep(lambda key, entry_version, target=target: key == target, must_finish=True))
     assert len(store.sweeps.active) == 2
     await store.close()
     assert set(store.disk.tier) == set(KEYS[3:])
@@ -95,9 +95,9 @@ async def expiring_store():
     shared, memory = test_shared.store(MIB // 2)
     store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
     retention = Retention(60, wall=lambda: 1_800_000_000, uptime=asyncio.get_running_loop().time)
-    label = EntryVersion(0, retention.creation_time())
-    for made in OLD:
-        store.put(made.with_entry_version(label))
+    entry_version = EntryVersion(0, retention.creation_time())
+    for entry in OLD:
+        store.put(entry.with_entry_version(entry_version))
     task = asyncio.create_task(Sweeper(MagicMock(retention=retention), store).expire_forever())
     return store, np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT), task
 

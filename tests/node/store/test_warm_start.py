@@ -20,7 +20,7 @@ async def tiers_of(directory: MemoryDirectory, entries: int) -> TieredStore:
     return TieredStore(MemoryStore(entries * SIZE, LRU()), disk=await open_store(directory))
 
 
-async def lived(directory: MemoryDirectory) -> list[bytes]:
+async def populate(directory: MemoryDirectory) -> list[bytes]:
     """Store ten entries on disk and four in memory, and access them in the returned order."""
     tiers = await tiers_of(directory, 4)
     for image in range(10):
@@ -39,26 +39,26 @@ async def lived(directory: MemoryDirectory) -> list[bytes]:
 @in_virtual_time
 async def test_memory_is_restored_with_its_order_of_eviction() -> None:
     directory = MemoryDirectory()
-    order = await lived(directory)
+    order = await populate(directory)
     tiers = await tiers_of(directory.after_process_crash(), 4)
     assert await warm_memory(tiers) == 4
-    assert {held.key.packed for held in tiers.memory} == set(order)
-    gone: list[bytes] = []
-    tiers.memory.on_evict = lambda evicted: gone.append(evicted.key.packed)
+    assert {entry.key.packed for entry in tiers.memory} == set(order)
+    victims: list[bytes] = []
+    tiers.memory.on_evict = lambda evicted: victims.append(evicted.key.packed)
     for image in range(100, 104):
         tiers.put(payload(image))
-    assert gone == order
+    assert victims == order
     await tiers.close()
 
 
 @in_virtual_time
 async def test_most_valuable_entries_load_first_without_evictions() -> None:
     directory = MemoryDirectory()
-    order = await lived(directory)
+    order = await populate(directory)
     tiers = await tiers_of(directory.after_process_crash(), 3)
     tiers.put(payload(200))
     assert await warm_memory(tiers) == 2
-    assert {held.key.packed for held in tiers.memory} == {payload(200).key.packed, order[3], order[1]}
+    assert {entry.key.packed for entry in tiers.memory} == {payload(200).key.packed, order[3], order[1]}
     assert tiers.memory.evictions == 0
     await tiers.close()
 
@@ -78,26 +78,26 @@ async def test_warm_start_preserves_arena_reserve() -> None:
     await tiers.close()
     memory = MemoryStore(1 << 20, LRU(), Arena(1 << 20))
     tiers = TieredStore(memory, disk=await open_store(directory.after_process_crash()))
-    came = await warm_memory(tiers)
-    assert came == len(memory) > 40
+    loaded = await warm_memory(tiers)
+    assert loaded == len(memory) > 40
     assert memory.evictions == 0
     assert memory.utilization > 0.95
-    assert {*hot} <= {held.key.packed for held in memory}
+    assert {*hot} <= {entry.key.packed for entry in memory}
     await tiers.close()
 
 
 @in_virtual_time
 async def test_warm_start_does_not_overwrite_concurrent_puts() -> None:
     directory = MemoryDirectory()
-    await lived(directory)
+    await populate(directory)
     tiers = await tiers_of(directory.after_process_crash(), 20)
     warming = asyncio.ensure_future(warm_memory(tiers))
     tiers.put(payload(5, seed=1))
     await warming
     assert tiers.get(payload(5).key.packed) == tiers.peek(payload(5).key.packed)
-    held = tiers.get(payload(5).key.packed)
-    assert held is not None
-    assert held.checksum == payload(5, seed=1).checksum
+    entry = tiers.get(payload(5).key.packed)
+    assert entry is not None
+    assert entry.checksum == payload(5, seed=1).checksum
     await tiers.close()
 
 

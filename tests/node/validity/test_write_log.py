@@ -89,21 +89,23 @@ def test_any_flipped_byte_yields_a_subset_of_the_tombstones():
     order, _ = opened(directory := MemoryDirectory())
     for number in range(3):
         write(order, number)
-    for at in range(400):
+    for offset in range(400):
         damaged = directory.after_process_crash()
-        damaged.open("log").content[at] ^= 0x41
+        damaged.open("log").content[offset] ^= 0x41
         assert rows(opened(damaged)[0].tombstones).items() <= rows(order.tombstones).items()
-        assert at > 40 or "log.corrupt" in damaged.names()
+        assert offset > 40 or "log.corrupt" in damaged.names()
 
 
-@pytest.mark.parametrize("more", [{}, {"agreed": 7, "forgotten": 3}], ids=["3417c24", "bdd5839"])
-def test_valid_tombstones_of_older_releases_are_migrated(tmp_path, more):
+@pytest.mark.parametrize("extra", [{}, {"agreed": 7, "forgotten": 3}], ids=["3417c24", "bdd5839"])
+def test_valid_tombstones_of_older_releases_are_migrated(tmp_path, extra):
     removals = [[b"short", 1, 0.0], [bytes(32), 2**60, 0.0], [bytes(64), 7, -5.0]]
-    (path := tmp_path / "removals").write_bytes(msgspec.msgpack.encode({"saved_at": 9.0, "removals": removals, **more}))
+    (path := tmp_path / "removals").write_bytes(
+        msgspec.msgpack.encode({"saved_at": 9.0, "removals": removals, **extra})
+    )
     opened(directory := MemoryDirectory(), read_removals_file(path))
     order, _ = opened(directory.after_process_crash())
     assert rows(order.tombstones) == {bytes(64): 7}
-    assert (order.horizon, order.is_cloud_behind) == (more.get("forgotten", 0), False)
+    assert (order.horizon, order.is_cloud_behind) == (extra.get("forgotten", 0), False)
 
 
 @pytest.mark.parametrize("content", [b"", b"garbage", b"\x82\xa8saved_at\x01\xa8removals\x93"])

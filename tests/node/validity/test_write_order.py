@@ -38,7 +38,9 @@ def test_table_behaves_like_a_dict(monkeypatch, buckets):
         elif table.discard(name, stamp):
             assert model.pop(name) <= stamp
         assert table.get(name) == model.get(name, 0)
-        assert dict(table.rows_under(digest)) == {key: at for key, at in model.items() if key.startswith(digest)}
+        assert dict(table.rows_under(digest)) == {
+            key: row_stamp for key, row_stamp in model.items() if key.startswith(digest)
+        }
     assert {name: stamp for rows, _ in table.scan() for name, stamp in rows} == model
     assert table.nth_lowest(3) == sorted(model.values())[3]
     table.check()

@@ -31,13 +31,13 @@ def payload(image: int, encoder: EncoderIdentity = ENCODER, seed: int = 0, dim: 
     return payloads.encode(array, FeatureKey(digest_of(b"image %d" % image), encoder))
 
 
-def put(tier: CloudTier, *made: Payload) -> None:
-    for each in made:
-        tier.put(each.key.packed, each.data)
+def put(tier: CloudTier, *entries: Payload) -> None:
+    for entry in entries:
+        tier.put(entry.key.packed, entry.data)
 
 
-def object_of(made: Payload) -> str:
-    return names.feature_name(made.key.packed)
+def object_of(entry: Payload) -> str:
+    return names.feature_name(entry.key.packed)
 
 
 @asynccontextmanager
@@ -78,13 +78,13 @@ async def test_internal_error_releases_breaker_trial() -> None:
 @in_virtual_time
 async def test_another_node_reads_what_one_node_put() -> None:
     async with cloud() as (tier, objects):
-        made = payload(1)
-        put(tier, made)
+        entry = payload(1)
+        put(tier, entry)
         assert await tier.flush()
-        assert objects.held[object_of(made)] == made.data
+        assert objects.held[object_of(entry)] == entry.data
         now = asyncio.get_running_loop().time
         other = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(2), queue=WriteQueue())
-        assert await other.get(made.key.packed) == made.data
+        assert await other.get(entry.key.packed) == entry.data
         await other.close()
 
 
@@ -94,12 +94,15 @@ async def test_newer_formats_have_names_that_older_nodes_do_not_read() -> None:
         plain = payload(1, DECLARED).with_stamp(1)
         newer = payloads.encode(plain.array(), plain.key, note={"prompt": "?"}).with_stamp(2)
         key, second = plain.key.packed, names.feature_name_v2(plain.key.packed)
-        for made, there, gone in ((plain, object_of(plain), second), (newer, second, object_of(plain))) * 2:
-            put(tier, made)  # Each client put overwrites the previous value.
+        for entry, expected_name, stale_name in (
+            (plain, object_of(plain), second),
+            (newer, second, object_of(plain)),
+        ) * 2:
+            put(tier, entry)  # Each client put overwrites the previous value.
             assert await tier.flush()
-            assert objects.held[there] == made.data
-            assert gone not in objects.held
-            assert await tier.get(key) == made.data
+            assert objects.held[expected_name] == entry.data
+            assert stale_name not in objects.held
+            assert await tier.get(key) == entry.data
         assert await tier.remove_and_wait([key], 5.0) == 1
         assert second not in objects.held
 
@@ -125,12 +128,12 @@ async def test_internal_error_does_not_block_other_writes(caplog: pytest.LogCapt
     async with cloud() as (tier, objects):
         write = objects.put
 
-        async def mistaken(name: str, data: Buffer) -> None:
+        async def faulty_put(name: str, data: Buffer) -> None:
             if name in bad:
                 raise KeyError("a fault in this node")
             await write(name, data)
 
-        objects.put = mistaken  # type: ignore[method-assign]
+        objects.put = faulty_put  # type: ignore[method-assign]
         bad = {object_of(payload(image)) for image in range(WRITERS)}
         put(tier, *map(payload, range(WRITERS + 1)))
         assert await tier.flush()
@@ -142,13 +145,13 @@ async def test_internal_error_does_not_block_other_writes(caplog: pytest.LogCapt
 async def test_reads_see_queued_writes() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
-        made = payload(1)
-        put(tier, made)
-        assert await tier.get(made.key.packed) == made.data
-        assert tier.should_query(made.key.packed, 0.001)
-        tier.remove(made.key.packed)
-        assert await tier.get(made.key.packed) is None
-        assert not tier.should_query(made.key.packed, None)
+        entry = payload(1)
+        put(tier, entry)
+        assert await tier.get(entry.key.packed) == entry.data
+        assert tier.should_query(entry.key.packed, 0.001)
+        tier.remove(entry.key.packed)
+        assert await tier.get(entry.key.packed) is None
+        assert not tier.should_query(entry.key.packed, None)
 
 
 @in_virtual_time
@@ -168,38 +171,38 @@ async def test_delete_backlog_drains_over_slow_uplink() -> None:
 async def test_batched_deletes_limit_concurrency() -> None:
     async with cloud() as (tier, objects):
         encoders = [EncoderIdentity.declared("mine", str(version)) for version in range(20)]
-        made = [payload(image, encoder) for image in range(4) for encoder in encoders]
-        put(tier, *made)
+        entries = [payload(image, encoder) for image in range(4) for encoder in encoders]
+        put(tier, *entries)
         assert await tier.flush()
         objects.delay_s = 0.01
-        assert await tier.remove_and_wait([digest_of(b"image %d" % image) for image in range(4)], 60.0) == len(made)
+        assert await tier.remove_and_wait([digest_of(b"image %d" % image) for image in range(4)], 60.0) == len(entries)
         assert not [name for name in objects.held if name.startswith(names.FEATURES)]
-        assert 10 < objects.waiting_max <= 20, "of four writers"
+        assert 10 < objects.waiting_max <= 20, "the limit covers four writers"
 
 
 @in_virtual_time
 async def test_miss_is_cached_for_one_minute() -> None:
     async with cloud() as (tier, objects):
-        made = payload(1)
-        assert await tier.get(made.key.packed) is None
-        asked = objects.count("open")
-        assert await tier.get(made.key.packed) is None
-        assert not tier.should_query(made.key.packed, None)
-        assert objects.count("open") == asked
-        objects.held[object_of(made)], objects.versions[object_of(made)] = bytes(made.data), 1
+        entry = payload(1)
+        assert await tier.get(entry.key.packed) is None
+        calls_before = objects.count("open")
+        assert await tier.get(entry.key.packed) is None
+        assert not tier.should_query(entry.key.packed, None)
+        assert objects.count("open") == calls_before
+        objects.held[object_of(entry)], objects.versions[object_of(entry)] = bytes(entry.data), 1
         await asyncio.sleep(NEGATIVE_TTL_S + 1)
-        assert tier.should_query(made.key.packed, None)
-        assert await tier.get(made.key.packed) == made.data
+        assert tier.should_query(entry.key.packed, None)
+        assert await tier.get(entry.key.packed) == entry.data
 
 
 @in_virtual_time
 async def test_put_clears_negative_cache() -> None:
     async with cloud() as (tier, _):
-        made = payload(1)
-        assert await tier.get(made.key.packed) is None
-        put(tier, made)
+        entry = payload(1)
+        assert await tier.get(entry.key.packed) is None
+        put(tier, entry)
         await tier.flush()
-        assert await tier.get(made.key.packed) == made.data
+        assert await tier.get(entry.key.packed) == entry.data
 
 
 @in_virtual_time
@@ -207,11 +210,11 @@ async def test_half_open_breaker_allows_one_trial() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         await until_open(tier)
-        asked = len(objects.calls)
+        calls_before = len(objects.calls)
         with pytest.raises(ObjectStoreError, match="failed too often"):
             await tier.get(payload(1).key.packed)
         assert not tier.should_query(payload(1).key.packed, None)
-        assert len(objects.calls) == asked
+        assert len(objects.calls) == calls_before
         objects.is_out = False
         await asyncio.sleep(2.0)
         assert await tier.get(payload(1).key.packed) is None
@@ -229,9 +232,9 @@ async def test_hung_cloud_opens_breaker(
         assert tier.is_degraded
         assert tier.counters()["state"] == "open"
         assert caplog.text.count("degraded: the cloud is not responding (no response within 5 s)") == 1
-        for each in waiting:
+        for task in waiting:
             with pytest.raises(ObjectStoreError):
-                await each
+                await task
         assert asyncio.get_running_loop().time() <= 31
 
 
@@ -258,7 +261,7 @@ async def test_fast_encoder_skips_slow_cloud() -> None:
             assert await tier.get(payload(image).key.packed) is None
         key = payload(1000).key.packed
         assert not tier.should_query(key, encode_s=0.1)
-        assert not tier.should_query(key, encode_s=2.0)  # it never had anything
+        assert not tier.should_query(key, encode_s=2.0)  # The cloud has never had a hit.
         assert tier.should_query(key, encode_s=None)
 
 
@@ -269,24 +272,24 @@ async def test_fast_encoder_skips_slow_cloud() -> None:
 async def test_writes_stay_queued_during_outage() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
-        made = [payload(image) for image in range(20)]
-        put(tier, *made)
+        entries = [payload(image) for image in range(20)]
+        put(tier, *entries)
         await asyncio.sleep(20)
         assert not await tier.flush()
         assert len(objects.calls) < 40  # The circuit breaker suppresses most attempts.
         objects.is_out = False
         await asyncio.sleep(60)
         assert await tier.flush()
-        assert all(object_of(each) in objects.held for each in made)
+        assert all(object_of(entry) in objects.held for entry in entries)
         assert tier.counters()["uploads_dropped"] == 0
 
 
 @in_virtual_time
 async def test_persistently_failing_put_is_dropped_without_blocking_others() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(20)]
-        objects.poison = object_of(made[0])
-        put(tier, *made)
+        entries = [payload(image) for image in range(20)]
+        objects.poison = object_of(entries[0])
+        put(tier, *entries)
         await asyncio.sleep(60)
         put(tier, payload(20))  # A successful write shows that the failures are not an outage.
         await asyncio.sleep(60)
@@ -314,10 +317,10 @@ async def test_an_outage_of_hours_takes_bounded_memory() -> None:
 @in_virtual_time
 async def test_the_same_payload_is_not_sent_twice() -> None:
     async with cloud() as (tier, objects):
-        made = payload(1, dim=20_000)
-        put(tier, made)
+        entry = payload(1, dim=20_000)
+        put(tier, entry)
         await tier.flush()
-        put(tier, made)
+        put(tier, entry)
         await tier.flush()
         assert objects.count("put", "features/") == 1
         assert (tier.counters()["uploads"], tier.counters()["uploads_skipped"]) == (1, 1)
@@ -326,7 +329,7 @@ async def test_the_same_payload_is_not_sent_twice() -> None:
 @pytest.mark.parametrize("dim", [64, 20_000])
 def test_new_features_of_a_key_replace_older_ones(dim: int) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with cloud() as (tier, objects):
             older, newer = (payload(1, DECLARED, seed, dim) for seed in (1, 2))
             put(tier, older)
@@ -335,7 +338,7 @@ def test_new_features_of_a_key_replace_older_ones(dim: int) -> None:
             await tier.flush()
             assert objects.held[object_of(newer)] == newer.data
 
-    story()
+    scenario()
 
 
 @in_virtual_time
@@ -346,7 +349,7 @@ async def test_dropped_overwrite_deletes_stale_object() -> None:
         put(tier, older)
         await tier.flush()
         objects.is_out = True
-        put(tier, newer, *(payload(image) for image in range(2, 8)))  # too much for the queue: `newer` is dropped
+        put(tier, newer, *(payload(image) for image in range(2, 8)))  # The queue overflows and drops `newer`.
         objects.is_out = False
         await asyncio.sleep(30)
         await tier.flush()
@@ -354,25 +357,25 @@ async def test_dropped_overwrite_deletes_stale_object() -> None:
 
 
 @in_virtual_time
-async def test_an_encoder_is_described_once_beside_its_features() -> None:
+async def test_encoder_is_described_once_alongside_its_features() -> None:
     async with cloud() as (tier, objects):
         put(tier, *(payload(image) for image in range(5)))
         await tier.flush()
         assert objects.held[names.descriptor_name(ENCODER.digest)] == names.serialize_identity(ENCODER)
         put(tier, payload(9))
         await tier.flush()
-        assert 1 <= objects.count("put", "encoders/") <= 4  # as many as there are writers
+        assert 1 <= objects.count("put", "encoders/") <= 4  # At most once per writer.
 
 
 @in_virtual_time
 async def test_close_flushes_pending_writes() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 0.1
-        made = [payload(image) for image in range(8)]
-        put(tier, *made)
+        entries = [payload(image) for image in range(8)]
+        put(tier, *entries)
         await tier.close()
-        assert all(object_of(each) in objects.held for each in made)
-        assert not tier.put(made[0].key.packed, made[0].data)
+        assert all(object_of(entry) in objects.held for entry in entries)
+        assert not tier.put(entries[0].key.packed, entries[0].data)
 
 
 @in_virtual_time
@@ -389,13 +392,13 @@ async def test_closing_does_not_wait_for_a_hanging_cloud() -> None:
 @in_virtual_time
 async def test_a_node_without_write_permission_still_reads() -> None:
     async with cloud() as (tier, objects):
-        held = payload(0)
-        objects.held[object_of(held)], objects.versions[object_of(held)] = bytes(held.data), 1
+        stored = payload(0)
+        objects.held[object_of(stored)], objects.versions[object_of(stored)] = bytes(stored.data), 1
         objects.denied = {"put", "delete"}
         put(tier, *(payload(image) for image in range(1, 10)))
-        assert await tier.remove_and_wait([held.key.packed], 5.0) == 0
+        assert await tier.remove_and_wait([stored.key.packed], 5.0) == 0
         assert await tier.flush()
-        assert await tier.get(held.key.packed) == held.data
+        assert await tier.get(stored.key.packed) == stored.data
         known = tier.counters()
         assert (known["uploads_dropped"], known["removals_dropped"], known["degraded"]) == (9, 1, 0)
 
@@ -429,9 +432,9 @@ async def test_repeated_read_rejections_are_logged_at_limited_rate(
             with pytest.raises(OSError, match="the cloud"):
                 await tier.get(payload(1000 + image).key.packed)
             await asyncio.sleep(1)
-        said = [record.getMessage() for record in caplog.records]
-        assert said == 5 * ["degraded: the cloud rejects requests (no right to open). Writes stay queued."], (
-            "one a minute"
+        messages = [record.getMessage() for record in caplog.records]
+        assert messages == 5 * ["degraded: the cloud rejects requests (no right to open). Writes stay queued."], (
+            "at most one per minute"
         )
 
 
@@ -441,12 +444,12 @@ async def test_repeated_read_rejections_are_logged_at_limited_rate(
 @in_virtual_time
 async def test_remove_and_wait_returns_deleted_count() -> None:
     async with cloud() as (tier, objects):
-        made, of_user = payload(1), payload(1, DECLARED)
-        put(tier, made, of_user, payload(2))
+        entry, user_entry = payload(1), payload(1, DECLARED)
+        put(tier, entry, user_entry, payload(2))
         await tier.flush()
-        assert await tier.remove_and_wait([made.key.packed], 1.0) == 1
-        assert await tier.remove_and_wait([made.key.packed], 1.0) == 0
-        assert await tier.remove_and_wait([made.key.digest], 1.0) == 1  # of_user
+        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 1
+        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
+        assert await tier.remove_and_wait([entry.key.digest], 1.0) == 1  # This deletes `user_entry`.
         assert [name for name in objects.held if name.startswith("features/")] == [object_of(payload(2))]
 
 
@@ -454,13 +457,13 @@ async def test_remove_and_wait_returns_deleted_count() -> None:
 async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
     async with cloud() as (tier, objects):
         tier.set_fallback_encoders(lambda: [ENCODER, DECLARED])
-        made, of_user = payload(1), payload(1, DECLARED)
-        put(tier, made, of_user, payload(2))
+        entry, user_entry = payload(1), payload(1, DECLARED)
+        put(tier, entry, user_entry, payload(2))
         await tier.flush()
         objects.denied = {"list"}
-        assert await tier.remove_and_wait([made.key.digest], 1.0) == 2
+        assert await tier.remove_and_wait([entry.key.digest], 1.0) == 2
         assert [name for name in objects.held if name.startswith("features/")] == [object_of(payload(2))]
-        assert names.tombstone_name(made.key.packed) in objects.held  # others may find it in a pack
+        assert names.tombstone_name(entry.key.packed) in objects.held  # Other nodes may find the entry in a pack.
         assert await tier.encoders() == []
         tier.remove_encoder(ENCODER.digest)
         assert await tier.flush()
@@ -479,41 +482,41 @@ async def test_deletes_are_batched() -> None:
 @in_virtual_time
 async def test_delete_is_retried_after_outage() -> None:
     async with cloud() as (tier, objects):
-        made = payload(1)
-        put(tier, made)
+        entry = payload(1)
+        put(tier, entry)
         await tier.flush()
         objects.is_out = True
         await until_open(tier)
         started = asyncio.get_running_loop().time()
-        assert await tier.remove_and_wait([made.key.packed], 1.0) == 0
+        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
         assert asyncio.get_running_loop().time() == started
-        assert await tier.get(made.key.packed) is None
+        assert await tier.get(entry.key.packed) is None
         objects.is_out = False
         await asyncio.sleep(60)
-        assert object_of(made) not in objects.held
+        assert object_of(entry) not in objects.held
 
 
 @in_virtual_time
 async def test_canceled_in_flight_upload_is_deleted() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 1.0
-        made = payload(1)
-        put(tier, made)
+        entry = payload(1)
+        put(tier, entry)
         await asyncio.sleep(0.5)
-        tier.cancel_uploads(made.key.digest)
+        tier.cancel_uploads(entry.key.digest)
         await tier.flush()
-        assert object_of(made) not in objects.held
+        assert object_of(entry) not in objects.held
 
 
 @in_virtual_time
 async def test_has_encoder_is_true_until_last_entry_is_deleted() -> None:
     async with cloud() as (tier, _):
-        made = [payload(1), payload(2)]
-        put(tier, *made)
-        for left in made:
+        entries = [payload(1), payload(2)]
+        put(tier, *entries)
+        for entry in entries:
             await tier.flush()
             assert await tier.has_encoder(ENCODER.digest)
-            tier.remove(left.key.packed)
+            tier.remove(entry.key.packed)
         await tier.flush()
         assert not await tier.has_encoder(ENCODER.digest)
 
@@ -525,5 +528,5 @@ async def test_remove_encoder_deletes_all_its_objects() -> None:
         await tier.flush()
         tier.remove_encoder(ENCODER.digest)
         await tier.flush()
-        left = {names.descriptor_name(DECLARED.digest), object_of(payload(3, DECLARED))}
-        assert set(objects.held) == left
+        remaining = {names.descriptor_name(DECLARED.digest), object_of(payload(3, DECLARED))}
+        assert set(objects.held) == remaining

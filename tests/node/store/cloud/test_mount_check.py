@@ -11,7 +11,7 @@ from edgecache.protocol.errors import InvalidValue
 
 
 @pytest.fixture
-def remembered(tmp_path: Path) -> Path:
+def state_path(tmp_path: Path) -> Path:
     return tmp_path / "cloud.txt"
 
 
@@ -21,25 +21,25 @@ def directory(tmp_path: Path, name: str) -> Path:
     return path
 
 
-def test_a_missing_directory_is_awaited_if_it_was_used_before(tmp_path: Path, remembered: Path) -> None:
+def test_a_missing_directory_is_awaited_if_it_was_used_before(tmp_path: Path, state_path: Path) -> None:
     nas = directory(tmp_path, "nas")
-    open_cloud(f"file://{nas}", remembered)
+    open_cloud(f"file://{nas}", state_path)
     (nas / MARKER).unlink()
-    open_cloud(f"file://{nas}/", remembered)
+    open_cloud(f"file://{nas}/", state_path)
     assert list(nas.iterdir()) == []
     nas.rmdir()
-    open_cloud(f"file://{nas}", remembered)
+    open_cloud(f"file://{nas}", state_path)
     assert not nas.exists()
     with pytest.raises(InvalidValue, match="does not exist"):
-        open_cloud(f"file://{nas}2", remembered)
+        open_cloud(f"file://{nas}2", state_path)
 
 
-def test_last_directory_is_persisted(tmp_path: Path, remembered: Path) -> None:
+def test_last_directory_is_persisted(tmp_path: Path, state_path: Path) -> None:
     first, second = directory(tmp_path, "first"), directory(tmp_path, "second")
-    open_cloud(f"file://{first}", remembered)
-    open_cloud(f"file://{second}", remembered)
+    open_cloud(f"file://{first}", state_path)
+    open_cloud(f"file://{second}", state_path)
     (second / MARKER).unlink()
-    open_cloud(f"file://{second}", remembered)
+    open_cloud(f"file://{second}", state_path)
     assert list(second.iterdir()) == []
 
 
@@ -52,8 +52,8 @@ def test_nothing_is_persisted_without_data_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"\xff\x00", b"a" * 5000])
-def test_an_unreadable_file_is_ignored(tmp_path: Path, remembered: Path, content: bytes) -> None:
-    remembered.write_bytes(content)
+def test_an_unreadable_file_is_ignored(tmp_path: Path, state_path: Path, content: bytes) -> None:
+    state_path.write_bytes(content)
     nas = directory(tmp_path, "nas")
-    open_cloud(f"file://{nas}", remembered)
+    open_cloud(f"file://{nas}", state_path)
     assert (nas / MARKER).exists()

@@ -52,8 +52,8 @@ class Harness:
     cloud: Node
     remote: NodeBackend
 
-    async def put(self, made: Payload, age_s: float = 0.0, *, must_replace: bool = False) -> bool:
-        return await self.remote.put(made.key.packed, made.data, age_s, must_replace=must_replace)
+    async def put(self, entry: Payload, age_s: float = 0.0, *, must_replace: bool = False) -> bool:
+        return await self.remote.put(entry.key.packed, entry.data, age_s, must_replace=must_replace)
 
     @property
     def bytes_up(self) -> int:
@@ -88,12 +88,12 @@ async def harness() -> AsyncIterator[Harness]:
 
 @in_virtual_time
 async def test_one_edge_node_gets_what_another_put() -> None:
-    async with harness() as at:
-        made = payload(1)
-        assert await at.put(made)
-        other = NodeBackend(at.network.host("another edge"), ADDRESS, hello(), PartialTransfers())
-        assert await other.has(made.key.packed)
-        assert await other.get(made.key.packed) == made.data
+    async with harness() as env:
+        entry = payload(1)
+        assert await env.put(entry)
+        other = NodeBackend(env.network.host("another edge"), ADDRESS, hello(), PartialTransfers())
+        assert await other.has(entry.key.packed)
+        assert await other.get(entry.key.packed) == entry.data
         assert not await other.has(payload(2).key.packed)
         assert await other.get(payload(2).key.packed) is None
         await other.close()
@@ -101,108 +101,108 @@ async def test_one_edge_node_gets_what_another_put() -> None:
 
 @in_virtual_time
 async def test_a_known_payload_is_not_sent_again_unless_it_may_differ() -> None:
-    async with harness() as at:
-        assert await at.put(payload(1))
-        sent = at.bytes_up
-        assert not await at.put(payload(1))
-        assert at.bytes_up - sent < 1000
-        mine, newer = payload(1, DECLARED), payload(1, DECLARED, seed=1)
-        assert await at.put(mine, must_replace=True)
-        assert await at.put(newer, must_replace=True)
-        assert await at.remote.get(mine.key.packed) == newer.data
+    async with harness() as env:
+        assert await env.put(payload(1))
+        sent = env.bytes_up
+        assert not await env.put(payload(1))
+        assert env.bytes_up - sent < 1000
+        older, newer = payload(1, DECLARED), payload(1, DECLARED, seed=1)
+        assert await env.put(older, must_replace=True)
+        assert await env.put(newer, must_replace=True)
+        assert await env.remote.get(older.key.packed) == newer.data
 
 
 @in_virtual_time
 async def test_delete_supersedes_older_queued_upload() -> None:
-    async with harness() as at:
-        made = payload(1)
+    async with harness() as env:
+        entry = payload(1)
         await asyncio.sleep(100)
-        assert await at.remote.remove([made.key.packed]) == 0
+        assert await env.remote.remove([entry.key.packed]) == 0
         await asyncio.sleep(10)
-        assert not await at.put(made, age_s=11)
-        assert await at.put(made, age_s=9)
+        assert not await env.put(entry, age_s=11)
+        assert await env.put(entry, age_s=9)
 
 
 @in_virtual_time
 async def test_keys_images_and_encoders_are_removed_and_counted() -> None:
-    async with harness() as at:
-        for made in (payload(1), payload(1, DECLARED), payload(2), payload(3, DECLARED), payload(4)):
-            await at.put(made)
-        assert await at.remote.remove([payload(4).key.packed, payload(9).key.packed]) == 1
-        assert await at.remote.remove_image(digest_of(b"image 1")) == 2
-        assert await at.remote.remove_encoder(DECLARED.digest) == 1
-        assert at.cloud.store.keys() == [payload(2).key.packed]
+    async with harness() as env:
+        for entry in (payload(1), payload(1, DECLARED), payload(2), payload(3, DECLARED), payload(4)):
+            await env.put(entry)
+        assert await env.remote.remove([payload(4).key.packed, payload(9).key.packed]) == 1
+        assert await env.remote.remove_image(digest_of(b"image 1")) == 2
+        assert await env.remote.remove_encoder(DECLARED.digest) == 1
+        assert env.cloud.store.keys() == [payload(2).key.packed]
 
 
 @in_virtual_time
 async def test_a_cloud_node_knows_whether_it_has_features_of_an_encoder() -> None:
-    async with harness() as at:
-        await at.put(payload(1))
-        assert [await at.remote.has_encoder(one.digest) for one in (ENCODER, DECLARED)] == [True, False]
-        await at.remote.remove([payload(1).key.packed])
-        assert not await at.remote.has_encoder(ENCODER.digest)
+    async with harness() as env:
+        await env.put(payload(1))
+        assert [await env.remote.has_encoder(encoder.digest) for encoder in (ENCODER, DECLARED)] == [True, False]
+        await env.remote.remove([payload(1).key.packed])
+        assert not await env.remote.has_encoder(ENCODER.digest)
 
 
 @in_virtual_time
 async def test_encoders_are_listed_until_deleted() -> None:
-    async with harness() as at:
-        assert await at.remote.encoders() == []
-        await at.put(payload(1))
-        await at.put(payload(1, DECLARED))
-        assert await at.remote.encoders() == [ENCODER, DECLARED]
-        await at.remote.remove_encoder(ENCODER.digest)
-        assert await at.remote.encoders() == [DECLARED]
+    async with harness() as env:
+        assert await env.remote.encoders() == []
+        await env.put(payload(1))
+        await env.put(payload(1, DECLARED))
+        assert await env.remote.encoders() == [ENCODER, DECLARED]
+        await env.remote.remove_encoder(ENCODER.digest)
+        assert await env.remote.encoders() == [DECLARED]
 
 
 @in_virtual_time
 async def test_a_malformed_list_of_encoders_is_refused() -> None:
-    async with harness() as at:
-        named = [messages.Encoder("a@b", "1", bytes(32))]
-        at.cloud.responder.respond = lambda *_: PeerResponse(messages.State([], named, []))  # type: ignore[method-assign]
+    async with harness() as env:
+        encoders = [messages.Encoder("a@b", "1", bytes(32))]
+        env.cloud.responder.respond = lambda *_: PeerResponse(messages.State([], encoders, []))  # type: ignore[method-assign]
         with pytest.raises(ObjectStoreError, match="unexpected State response"):
-            await at.remote.encoders()
-        named[:] = [messages.Encoder("a", str(number), bytes(32)) for number in range(messages.ENCODERS_MAX + 1)]
+            await env.remote.encoders()
+        encoders[:] = [messages.Encoder("a", str(number), bytes(32)) for number in range(messages.ENCODERS_MAX + 1)]
         with pytest.raises(ObjectStoreError, match="unexpected State response"):
-            await at.remote.encoders()
+            await env.remote.encoders()
 
 
 @in_virtual_time
 async def test_all_requests_share_one_connection_and_redial_it() -> None:
-    async with harness() as at:
-        await asyncio.gather(*(at.put(payload(image)) for image in range(8)))
-        assert len(at.cloud.inbound.protocols) == 1
-        for protocol in tuple(at.cloud.inbound.protocols):
+    async with harness() as env:
+        await asyncio.gather(*(env.put(payload(image)) for image in range(8)))
+        assert len(env.cloud.inbound.protocols) == 1
+        for protocol in tuple(env.cloud.inbound.protocols):
             protocol.abort("for the test")
         await asyncio.sleep(1)
-        assert await at.remote.has(payload(1).key.packed)
-        assert len(at.cloud.inbound.protocols) == 1
+        assert await env.remote.has(payload(1).key.packed)
+        assert len(env.cloud.inbound.protocols) == 1
 
 
 @in_virtual_time
 async def test_a_missing_cloud_node_is_an_error_until_it_returns() -> None:
-    async with harness() as at:
-        await at.put(payload(1))
-        await at.cloud.stop()
-        at.network.crash("cloud")
+    async with harness() as env:
+        await env.put(payload(1))
+        await env.cloud.stop()
+        env.network.crash("cloud")
         await asyncio.sleep(1)
         with pytest.raises(ObjectStoreError, match="cannot connect to the cloud node at cloud:7441: nothing listens"):
-            await at.remote.get(payload(1).key.packed)
-        again = await cloud_node(at.network)
-        assert await at.remote.get(payload(1).key.packed) is None
-        await again.stop()
+            await env.remote.get(payload(1).key.packed)
+        restarted = await cloud_node(env.network)
+        assert await env.remote.get(payload(1).key.packed) is None
+        await restarted.stop()
 
 
 @in_virtual_time
 async def test_unresponsive_connection_is_reopened() -> None:
-    async with harness() as at:
-        await at.put(payload(1))
-        at.network.freeze("cloud")
-        began = asyncio.get_running_loop().time()
+    async with harness() as env:
+        await env.put(payload(1))
+        env.network.freeze("cloud")
+        started_at = asyncio.get_running_loop().time()
         with pytest.raises(ObjectStoreError, match="no response from the cloud node"):
-            await at.remote.get(payload(1).key.packed)
-        assert IDLE_TIMEOUT_S <= asyncio.get_running_loop().time() - began < IDLE_TIMEOUT_S + 1
-        at.network.thaw("cloud")
-        assert await at.remote.get(payload(1).key.packed) == payload(1).data
+            await env.remote.get(payload(1).key.packed)
+        assert IDLE_TIMEOUT_S <= asyncio.get_running_loop().time() - started_at < IDLE_TIMEOUT_S + 1
+        env.network.thaw("cloud")
+        assert await env.remote.get(payload(1).key.packed) == payload(1).data
 
 
 @in_virtual_time
@@ -212,7 +212,7 @@ async def test_slow_upload_does_not_trigger_idle_timeout() -> None:
     remote = NodeBackend(network.host("edge"), ADDRESS, hello(), PartialTransfers())
     large = payload(1, dim=12_000_000 // 200 // 64 * 64)
     puts = [payload(image, dim=large.dim) for image in range(150)]  # 9 MB: 9 s of the uplink
-    await asyncio.gather(*(remote.put(made.key.packed, made.data, 0.0, must_replace=True) for made in puts))
+    await asyncio.gather(*(remote.put(entry.key.packed, entry.data, 0.0, must_replace=True) for entry in puts))
     assert asyncio.get_running_loop().time() > IDLE_TIMEOUT_S
     assert len(cloud.store.memory) == 150
     await remote.close()
@@ -221,68 +221,68 @@ async def test_slow_upload_does_not_trigger_idle_timeout() -> None:
 
 @pytest.mark.parametrize("is_coded", [False, True])
 def test_uploads_are_compressed_on_slow_uplink(is_coded: bool) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         network = InMemoryNetwork(LINKS["4g"])
         cloud = await cloud_node(network)
         remote = NodeBackend(
             network.host("edge"), ADDRESS, hello(capabilities=messages.ZSTD if is_coded else 0), PartialTransfers()
         )
-        made = [payload(image, dim=60_000) for image in range(20)]  # Gaussian: 6.7 bits of each byte
-        for each in made:
-            assert await remote.put(each.key.packed, each.data, 0.0, must_replace=True)
-            assert await remote.get(each.key.packed) == each.data
-        sent, came = network.host("edge").bytes_sent, network.host("edge").bytes_received
-        whole = sum(each.nbytes for each in made)
-        assert (sent < 0.9 * whole, came < 0.9 * whole) == (is_coded, is_coded)
+        entries = [payload(image, dim=60_000) for image in range(20)]  # Gaussian: 6.7 bits of each byte
+        for entry in entries:
+            assert await remote.put(entry.key.packed, entry.data, 0.0, must_replace=True)
+            assert await remote.get(entry.key.packed) == entry.data
+        sent, received = network.host("edge").bytes_sent, network.host("edge").bytes_received
+        total_bytes = sum(entry.nbytes for entry in entries)
+        assert (sent < 0.9 * total_bytes, received < 0.9 * total_bytes) == (is_coded, is_coded)
         await remote.close()
         await cloud.stop()
 
-    run(story())
+    run(scenario())
 
 
 def large(image: int) -> Payload:
-    """Features of 4 MB: 0.4 s of a WAN's downlink."""
+    """Return a 4 MB payload, which takes 0.4 s to download over the WAN."""
     array = np.random.default_rng(image).standard_normal((1000, 1000), np.float32)
     return payloads.encode(array, FeatureKey(digest_of(b"image %d" % image), ENCODER), codec=Codec.FLOAT32)
 
 
 @in_virtual_time
 async def test_interrupted_download_resumes() -> None:
-    async with harness() as at:
-        made = large(1)
-        at.cloud.store.put(made)
-        getting = asyncio.ensure_future(at.remote.get(made.key.packed))
+    async with harness() as env:
+        entry = large(1)
+        env.cloud.store.put(entry)
+        get_task = asyncio.ensure_future(env.remote.get(entry.key.packed))
         await asyncio.sleep(0.3)
-        for protocol in tuple(at.cloud.inbound.protocols):
+        for protocol in tuple(env.cloud.inbound.protocols):
             protocol.abort("for the test")
         with pytest.raises(ObjectStoreError, match="no response"):
-            await getting
-        assert at.network.host("cloud").bytes_sent > made.nbytes / 4
-        assert await at.remote.get(made.key.packed) == made.data
-        assert at.network.host("cloud").bytes_sent < 1.02 * made.nbytes
+            await get_task
+        assert env.network.host("cloud").bytes_sent > entry.nbytes / 4
+        assert await env.remote.get(entry.key.packed) == entry.data
+        assert env.network.host("cloud").bytes_sent < 1.02 * entry.nbytes
 
 
 @in_virtual_time
 async def test_prefix_of_different_payload_is_discarded() -> None:
-    async with harness() as at:
-        made = large(1)
-        at.cloud.store.put(made)
-        wrong = bytes(made.data[:1000]) + bytes(200_000)
-        at.remote._partials.save(0.0, made.key.packed, 0, wrong)
-        assert await at.remote.get(made.key.packed) == made.data
+    async with harness() as env:
+        entry = large(1)
+        env.cloud.store.put(entry)
+        bad_prefix = bytes(entry.data[:1000]) + bytes(200_000)
+        env.remote._partials.save(0.0, entry.key.packed, 0, bad_prefix)
+        assert await env.remote.get(entry.key.packed) == entry.data
         other = large(2)
-        at.remote._partials.save(0.0, made.key.packed, 0, other.data[:200_000])
-        assert await at.remote.get(made.key.packed) == made.data
-        assert len(at.remote._partials) == 0
+        env.remote._partials.save(0.0, entry.key.packed, 0, other.data[:200_000])
+        assert await env.remote.get(entry.key.packed) == entry.data
+        assert len(env.remote._partials) == 0
 
 
 @in_virtual_time
 async def test_invalid_response_closes_connection() -> None:
-    async with harness() as at:
-        at.cloud.responder.respond = lambda *_: _done()  # type: ignore[method-assign]
-        for question in (at.remote.get(bytes(64)), at.remote.has(bytes(64))):
+    async with harness() as env:
+        env.cloud.responder.respond = lambda *_: _done()  # type: ignore[method-assign]
+        for request in (env.remote.get(bytes(64)), env.remote.has(bytes(64))):
             with pytest.raises(ObjectStoreError, match="unexpected Done response"):
-                await question
+                await request
 
 
 async def _done() -> PeerResponse:
@@ -291,8 +291,8 @@ async def _done() -> PeerResponse:
 
 @in_virtual_time
 async def test_a_cloud_node_refuses_nodes_of_the_cluster() -> None:
-    async with harness() as at:
-        remote = NodeBackend(at.network.host("lost"), ADDRESS, hello("home"), PartialTransfers())
+    async with harness() as env:
+        remote = NodeBackend(env.network.host("lost"), ADDRESS, hello("home"), PartialTransfers())
         with pytest.raises(ObjectStoreError, match=r"cluster 'home( \(cloud\))?': this node is in 'home"):
             await remote.has(bytes(64))
         await remote.close()
@@ -300,50 +300,50 @@ async def test_a_cloud_node_refuses_nodes_of_the_cluster() -> None:
 
 @in_virtual_time
 async def test_a_cloud_node_accepts_no_members() -> None:
-    async with harness() as at:
-        link = await dial(at.network.host("member"), hello(peer_port=7441), ADDRESS)
-        await aio.wait_for(link.lost.wait(), 5)
+    async with harness() as env:
+        connection = await dial(env.network.host("member"), hello(peer_port=7441), ADDRESS)
+        await aio.wait_for(connection.lost.wait(), 5)
         await asyncio.sleep(10)
-        assert not at.cloud.membership.in_ring_ids
-        assert not at.network.host("cloud").datagrams_sent
-        assert not at.network.host("cloud").sockets
+        assert not env.cloud.membership.in_ring_ids
+        assert not env.network.host("cloud").datagrams_sent
+        assert not env.network.host("cloud").sockets
 
 
 @in_virtual_time
 async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
-    async with harness() as at:
+    async with harness() as env:
         now = asyncio.get_running_loop().time
-        tier = CloudTier(at.remote, now=now, rng=random.Random(1), queue=WriteQueue())
-        at.network.freeze("cloud")
-        made = payload(1)
-        tier.put(made.key.packed, made.data)
+        tier = CloudTier(env.remote, now=now, rng=random.Random(1), queue=WriteQueue())
+        env.network.freeze("cloud")
+        entry = payload(1)
+        tier.put(entry.key.packed, entry.data)
         for image in range(10, 13):
             with pytest.raises(OSError, match="the cloud"):
                 await tier.get(payload(image).key.packed)
         assert tier.breaker.state is not BreakerState.CLOSED
-        assert await tier.get(made.key.packed) == made.data  # This is served from the write queue.
-        at.network.thaw("cloud")
+        assert await tier.get(entry.key.packed) == entry.data  # This is served from the write queue.
+        env.network.thaw("cloud")
         await asyncio.sleep(120)
         assert (tier.uploads, tier.is_degraded) == (1, False)
-        assert at.cloud.store.keys() == [made.key.packed]
+        assert env.cloud.store.keys() == [entry.key.packed]
         await tier.close()
 
 
 @in_virtual_time
 async def test_long_delete_outlasts_the_idle_timeout_unless_the_node_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with harness() as at:
-        monkeypatch.setattr(at.cloud.store.sweeps, "remove_encoder", lambda encoder: asyncio.sleep(200, 7))
+    async with harness() as env:
+        monkeypatch.setattr(env.cloud.store.sweeps, "remove_encoder", lambda encoder: asyncio.sleep(200, 7))
         now = asyncio.get_running_loop().time
-        tier = CloudTier(at.remote, now=now, rng=random.Random(0), queue=WriteQueue())
+        tier = CloudTier(env.remote, now=now, rng=random.Random(0), queue=WriteQueue())
         tier.remove_encoder(ENCODER.digest)
         assert await tier.flush()
         assert (tier.removals, tier.write_failures) == (7, 0)
-        at.network.freeze("cloud")
+        env.network.freeze("cloud")
         frozen_at = now()
         with pytest.raises(ObjectStoreError):
-            await at.remote.remove_encoder(ENCODER.digest)
+            await env.remote.remove_encoder(ENCODER.digest)
         assert now() - frozen_at < IDLE_TIMEOUT_S + 1
-        at.network.thaw("cloud")
+        env.network.thaw("cloud")
         await tier.close()
 
 
@@ -352,11 +352,11 @@ async def test_long_delete_outlasts_the_idle_timeout_unless_the_node_hangs(monke
 async def test_delete_waits_for_the_disk_index(method: str) -> None:
     key = payload(1).key
     name = {"remove": [key.packed], "remove_image": key.digest, "remove_encoder": ENCODER.digest}[method]
-    async with harness() as at:
-        at.cloud.store.disable_disk_reads()
-        delete = asyncio.ensure_future(getattr(at.remote, method)(name))
+    async with harness() as env:
+        env.cloud.store.disable_disk_reads()
+        delete = asyncio.ensure_future(getattr(env.remote, method)(name))
         await asyncio.sleep(4 * IDLE_TIMEOUT_S)
-        at.cloud.store.put(payload(1))  # The entry appears only once the index has loaded.
-        at.cloud.store.enable_disk_reads()
+        env.cloud.store.put(payload(1))  # The entry appears only once the index has loaded.
+        env.cloud.store.enable_disk_reads()
         assert await delete == 1
-        assert await at.remote.get(key.packed) is None
+        assert await env.remote.get(key.packed) is None

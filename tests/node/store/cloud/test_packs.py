@@ -23,10 +23,10 @@ from .test_cloud_tier import ENCODER, cloud, payload, put
 # -- packs ------------------------------------------------------------------------------------------------------
 
 
-async def packed(objects: FaultyObjects, *made: Payload) -> str:
+async def packed(objects: FaultyObjects, *entries: Payload) -> str:
     writer = PackWriter(ENCODER.digest)
-    for each in made:
-        writer.add(each.key.digest, each.data)
+    for entry in entries:
+        writer.add(entry.key.digest, entry.data)
     digest, data = writer.finish()
     await objects.put(names.pack_name(ENCODER.digest, digest), data)
     return names.pack_name(ENCODER.digest, digest)
@@ -35,69 +35,69 @@ async def packed(objects: FaultyObjects, *made: Payload) -> str:
 @in_virtual_time
 async def test_features_are_read_out_of_packs_by_range() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(1000)]
-        await packed(objects, *made[:500])
-        await packed(objects, *made[500:])
-        for each in (made[0], made[499], made[999]):
-            assert await tier.get(each.key.packed) == each.data
-        asked = len(objects.calls)
-        assert await tier.get(made[7].key.packed) == made[7].data
-        assert len(objects.calls) == asked + 1  # one range, for the index is known
-        assert tier.should_query(made[8].key.packed, encode_s=0.2)
+        entries = [payload(image) for image in range(1000)]
+        await packed(objects, *entries[:500])
+        await packed(objects, *entries[500:])
+        for entry in (entries[0], entries[499], entries[999]):
+            assert await tier.get(entry.key.packed) == entry.data
+        calls_before = len(objects.calls)
+        assert await tier.get(entries[7].key.packed) == entries[7].data
+        assert len(objects.calls) == calls_before + 1  # The index is cached, so one range request suffices.
+        assert tier.should_query(entries[8].key.packed, encode_s=0.2)
 
 
 @in_virtual_time
 async def test_deleted_pack_entry_is_hidden_from_all_nodes() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(3)]
-        await packed(objects, *made)
+        entries = [payload(image) for image in range(3)]
+        await packed(objects, *entries)
         await objects.put(names.descriptor_name(ENCODER.digest), names.serialize_identity(ENCODER))
-        assert await tier.remove_and_wait([made[1].key.digest], 5.0) == 1
+        assert await tier.remove_and_wait([entries[1].key.digest], 5.0) == 1
         now = asyncio.get_running_loop().time
         other = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(2), queue=WriteQueue())
         for node in (tier, other):
-            assert await node.get(made[1].key.packed) is None
-            assert await node.get(made[2].key.packed) == made[2].data
-        put(other, made[1])  # The image is encoded again.
+            assert await node.get(entries[1].key.packed) is None
+            assert await node.get(entries[2].key.packed) == entries[2].data
+        put(other, entries[1])  # The image is encoded again.
         await other.flush()
-        assert await other.get(made[1].key.packed) == made[1].data
+        assert await other.get(entries[1].key.packed) == entries[1].data
         await other.close()
 
 
 @in_virtual_time
 async def test_damaged_and_foreign_files_among_packs_are_skipped() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(3)]
-        good, bad = await packed(objects, made[0]), await packed(objects, made[1])
+        entries = [payload(image) for image in range(3)]
+        good, bad = await packed(objects, entries[0]), await packed(objects, entries[1])
         objects.held[bad] = objects.held[bad][:-100] + bytes(100)
         await objects.put(f"packs/{ENCODER.digest.hex()}/README", b"hello")
         await objects.put(names.pack_name(ENCODER.digest, bytes(32)), b"short")
-        assert await tier.get(made[0].key.packed) == made[0].data
-        assert await tier.get(made[1].key.packed) is None
+        assert await tier.get(entries[0].key.packed) == entries[0].data
+        assert await tier.get(entries[1].key.packed) is None
         assert good in objects.held
 
 
 @in_virtual_time
 async def test_deleted_pack_is_dropped_from_catalog() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(2)]
-        name = await packed(objects, *made)
-        assert await tier.get(made[0].key.packed) == made[0].data
+        entries = [payload(image) for image in range(2)]
+        name = await packed(objects, *entries)
+        assert await tier.get(entries[0].key.packed) == entries[0].data
         del objects.held[name]
-        assert await tier.get(made[1].key.packed) is None
-        assert await tier.get(made[0].key.packed) is None
+        assert await tier.get(entries[1].key.packed) is None
+        assert await tier.get(entries[0].key.packed) is None
 
 
 @in_virtual_time
 async def test_an_encoder_may_be_removed_while_one_of_its_packs_is_read() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(2)]
-        name = await packed(objects, *made)
-        assert await tier.get(made[0].key.packed) == made[0].data
+        entries = [payload(image) for image in range(2)]
+        name = await packed(objects, *entries)
+        assert await tier.get(entries[0].key.packed) == entries[0].data
         objects.delay_s = 1.0
-        reading = asyncio.ensure_future(tier.get(made[1].key.packed))
+        reading = asyncio.ensure_future(tier.get(entries[1].key.packed))
         await asyncio.sleep(0.5)
-        del objects.held[name]  # by another node, which removes the encoder too
+        del objects.held[name]  # Another node deletes the pack along with the encoder.
         tier.remove_encoder(ENCODER.digest)
         assert await reading is None
 
@@ -105,14 +105,14 @@ async def test_an_encoder_may_be_removed_while_one_of_its_packs_is_read() -> Non
 @in_virtual_time
 async def test_a_new_pack_is_found_in_the_background() -> None:
     async with cloud() as (tier, objects):
-        made = [payload(image) for image in range(2)]
-        await packed(objects, made[0])
-        assert await tier.get(made[0].key.packed) == made[0].data
-        await packed(objects, made[1])
+        entries = [payload(image) for image in range(2)]
+        await packed(objects, entries[0])
+        assert await tier.get(entries[0].key.packed) == entries[0].data
+        await packed(objects, entries[1])
         await asyncio.sleep(301)
-        assert await tier.get(made[0].key.packed) == made[0].data  # This starts a background refresh.
+        assert await tier.get(entries[0].key.packed) == entries[0].data  # This starts a background refresh.
         await asyncio.sleep(1)
-        assert await tier.get(made[1].key.packed) == made[1].data
+        assert await tier.get(entries[1].key.packed) == entries[1].data
 
 
 @in_virtual_time
@@ -121,16 +121,16 @@ async def test_failed_pack_listing_is_retried_once_per_minute(caplog: pytest.Log
         await packed(objects, payload(0))
         assert await tier.get(payload(0).key.packed) == payload(0).data
         await asyncio.sleep(REFRESH_S + 1)
-        objects.failing, asked = {"list"}, objects.count("list")
+        objects.failing, calls_before = {"list"}, objects.count("list")
         for image in range(1, 100):
             assert await tier.get(payload(image).key.packed) is None
             await asyncio.sleep(RETRY_S / 20)
-        assert objects.count("list") - asked == 5
+        assert objects.count("list") - calls_before == 5
         assert caplog.text.count("Cannot read packs from the cloud: ") == 1
         objects.failing = set()
         await packed(objects, payload(500))
         await asyncio.sleep(RETRY_S)
-        assert await tier.get(payload(200).key.packed) is None  # this one has the packs listed
+        assert await tier.get(payload(200).key.packed) is None  # This lookup triggers a pack listing.
         assert await tier.get(payload(500).key.packed) == payload(500).data
 
 

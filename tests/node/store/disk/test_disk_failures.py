@@ -17,10 +17,10 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .test_disk_store import MIB, data, get_if_intact, key, open_store, wait_until_written
 
-# -- the disk fails ---------------------------------------------------------------------------------------------
+# -- disk failures ----------------------------------------------------------------------------------------------
 
 
-def spoiled(directory: MemoryDirectory, offset: int) -> None:
+def corrupt(directory: MemoryDirectory, offset: int) -> None:
     directory.open("segment-00000000").content[offset] ^= 16
 
 
@@ -31,7 +31,7 @@ async def test_a_flipped_bit_is_a_miss_and_the_entry_is_gone(offset: int) -> Non
     store = await open_store(directory)
     store.put(key(1), data(1))
     await store.flush()
-    spoiled(directory, offset)
+    corrupt(directory, offset)
     with pytest.raises(CorruptPayload):
         await store.get(key(1))
     assert store.stats.corrupt == 1
@@ -114,7 +114,7 @@ async def test_preallocated_store_stays_healthy_on_full_disk() -> None:
     assert store.last_error is not None
     removed = next(iter(store))
     assert store.remove(removed)
-    assert await store.flush(), "a removal needs no room"
+    assert await store.flush(), "a delete needs no free space"
     assert removed not in await open_store(directory.after_process_crash())
     await store.close()
 
@@ -134,7 +134,7 @@ async def test_enospc_on_write_loses_few_entries() -> None:
         await wait_until_written(store)
     assert len(store) >= before - 2
     store.remove(next(iter(store)))
-    assert not await store.flush(), "the removal would be forgotten by a restart"
+    assert not await store.flush(), "a restart would lose the delete"
     store.check()
     await store.close()
 
@@ -162,7 +162,7 @@ async def test_read_only_disk_serves_reads_and_recovers() -> None:
     store.put(key(4), data(4))
     assert await store.flush(key(4))
     assert sorted(await open_store(directory.after_process_crash())) == sorted([key(1), key(4)]), (
-        "the removal was not forgotten"
+        "the delete must persist"
     )
     await store.close()
 
@@ -190,7 +190,7 @@ async def test_externally_deleted_segments_stay_readable_until_restart() -> None
     for name in directory.names():
         directory.remove(name)
     for number in range(90):
-        if number % 6:  # one is left in each segment, so that all but one segment make room for another size
+        if number % 6:  # One entry remains in each segment, so all but one segment can be reclaimed for another size.
             store.remove(key(number))
     await store.flush()
     for number in range(200, 212):
@@ -254,31 +254,33 @@ async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
     rng = random.Random(seed)
     directory = MemoryDirectory()
     store = await open_store(directory)
-    put: dict[bytes, set[bytes]] = {}  # everything ever put under a key
+    put: dict[bytes, set[bytes]] = {}  # Every value ever put under each key.
     acceptable: dict[bytes, set[bytes]] = {}  # For each flushed key, the flushed value and all later ones.
     for step in range(rng.randrange(40, 160)):
         name = key(rng.randrange(60))
-        what = rng.random()
-        if what < 0.75:
+        roll = rng.random()
+        if roll < 0.75:
             content = data(seed * 1000 + step, rng.choice((964, 150_000, 151_504)))
             store.put(name, content)
             put.setdefault(name, set()).add(bytes(content))
             if name in acceptable:
                 acceptable[name].add(bytes(content))
-        elif what < 0.8:
+        elif roll < 0.8:
             store.remove(name)
             acceptable.pop(name, None)
-        elif what < 0.95:
+        elif roll < 0.95:
             await asyncio.sleep(rng.choice((0.01, 0.15, 2.5)))
         else:
             await store.flush()
-            acceptable = {held: {bytes(found)} for held in store if (found := await store.get(held)) is not None}
-    again = await open_store(directory.after_power_cut(rng))
-    assert again.last_error is None
-    again.check()
+            acceptable = {
+                stored_key: {bytes(found)} for stored_key in store if (found := await store.get(stored_key)) is not None
+            }
+    reopened = await open_store(directory.after_power_cut(rng))
+    assert reopened.last_error is None
+    reopened.check()
     for name, versions in put.items():
-        found = await get_if_intact(again, name)
-        assert found is None or bytes(found) in versions, "never torn, never another key's"
+        found = await get_if_intact(reopened, name)
+        assert found is None or bytes(found) in versions, "a value must not be torn or belong to another key"
         if name in acceptable and not store.evictions:
             assert found is not None
             assert bytes(found) in acceptable[name]

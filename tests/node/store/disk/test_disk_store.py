@@ -126,7 +126,7 @@ async def test_delete_is_immediate_and_survives_restart() -> None:
     for number in range(3):
         store.put(key(number), data(number))
     await store.flush()
-    store.put(key(1), data(9))  # a second record of it, the first not yet erased
+    store.put(key(1), data(9))  # This writes a second record before the first is erased.
     await wait_until_written(store)
     assert store.remove(key(1))
     assert not store.remove(key(1))
@@ -135,8 +135,8 @@ async def test_delete_is_immediate_and_survives_restart() -> None:
     assert await store.get(key(1)) is None
     await wait_until_written(store)
     await asyncio.sleep(disk_store.BATCH_S * 2)
-    again = await open_store(directory.after_process_crash())
-    assert list(again) == [key(0)]
+    reopened = await open_store(directory.after_process_crash())
+    assert list(reopened) == [key(0)]
     await store.close()
 
 
@@ -163,11 +163,11 @@ async def test_written_entries_survive_kill_9() -> None:
     for number in range(60):
         store.put(key(number), data(number, 1 + number % 4 * 50_000))
     await wait_until_written(store)
-    again = await open_store(directory.after_process_crash())
-    assert len(again) == 60
+    reopened = await open_store(directory.after_process_crash())
+    assert len(reopened) == 60
     for number in range(60):
-        assert await again.get(key(number)) == data(number, 1 + number % 4 * 50_000)
-    again.check()
+        assert await reopened.get(key(number)) == data(number, 1 + number % 4 * 50_000)
+    reopened.check()
 
 
 @in_virtual_time
@@ -177,14 +177,14 @@ async def test_store_is_empty_and_rejects_writes_while_loading() -> None:
     for number in range(100):
         store.put(key(number), data(number, 964))
     await store.close()
-    again = start_store(directory.after_process_crash())
+    reopened = start_store(directory.after_process_crash())
     await asyncio.sleep(0)
-    assert not again.put(key(1000), data(1000))
-    assert await again.get(key(1)) is None
-    await again.ready()
-    assert await again.get(key(1)) == data(1, 964)
-    again.check()
-    await again.close()
+    assert not reopened.put(key(1000), data(1000))
+    assert await reopened.get(key(1)) is None
+    await reopened.ready()
+    assert await reopened.get(key(1)) == data(1, 964)
+    reopened.check()
+    await reopened.close()
 
 
 @in_virtual_time
@@ -214,7 +214,7 @@ async def test_store_evicts_cold_entries_to_stay_within_capacity() -> None:
     assert store.file_bytes == sum(directory.size(name) for name in directory.names()) <= 16 * MIB
     assert key(0) in store
     assert key(1) not in store
-    assert len(store) * 150_000 > 0.85 * 16 * MIB, "of segments with six slots each"
+    assert len(store) * 150_000 > 0.85 * 16 * MIB, "each segment has six slots"
     assert len(store) + store.evictions == 300
     await store.close()
 
@@ -248,7 +248,7 @@ async def test_drain_preserves_entry_contents() -> None:
         store.put(key(number), data(number))
     await store.flush()
     for number in range(90):
-        if number % 6:  # one is left in each segment
+        if number % 6:  # One entry remains in each segment.
             store.remove(key(number))
     await store.flush()
     for number in range(200, 212):
@@ -258,9 +258,9 @@ async def test_drain_preserves_entry_contents() -> None:
     store.check()
     for number in range(0, 90, 6):
         assert await store.get(key(number)) == data(number)
-    again = await open_store(directory.after_process_crash())
+    reopened = await open_store(directory.after_process_crash())
     for number in range(0, 90, 6):
-        assert await again.get(key(number)) == data(number)
+        assert await reopened.get(key(number)) == data(number)
     await store.close()
 
 
@@ -277,13 +277,13 @@ async def test_a_restart_finds_all_entries_wherever_they_moved(seed: int) -> Non
         if rng.random() < 0.2:
             await store.flush()
     await store.flush()
-    here = {each: bytes(await store.get(each) or b"") for each in store}
-    assert all(here.values())
+    contents = {stored_key: bytes(await store.get(stored_key) or b"") for stored_key in store}
+    assert all(contents.values())
     await store.close()
     assert store.stats.moved > 0
 
     store = await open_store(directory)
-    assert {each: bytes(await store.get(each) or b"") for each in store} == here
+    assert {stored_key: bytes(await store.get(stored_key) or b"") for stored_key in store} == contents
     await store.close()
 
 
@@ -307,9 +307,9 @@ async def test_the_number_of_entries_is_bounded() -> None:
     assert set(store) == {key(number) for number in range(30, 50)}
     store.check()
     await store.close()
-    again = await open_store(directory.after_process_crash(), entries_max=5)
-    assert set(again) == {key(number) for number in range(45, 50)}
-    await again.close()
+    reopened = await open_store(directory.after_process_crash(), entries_max=5)
+    assert set(reopened) == {key(number) for number in range(45, 50)}
+    await reopened.close()
 
 
 @in_virtual_time
@@ -339,14 +339,14 @@ async def test_the_order_of_evictions_survives_a_restart() -> None:
         await asyncio.sleep(1.1)
         store.touch(key(number))
     await store.close()
-    again = await open_store(directory.after_process_crash())
+    reopened = await open_store(directory.after_process_crash())
     order = []
-    for which in (store, again):
-        gone = []
-        which.on_drop = gone.append
-        while which._index.evict():
+    for instance in (store, reopened):
+        evicted = []
+        instance.on_drop = evicted.append
+        while instance._index.evict():
             pass
-        order.append(gone)
+        order.append(evicted)
     assert order[0] == order[1]
 
 
@@ -360,8 +360,8 @@ async def test_history_is_saved_periodically() -> None:
     await asyncio.sleep(2)
     store.touch(key(0))
     await asyncio.sleep(disk_store.SAVE_HISTORY_S + 1)
-    again = await open_store(directory.after_process_crash())
-    assert next(await again.ranked_keys())[0] == key(0)
+    reopened = await open_store(directory.after_process_crash())
+    assert next(await reopened.ranked_keys())[0] == key(0)
     await store.close()
 
 
@@ -372,9 +372,9 @@ async def test_corrupt_history_loses_only_eviction_order() -> None:
     store.put(key(1), data(1))
     await store.close()
     directory.open("history").content[20] ^= 1
-    again = await open_store(directory.after_process_crash())
-    assert await again.get(key(1)) == data(1)
-    assert again.last_error is None
+    reopened = await open_store(directory.after_process_crash())
+    assert await reopened.get(key(1)) == data(1)
+    assert reopened.last_error is None
 
 
 @in_virtual_time
@@ -385,28 +385,28 @@ async def test_a_smaller_capacity_than_before_keeps_the_newest_segments() -> Non
         store.put(key(number), data(number))
         await wait_until_written(store)
     await store.close()
-    again = await open_store(directory.after_process_crash(), 16 * MIB)
-    again.check()
-    assert key(149) in again
-    assert key(0) not in again
-    await again.close()
+    reopened = await open_store(directory.after_process_crash(), 16 * MIB)
+    reopened.check()
+    assert key(149) in reopened
+    assert key(0) not in reopened
+    await reopened.close()
 
 
 @in_virtual_time
 async def test_unreadable_segment_is_quarantined(caplog: pytest.LogCaptureFixture) -> None:
     directory = MemoryDirectory()
     store = await open_store(directory)
-    for number in range(12):  # three in a segment
+    for number in range(12):  # Each segment holds three entries.
         store.put(key(number), data(number))
     await store.close()
     directory.open("segment-00000000").content[3] ^= 1
     directory = directory.after_process_crash()
-    again = await open_store(directory)
+    reopened = await open_store(directory)
     assert "segment-00000000 cannot be used" in caplog.text
     assert "segment.corrupt" in directory.names()
-    assert len(again) == 9
-    assert again.file_bytes > 12 * 150_000, "the quarantined file counts"
-    again.put(key(99), data(99))
-    assert await again.flush(key(99))
-    again.check()
-    await again.close()
+    assert len(reopened) == 9
+    assert reopened.file_bytes > 12 * 150_000, "the quarantined file counts"
+    reopened.put(key(99), data(99))
+    assert await reopened.flush(key(99))
+    reopened.check()
+    await reopened.close()

@@ -62,8 +62,8 @@ async def test_slot_that_a_power_cut_left_half_zeroed_is_erased_after_a_restart(
     await store.close()
     contents = [directory.open(name).content for name in directory.names()]
     for content in contents:
-        if (at := content.find(values[1])) > 0:
-            content[at - HEADER_BYTES : at + 400] = bytes(HEADER_BYTES + 400)
+        if (offset := content.find(values[1])) > 0:
+            content[offset - HEADER_BYTES : offset + 400] = bytes(HEADER_BYTES + 400)
     assert contains(contents, values[1])
     store = await open_store(directory)
     if is_reused:

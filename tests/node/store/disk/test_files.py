@@ -92,9 +92,9 @@ async def test_a_store_full_of_symlinks_works_around_them(tmp_path: Path) -> Non
     store.put(key(1), data(1))
     assert await store.flush(key(1))
     await store.close()
-    again = await opened(path)
-    assert await again.get(key(1)) == data(1)
-    await again.close()
+    reopened = await opened(path)
+    assert await reopened.get(key(1)) == data(1)
+    await reopened.close()
     assert outside.read_bytes() == b"precious"
 
 
@@ -112,18 +112,18 @@ async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path)
         store.put(key(number), data(number, (964, 150_000, 300_000)[number % 3]))
         if number % 20 == 0:
             await store.flush()
-        assert on_disk_bytes(tmp_path) <= 16 * MIB + 16_384, "the directory's own page and the lock's beside it"
+        assert on_disk_bytes(tmp_path) <= 16 * MIB + 16_384, "the directory and the lock file also take up pages"
     await store.flush()
     store.check()
-    held = list(store)
+    stored_keys = list(store)
     await store.close()
-    again = await opened(tmp_path)
-    assert sorted(again) == sorted(held)
-    for one in held:
-        assert await again.get(one) is not None
-    assert again.stats.corrupt == 0
+    reopened = await opened(tmp_path)
+    assert sorted(reopened) == sorted(stored_keys)
+    for stored_key in stored_keys:
+        assert await reopened.get(stored_key) is not None
+    assert reopened.stats.corrupt == 0
     assert 0.8 * 16 * MIB < on_disk_bytes(tmp_path) <= 16 * MIB + 16_384
-    await again.close()
+    await reopened.close()
 
 
 async def test_second_store_reports_locked_directory(tmp_path: Path) -> None:
@@ -136,8 +136,8 @@ async def test_second_store_reports_locked_directory(tmp_path: Path) -> None:
     await first.close()
 
 
-def rot(path: Path, rng: random.Random) -> None:
-    """Flip bits of most files, and cut one short."""
+def corrupt_files(path: Path, rng: random.Random) -> None:
+    """Flip bits in most files and truncate one."""
     files = [*sorted(path.glob("segment-*")), path / "history"]
     for file in rng.choices(files, k=20):
         content = bytearray(file.read_bytes())
@@ -154,15 +154,15 @@ async def test_flipped_bits_are_misses_and_never_wrong_features(tmp_path: Path, 
     for number in range(60):
         store.put(key(number), data(number, rng.choice((964, 150_000))))
     await store.close()
-    rot(tmp_path, rng)
-    again = await opened(tmp_path)
+    corrupt_files(tmp_path, rng)
+    reopened = await opened(tmp_path)
     for number in range(60):
-        found = await get_if_intact(again, key(number))
+        found = await get_if_intact(reopened, key(number))
         assert found is None or found == data(number, len(found))
-    again.put(key(99), data(99))
-    assert await again.flush(key(99))
-    again.check()
-    await again.close()
+    reopened.put(key(99), data(99))
+    assert await reopened.flush(key(99))
+    reopened.check()
+    await reopened.close()
 
 
 _FULL = """
@@ -193,12 +193,12 @@ asyncio.run(main())
 
 
 def test_an_exhausted_disk_quota_does_no_harm(tmp_path: Path) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", _FULL, str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 0, done.stderr
-    assert "the disk store cannot grow: File too large" in done.stdout
-    assert "disk store has recovered" in done.stderr
+    assert result.returncode == 0, result.stderr
+    assert "the disk store cannot grow: File too large" in result.stdout
+    assert "disk store has recovered" in result.stderr
 
 
 @pytest.fixture

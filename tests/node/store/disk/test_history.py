@@ -10,8 +10,8 @@ from edgecache.node.store.disk.history import ACCESS_BYTES_MAX, ACCESSES_MAX, Ac
 
 
 def test_access_order_is_preserved() -> None:
-    uses = [5, 3, 2**60, 1, 5]
-    assert unpack_history(AccessHistory(uses).pack()) == uses
+    accesses = [5, 3, 2**60, 1, 5]
+    assert unpack_history(AccessHistory(accesses).pack()) == accesses
     assert unpack_history(AccessHistory().pack()) == []
 
 
@@ -36,25 +36,25 @@ def test_rapid_accesses_are_coalesced() -> None:
 
 def test_serialized_history_is_compact() -> None:
     rng = random.Random(1)
-    uses = [rng.randrange(7000) for _ in range(50_000)]
-    assert len(AccessHistory(uses).pack()) < 3.5 * len(uses)
+    accesses = [rng.randrange(7000) for _ in range(50_000)]
+    assert len(AccessHistory(accesses).pack()) < 3.5 * len(accesses)
     worst = [rng.getrandbits(62) for _ in range(10_000)]
     assert len(AccessHistory(worst).pack()) <= ACCESS_BYTES_MAX * len(worst)
 
 
 def test_frequent_and_recent_entries_score_highest() -> None:
     entries = np.array([5, 1, 2, 3, 4, 0])
-    worth = AccessHistory([1, 2, 2, 1, 3, 4, 2]).score(entries)
-    assert entries[np.argsort(-worth)][:4].tolist() == [2, 4, 3, 1]
-    assert worth[[0, 5]].tolist() == [0.0, 0.0]  # never used
-    assert worth[2] == pytest.approx(1 + 2 ** (-4 / 1.75) + 2 ** (-5 / 1.75))
+    scores = AccessHistory([1, 2, 2, 1, 3, 4, 2]).score(entries)
+    assert entries[np.argsort(-scores)][:4].tolist() == [2, 4, 3, 1]
+    assert scores[[0, 5]].tolist() == [0.0, 0.0]  # These entries were never accessed.
+    assert scores[2] == pytest.approx(1 + 2 ** (-4 / 1.75) + 2 ** (-5 / 1.75))
     assert AccessHistory().score(entries).tolist() == 6 * [0.0]
 
 
-@pytest.mark.parametrize("at", [0, 8, 15, 16, 20, -1])
-def test_corrupt_history_is_rejected(at: int) -> None:
+@pytest.mark.parametrize("offset", [0, 8, 15, 16, 20, -1])
+def test_corrupt_history_is_rejected(offset: int) -> None:
     packed = bytearray(AccessHistory(range(100)).pack())
-    packed[at] ^= 4
+    packed[offset] ^= 4
     with pytest.raises(ValueError, match="access history"):
         unpack_history(bytes(packed))
 

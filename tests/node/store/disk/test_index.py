@@ -60,24 +60,24 @@ async def test_bulk_fill_with_backpressure_loses_nothing_and_keeps_no_objects(mo
 
 
 @in_virtual_time
-async def test_restart_restores_keys_and_labels_across_windows(monkeypatch):
+async def test_restart_restores_keys_and_entry_versions_across_windows(monkeypatch):
     monkeypatch.setattr(entry_table, "WINDOW_ROWS", 64)
     monkeypatch.setattr(segments, "_SCAN_SLOTS", 50)
     directory, expected = MemoryDirectory(), {}
     store = await open_store(directory)
     for number in range(400):  # The last quarter overwrites, and the digests end in zero bytes.
-        made = payload(number % 150 << 64, encoder=OTHER if 150 <= number < 300 else MINE)
-        expected[made.key.packed] = made = made.with_entry_version(EntryVersion(2**40 + number, 2**31 + number))
-        store.put(made.key.packed, made.data)
+        entry = payload(number % 150 << 64, encoder=OTHER if 150 <= number < 300 else MINE)
+        expected[entry.key.packed] = entry = entry.with_entry_version(EntryVersion(2**40 + number, 2**31 + number))
+        store.put(entry.key.packed, entry.data)
         if number % 100 == 99:
             await wait_until_written(store)
-    again = await open_store(directory.after_process_crash(), entries_max=300)
-    again.check()
-    assert {name: again.entry_version_of(name) for name in again} == {
-        name: made.entry_version for name, made in expected.items()
+    reopened = await open_store(directory.after_process_crash(), entries_max=300)
+    reopened.check()
+    assert {name: reopened.entry_version_of(name) for name in reopened} == {
+        name: entry.entry_version for name, entry in expected.items()
     }
-    assert sum(map(len, again.scan([MINE.digest], lambda stamps, _: stamps < 2**40 + 300))) == 50
-    await again.close()
+    assert sum(map(len, reopened.scan([MINE.digest], lambda stamps, _: stamps < 2**40 + 300))) == 50
+    await reopened.close()
     await store.close()
 
 

@@ -22,10 +22,10 @@ def test_record_round_trip() -> None:
     assert bytes(read_data(record(), KEY, 7) or b"") == DATA
 
 
-@pytest.mark.parametrize("at", range(HEADER_BYTES + len(DATA)))
-def test_any_flipped_bit_is_detected(at: int) -> None:
+@pytest.mark.parametrize("position", range(HEADER_BYTES + len(DATA)))
+def test_any_flipped_bit_is_detected(position: int) -> None:
     damaged = bytearray(record())
-    damaged[at] ^= 1 << random.Random(at).randrange(8)
+    damaged[position] ^= 1 << random.Random(position).randrange(8)
     assert read_data(bytes(damaged), KEY, 7) is None
 
 

@@ -70,7 +70,7 @@ def test_a_slightly_larger_slot_is_used_before_evicting() -> None:
 
 def test_freed_slot_is_reused() -> None:
     slots = SlotTable(MIB)
-    slots.add(Segment(0, 256 * 1024, MIB))  # three slots, for the header takes a page
+    slots.add(Segment(0, 256 * 1024, MIB))  # The header takes a page, which leaves three slots.
     places = [slots.reserve(256 * 1024) for n in range(4)]
     assert places[:3] == [SlotLocation(0, 0), SlotLocation(0, 1), SlotLocation(0, 2)]
     assert places[3] is None
@@ -89,24 +89,24 @@ def test_a_segment_is_drained_once_its_entries_fit_elsewhere() -> None:
     assert slots.find_drainable(1024) is None  # one entry is left in segment 0, and segment 1 is full
     slots.free(SlotLocation(1, 0))
     assert slots.find_drainable(1024) == 0
-    assert slots.find_drainable(256 * 1024) is None, "its own size has no use for that"
+    assert slots.find_drainable(256 * 1024) is None, "draining does not help the segment's own slot size"
     assert slots.find_drainable(1024, exclude={0}) is None
 
 
 def test_invariants_hold_after_random_operations() -> None:
     rng = random.Random(1)
     slots = SlotTable(8 * MIB)
-    held: list[SlotLocation] = []
+    allocated: list[SlotLocation] = []
     for step in range(3000):
         size = rng.choice((1024, 65536, 98304))
         if rng.random() < 0.55:
             place = slots.reserve(size)
             if place is not None:
-                held.append(place)
+                allocated.append(place)
             elif (segment := slots.next_segment(size)) is not None:
                 slots.add(segment)
-        elif held:
-            slots.free(held.pop(rng.randrange(len(held))))
+        elif allocated:
+            slots.free(allocated.pop(rng.randrange(len(allocated))))
         if step % 100 == 0:
             slots.check()
     for number in [segment.number for segment in slots.segments()]:

@@ -15,18 +15,18 @@ class RecordingPolicy(LRU[bytes]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: list[bytes] = []
+        self.hits: list[bytes] = []
 
     def hit(self, key: bytes) -> None:
         super().hit(key)
-        self.heard.append(key)
+        self.hits.append(key)
 
 
 def filled(count: int) -> tuple[MemoryStore, RecordingPolicy, list[Payload]]:
     policy, payloads = RecordingPolicy(), [payload(image) for image in range(count)]
     store = MemoryStore(count * SIZE, policy)
-    for held in payloads:
-        assert store.put(held)
+    for entry in payloads:
+        assert store.put(entry)
     return store, policy, payloads
 
 
@@ -34,9 +34,9 @@ def test_accesses_are_flushed_before_eviction() -> None:
     store, policy, payloads = filled(3)
     first = payloads[0].key.packed
     assert store.get(first) is payloads[0]
-    assert policy.heard == []
+    assert policy.hits == []
     store.put(payload(9))
-    assert policy.heard == [first]
+    assert policy.hits == [first]
     assert first in store
     assert payloads[1].key.packed not in store
     store.check()
@@ -44,20 +44,20 @@ def test_accesses_are_flushed_before_eviction() -> None:
 
 def test_only_accesses_to_stored_keys_are_recorded() -> None:
     store, policy, payloads = filled(3)
-    told: list[bytes] = []
-    store.accesses.on_flush = told.extend
+    recorded: list[bytes] = []
+    store.accesses.on_flush = recorded.extend
     first, second = payloads[0].key.packed, payloads[1].key.packed
     store.accesses.record([second, b"gone", first, second])
     store.remove(second)
-    assert policy.heard == told == [second, first, second]
+    assert policy.hits == recorded == [second, first, second]
 
 
 def test_full_buffer_is_flushed() -> None:
     policy = RecordingPolicy()
     policy.admit(b"a")
-    uses = AccessBuffer(policy, {b"a"})
+    buffer = AccessBuffer(policy, {b"a"})
     for _ in range(BUFFERED_MAX - 1):
-        uses.record([b"a"])
-    assert policy.heard == []
-    uses.record([b"a"])
-    assert len(policy.heard) == BUFFERED_MAX
+        buffer.record([b"a"])
+    assert policy.hits == []
+    buffer.record([b"a"])
+    assert len(policy.hits) == BUFFERED_MAX

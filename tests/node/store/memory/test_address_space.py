@@ -17,12 +17,12 @@ from edgecache.protocol.errors import InvalidValue
 MIB = 1024 * 1024
 
 
-def give(monkeypatch: pytest.MonkeyPatch, most: int, error: Exception) -> None:
-    """Make mappings larger than `most` bytes raise `error`."""
+def limit_mappings(monkeypatch: pytest.MonkeyPatch, limit_bytes: int, error: Exception) -> None:
+    """Make mappings larger than `limit_bytes` raise `error`."""
     real = mmap.mmap
 
     def map_(descriptor: int, length: int, **settings: int) -> mmap.mmap:
-        if length > most:
+        if length > limit_bytes:
             raise error
         return real(descriptor, length, **settings)
 
@@ -34,7 +34,7 @@ def give(monkeypatch: pytest.MonkeyPatch, most: int, error: Exception) -> None:
     [OSError(errno.ENOMEM, "Cannot allocate memory"), OverflowError("Python int too large"), ValueError("too large")],
 )
 def test_limited_address_space_reduces_maximum_capacity(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    give(monkeypatch, 200 * MIB, error)
+    limit_mappings(monkeypatch, 200 * MIB, error)
     assert len(map_private(50 * MIB)) == 200 * MIB
     assert Arena(50 * MIB).capacity_bytes_max == 100 * MIB
     assert len(map_private(160 * MIB)) == 200 * MIB
@@ -47,7 +47,7 @@ def test_limited_address_space_reduces_maximum_capacity(monkeypatch: pytest.Monk
 
 
 def test_the_error_contains_the_systems_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    give(monkeypatch, 0, OSError(errno.ENOMEM, "Cannot allocate memory"))
+    limit_mappings(monkeypatch, 0, OSError(errno.ENOMEM, "Cannot allocate memory"))
     with pytest.raises(InvalidValue, match="4194304 bytes of address space for 1048576 bytes of memory: Cannot"):
         Arena(MIB)
 
@@ -76,6 +76,6 @@ arena = Arena(fits)
 rest = mmap.mmap(-1, {HEADROOM_BYTES - MIB})
 print(fits // {MIB})
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert 600 < int(done.stdout) < 720
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert 600 < int(result.stdout) < 720

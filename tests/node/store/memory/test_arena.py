@@ -18,7 +18,7 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Payload
 
 MIB = 1024 * 1024
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 @pytest.fixture(params=["private", "shared"], autouse=True)
@@ -35,7 +35,7 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def payload(image: int, tokens: int = 16) -> Payload:
     array = np.random.default_rng(image).standard_normal((tokens, 64), dtype=np.float32)
-    return payloads.encode(array, FeatureKey(image.to_bytes(32, "big"), MINE))
+    return payloads.encode(array, FeatureKey(image.to_bytes(32, "big"), ENCODER))
 
 
 def address_of(payload: Payload) -> int:
@@ -64,77 +64,82 @@ class LargePageMapping(mmap.mmap):
 def test_payloads_stay_intact_under_churn(monkeypatch: pytest.MonkeyPatch, page: int) -> None:
     monkeypatch.setattr(mmap, "mmap", type("Mapping", (LargePageMapping,), {"page": page}))
     arena, rng = Arena(4 * MIB, page), np.random.default_rng(page)
-    made = {image: payload(image, tokens=int(rng.choice([3, 16, 100, 1000]))) for image in range(150)}
-    kept: dict[int, Payload] = {}
-    for image in rng.integers(0, len(made), 1500).tolist():
-        if (placed := arena.place(made[image], MIB)) is None:
-            for _ in range(len(kept) // 4):
-                del kept[next(iter(kept))]
+    originals = {image: payload(image, tokens=int(rng.choice([3, 16, 100, 1000]))) for image in range(150)}
+    live: dict[int, Payload] = {}
+    for image in rng.integers(0, len(originals), 1500).tolist():
+        if (placed := arena.place(originals[image], MIB)) is None:
+            for _ in range(len(live) // 4):
+                del live[next(iter(live))]
         else:
-            kept[image] = placed
-    assert kept
-    assert all(placed.data == made[image].data for image, placed in kept.items())
+            live[image] = placed
+    assert live
+    assert all(placed.data == originals[image].data for image, placed in live.items())
     arena.check()
 
 
 def test_a_payload_is_unchanged_in_the_arena() -> None:
-    arena, made = Arena(MIB), payload(1)
-    kept = arena.place(made, MIB)
-    assert kept is not None
-    assert kept.data is not made.data
-    assert (kept.data, kept.key, kept.fidelity, kept.checksum) == (made.data, made.key, made.fidelity, made.checksum)
-    assert kept.data.readonly
-    assert np.array_equal(kept.array(), made.array())
-    assert arena.used_bytes == arena.footprint(kept)
+    arena, original = Arena(MIB), payload(1)
+    placed = arena.place(original, MIB)
+    assert placed is not None
+    assert placed.data is not original.data
+    assert (placed.data, placed.key, placed.fidelity, placed.checksum) == (
+        original.data,
+        original.key,
+        original.fidelity,
+        original.checksum,
+    )
+    assert placed.data.readonly
+    assert np.array_equal(placed.array(), original.array())
+    assert arena.used_bytes == arena.footprint(placed)
     arena.check()
 
 
 def test_a_payload_received_into_a_slot_is_not_copied() -> None:
-    arena, made = Arena(MIB), payload(1)
-    slot = arena.allocate_receive_buffer(made.nbytes, MIB)
-    slot[:] = made.data
+    arena, original = Arena(MIB), payload(1)
+    slot = arena.allocate_receive_buffer(original.nbytes, MIB)
+    slot[:] = original.data
     arrived = payloads.parse(slot)
-    kept = arena.place(arrived, MIB)
-    assert kept is not None
-    assert np.shares_memory(np.frombuffer(kept.data, np.uint8), np.frombuffer(slot, np.uint8))
-    assert not isinstance(kept.buffer, memoryview)  # which would weigh as much as a small payload
-    assert arena.used_bytes == arena.footprint(made)
+    placed = arena.place(arrived, MIB)
+    assert placed is not None
+    assert np.shares_memory(np.frombuffer(placed.data, np.uint8), np.frombuffer(slot, np.uint8))
+    assert not isinstance(placed.buffer, memoryview)  # A memoryview's overhead would match the size of a small payload.
+    assert arena.used_bytes == arena.footprint(original)
 
 
 def test_part_of_a_slot_is_copied() -> None:
-    arena, made = Arena(MIB), payload(1)
-    slot = arena.allocate_receive_buffer(made.nbytes + 64, MIB)
-    slot[: made.nbytes] = made.data
-    arrived = payloads.parse(slot[: made.nbytes])
-    kept = arena.place(arrived, MIB)
-    assert kept is not None
-    assert kept is not arrived
+    arena, original = Arena(MIB), payload(1)
+    slot = arena.allocate_receive_buffer(original.nbytes + 64, MIB)
+    slot[: original.nbytes] = original.data
+    arrived = payloads.parse(slot[: original.nbytes])
+    placed = arena.place(arrived, MIB)
+    assert placed is not None
+    assert placed is not arrived
 
 
 @pytest.mark.parametrize("size", [RECEIVE_IN_PLACE_BYTES_MAX + 1, 500_000])
 def test_large_receive_buffer_is_allocated_outside_arena(size: int) -> None:
     arena = Arena(4 * MIB)
-    elsewhere = arena.allocate_receive_buffer(size, 400_000)
-    elsewhere[:] = bytes(size)
+    buffer = arena.allocate_receive_buffer(size, 400_000)
+    buffer[:] = bytes(size)
     assert arena.used_bytes == 0
 
 
-def test_a_slot_is_free_only_when_its_last_view_is_gone() -> None:
-    arena, made = Arena(MIB), payload(1)
-    kept = arena.place(made, MIB)
-    assert kept is not None
-    being_sent = kept.data[10:]
-    read_by_a_user = np.frombuffer(kept.data, np.uint8)
-    address = address_of(kept)
-    del kept
+def test_slot_is_freed_only_when_its_last_view_is_released() -> None:
+    arena, original = Arena(MIB), payload(1)
+    placed = arena.place(original, MIB)
+    assert placed is not None
+    being_sent = placed.data[10:]
+    read_by_a_user = np.frombuffer(placed.data, np.uint8)
+    address = address_of(placed)
+    del placed
     assert arena.used_bytes > 0
     other = arena.place(payload(2), MIB)
     assert other is not None
     assert address_of(other) != address
-    assert being_sent == made.data[10:]
+    assert being_sent == original.data[10:]
     del being_sent
     assert arena.used_bytes > arena.footprint(other)
-    assert bytes(read_by_a_user) == bytes(made.data)
+    assert bytes(read_by_a_user) == bytes(original.data)
     del read_by_a_user
     assert arena.used_bytes == arena.footprint(other)
     arena.check()
@@ -143,8 +148,8 @@ def test_a_slot_is_free_only_when_its_last_view_is_gone() -> None:
 def test_a_slot_may_be_released_on_another_thread() -> None:
     arena = Arena(MIB)
     for _ in range(200):
-        held = [arena.place(payload(1), MIB)]
-        thread = threading.Thread(target=held.clear)
+        references = [arena.place(payload(1), MIB)]
+        thread = threading.Thread(target=references.clear)
         thread.start()
         thread.join()
     assert arena.used_bytes == 0
@@ -152,7 +157,7 @@ def test_a_slot_may_be_released_on_another_thread() -> None:
 
 
 def test_memory_is_resident_only_while_used() -> None:
-    gc.collect()  # other arenas
+    gc.collect()  # Release the arenas of other tests.
     before = resident()
     arena = Arena(256 * MIB)
     assert resident() - before < 8 * MIB
@@ -173,18 +178,18 @@ def test_memory_is_resident_only_while_used() -> None:
 
 def test_payloads_in_sparse_block_can_be_relocated() -> None:
     arena = Arena(16 * MIB)
-    kept = [arena.place(payload(image), MIB) for image in range(700)]
-    few = {held.key.packed: held for held in kept[:350:8] if held is not None}
-    rest = kept[350:]
-    del kept
-    named = arena.next_compaction_keys()
-    assert named
-    assert set(named) <= few.keys()
+    placed = [arena.place(payload(image), MIB) for image in range(700)]
+    survivors = {entry.key.packed: entry for entry in placed[:350:8] if entry is not None}
+    rest = placed[350:]
+    del placed
+    keys = arena.next_compaction_keys()
+    assert keys
+    assert set(keys) <= survivors.keys()
     before = arena.resident_bytes
-    for key in named:
-        moved = arena.relocate(few[key])
+    for key in keys:
+        moved = arena.relocate(survivors[key])
         assert moved is not None
-        few[key] = moved
+        survivors[key] = moved
     arena.trim(0)
     assert arena.resident_bytes < before
     assert rest[0] is not None
@@ -194,17 +199,17 @@ def test_payloads_in_sparse_block_can_be_relocated() -> None:
 
 def test_small_payloads_are_compacted() -> None:
     arena = Arena(MIB)
-    kept = [arena.place(payload(image), MIB) for image in range(200)]
-    few = {payload.key.digest: payload for payload in kept[::8] if payload is not None}
-    data = {digest: bytes(payload.data) for digest, payload in few.items()}
-    del kept
+    placed = [arena.place(payload(image), MIB) for image in range(200)]
+    survivors = {payload.key.digest: payload for payload in placed[::8] if payload is not None}
+    data = {digest: bytes(payload.data) for digest, payload in survivors.items()}
+    del placed
     before = arena.resident_bytes
-    for digest in list(few):
-        moved = arena.relocate(few[digest])
+    for digest in list(survivors):
+        moved = arena.relocate(survivors[digest])
         assert moved is not None
-        few[digest] = moved
+        survivors[digest] = moved
     arena.trim(0)
-    assert {digest: bytes(payload.data) for digest, payload in few.items()} == data
+    assert {digest: bytes(payload.data) for digest, payload in survivors.items()} == data
     assert arena.resident_bytes <= before // 8 + 2 * mmap.PAGESIZE
     assert arena.relocate(payload(1, tokens=2000)) is None
     arena.check()

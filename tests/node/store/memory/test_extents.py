@@ -9,7 +9,7 @@ import pytest
 from edgecache.node.store.memory.extents import ExtentAllocator
 from edgecache.protocol.shared_memory import align_size
 
-PLENTY = 1 << 40
+UNLIMITED = 1 << 40
 
 
 @pytest.fixture(params=[4096, 16384, 65536], ids=["4KiB", "16KiB", "64KiB"])
@@ -22,10 +22,10 @@ class Harness:
     """An extent allocator and a record of the pages that it released."""
 
     def __init__(self, pages: int, page: int) -> None:
-        self.given_back: list[tuple[int, int]] = []
-        self.extents = ExtentAllocator(pages * page, lambda start, size: self.given_back.append((start, size)), page)
+        self.released: list[tuple[int, int]] = []
+        self.extents = ExtentAllocator(pages * page, lambda start, size: self.released.append((start, size)), page)
 
-    def allocate(self, size: int, resident_max: int = PLENTY) -> int:
+    def allocate(self, size: int, resident_max: int = UNLIMITED) -> int:
         start = self.extents.allocate(size, resident_max)
         assert start is not None
         return start
@@ -37,7 +37,7 @@ def test_allocations_are_disjoint_and_resident(page: int) -> None:
     starts = [harness.allocate(size) for _ in range(4)]
     assert all(b - a >= size and a % 64 == 0 for a, b in pairwise(starts))
     assert harness.extents.live_bytes == 4 * align_size(size)
-    assert harness.extents.resident_bytes == 3 * page  # 4 times three quarters, side by side
+    assert harness.extents.resident_bytes == 3 * page  # Four adjacent allocations of three quarters of a page.
     harness.extents.check()
 
 
@@ -51,15 +51,15 @@ def test_an_allocation_reuses_the_last_freed_one_of_its_size(page: int) -> None:
     assert harness.allocate(size, resident) == starts[5]
     assert harness.allocate(size, resident) == starts[3]
     assert harness.extents.allocate(size, resident) is None
-    assert harness.given_back == []
+    assert harness.released == []
 
 
 def test_adjacent_free_ranges_coalesce(page: int) -> None:
     harness = Harness(10, page)
     starts = [harness.allocate(page) for _ in range(10)]
-    assert harness.extents.allocate(64, PLENTY) is None
-    for at in (2, 4, 3):
-        harness.extents.free(starts[at])
+    assert harness.extents.allocate(64, UNLIMITED) is None
+    for index in (2, 4, 3):
+        harness.extents.free(starts[index])
     assert harness.allocate(3 * page) == starts[2]
     harness.extents.check()
 
@@ -68,8 +68,8 @@ def test_allocation_uses_best_fit(page: int) -> None:
     harness = Harness(40, page)
     sizes = [4, 1, 2, 1, 8, 1]
     starts = [harness.allocate(pages * page) for pages in sizes]
-    for at in (0, 2, 4):
-        harness.extents.free(starts[at])
+    for index in (0, 2, 4):
+        harness.extents.free(starts[index])
     assert harness.allocate(2 * page - 100) == starts[2]
     assert harness.allocate(3 * page) == starts[0]
 
@@ -80,10 +80,10 @@ def test_allocation_releases_other_holes_when_memory_is_low(page: int) -> None:
     for start in small[::2]:
         harness.extents.free(start)
     resident = harness.extents.resident_bytes
-    large = harness.allocate(6 * page, resident)  # fits into none of the holes, and the limit has no room for it
+    large = harness.allocate(6 * page, resident)  # This fits no hole, and would exceed the resident limit.
     assert large >= 16 * page
     assert harness.extents.resident_bytes <= resident
-    assert sum(size for _, size in harness.given_back) == 6 * page
+    assert sum(size for _, size in harness.released) == 6 * page
     harness.extents.check()
 
 
@@ -93,12 +93,12 @@ def test_page_with_live_data_is_never_released(page: int) -> None:
     for start in starts[1::2]:
         harness.extents.free(start)
     harness.extents.trim(0)
-    assert harness.given_back == []
-    assert harness.extents.allocate(page, PLENTY) is None
+    assert harness.released == []
+    assert harness.extents.allocate(page, UNLIMITED) is None
     for start in starts[0:8:2]:
         harness.extents.free(start)
     harness.extents.trim(0)
-    assert harness.given_back == [(0, 4 * page)]
+    assert harness.released == [(0, 4 * page)]
     assert harness.extents.resident_bytes == 4 * page
 
 
@@ -117,8 +117,8 @@ def test_relocated_allocations_are_adjacent(page: int) -> None:
     starts = [harness.allocate(page // 2) for _ in range(16)]
     for start in starts[::2]:
         harness.extents.free(start)
-    moved = [harness.extents.allocate(page // 2, PLENTY, from_largest=True) for _ in range(4)]
-    assert moved == [8 * page + at * page // 2 for at in range(4)]
+    moved = [harness.extents.allocate(page // 2, UNLIMITED, from_largest=True) for _ in range(4)]
+    assert moved == [8 * page + index * page // 2 for index in range(4)]
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -126,14 +126,14 @@ def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
     """Check against a byte-level model that allocations never overlap and their pages stay resident."""
     rng = random.Random(seed)
     pages, resident_max = 96, 40 * page
-    is_there = [False] * pages
+    is_resident = [False] * pages
 
-    def give_back(start: int, size: int) -> None:
+    def release(start: int, size: int) -> None:
         assert start % page == size % page == 0
         for number in range(start // page, (start + size) // page):
-            is_there[number] = False
+            is_resident[number] = False
 
-    extents = ExtentAllocator(pages * page, give_back, page)
+    extents = ExtentAllocator(pages * page, release, page)
     owners = bytearray(pages * page // 64)
     live: dict[int, int] = {}
     for _ in range(1500):
@@ -145,16 +145,16 @@ def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
         elif rng.random() < 0.1:
             extents.trim(rng.randrange(resident_max))
         else:
-            wanted = rng.choice([200, 2000, 2000, 9000, 60_000])
-            got = extents.allocate(wanted, resident_max, from_largest=rng.random() < 0.2)
-            if got is not None:
-                size = align_size(wanted)
-                assert not any(owners[got // 64 : (got + size) // 64])
-                owners[got // 64 : (got + size) // 64] = b"\1" * (size // 64)
-                live[got] = size
-                for number in range(got // page, -(-(got + size) // page)):
-                    is_there[number] = True
-        assert extents.resident_bytes == sum(is_there) * page <= resident_max
+            requested = rng.choice([200, 2000, 2000, 9000, 60_000])
+            allocation = extents.allocate(requested, resident_max, from_largest=rng.random() < 0.2)
+            if allocation is not None:
+                size = align_size(requested)
+                assert not any(owners[allocation // 64 : (allocation + size) // 64])
+                owners[allocation // 64 : (allocation + size) // 64] = b"\1" * (size // 64)
+                live[allocation] = size
+                for number in range(allocation // page, -(-(allocation + size) // page)):
+                    is_resident[number] = True
+        assert extents.resident_bytes == sum(is_resident) * page <= resident_max
         assert extents.live_bytes == sum(live.values())
         if rng.random() < 0.1:
             extents.check()
@@ -165,13 +165,13 @@ def test_sparse_blocks_and_their_allocations_are_found(page: int) -> None:
     harness = Harness(64, page)
     dense = [harness.allocate(page // 4) for _ in range(64)]  # one block, full
     sparse = [harness.allocate(page // 4) for _ in range(64)]
-    kept = sparse[::8]
+    survivors = sparse[::8]
     for start in sparse:
-        if start not in kept:
+        if start not in survivors:
             harness.extents.free(start)
-    large = harness.allocate(20 * page)  # from the end of that block on
+    large = harness.allocate(20 * page)  # This starts at the end of that block.
     assert harness.extents.sparse_blocks() == [harness.extents.block_bytes]
-    assert harness.extents.starts_in(harness.extents.block_bytes) == [*kept, large]
+    assert harness.extents.starts_in(harness.extents.block_bytes) == [*survivors, large]
     assert harness.extents.starts_in(0) == dense
     assert harness.extents.starts_in(2 * harness.extents.block_bytes) == []
     harness.extents.check()

@@ -18,10 +18,10 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Codec, Payload
 
-MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
+ENCODER, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
 
 
-def payload(image: int, dim: int = 64, encoder: EncoderIdentity = MINE) -> Payload:
+def payload(image: int, dim: int = 64, encoder: EncoderIdentity = ENCODER) -> Payload:
     key = FeatureKey(image.to_bytes(32, "big"), encoder)
     return payloads.encode(np.random.default_rng(image).standard_normal((1, dim)), key)
 
@@ -32,12 +32,12 @@ SIZE = payload(0).nbytes + ENTRY_OVERHEAD_BYTES
 def test_the_least_recently_used_entry_is_evicted_first() -> None:
     store = MemoryStore(3 * SIZE, LRU())
     one, two, three, four = (payload(number) for number in range(4))
-    for held in (one, two, three):
-        assert store.put(held)
+    for entry in (one, two, three):
+        assert store.put(entry)
     assert store.get(one.key.packed) is one
     assert store.put(four)
     assert two.key.packed not in store
-    assert {held.key for held in store} == {one.key, three.key, four.key}
+    assert {entry.key for entry in store} == {one.key, three.key, four.key}
     assert store.evictions == 1
 
 
@@ -66,26 +66,26 @@ def test_the_policy_gets_the_new_capacity() -> None:
     for image in range(40):
         store.put(payload(image))
         fresh.put(payload(image))
-    assert {held.key for held in store} == {held.key for held in fresh}
+    assert {entry.key for entry in store} == {entry.key for entry in fresh}
 
 
 def test_a_policy_that_wants_sketches_gets_them() -> None:
-    heard: list[int | None] = []
+    sketches: list[int | None] = []
 
-    class Curious(LRU[bytes]):
+    class SketchRecorder(LRU[bytes]):
         wants_sketches = True
 
         def admit(self, key: bytes, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
             super().admit(key, size, hints)
-            heard.append(hints.sketch)
+            sketches.append(hints.sketch)
 
-    store = MemoryStore(20 * SIZE, Curious())
+    store = MemoryStore(20 * SIZE, SketchRecorder())
     tokens = np.random.default_rng(1).standard_normal((40, 64)).astype(np.float32)
     for image, features in enumerate((tokens, tokens + 0.1, -tokens)):
-        store.put(payloads.encode(features, FeatureKey(image.to_bytes(32, "big"), MINE)))
-    one, near, far = (sketch for sketch in heard if sketch is not None)
-    assert (one ^ near).bit_count() < BITS / 4
-    assert (one ^ far).bit_count() > BITS / 2
+        store.put(payloads.encode(features, FeatureKey(image.to_bytes(32, "big"), ENCODER)))
+    base, near, far = (sketch for sketch in sketches if sketch is not None)
+    assert (base ^ near).bit_count() < BITS / 4
+    assert (base ^ far).bit_count() > BITS / 2
 
 
 def test_put_overwrites_existing_payload() -> None:
@@ -100,10 +100,10 @@ def test_put_overwrites_existing_payload() -> None:
 
 def test_keys_of_image_covers_all_encoders() -> None:
     store = MemoryStore(10 * SIZE, LRU())
-    mine, other = payload(1), payload(1, encoder=OTHER)
-    for held in (mine, other, payload(2)):
-        store.put(held)
-    assert set(store.keys_of_image(mine.key.digest)) == {mine.key.packed, other.key.packed}
+    own, other = payload(1), payload(1, encoder=OTHER)
+    for entry in (own, other, payload(2)):
+        store.put(entry)
+    assert set(store.keys_of_image(own.key.digest)) == {own.key.packed, other.key.packed}
 
 
 @pytest.mark.parametrize("in_arena", [False, True])
@@ -111,21 +111,21 @@ def test_invariants_hold_after_random_operations(in_arena: bool) -> None:
     rng = random.Random(1)
     capacity = 100_000 if in_arena else 20 * SIZE
     store = MemoryStore(capacity, LRU(), Arena(200_000) if in_arena else HeapAllocator())
-    sent: list[memoryview] = []  # some of what is evicted is still being sent
+    sent: list[memoryview] = []  # Some evicted entries are still being sent.
     for step in range(3000):
-        held = payload(rng.randrange(200), dim=rng.choice([8, 64, 300, 3000]))
+        entry = payload(rng.randrange(200), dim=rng.choice([8, 64, 300, 3000]))
         match rng.randrange(12):
             case 0 | 1 | 2 | 3 | 4:
-                store.put(held)
+                store.put(entry)
             case 5 | 6 | 7:
-                found = store.get(held.key.packed)
+                found = store.get(entry.key.packed)
                 if found is not None and in_arena:
                     sent = [*sent[-3:], found.data]
             case 8 | 9:
-                store.remove(held.key.packed)
+                store.remove(entry.key.packed)
             case 10:
-                arrived = store.allocate_receive_buffer(held.nbytes)
-                arrived[:] = held.data
+                arrived = store.allocate_receive_buffer(entry.nbytes)
+                arrived[:] = entry.data
                 store.put(payloads.parse(arrived))
             case 11 if step % 5 == 0:
                 store.resize(rng.choice([capacity // 2, capacity * 3 // 4, capacity]), "resized")
@@ -144,7 +144,7 @@ def in_arena(capacity: int = 4 * MIB) -> MemoryStore:
 
 def shaped(image: int, tokens: int) -> Payload:
     """Return a payload with the size of INT8 features of shape (tokens, 64)."""
-    return payloads.encode(NOISE[:tokens], FeatureKey(image.to_bytes(32, "big"), MINE), codec=Codec.INT8)
+    return payloads.encode(NOISE[:tokens], FeatureKey(image.to_bytes(32, "big"), ENCODER), codec=Codec.INT8)
 
 
 NOISE = np.random.default_rng(0).standard_normal((9000, 64), dtype=np.float32)
@@ -162,7 +162,7 @@ def test_a_full_store_uses_its_capacity_whatever_the_sizes(tokens: list[int]) ->
         assert store.resident_bytes <= capacity
         used.append(store.used_bytes / capacity)
     settled = used[-1000:]
-    # Entries of 600 KB are a tenth of this capacity each, so what is left before the next one is more than 3 % of it.
+    # Each 600 KB entry is a tenth of the capacity, so the unused remainder can exceed 3 %.
     assert sum(settled) / len(settled) >= (0.97 if max(tokens) < 9000 else 0.93)
     store.check()
 
@@ -171,8 +171,8 @@ def test_gaps_between_small_entries_are_used_again() -> None:
     store, rng = MemoryStore(8 * MIB, LFU(), Arena(8 * MIB)), random.Random(1)
     lost = []
     for step in range(12_000):
-        image = int(15_000 * rng.random() ** 2)  # LFU keeps what was used often, of whatever size
-        if store.get(image.to_bytes(32, "big") + MINE.digest) is None:
+        image = int(15_000 * rng.random() ** 2)  # LFU retains frequently accessed entries of any size.
+        if store.get(image.to_bytes(32, "big") + ENCODER.digest) is None:
             store.put(shaped(image, 10 + step // 2000 * 12))
         if step > 8000:
             lost.append(1 - store.utilization)
@@ -197,10 +197,10 @@ def test_a_payload_evicted_while_being_sent_keeps_its_bytes() -> None:
     store = in_arena()
     first = payload(0, dim=60_000)
     store.put(first)
-    kept = store.get(first.key.packed)
-    assert kept is not None
-    being_sent = kept.data
-    del kept
+    stored = store.get(first.key.packed)
+    assert stored is not None
+    being_sent = stored.data
+    del stored
     for image in range(1, 200):
         store.put(payload(image, dim=60_000))
     assert first.key.packed not in store
@@ -215,11 +215,11 @@ def test_a_stalled_reader_does_not_empty_the_store() -> None:
     being_sent = []
     refused = 0
     for image in range(400):
-        made = payload(image, dim=60_000)
-        if not store.put(made):
+        entry = payload(image, dim=60_000)
+        if not store.put(entry):
             refused += 1
-        elif (kept := store.get(made.key.packed)) is not None:
-            being_sent.append(kept.data)
+        elif (stored := store.get(entry.key.packed)) is not None:
+            being_sent.append(stored.data)
         store.check()
     assert refused > 0
     assert store.used_bytes > 0.4 * store.capacity_bytes
@@ -231,9 +231,9 @@ def test_receive_buffer_causes_no_eviction() -> None:
     store = in_arena()
     for image in range(100):
         store.put(payload(image, dim=60_000))
-    held, evictions = len(store), store.evictions
+    entries_before, evictions = len(store), store.evictions
     announced = [store.allocate_receive_buffer(60_000) for _ in range(100)]
-    assert (len(store), store.evictions) == (held, evictions)
+    assert (len(store), store.evictions) == (entries_before, evictions)
     del announced
 
 
@@ -247,7 +247,7 @@ def test_a_store_shrinks_in_small_steps_and_grows_again() -> None:
         before = store.used_bytes
         store.resize(MIB, "pressure")
         store.put(payload(image, dim=dim))
-        assert store.used_bytes > before - 400_000  # not all at once
+        assert store.used_bytes > before - 400_000  # The store shrinks gradually.
         steps = 0
         while not store.shrink_step(steps_max=16):
             assert store.resident_bytes <= 4 * MIB

@@ -16,14 +16,14 @@ from edgecache.node.store.memory.pressure import (
 )
 
 GIB = 1 << 30
-GIVEN = GIB
+CONFIGURED_BYTES = GIB
 
 
 class Device:
     """A device whose `total_bytes` are shared by the store and other processes."""
 
-    def __init__(self, total_bytes: int = 4 * GIB, given_bytes: int = GIVEN) -> None:
-        self.pressure = PressureController(given_bytes)
+    def __init__(self, total_bytes: int = 4 * GIB, configured_bytes: int = CONFIGURED_BYTES) -> None:
+        self.pressure = PressureController(configured_bytes)
         self.total_bytes = total_bytes
         self.others_bytes = GIB
         self.resident_bytes = 0
@@ -45,26 +45,29 @@ class Device:
 
 def test_configured_capacity_is_kept_with_ample_memory() -> None:
     device = Device()
-    assert [device.read() for _ in range(5)] == [GIVEN] * 5
+    assert [device.read() for _ in range(5)] == [CONFIGURED_BYTES] * 5
     assert device.pressure.poll_interval_s == POLL_INTERVAL_S
 
 
 def test_configured_capacity_is_kept_without_readings() -> None:
-    assert PressureController(GIVEN).update(0.0, MemoryReading([]), 0) == GIVEN
+    assert PressureController(CONFIGURED_BYTES).update(0.0, MemoryReading([]), 0) == CONFIGURED_BYTES
 
 
 def test_capacity_shrinks_in_steps_and_recovers() -> None:
     device = Device()
     device.read()
-    device.others_bytes = int(3.4 * GIB)  # with ours 110 %: the kernel would be at work by now
+    device.others_bytes = int(3.4 * GIB)  # 110 % including the store, so the kernel would be reclaiming memory.
     capacities = [device.read() for _ in range(20)]
-    assert all(before - after <= SHRINK_STEP * GIVEN + 1 for before, after in pairwise([GIVEN, *capacities]))
+    assert all(
+        before - after <= SHRINK_STEP * CONFIGURED_BYTES + 1
+        for before, after in pairwise([CONFIGURED_BYTES, *capacities])
+    )
     assert 0.89 < device.used_share <= 0.90
     assert device.pressure.poll_interval_s == FAST_POLL_INTERVAL_S
     device.others_bytes = 2 * GIB
     grown = [device.read() for _ in range(40)]
-    assert all(0 <= after - before <= 0.06 * GIVEN for before, after in pairwise(grown))
-    assert grown[-1] == GIVEN
+    assert all(0 <= after - before <= 0.06 * CONFIGURED_BYTES for before, after in pairwise(grown))
+    assert grown[-1] == CONFIGURED_BYTES
 
 
 def test_capacity_is_stable_between_watermarks() -> None:
@@ -74,8 +77,8 @@ def test_capacity_is_stable_between_watermarks() -> None:
     for _ in range(20):
         device.read()
     settled = device.read()
-    assert settled < GIVEN
-    for others in (2.65, 3.0, 3.15, 2.7):  # from 81 to 94 % with ours
+    assert settled < CONFIGURED_BYTES
+    for others in (2.65, 3.0, 3.15, 2.7):  # 81 to 94 % including the store.
         device.others_bytes = int(others * GIB)
         assert device.read() == settled
 
@@ -90,9 +93,12 @@ def test_a_store_larger_than_its_cgroup_never_fills_up() -> None:
 
 
 def test_tightest_limit_applies() -> None:
-    roomy, tight = MemoryLimit(64 * GIB, GIB), MemoryLimit(GIB, int(0.97 * GIB))
-    for bounds in ([roomy, tight], [tight, roomy]):
-        assert PressureController(GIVEN).update(0.0, MemoryReading(bounds), GIVEN // 2) < GIVEN // 2
+    loose, tight = MemoryLimit(64 * GIB, GIB), MemoryLimit(GIB, int(0.97 * GIB))
+    for bounds in ([loose, tight], [tight, loose]):
+        assert (
+            PressureController(CONFIGURED_BYTES).update(0.0, MemoryReading(bounds), CONFIGURED_BYTES // 2)
+            < CONFIGURED_BYTES // 2
+        )
 
 
 def test_capacity_never_falls_below_one_tenth() -> None:
@@ -100,13 +106,13 @@ def test_capacity_never_falls_below_one_tenth() -> None:
     device.others_bytes = 4 * GIB
     for _ in range(50):
         device.read()
-    assert device.resident_bytes == int(CAPACITY_SHARE_MIN * GIVEN)
+    assert device.resident_bytes == int(CAPACITY_SHARE_MIN * CONFIGURED_BYTES)
 
 
 def test_half_full_store_loses_only_unused_capacity() -> None:
     device = Device()
     device.resident_bytes = GIB // 4
-    device.others_bytes = int(3.5 * GIB)  # with ours 93.75 %
+    device.others_bytes = int(3.5 * GIB)  # 93.75 % including the store.
     assert device.read(fills=False) == GIB // 4
     assert device.resident_bytes == GIB // 4
 
@@ -114,21 +120,21 @@ def test_half_full_store_loses_only_unused_capacity() -> None:
 def test_stalls_shrink_the_store_if_memory_is_short() -> None:
     device = Device()
     device.read()
-    device.others_bytes = int(2.4 * GIB)  # with ours 85 %
+    device.others_bytes = int(2.4 * GIB)  # 85 % including the store.
     device.stalled_share = 0.3
     first = device.read()
-    assert first == GIVEN - int(SHRINK_STEP * GIVEN)
+    assert first == CONFIGURED_BYTES - int(SHRINK_STEP * CONFIGURED_BYTES)
     while device.now < 9.0:
         assert device.read() == first  # The same stall is reported again.
     while device.now < 14.0:
         second = device.read()
-    assert second == GIVEN - 2 * int(SHRINK_STEP * GIVEN)
+    assert second == CONFIGURED_BYTES - 2 * int(SHRINK_STEP * CONFIGURED_BYTES)
 
 
 def test_unrelated_stalls_do_not_shrink_store() -> None:
     device = Device()
     device.stalled_share = 0.9
-    assert device.read() == GIVEN
+    assert device.read() == CONFIGURED_BYTES
 
 
 def test_store_does_not_grow_during_stalls() -> None:
@@ -146,9 +152,9 @@ def test_store_does_not_grow_during_stalls() -> None:
 def test_configured_capacity_applies_immediately() -> None:
     device = Device()
     device.read()
-    for given_bytes in (2 * GIB, GIB // 8):
-        device.pressure.configure(given_bytes)
-        assert device.pressure.capacity_bytes == device.read() == given_bytes
+    for configured_bytes in (2 * GIB, GIB // 8):
+        device.pressure.configure(configured_bytes)
+        assert device.pressure.capacity_bytes == device.read() == configured_bytes
 
 
 def test_the_capacity_stays_between_its_bounds() -> None:
@@ -160,6 +166,6 @@ def test_the_capacity_stays_between_its_bounds() -> None:
         before = device.resident_bytes
         short = device.used_share > 0.95
         capacity_bytes = device.read(fills=rng.random() < 0.5)
-        assert int(CAPACITY_SHARE_MIN * GIVEN) <= capacity_bytes <= GIVEN
-        if short and before > int(CAPACITY_SHARE_MIN * GIVEN):
+        assert int(CAPACITY_SHARE_MIN * CONFIGURED_BYTES) <= capacity_bytes <= CONFIGURED_BYTES
+        if short and before > int(CAPACITY_SHARE_MIN * CONFIGURED_BYTES):
             assert device.resident_bytes < before

@@ -18,12 +18,12 @@ from edgecache.protocol.payload import Payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 MIB = 1 << 20
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 VALUES = np.random.default_rng(0).standard_normal((100, 200))
 
 
 def payload(image: int) -> Payload:
-    return payloads.encode(VALUES, FeatureKey(image.to_bytes(32, "big"), MINE))
+    return payloads.encode(VALUES, FeatureKey(image.to_bytes(32, "big"), ENCODER))
 
 
 class Device:
@@ -57,7 +57,7 @@ async def test_store_shrinks_under_pressure_and_recovers() -> None:
     assert device.memory.used_bytes > 2 * MIB
     assert device.memory.evicted["pressure"] > 100
     assert device.memory.evicted["capacity"] == evicted
-    device.fill()  # nothing that is put meanwhile makes it larger
+    device.fill()  # Further puts do not grow the store.
     assert device.others_bytes + device.memory.resident_bytes <= 0.9 * 16 * MIB
     device.others_bytes = 2 * MIB
     await asyncio.sleep(30)
@@ -71,18 +71,18 @@ async def test_store_shrinks_under_pressure_and_recovers() -> None:
 async def test_an_error_in_one_reading_does_not_stop_the_next(caplog: pytest.LogCaptureFixture) -> None:
     device = Device()
     device.fill()
-    heard: list[int] = []
+    capacities: list[int] = []
 
     def refuse_three_times(capacity_bytes: int) -> None:
-        heard.append(capacity_bytes)
-        if len(heard) <= 3:
+        capacities.append(capacity_bytes)
+        if len(capacities) <= 3:
             raise OSError(22, "Invalid argument")
 
     device.resizing.on_resized = refuse_three_times
     watching = asyncio.ensure_future(device.resizing.watch())
     device.others_bytes = 12 * MIB
     await asyncio.sleep(10)
-    assert len(heard) > 3
+    assert len(capacities) > 3
     assert device.others_bytes + device.memory.resident_bytes <= 0.9 * 16 * MIB
     assert caplog.text.count("cannot adapt") == 1
     watching.cancel()
@@ -93,13 +93,13 @@ async def test_pinned_memory_is_released_after_sending() -> None:
     device = Device()
     watching = asyncio.ensure_future(device.resizing.watch())
     device.fill()
-    being_sent = [held.data for held in device.memory][:100]
+    in_flight = [entry.data for entry in device.memory][:100]
     device.others_bytes = 15 * MIB
     await asyncio.sleep(3)
     pinned = device.memory.pinned_bytes
     assert pinned > MIB
     assert device.memory.resident_bytes > MIB
-    being_sent.clear()
+    in_flight.clear()
     await asyncio.sleep(1)
     assert device.memory.resident_bytes <= 8 * MIB // 10
     watching.cancel()
@@ -109,10 +109,10 @@ async def test_pinned_memory_is_released_after_sending() -> None:
 async def test_configure_changes_capacity() -> None:
     device = Device()
     device.fill()
-    heard: list[int] = []
-    device.resizing.on_resized = heard.append
+    capacities: list[int] = []
+    device.resizing.on_resized = capacities.append
     await device.resizing.configure(4 * MIB)
-    assert heard == [4 * MIB]
+    assert capacities == [4 * MIB]
     assert device.memory.resident_bytes <= 4 * MIB
     assert device.memory.evicted["resized"] > 100
     await device.resizing.configure(12 * MIB)

@@ -17,13 +17,13 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.shared_memory import chain_index
 
 MIB = 1 << 20
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 def payload(image: int | bytes, tokens: int = 16) -> payloads.Payload:
     digest = image if isinstance(image, bytes) else image.to_bytes(32, "big")
     array = np.random.default_rng(digest[-1]).standard_normal((tokens, 64), dtype=np.float32)
-    return payloads.encode(array, FeatureKey(digest, MINE))
+    return payloads.encode(array, FeatureKey(digest, ENCODER))
 
 
 def store(capacity_bytes: int = 4 * MIB) -> tuple[SharedMemory, MemoryStore]:
@@ -33,18 +33,18 @@ def store(capacity_bytes: int = 4 * MIB) -> tuple[SharedMemory, MemoryStore]:
 
 def starts(shared: SharedMemory, memory: MemoryStore) -> dict[bytes, int]:
     base = np.frombuffer(shared.arena, np.uint8).ctypes.data
-    return {held.key.packed: np.frombuffer(held.data, np.uint8).ctypes.data - base for held in memory}
+    return {entry.key.packed: np.frombuffer(entry.data, np.uint8).ctypes.data - base for entry in memory}
 
 
 def test_the_index_follows_the_store() -> None:
     shared, memory = store()
     rng = np.random.default_rng(0)
-    made = {image: payload(image, int(rng.choice([3, 16, 100, 1000]))) for image in range(200)}
-    for step, image in enumerate(rng.integers(0, len(made), 3000).tolist()):
+    entries = {image: payload(image, int(rng.choice([3, 16, 100, 1000]))) for image in range(200)}
+    for step, image in enumerate(rng.integers(0, len(entries), 3000).tolist()):
         if step % 7 == 0:
-            memory.remove(made[image].key.packed)
+            memory.remove(entries[image].key.packed)
         else:
-            memory.put(made[image])
+            memory.put(entries[image])
         if step % 500 == 0:
             shared.check(starts(shared, memory))
     memory.resize(MIB, "resized")
@@ -57,16 +57,16 @@ def test_the_index_follows_the_store() -> None:
 
 def test_full_hash_chain_rejects_entries() -> None:
     shared, memory = store()
-    same = [payload((image * shared._chains).to_bytes(32, "little")) for image in range(module.CHAIN_MAX + 3)]
-    assert len({chain_index(one.key.packed, shared._chains) for one in same}) == 1
-    for one in same:
-        memory.put(one)
+    colliding = [payload((image * shared._chains).to_bytes(32, "little")) for image in range(module.CHAIN_MAX + 3)]
+    assert len({chain_index(entry.key.packed, shared._chains) for entry in colliding}) == 1
+    for entry in colliding:
+        memory.put(entry)
     in_index = starts(shared, memory)
-    for one in same[module.CHAIN_MAX :]:
-        del in_index[one.key.packed]
+    for entry in colliding[module.CHAIN_MAX :]:
+        del in_index[entry.key.packed]
     shared.check(in_index)
-    for one in same:
-        memory.remove(one.key.packed)
+    for entry in colliding:
+        memory.remove(entry.key.packed)
     shared.check({})
 
 
