@@ -9,11 +9,11 @@ from edgecache.node.members.membership import MemberState
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_deletes import given
+from .test_deletes import make_payload
 
 
-class Turns:
-    """The states in which the others have held one device, whenever they changed."""
+class StateWatcher:
+    """Records each change in the state that the other nodes assign to one device."""
 
     def __init__(self, cluster: Cluster, index: int) -> None:
         self._cluster = cluster
@@ -42,11 +42,11 @@ class Turns:
 async def test_address_change_is_discovered_immediately(size: int) -> None:
     async with Cluster(size, can_move=True) as cluster:
         await asyncio.sleep(5)
-        turns = Turns(cluster, 0)
+        watcher = StateWatcher(cluster, 0)
         cluster.change_address(0)
         assert await cluster.wait_until(cluster.addresses_converged) < 4
         await asyncio.sleep(20)
-        assert turns.stop() == [MemberState.ALIVE] * (size - 1)
+        assert watcher.stop() == [MemberState.ALIVE] * (size - 1)
 
 
 @in_virtual_time
@@ -54,7 +54,7 @@ async def test_device_restarted_at_new_address_receives_replicas() -> None:
     async with Cluster(3, can_move=True) as cluster:
         cluster.network.suspend("n0")
         await asyncio.sleep(4)
-        cluster.network.wake("n0")  # a node that was suspected once says so, and others count that
+        cluster.network.wake("n0")  # A node that was suspected once reports it, and the others count that.
         await asyncio.sleep(5)
         await cluster.crash(0)
         cluster.change_address(0)
@@ -62,7 +62,7 @@ async def test_device_restarted_at_new_address_receives_replicas() -> None:
         assert await cluster.wait_until(lambda: cluster.membership_converged() and cluster.addresses_converged()) < 6
         begin = asyncio.get_running_loop().time()
         for number in range(20):
-            stored = await cluster.nodes[1].writes.put(given(1.0, b"%d" % number))
+            stored = await cluster.nodes[1].writes.put(make_payload(1.0, b"%d" % number))
             assert stored.copies >= 2
         assert asyncio.get_running_loop().time() - begin < 1
 
@@ -80,13 +80,13 @@ async def test_swapped_addresses_do_not_confuse_identities() -> None:
         assert cluster.addresses_converged()
 
 
-@pytest.mark.parametrize("is_elsewhere", [False, True])
+@pytest.mark.parametrize("has_new_address", [False, True])
 @in_virtual_time
-async def test_a_device_that_wakes_up_is_back_within_seconds(is_elsewhere: bool) -> None:
+async def test_a_device_that_wakes_up_is_back_within_seconds(has_new_address: bool) -> None:
     async with Cluster(4, can_move=True) as cluster:
         cluster.network.suspend("n0")
         await asyncio.sleep(600)
-        if is_elsewhere:
+        if has_new_address:
             cluster.change_address(0)
         cluster.network.wake("n0")
         assert await cluster.wait_until(lambda: cluster.membership_converged() and cluster.addresses_converged()) < 10

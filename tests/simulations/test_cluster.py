@@ -27,18 +27,18 @@ async def encoded_on(node: Node, cluster: Cluster, image: bytes) -> FoundFeature
     return found
 
 
-def copies(cluster: Cluster, key: FeatureKey, *, without: int | None = None) -> int:
+def replica_count(cluster: Cluster, key: FeatureKey, *, without: int | None = None) -> int:
     return sum(key.packed in node.store for index, node in enumerate(cluster.nodes) if index != without)
 
 
-# -- meeting ------------------------------------------------------------------------------------------------------
+# -- discovery ----------------------------------------------------------------------------------------------------
 
 
 @in_virtual_time
 async def test_new_node_contacts_few_peers() -> None:
     async with Cluster(60) as cluster:
-        dialled = sum(node.counters()["peer_connections"] for node in cluster.nodes) // 2
-        assert dialled < 60 * 12  # of the 59 others that each has met
+        dialed = sum(node.counters()["peer_connections"] for node in cluster.nodes) // 2
+        assert dialed < 60 * 12  # Each node knows 59 other members.
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged, 5.0)
         assert newcomer.counters()["peer_connections"] <= 12
@@ -51,13 +51,13 @@ async def test_new_node_contacts_few_peers() -> None:
 async def test_every_node_serves_by_digest_after_one_encode() -> None:
     async with Cluster(5) as cluster:
         for image in IMAGES:
-            made = await encoded_on(cluster.nodes[0], cluster, image)
-            assert made.source is Source.ENCODER
+            encoded = await encoded_on(cluster.nodes[0], cluster, image)
+            assert encoded.source is Source.ENCODER
             for node in cluster.nodes:
                 found = await node.lookup.get(cluster.key(image))
                 assert found is not None
                 assert found.source in (Source.MEMORY, Source.PEER)
-                assert np.array_equal(found.payload.array(), made.payload.array())
+                assert np.array_equal(found.payload.array(), encoded.payload.array())
         assert [len(encoder.encoded) for encoder in cluster.encoders if encoder] == [len(IMAGES), 0, 0, 0, 0]
 
 
@@ -65,13 +65,13 @@ async def test_every_node_serves_by_digest_after_one_encode() -> None:
 async def test_peer_hit_is_cached_in_memory() -> None:
     async with Cluster(4, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
-        asker = next(node for node in cluster.nodes if key.packed not in node.store)
-        first, second = await asker.lookup.get(key), await asker.lookup.get(key)
+        requester = next(node for node in cluster.nodes if key.packed not in node.store)
+        first, second = await requester.lookup.get(key), await requester.lookup.get(key)
         assert first is not None
         assert second is not None
         assert (first.source, second.source) == (Source.PEER, Source.MEMORY)
-        assert first.node in {node.name for node in cluster.nodes if node is not asker}
-        assert asker.stats.hits == {Source.MEMORY: 1, Source.DISK: 0, Source.PEER: 1, Source.CLOUD: 0}
+        assert first.node in {node.name for node in cluster.nodes if node is not requester}
+        assert requester.stats.hits == {Source.MEMORY: 1, Source.DISK: 0, Source.PEER: 1, Source.CLOUD: 0}
 
 
 @in_virtual_time
@@ -84,8 +84,8 @@ async def test_miss_returns_none() -> None:
 @in_virtual_time
 async def test_a_hundred_requests_for_one_image_cost_one_encode() -> None:
     async with Cluster(3) as cluster:
-        answers = await asyncio.gather(*(encoded_on(cluster.nodes[0], cluster, IMAGES[0]) for _ in range(100)))
-        assert len({answer.payload.checksum for answer in answers}) == 1
+        results = await asyncio.gather(*(encoded_on(cluster.nodes[0], cluster, IMAGES[0]) for _ in range(100)))
+        assert len({result.payload.checksum for result in results}) == 1
         assert cluster.encoders[0] is not None
         assert len(cluster.encoders[0].encoded) == 1
         assert cluster.nodes[0].stats.coalesced == 99
@@ -105,8 +105,8 @@ async def test_canceled_caller_does_not_affect_others() -> None:
 async def test_local_request_contacts_no_peers() -> None:
     async with Cluster(3, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
-        asker = next(node for node in cluster.nodes if key.packed not in node.store)
-        assert await asker.lookup.get(key, scope=LookupScope.LOCAL) is None
+        requester = next(node for node in cluster.nodes if key.packed not in node.store)
+        assert await requester.lookup.get(key, scope=LookupScope.LOCAL) is None
 
 
 @in_virtual_time
@@ -125,13 +125,13 @@ async def test_batch_omits_only_cluster_wide_misses() -> None:
     async with Cluster(5, copies=1) as cluster:
         for number, image in enumerate(IMAGES):
             await encoded_on(cluster.nodes[number % 5], cluster, image)
-        wanted = [cluster.key(image) for image in IMAGES] + [cluster.key(b"never seen")]
+        keys = [cluster.key(image) for image in IMAGES] + [cluster.key(b"never seen")]
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
-        found = await newcomer.lookup.get_many(wanted)
-        assert set(found) == set(wanted[:-1])
-        for key, answer in found.items():
-            assert answer.payload.key == key
+        found = await newcomer.lookup.get_many(keys)
+        assert set(found) == set(keys[:-1])
+        for key, result in found.items():
+            assert result.payload.key == key
 
 
 @in_virtual_time
@@ -140,23 +140,23 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
         coarse = await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
         key = coarse.payload.key
         owner = next(node for node in cluster.nodes if node.id == node.ring().holders(key.packed)[0])
-        asker = next(node for node in cluster.nodes if node is not owner)
-        assert await asker.lookup.get(key) is not None
+        requester = next(node for node in cluster.nodes if node is not owner)
+        assert await requester.lookup.get(key) is not None
         fine = await owner.lookup.get(key, IMAGES[0], min_fidelity=0.9999999, scope=LookupScope.LOCAL)
         assert fine is not None
-        assert key in await asker.lookup.get_many([key], min_fidelity=0.9)
-        many = await asker.lookup.get_many([key], min_fidelity=0.9999999)
-        assert many[key].payload.fidelity == fine.payload.fidelity > coarse.payload.fidelity
+        assert key in await requester.lookup.get_many([key], min_fidelity=0.9)
+        batch = await requester.lookup.get_many([key], min_fidelity=0.9999999)
+        assert batch[key].payload.fidelity == fine.payload.fidelity > coarse.payload.fidelity
 
 
 @in_virtual_time
 async def test_external_encoder_propagates_before_first_ack() -> None:
     async with Cluster(5) as cluster:
-        mine = EncoderIdentity.declared("mine", "1")
-        await cluster.nodes[0].encoders.announce(mine)
-        assert all(node.versions.resolver.resolve("mine", None) == mine for node in cluster.nodes)
+        external = EncoderIdentity.declared("mine", "1")
+        await cluster.nodes[0].encoders.announce(external)
+        assert all(node.versions.resolver.resolve("mine", None) == external for node in cluster.nodes)
         sent = cluster.nodes[0].counters()["bytes_out"]
-        await cluster.nodes[0].encoders.announce(mine)  # nothing new, so nothing is sent
+        await cluster.nodes[0].encoders.announce(external)  # The encoder is already known, so nothing is sent.
         assert cluster.nodes[0].counters()["bytes_out"] == sent
 
 
@@ -164,20 +164,26 @@ async def test_external_encoder_propagates_before_first_ack() -> None:
     ("idle_s", "limit_s"), [(1, BROADCAST_WAIT_S_MIN), (2 * CONNECTION_IDLE_S, BROADCAST_DIAL_WAIT_S)]
 )
 def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: float) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5) as cluster:
-            await asyncio.sleep(idle_s)  # after long idleness there is no connection any more
+            await asyncio.sleep(idle_s)  # Idle connections have been closed by now.
             cluster.network.freeze("n1")
-            began = asyncio.get_running_loop().time()
-            mine = EncoderIdentity.declared("mine", "1")
-            await cluster.nodes[0].encoders.announce(mine)
-            assert 0.8 * limit_s < asyncio.get_running_loop().time() - began < 1.2 * limit_s
-            assert [mine in node.versions.registry.known() for node in cluster.nodes] == [True, False, True, True, True]
+            started_at = asyncio.get_running_loop().time()
+            external = EncoderIdentity.declared("mine", "1")
+            await cluster.nodes[0].encoders.announce(external)
+            assert 0.8 * limit_s < asyncio.get_running_loop().time() - started_at < 1.2 * limit_s
+            assert [external in node.versions.registry.known() for node in cluster.nodes] == [
+                True,
+                False,
+                True,
+                True,
+                True,
+            ]
             cluster.network.thaw("n1")
             await asyncio.sleep(0.1)
-            assert mine in cluster.nodes[1].versions.registry.known()
+            assert external in cluster.nodes[1].versions.registry.known()
 
-    run(story())
+    run(scenario())
 
 
 # -- bad images, broken encoders ------------------------------------------------------------------------------------
@@ -205,10 +211,10 @@ async def test_a_node_without_an_encoder_serves_features_of_others() -> None:
             await cluster.nodes[1].lookup.get(cluster.key(IMAGES[1]), IMAGES[1])
 
 
-# -- put, forget, invalidate ----------------------------------------------------------------------------------------
+# -- put, delete, invalidate ----------------------------------------------------------------------------------------
 
 
-def made_elsewhere(image: bytes, value: float, version: str = "1") -> payloads.Payload:
+def external_payload(image: bytes, value: float, version: str = "1") -> payloads.Payload:
     key = FeatureKey(digest_of(image), EncoderIdentity.declared("mine", version))
     return payloads.encode(np.full((2, 4), value, np.float32), key)
 
@@ -216,23 +222,23 @@ def made_elsewhere(image: bytes, value: float, version: str = "1") -> payloads.P
 @in_virtual_time
 async def test_external_features_are_shared_without_encoder() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
-        given = made_elsewhere(IMAGES[0], 1.5)
-        assert (await cluster.nodes[0].writes.put(given)).copies >= 2
+        external = external_payload(IMAGES[0], 1.5)
+        assert (await cluster.nodes[0].writes.put(external)).copies >= 2
         await asyncio.sleep(3)
         for node in cluster.nodes:
-            assert node.versions.resolver.resolve(None, None) == given.key.encoder
-            found = await node.lookup.get(given.key)
+            assert node.versions.resolver.resolve(None, None) == external.key.encoder
+            found = await node.lookup.get(external.key)
             assert found is not None
-            assert np.array_equal(found.payload.array(), given.array())
+            assert np.array_equal(found.payload.array(), external.array())
 
 
 @in_virtual_time
 async def test_a_second_put_replaces_old_features_on_every_node() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
-        old, new = made_elsewhere(IMAGES[0], 1.0), made_elsewhere(IMAGES[0], 2.0)
+        old, new = external_payload(IMAGES[0], 1.0), external_payload(IMAGES[0], 2.0)
         await cluster.nodes[0].writes.put(old)
         for node in cluster.nodes:
-            await node.lookup.get(old.key)  # everybody has a copy now
+            await node.lookup.get(old.key)  # Every node now has a copy.
         await asyncio.sleep(0.1)
         await cluster.nodes[3].writes.put(new)
         for node in cluster.nodes:
@@ -259,26 +265,26 @@ async def test_image_deleted_during_encode_is_not_stored() -> None:
         await asyncio.sleep(0.03)
         await cluster.nodes[1].writes.delete([digest_of(IMAGES[0])])
         key = (await encoding).payload.key
-        assert copies(cluster, key) == 0
+        assert replica_count(cluster, key) == 0
 
 
 @in_virtual_time
 async def test_an_invalidation_removes_older_features_on_every_node() -> None:
     async with Cluster(5, encoder=lambda index: None) as cluster:
-        old = made_elsewhere(IMAGES[0], 1.0)
+        old = external_payload(IMAGES[0], 1.0)
         await cluster.nodes[0].writes.put(old)
         await cluster.nodes[1].invalidator.invalidate("mine", "2")
-        assert copies(cluster, old.key) == 0
+        assert replica_count(cluster, old.key) == 0
         for node in cluster.nodes:
             assert not node.versions.table.is_current(old.key.encoder)
         assert (await cluster.nodes[2].writes.put(old)).copies == 0  # a late put of the old version
-        assert (await cluster.nodes[2].writes.put(made_elsewhere(IMAGES[0], 2.0, "2"))).copies >= 2
+        assert (await cluster.nodes[2].writes.put(external_payload(IMAGES[0], 2.0, "2"))).copies >= 2
 
 
 @in_virtual_time
 async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
     async with Cluster(3, encoder=lambda index: None) as cluster:
-        old = made_elsewhere(IMAGES[0], 1.0)
+        old = external_payload(IMAGES[0], 1.0)
         for node in cluster.nodes:
             await node.writes.put(old)
         cluster.network.cut("n0", "n2")
@@ -289,41 +295,41 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
         cluster.network.heal()
         took_s = await cluster.wait_until(lambda: not cluster.nodes[2].versions.table.is_current(old.key.encoder))
         assert took_s < 10
-        assert copies(cluster, old.key) == 0
+        assert replica_count(cluster, old.key) == 0
 
 
-# -- failures of devices ----------------------------------------------------------------------------------------------
+# -- device failures --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_acknowledged_features_survive_node_crash(seed: int) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5, seed=seed) as cluster:
-            made = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
+            results = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
             await cluster.crash(0)
             loop = asyncio.get_running_loop()
             for node in cluster.nodes[1:]:
-                for answer in made:
-                    asked_at = loop.time()
-                    found = await node.lookup.get(answer.payload.key)
+                for result in results:
+                    started_at = loop.time()
+                    found = await node.lookup.get(result.payload.key)
                     assert found is not None, f"seed {seed}"
-                    assert np.array_equal(found.payload.array(), answer.payload.array())
-                    assert loop.time() - asked_at < 1.0, f"seed {seed}"
+                    assert np.array_equal(found.payload.array(), result.payload.array())
+                    assert loop.time() - started_at < 1.0, f"seed {seed}"
 
-    story()
+    scenario()
 
 
 @in_virtual_time
 async def test_a_hanging_member_costs_one_short_wait() -> None:
     async with Cluster(4) as cluster:
-        made = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
+        results = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
         cluster.network.freeze("n1")
         loop = asyncio.get_running_loop()
-        for answer in made:
-            asked_at = loop.time()
-            assert await cluster.nodes[2].lookup.get(answer.payload.key) is not None
-            assert loop.time() - asked_at < 0.1
+        for result in results:
+            started_at = loop.time()
+            assert await cluster.nodes[2].lookup.get(result.payload.key) is not None
+            assert loop.time() - started_at < 0.1
         frozen = cluster.nodes[2].membership.get(cluster.nodes[1].id)
         assert frozen is not None
         await cluster.wait_until(lambda: frozen.state is MemberState.DEAD, 12)
@@ -337,19 +343,19 @@ async def test_put_creates_two_replicas_despite_hung_member() -> None:
         cluster.network.freeze("n1")
         for image in IMAGES[:10]:
             key = (await encoded_on(cluster.nodes[0], cluster, image)).payload.key
-            await cluster.wait_until(lambda key=key: copies(cluster, key, without=1) >= 2, 1.0)  # type: ignore[misc]
+            await cluster.wait_until(lambda key=key: replica_count(cluster, key, without=1) >= 2, 1.0)  # type: ignore[misc]
 
 
 @in_virtual_time
 async def test_leaving_node_hands_off_unreplicated_entries() -> None:
     async with Cluster(4, copies=1) as cluster:
-        made = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
+        results = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
         for leaving in (0, 1):
             await cluster.nodes[leaving].leave()
             await asyncio.sleep(1)
         assert [m.state for m in cluster.nodes[3].membership.all()].count(MemberState.LEFT) == 2
-        for answer in made:
-            assert await cluster.nodes[3].lookup.get(answer.payload.key) is not None
+        for result in results:
+            assert await cluster.nodes[3].lookup.get(result.payload.key) is not None
 
 
 @in_virtual_time
@@ -384,7 +390,7 @@ async def test_cluster_merges_after_long_partition_without_mdns() -> None:
             for right in ("n2", "n3"):
                 cluster.network.cut(left, right)
         await asyncio.sleep(2 * 3600)
-        assert len(cluster.nodes[0].membership.all()) == 1  # the others are forgotten
+        assert len(cluster.nodes[0].membership.all()) == 1  # The other members have been reaped.
         cluster.network.heal()
         assert await cluster.wait_until(cluster.membership_converged, timeout_s=180) < 120
 
@@ -420,7 +426,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
         traffic: list[tuple[int, float]] = []
 
         @in_virtual_time
-        async def story() -> None:
+        async def scenario() -> None:
             async with Cluster(5, seed=seed) as cluster:
                 for number, image in enumerate(IMAGES):
                     await encoded_on(cluster.nodes[number % 5], cluster, image)
@@ -428,7 +434,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
                 await asyncio.sleep(10)
                 traffic.append((cluster.network.bytes_sent, asyncio.get_running_loop().time()))
 
-        story()
+        scenario()
         return traffic[0]
 
     assert bytes_of(1) == bytes_of(1)

@@ -19,8 +19,8 @@ SHORT = ["--devices", "3", "--hours", "0.03", "--quiet"]
 def test_the_table_has_sources_latency_and_costs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "run.json"
     assert cli.main(["cluster", "--scenario", "retail", *SHORT, "--seed", "5", "--json", str(out)]) == 0
-    shown = capsys.readouterr()
-    assert shown.err == ""
+    output = capsys.readouterr()
+    assert output.err == ""
     for word in (
         "memory",
         "encoder",
@@ -30,11 +30,11 @@ def test_the_table_has_sources_latency_and_costs(tmp_path: Path, capsys: pytest.
         "kJ above idle",
         "n2",
     ):
-        assert word in shown.out
+        assert word in output.out
     result = json.loads(out.read_text())
     assert (result["scenario"]["name"], result["scenario"]["seed"], result["scenario"]["devices"]) == ("retail", 5, 3)
     assert len(result["by_hour"]) == 1
-    assert "hour  requests" not in shown.out
+    assert "hour  requests" not in output.out
     assert len(result["by_device"]) == 3
 
 
@@ -42,9 +42,9 @@ def test_a_seed_gives_the_same_bytes_under_any_hash_seed(tmp_path: Path) -> None
     written = []
     for hash_seed in ("0", "12345"):
         out = tmp_path / f"{hash_seed}.json"
-        program = "import sys; from edgecache.simulations.cli import main; sys.exit(main(sys.argv[1:]))"
+        script = "import sys; from edgecache.simulations.cli import main; sys.exit(main(sys.argv[1:]))"
         subprocess.run(
-            [sys.executable, "-c", program, "cluster", "--scenario", "churn", "--devices", "3", "--hours", "0.09",
+            [sys.executable, "-c", script, "cluster", "--scenario", "churn", "--devices", "3", "--hours", "0.09",
              "--quiet", "--json", str(out)],
             check=True, stdout=subprocess.DEVNULL, env={**os.environ, "PYTHONHASHSEED": hash_seed},
         )  # fmt: skip
@@ -99,11 +99,11 @@ def test_parameter_may_precede_workload_key(tmp_path: Path) -> None:
 
 
 def test_writability_check_preserves_existing_file(tmp_path: Path) -> None:
-    there, new = tmp_path / "there.json", tmp_path / "new.json"
-    there.write_text("{}")
-    outputs.check_writable(there)
+    existing, new = tmp_path / "there.json", tmp_path / "new.json"
+    existing.write_text("{}")
+    outputs.check_writable(existing)
     outputs.check_writable(new)
-    assert there.read_text() == "{}"
+    assert existing.read_text() == "{}"
     assert not new.exists()
 
 

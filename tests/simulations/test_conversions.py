@@ -36,7 +36,7 @@ class Upgraded(ModeledEncoder):
 OLD, NEW = ModeledEncoder(dim=DIM), Upgraded()
 
 
-def map_of(fidelity: float = 0.97) -> Conversion:
+def make_conversion(fidelity: float = 0.97) -> Conversion:
     source, target = OLD.known.identity, NEW.known.identity
     return Conversion(source, target, 2 * np.eye(DIM, dtype=np.float32), np.zeros(DIM, np.float32), fidelity, 0.99, 20)
 
@@ -62,12 +62,12 @@ class Device:
             await self.cluster.nodes[0].lookup.get(self.cluster.key(image), image)
 
     async def upgraded(self) -> Node:
-        """The first device's node, with version 2; memory is kept, as it would be by its disk."""
-        held = list(self.cluster.nodes[0].store.memory)
+        """Upgrade the first device to version 2 and return its node. Memory is preserved, as if restored from disk."""
+        entries = list(self.cluster.nodes[0].store.memory)
         await self.cluster.crash(0)
         self.cluster.encoders[0] = Upgraded()
         node = await self.cluster.restart(0)
-        for payload in held:
+        for payload in entries:
             node.store.put(payload)
         await node.invalidator.invalidate("modelled", "2")
         return node
@@ -79,7 +79,7 @@ def encoded(device: Device) -> list[bytes]:
     return encoder.encoded
 
 
-def is_true(found: FoundFeatures | None, image: bytes) -> bool:
+def is_exact(found: FoundFeatures | None, image: bytes) -> bool:
     assert found is not None
     rng = np.random.default_rng(int.from_bytes(digest_of(image)[:8], "little"))
     return np.allclose(found.payload.array(), 2 * rng.standard_normal((4, DIM), dtype=np.float32), atol=0.1)
@@ -87,14 +87,14 @@ def is_true(found: FoundFeatures | None, image: bytes) -> bool:
 
 @in_virtual_time
 async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
-    device = Device([map_of()])
+    device = Device([make_conversion()])
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
         for _ in range(2):
             for image in IMAGES:
                 found = await node.lookup.get(key(image))
-                assert is_true(found, image)
+                assert is_exact(found, image)
                 assert found is not None
                 assert (found.source, found.converted_from) == (Source.MEMORY, OLD.known.identity)
                 assert 0.95 < found.payload.fidelity <= 0.97
@@ -107,7 +107,7 @@ async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
 
 @in_virtual_time
 async def test_old_features_are_not_served_without_good_conversion() -> None:
-    for conversions, fidelity in (([], -1.0), ([map_of()], 0.98), ([map_of(0.9)], 0.95)):
+    for conversions, fidelity in (([], -1.0), ([make_conversion()], 0.98), ([make_conversion(0.9)], 0.95)):
         device = Device(conversions)
         async with device.cluster:
             await device.filled()
@@ -122,30 +122,30 @@ async def test_old_features_are_not_served_without_good_conversion() -> None:
 @pytest.mark.parametrize("with_image", [True, False])
 def test_second_request_triggers_immediate_encode(with_image: bool) -> None:
     @in_virtual_time
-    async def story() -> None:
-        device = Device([map_of()])
+    async def scenario() -> None:
+        device = Device([make_conversion()])
         async with device.cluster:
             await device.filled()
             node = await device.upgraded()
-            asked_at = asyncio.get_running_loop().time()
+            started_at = asyncio.get_running_loop().time()
             first = await node.lookup.get(key(IMAGES[0]), IMAGES[0])
             assert first is not None
             assert first.converted_from is not None
-            assert asyncio.get_running_loop().time() - asked_at < 0.05, "sooner than an encode"
+            assert asyncio.get_running_loop().time() - started_at < 0.05, "the response must be faster than an encode"
             second = await node.lookup.get(key(IMAGES[0]), IMAGES[0] if with_image else None)
-            assert is_true(second, IMAGES[0])
+            assert is_exact(second, IMAGES[0])
             assert second is not None
             assert (second.source, second.converted_from) == (Source.ENCODER, None)
             third = await node.lookup.get(key(IMAGES[0]))
             assert third is not None
             assert (third.source, third.converted_from) == (Source.MEMORY, None)
 
-    story()
+    scenario()
 
 
 @in_virtual_time
 async def test_idle_encoder_replaces_newest_conversions_first() -> None:
-    device = Device([map_of()])
+    device = Device([make_conversion()])
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
@@ -153,26 +153,26 @@ async def test_idle_encoder_replaces_newest_conversions_first() -> None:
             assert (await node.lookup.get(key(image), image)).converted_from is not None  # type: ignore[union-attr]
         assert encoded(device) == []
         await asyncio.sleep(1.5)
-        await node.lookup.get(key(b"another"), b"another")  # somebody wants the encoder
+        await node.lookup.get(key(b"another"), b"another")  # Another request needs the encoder.
         await asyncio.sleep(1.5)
         assert encoded(device) == [b"another"]
         await asyncio.sleep(3)
         assert encoded(device) == [b"another", *reversed(IMAGES)]
         for image in IMAGES:
             found = await node.lookup.get(key(image))
-            assert is_true(found, image)
+            assert is_exact(found, image)
             assert found is not None
             assert found.converted_from is None
 
 
 @in_virtual_time
 async def test_converted_result_is_not_shared_and_completes_no_lease() -> None:
-    device = Device([map_of()], size=3)
+    device = Device([make_conversion()], size=3)
     async with device.cluster as cluster:
         await device.filled()
         await cluster.crash(1)
         cluster.encoders[1] = Upgraded()
-        await cluster.restart(1)  # with nothing in memory
+        await cluster.restart(1)  # The node restarts with empty memory.
         node = await device.upgraded()
         await cluster.wait_until(cluster.membership_converged)
         loop = asyncio.get_running_loop()
@@ -181,16 +181,16 @@ async def test_converted_result_is_not_shared_and_completes_no_lease() -> None:
             assert found is not None
             assert found.converted_from is not None
             assert not any(key(image).packed in other.store for other in cluster.nodes)
-            asked_at = loop.time()
-            made = await cluster.nodes[1].lookup.get(key(image), image)
-            assert made is not None
-            assert (made.source, made.converted_from) == (Source.ENCODER, None)
-            assert loop.time() - asked_at < 1.2 * 0.06 + 0.01, "no lease was waited for"
+            started_at = loop.time()
+            result = await cluster.nodes[1].lookup.get(key(image), image)
+            assert result is not None
+            assert (result.source, result.converted_from) == (Source.ENCODER, None)
+            assert loop.time() - started_at < 1.2 * 0.06 + 0.01, "the request must not wait for a lease"
 
 
 @in_virtual_time
 async def test_deleted_features_are_not_converted() -> None:
-    device = Device([map_of()])
+    device = Device([make_conversion()])
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
@@ -202,7 +202,7 @@ async def test_deleted_features_are_not_converted() -> None:
 
 @in_virtual_time
 async def test_old_features_on_disk_are_converted() -> None:
-    device = Device([map_of()], has_disk=True)
+    device = Device([make_conversion()], has_disk=True)
     async with device.cluster as cluster:
         await device.filled()
         await asyncio.sleep(1)
@@ -216,14 +216,14 @@ async def test_old_features_on_disk_are_converted() -> None:
         for image in IMAGES:
             node.store.memory.remove(FeatureKey(digest_of(image), OLD.known.identity).packed)
         found = await node.lookup.get(key(IMAGES[0]), scope=LookupScope.LOCAL)
-        assert is_true(found, IMAGES[0])
+        assert is_exact(found, IMAGES[0])
         assert found is not None
         assert found.source is Source.DISK
 
 
 @in_virtual_time
 async def test_caller_can_opt_out_of_conversion() -> None:
-    device = Device([map_of()])
+    device = Device([make_conversion()])
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()

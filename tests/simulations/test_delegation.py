@@ -22,12 +22,12 @@ PHOTO = b"a photo"
 
 
 def devices(*encode_s: float | None):
-    """The `encoder` of a cluster whose devices take so long; None for a device without one."""
+    """Return an encoder factory for devices with these encode times. None stands for a device without an encoder."""
     return lambda index: None if (each_s := encode_s[index]) is None else ModeledEncoder(each_s)
 
 
-def one_by_one(*encode_s: float | None):
-    """As above, for devices that encode one image after the other."""
+def serial_devices(*encode_s: float | None):
+    """Like `devices`, but each device encodes one image at a time."""
     model = FeatureModel(4, 8)
     return lambda index: None if (each_s := encode_s[index]) is None else DeviceEncoder(model, each_s)
 
@@ -37,15 +37,15 @@ def encodes(cluster: Cluster) -> list[int]:
 
 
 async def put(cluster: Cluster, index: int, image: bytes = PHOTO) -> FoundFeatures:
-    """What the device makes of `image`, as `edgecache put` would ask it to."""
+    """Request the features of `image` from a device, as `edgecache put` does."""
     found = await cluster.nodes[index].lookup.get(cluster.key(image), image)
     assert found is not None
     assert found.payload.key == cluster.key(image)
     return found
 
 
-async def let_know(cluster: Cluster, *indices: int) -> None:
-    """Let these devices find out how long they take."""
+async def calibrate(cluster: Cluster, *indices: int) -> None:
+    """Let these devices measure their encode times."""
     for index in indices:
         for number in range(3):
             await put(cluster, index, b"%d of device %d" % (number, index))
@@ -61,35 +61,35 @@ async def test_node_without_encoder_delegates_first_image() -> None:
         assert (weak["delegated_out"], weak["delegated_in"]) == (1, 0)
         assert (strong["delegated_out"], strong["delegated_in"]) == (0, 1)
         assert [(node["requests"], node["misses"]) for node in (strong, weak)] == [(0, 0), (1, 1)]
-        assert (await put(cluster, 1)).source is Source.MEMORY  # it keeps what it got
+        assert (await put(cluster, 1)).source is Source.MEMORY  # The node caches the result.
 
 
 @in_virtual_time
 async def test_fastest_member_is_chosen() -> None:
     async with Cluster(4, encoder=devices(None, 0.5, 0.02, 0.1)) as cluster:
-        await let_know(cluster, 1, 2, 3)
+        await calibrate(cluster, 1, 2, 3)
         assert [(await put(cluster, 0, b"photo %d" % number)).node for number in range(5)] == ["n2"] * 5
 
 
 @in_virtual_time
 async def test_concurrent_images_are_spread_across_members() -> None:
-    async with Cluster(3, encoder=one_by_one(None, 0.1, 0.1)) as cluster:
-        await let_know(cluster, 1, 2)
+    async with Cluster(3, encoder=serial_devices(None, 0.1, 0.1)) as cluster:
+        await calibrate(cluster, 1, 2)
         before = encodes(cluster)
         await asyncio.gather(*(put(cluster, 0, b"photo %d" % number) for number in range(16)))
-        took = [after - earlier for earlier, after in zip(before, encodes(cluster), strict=True)]
-        assert sum(took) == 16
-        assert min(took[1:]) >= 6
+        counts = [after - earlier for earlier, after in zip(before, encodes(cluster), strict=True)]
+        assert sum(counts) == 16
+        assert min(counts[1:]) >= 6
 
 
 @in_virtual_time
 async def test_image_requested_on_all_nodes_is_encoded_once() -> None:
     async with Cluster(6, encoder=devices(None, None, None, None, 0.06, 0.06)) as cluster:
-        await let_know(cluster, 4, 5)
+        await calibrate(cluster, 4, 5)
         before = sum(encodes(cluster))
         found = await asyncio.gather(*(put(cluster, number % 6) for number in range(60)))
         assert sum(encodes(cluster)) == before + 1
-        assert len({each.payload.checksum for each in found}) == 1
+        assert len({result.payload.checksum for result in found}) == 1
 
 
 @in_virtual_time
@@ -103,26 +103,26 @@ async def test_image_is_encoded_once_while_models_load() -> None:
         found = await asyncio.gather(*(put(cluster, number) for number in range(3)))
         await asyncio.sleep(5)
         assert sum(encodes(cluster)) == 1
-        assert len({each.node for each in found}) == 1
+        assert len({result.node for result in found}) == 1
 
 
 @in_virtual_time
 async def test_a_member_that_hangs_before_its_speed_is_known_is_replaced() -> None:
     async with Cluster(3, encoder=devices(None, 0.5, 0.5)) as cluster:
         loop = asyncio.get_running_loop()
-        began_at = loop.time()
+        started_at = loop.time()
         photo = asyncio.ensure_future(put(cluster, 0))
         await asyncio.sleep(0.1)
         hanging = next(node for node in cluster.nodes[1:] if node.responder.delegated.count)
         cluster.network.freeze(hanging.name)
         assert (await photo).node != hanging.name
-        assert loop.time() - began_at < 4.0
+        assert loop.time() - started_at < 4.0
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_an_image_that_the_member_is_encoding_already_is_encoded_once(order: tuple[int, int]) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(3, encoder=devices(0.3, None, None)) as cluster:
             first = asyncio.ensure_future(put(cluster, order[0]))
             await asyncio.sleep(0.1)
@@ -130,27 +130,27 @@ def test_an_image_that_the_member_is_encoding_already_is_encoded_once(order: tup
             await first
             assert encodes(cluster)[0] == 1
 
-    story()
+    scenario()
 
 
-@pytest.mark.parametrize("trouble", ["hangs", "crashes"])
-def test_delegation_fails_over_to_next_fastest_member(trouble: str) -> None:
+@pytest.mark.parametrize("fault", ["hangs", "crashes"])
+def test_delegation_fails_over_to_next_fastest_member(fault: str) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(3, encoder=devices(None, 0.2, 0.5)) as cluster:
-            await let_know(cluster, 1, 2)
+            await calibrate(cluster, 1, 2)
             loop = asyncio.get_running_loop()
-            began_at = loop.time()
+            started_at = loop.time()
             photo = asyncio.ensure_future(put(cluster, 0))
             await asyncio.sleep(0.05)
-            if trouble == "hangs":
+            if fault == "hangs":
                 cluster.network.freeze("n1")
             else:
                 await cluster.crash(1)
             assert (await photo).node == "n2"
-            assert loop.time() - began_at < 2.0
+            assert loop.time() - started_at < 2.0
 
-    story()
+    scenario()
 
 
 @in_virtual_time
@@ -161,7 +161,7 @@ async def test_delegation_continues_after_encoder_failure() -> None:
 
     async with Cluster(3, encoder=lambda index: (None, Broken(), ModeledEncoder())[index]) as cluster:
         assert (await put(cluster, 0)).node == "n2"
-        assert (await put(cluster, 1, b"another")).node == "n2"  # its own node, too, has a neighbour that can
+        assert (await put(cluster, 1, b"another")).node == "n2"  # The requester also has a peer that can encode.
 
 
 @in_virtual_time
@@ -173,29 +173,29 @@ async def test_invalid_image_raises_same_error_as_local_encode() -> None:
 
 @in_virtual_time
 async def test_requests_beyond_member_capacity_wait() -> None:
-    async with Cluster(4, encoder=one_by_one(0.1, None, None, None)) as cluster:
-        await let_know(cluster, 0)
+    async with Cluster(4, encoder=serial_devices(0.1, None, None, None)) as cluster:
+        await calibrate(cluster, 0)
         photos = [asyncio.ensure_future(put(cluster, 1 + n % 3, b"photo %d" % n)) for n in range(3 * IMAGES_MAX)]
-        most = 0
+        peak = 0
         while not all(photo.done() for photo in photos):
-            most = max(most, cluster.nodes[0].responder.delegated.count)
+            peak = max(peak, cluster.nodes[0].responder.delegated.count)
             await asyncio.sleep(0.01)
-        assert most == IMAGES_MAX
+        assert peak == IMAGES_MAX
         assert all(photo.result().node == "n0" for photo in photos)
 
 
 @in_virtual_time
 async def test_local_requests_take_priority() -> None:
-    async with Cluster(2, encoder=one_by_one(0.1, None)) as cluster:
-        await let_know(cluster, 0)
-        theirs = [asyncio.ensure_future(put(cluster, 1, b"photo %d" % number)) for number in range(12)]
+    async with Cluster(2, encoder=serial_devices(0.1, None)) as cluster:
+        await calibrate(cluster, 0)
+        delegated = [asyncio.ensure_future(put(cluster, 1, b"photo %d" % number)) for number in range(12)]
         await asyncio.sleep(0.15)
         loop = asyncio.get_running_loop()
-        began_at = loop.time()
+        started_at = loop.time()
         await asyncio.gather(*(put(cluster, 0, b"mine %d" % number) for number in range(3)))
-        assert loop.time() - began_at < 0.55  # two of the others were with the encoder already
-        assert sum(each.done() for each in theirs) <= 4
-        await asyncio.gather(*theirs)
+        assert loop.time() - started_at < 0.55  # Two delegated images had already reached the encoder.
+        assert sum(task.done() for task in delegated) <= 4
+        await asyncio.gather(*delegated)
 
 
 @in_virtual_time
@@ -236,11 +236,11 @@ async def test_namespaced_image_keeps_salted_digest() -> None:
         assert await cluster.nodes[2].lookup.get(plain) is None
 
 
-# -- where both could -------------------------------------------------------------------------------------------------
+# -- both nodes have an encoder ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("delegate", "is_secured", "is_handed"),
+    ("delegate", "is_secured", "is_delegated"),
     [
         (DelegationPolicy.AUTO, True, True),
         (DelegationPolicy.AUTO, False, False),
@@ -248,33 +248,33 @@ async def test_namespaced_image_keeps_salted_digest() -> None:
         ("never", True, False),
     ],
 )
-def test_slow_device_delegates_to_fast_device(delegate: DelegationPolicy, is_secured: bool, is_handed: bool) -> None:
+def test_slow_device_delegates_to_fast_device(delegate: DelegationPolicy, is_secured: bool, is_delegated: bool) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(
-            4, encoder=one_by_one(0.4, 0.4, 0.4, 0.02), delegate=DelegationPolicy(delegate), is_secured=is_secured
+            4, encoder=serial_devices(0.4, 0.4, 0.4, 0.02), delegate=DelegationPolicy(delegate), is_secured=is_secured
         ) as cluster:
-            await let_know(cluster, 0, 1, 2, 3)
+            await calibrate(cluster, 0, 1, 2, 3)
             before = encodes(cluster)
             loop = asyncio.get_running_loop()
             for number in range(10):
-                began_at = loop.time()
+                started_at = loop.time()
                 found = await put(cluster, number % 3, b"photo %d" % number)
-                assert found.node == ("n3" if is_handed else f"n{number % 3}")
-                assert loop.time() - began_at < (0.1 if is_handed else 0.5)
+                assert found.node == ("n3" if is_delegated else f"n{number % 3}")
+                assert loop.time() - started_at < (0.1 if is_delegated else 0.5)
                 await asyncio.sleep(1)
-            took = [after - earlier for earlier, after in zip(before, encodes(cluster), strict=True)]
-            assert took[3] == (10 if is_handed else 0)
+            counts = [after - earlier for earlier, after in zip(before, encodes(cluster), strict=True)]
+            assert counts[3] == (10 if is_delegated else 0)
 
-    story()
+    scenario()
 
 
 @in_virtual_time
 async def test_unused_fast_device_is_discovered() -> None:
-    async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=DelegationPolicy.ALWAYS) as cluster:
-        await let_know(cluster, 0, 1)
-        makers = [(await put(cluster, number % 2, b"photo %d" % number)).node for number in range(10)]
-        assert makers[4:] == ["n2"] * 6
+    async with Cluster(3, encoder=serial_devices(0.4, 0.4, 0.02), delegate=DelegationPolicy.ALWAYS) as cluster:
+        await calibrate(cluster, 0, 1)
+        encoding_nodes = [(await put(cluster, number % 2, b"photo %d" % number)).node for number in range(10)]
+        assert encoding_nodes[4:] == ["n2"] * 6
 
 
 @in_virtual_time
@@ -287,11 +287,11 @@ async def test_a_device_whose_encoder_fails_is_not_sent_every_image() -> None:
             raise EncoderUnavailable("its model is gone", retry_after_s=30)
 
     broken = Broken(FeatureModel(4, 8), 0.01)
-    usual = one_by_one(0.4, 0.4)
+    default_factory = serial_devices(0.4, 0.4)
     async with Cluster(
-        3, encoder=lambda index: broken if index == 2 else usual(index), delegate=DelegationPolicy.ALWAYS
+        3, encoder=lambda index: broken if index == 2 else default_factory(index), delegate=DelegationPolicy.ALWAYS
     ) as cluster:
-        await let_know(cluster, 0)
+        await calibrate(cluster, 0)
         for number in range(10):
             assert (await put(cluster, 0, b"photo %d" % number)).node == "n0"
         assert broken.tries == 1
@@ -299,13 +299,13 @@ async def test_a_device_whose_encoder_fails_is_not_sent_every_image() -> None:
 
 @in_virtual_time
 async def test_slow_device_encodes_locally_when_delegate_hangs() -> None:
-    async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=DelegationPolicy.ALWAYS) as cluster:
-        await let_know(cluster, 0, 1, 2)
+    async with Cluster(3, encoder=serial_devices(0.4, 0.4, 0.02), delegate=DelegationPolicy.ALWAYS) as cluster:
+        await calibrate(cluster, 0, 1, 2)
         await put(cluster, 0, b"first")
         loop = asyncio.get_running_loop()
-        began_at = loop.time()
+        started_at = loop.time()
         photo = asyncio.ensure_future(put(cluster, 0))
         await asyncio.sleep(0.002)
         cluster.network.freeze("n2")
         assert (await photo).node == "n0"
-        assert loop.time() - began_at < 1.75 * 0.4
+        assert loop.time() - started_at < 1.75 * 0.4

@@ -35,33 +35,33 @@ def frames() -> list[Payload]:
     ]
 
 
-async def followed(cluster: Cluster, made: Sequence[Payload]) -> int:
-    """Have the first node hold all of `made`, and the second ask for one after the other; bytes received."""
-    for each in made:
-        cluster.nodes[0].store.put(each)
-    asker = cluster.nodes[1]
-    for each in made:
-        found = await asker.lookup.get(each.key, stream="camera")
+async def fetch_stream(cluster: Cluster, entries: Sequence[Payload]) -> int:
+    """Store `entries` on the first node, fetch them in order from the second, and return the bytes received."""
+    for entry in entries:
+        cluster.nodes[0].store.put(entry)
+    requester = cluster.nodes[1]
+    for entry in entries:
+        found = await requester.lookup.get(entry.key, stream="camera")
         assert found is not None
         assert found.source is Source.PEER
-        assert found.payload.data == each.data
-    return asker.stats.bytes_in
+        assert found.payload.data == entry.data
+    return requester.stats.bytes_in
 
 
 @pytest.mark.parametrize(("capabilities", "share"), [(ABORT | ZSTD, 1.0), (ABORT | ZSTD | DELTA, 0.7)])
 def test_follower_on_slow_link_receives_only_deltas(capabilities: int, share: float) -> None:
     @in_virtual_time
-    async def story() -> None:
-        made = frames()
+    async def scenario() -> None:
+        entries = frames()
         async with Cluster(
             2, encoder=lambda index: None, link=lambda index: SLOW, capabilities=capabilities
         ) as cluster:
-            whole = sum(each.nbytes for each in made)
-            received = await followed(cluster, made)
-            assert received == whole if share == 1.0 else received < share * whole
+            total_bytes = sum(entry.nbytes for entry in entries)
+            received = await fetch_stream(cluster, entries)
+            assert received == total_bytes if share == 1.0 else received < share * total_bytes
             assert cluster.nodes[1].stats.rejected_payloads == 0
 
-    story()
+    scenario()
 
 
 @in_virtual_time
@@ -73,6 +73,6 @@ async def test_failed_delta_falls_back_to_full_payload(monkeypatch: pytest.Monke
     async with Cluster(
         2, encoder=lambda index: None, link=lambda index: SLOW, capabilities=ABORT | ZSTD | DELTA
     ) as cluster:
-        await followed(cluster, frames())
+        await fetch_stream(cluster, frames())
         assert cluster.nodes[1].stats.rejected_payloads > 0
         assert cluster.nodes[1].stats.protocol_errors == 0

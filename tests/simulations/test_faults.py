@@ -18,7 +18,7 @@ IMAGE = b"a photograph"
 
 
 def large(version: str = "1") -> payloads.Payload:
-    """12 MB: a tenth of a second on the simulated LAN."""
+    """Return a 12 MB payload, which takes 0.1 s on the simulated LAN."""
     key = FeatureKey(digest_of(IMAGE), EncoderIdentity.declared("mine", version))
     array = np.random.default_rng(1).standard_normal((3000, 1000), dtype=np.float32)
     return payloads.encode(array, key, codec=payloads.Codec.FLOAT32)
@@ -27,31 +27,31 @@ def large(version: str = "1") -> payloads.Payload:
 @pytest.mark.parametrize("seed", range(4))
 def test_peer_crash_during_transfer_causes_no_error(seed: int) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(4, seed=seed, encoder=lambda index: None) as cluster:
-            given = large()
-            await cluster.nodes[0].writes.put(given)
+            payload = large()
+            await cluster.nodes[0].writes.put(payload)
             await asyncio.sleep(1)
-            holders = [index for index in range(4) if given.key.packed in cluster.nodes[index].store]
-            asker = next(index for index in range(4) if index not in holders)
-            asking = asyncio.ensure_future(cluster.nodes[asker].lookup.get(given.key))
+            holders = [index for index in range(4) if payload.key.packed in cluster.nodes[index].store]
+            requester = next(index for index in range(4) if index not in holders)
+            get_task = asyncio.ensure_future(cluster.nodes[requester].lookup.get(payload.key))
             await asyncio.sleep(0.03)
-            assert not asking.done()
-            first = next(index for index in holders if cluster.nodes[index].stats.bytes_out)  # it is sending
+            assert not get_task.done()
+            first = next(index for index in holders if cluster.nodes[index].stats.bytes_out)  # This holder is sending.
             await cluster.crash(first)
-            found = await asking
+            found = await get_task
             assert found is not None
             assert found.source is Source.PEER
             assert found.node != f"n{first}"
-            assert found.payload.with_stamp(0).data == given.data
+            assert found.payload.with_stamp(0).data == payload.data
 
-    story()
+    scenario()
 
 
 @in_virtual_time
 async def test_encoder_takes_over_when_last_replica_dies() -> None:
-    made = ModeledEncoder(tokens=2000, dim=1000)
-    async with Cluster(2, copies=1, encoder=lambda index: made) as cluster:
+    encoder = ModeledEncoder(tokens=2000, dim=1000)
+    async with Cluster(2, copies=1, encoder=lambda index: encoder) as cluster:
         key = cluster.key(IMAGE)
         found = await cluster.nodes[1].lookup.get(key, IMAGE)
         assert found is not None
@@ -59,37 +59,37 @@ async def test_encoder_takes_over_when_last_replica_dies() -> None:
             if node.name != "n1":
                 node.store.remove(key.packed)
         cluster.nodes[1].store.put(found.payload)
-        asking = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
+        get_task = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
         await asyncio.sleep(0.005)
         await cluster.crash(1)
-        again = await asking
-        assert again is not None
-        assert again.payload.data == found.payload.data
+        result = await get_task
+        assert result is not None
+        assert result.payload.data == found.payload.data
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_one_way_partition_marks_no_node_dead(seed: int) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5, seed=seed) as cluster:
             await asyncio.sleep(5)
             cluster.network.cut_one_way("n0", "n1")
             seen: set[MemberState] = set()
-            turns = 0
+            ring_changes = 0
             before = {node.name: node.membership.version for node in cluster.nodes}
             for _ in range(600):
                 await asyncio.sleep(0.1)
                 for node in cluster.nodes:
                     seen |= {member.state for member in node.membership.all()}
-            turns = sum(node.membership.version - before[node.name] for node in cluster.nodes)
+            ring_changes = sum(node.membership.version - before[node.name] for node in cluster.nodes)
             assert MemberState.DEAD not in seen
-            assert turns == 0, "the ring did not change"
-            made = await cluster.nodes[0].lookup.get(cluster.key(IMAGE), IMAGE)
-            assert made is not None
+            assert ring_changes == 0, "the ring did not change"
+            result = await cluster.nodes[0].lookup.get(cluster.key(IMAGE), IMAGE)
+            assert result is not None
             for node in cluster.nodes:
                 assert await node.lookup.get(cluster.key(IMAGE)) is not None
 
-    story()
+    scenario()
 
 
 @in_virtual_time
@@ -107,15 +107,15 @@ async def test_features_invalidated_in_flight_are_not_stored() -> None:
 @in_virtual_time
 async def test_late_response_with_outdated_version_is_not_stored() -> None:
     async with Cluster(3, copies=1, encoder=lambda index: None) as cluster:
-        given = large()
-        await cluster.nodes[0].writes.put(given)
-        asker = next(node for node in cluster.nodes if given.key.packed not in node.store)
-        asking = asyncio.ensure_future(asker.lookup.get(given.key))
+        payload = large()
+        await cluster.nodes[0].writes.put(payload)
+        requester = next(node for node in cluster.nodes if payload.key.packed not in node.store)
+        get_task = asyncio.ensure_future(requester.lookup.get(payload.key))
         await asyncio.sleep(0.03)
-        assert not asking.done()
-        await asker.invalidator.invalidate("mine", "2")
-        await asking
-        assert not any(given.key.packed in node.store for node in cluster.nodes)
+        assert not get_task.done()
+        await requester.invalidator.invalidate("mine", "2")
+        await get_task
+        assert not any(payload.key.packed in node.store for node in cluster.nodes)
 
 
 @in_virtual_time

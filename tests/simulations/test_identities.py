@@ -14,21 +14,21 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 async def put(node: Node, image: bytes, dim: int) -> FeatureKey:
-    """Put features as the HTTP face does."""
-    key = FeatureKey(digest_of(image), MINE)
+    """Put features as the HTTP API does."""
+    key = FeatureKey(digest_of(image), ENCODER)
     payload = payloads.encode(np.ones((1, dim), np.float32), key)
-    await node.encoders.announce(MINE, dim)
+    await node.encoders.announce(ENCODER, dim)
     await node.writes.put(payload)
     node.versions.registry.register_payload(payload)
     return key
 
 
-def lengths(cluster: Cluster) -> set[int]:
-    return {node.versions.registry.dimension(MINE).dim for node in cluster.nodes}
+def dimensions(cluster: Cluster) -> set[int]:
+    return {node.versions.registry.dimension(ENCODER).dim for node in cluster.nodes}
 
 
 @in_virtual_time
@@ -37,25 +37,25 @@ async def test_first_external_dimension_applies_cluster_wide() -> None:
         await put(cluster.nodes[0], b"first", 512)
         for node in cluster.nodes:
             with pytest.raises(DimensionMismatch, match="512"):
-                await node.encoders.announce(MINE, 768)
+                await node.encoders.announce(ENCODER, 768)
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
-        await cluster.wait_until(lambda: lengths(cluster) == {512})
+        await cluster.wait_until(lambda: dimensions(cluster) == {512})
         with pytest.raises(DimensionMismatch):
-            await newcomer.encoders.announce(MINE, 768)
+            await newcomer.encoders.announce(ENCODER, 768)
 
 
 @in_virtual_time
 async def test_concurrent_first_dimensions_converge() -> None:
     async with Cluster(5) as cluster:
-        one, other = cluster.nodes[:2]
-        keys = await asyncio.gather(put(one, b"one", 512), put(other, b"other", 768))
-        await cluster.wait_until(lambda: lengths(cluster) == {768})
+        first, second = cluster.nodes[:2]
+        keys = await asyncio.gather(put(first, b"one", 512), put(second, b"other", 768))
+        await cluster.wait_until(lambda: dimensions(cluster) == {768})
         await asyncio.sleep(60)
-        assert lengths(cluster) == {768}
+        assert dimensions(cluster) == {768}
         for node in cluster.nodes:
             found = [await node.lookup.get(key) for key in keys]
-            assert [here.payload.dim for here in found if here is not None] == [512, 768]
+            assert [hit.payload.dim for hit in found if hit is not None] == [512, 768]
 
 
 @in_virtual_time
@@ -70,7 +70,7 @@ async def test_conflicting_dimensions_converge_after_partition() -> None:
         await put(cluster.nodes[2], b"right", 768)
         cluster.network.heal()
         await cluster.wait_until(cluster.membership_converged)
-        await cluster.wait_until(lambda: lengths(cluster) == {512})  # of which there are more
+        await cluster.wait_until(lambda: dimensions(cluster) == {512})  # More entries have this dimension.
 
 
 @in_virtual_time
@@ -79,22 +79,22 @@ async def test_deleted_encoder_name_accepts_new_dimension() -> None:
         key = await put(cluster.nodes[0], b"first", 512)
         await cluster.nodes[1].writes.delete([key.digest])
         await put(cluster.nodes[2], b"second", 768)
-        await cluster.wait_until(lambda: lengths(cluster) == {768})
+        await cluster.wait_until(lambda: dimensions(cluster) == {768})
         with pytest.raises(DimensionMismatch, match="768"):
-            await cluster.nodes[0].encoders.announce(MINE, 512)
+            await cluster.nodes[0].encoders.announce(ENCODER, 512)
 
 
 @in_virtual_time
 async def test_isolated_node_does_not_set_conflicting_dimension() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
-        alone = next(node for node in cluster.nodes if key.packed not in node.store)
+        isolated = next(node for node in cluster.nodes if key.packed not in node.store)
         for other in cluster.nodes:
-            if other is not alone:
-                cluster.network.cut(alone.name, other.name)
-        await cluster.wait_until(lambda: alone.membership.size == 1)
+            if other is not isolated:
+                cluster.network.cut(isolated.name, other.name)
+        await cluster.wait_until(lambda: isolated.membership.size == 1)
         with pytest.raises(DimensionMismatch, match="512"):
-            await alone.encoders.announce(MINE, 768)
+            await isolated.encoders.announce(ENCODER, 768)
 
 
 @in_virtual_time
@@ -104,7 +104,7 @@ async def test_invalidation_frees_superseded_versions() -> None:
         await cluster.nodes[1].invalidator.invalidate("mine", "2")
         await cluster.nodes[1].invalidator.invalidate("mine", "1")
         await put(cluster.nodes[2], b"second", 768)
-        await cluster.wait_until(lambda: lengths(cluster) == {768})
+        await cluster.wait_until(lambda: dimensions(cluster) == {768})
 
 
 @in_virtual_time
@@ -112,14 +112,16 @@ async def test_only_unused_encoders_are_evicted() -> None:
     async with Cluster(5) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         await asyncio.sleep(20 * RETIRE_INTERVAL_S)
-        assert all(MINE in node.versions.registry.known() for node in cluster.nodes)
+        assert all(ENCODER in node.versions.registry.known() for node in cluster.nodes)
         await cluster.nodes[1].writes.delete([key.digest])
-        await cluster.wait_until(lambda: all(MINE not in node.versions.registry.known() for node in cluster.nodes), 80)
+        await cluster.wait_until(
+            lambda: all(ENCODER not in node.versions.registry.known() for node in cluster.nodes), 80
+        )
         await asyncio.sleep(10 * RETIRE_INTERVAL_S)
         modelled = cluster.key(b"").encoder
         assert [node.versions.registry.known() for node in cluster.nodes] == [[modelled]] * 5
         await put(cluster.nodes[3], b"again", 768)
-        assert all(MINE in node.versions.registry.known() for node in cluster.nodes)
+        assert all(ENCODER in node.versions.registry.known() for node in cluster.nodes)
 
 
 @in_virtual_time
@@ -129,20 +131,20 @@ async def test_encoder_of_dead_device_is_retained() -> None:
         holders = [index for index, node in enumerate(cluster.nodes) if key.packed in node.store]
         for index in holders[:2]:
             await cluster.crash(index)
-        left = next(node for index, node in enumerate(cluster.nodes) if cluster.is_running(index))
-        left.local_writer.delete_unstamped([key.digest])
+        survivor = next(node for index, node in enumerate(cluster.nodes) if cluster.is_running(index))
+        survivor.local_writer.delete_unstamped([key.digest])
         await asyncio.sleep(20 * RETIRE_INTERVAL_S)
-        assert MINE in left.versions.registry.known()
+        assert ENCODER in survivor.versions.registry.known()
 
 
 @in_virtual_time
 async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
-    tuned, again = ModeledEncoder(dim=8), ModeledEncoder(dim=16)  # one name, one version
-    async with Cluster(3, encoder=lambda index: (tuned, again, None)[index]) as cluster:
-        one, other = tuned.known.identity, again.known.identity
+    tuned, retuned = ModeledEncoder(dim=8), ModeledEncoder(dim=16)  # one name, one version
+    async with Cluster(3, encoder=lambda index: (tuned, retuned, None)[index]) as cluster:
+        first, second = tuned.known.identity, retuned.known.identity
         third = cluster.nodes[2]
-        made = await cluster.nodes[0].lookup.get(FeatureKey(digest_of(b"image"), one), b"image")
-        assert made is not None
+        result = await cluster.nodes[0].lookup.get(FeatureKey(digest_of(b"image"), first), b"image")
+        assert result is not None
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
         await third.encoders.refresh_usage()
         with pytest.raises(AmbiguousEncoder, match="2 encoders"):
@@ -153,19 +155,19 @@ async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
         assert (
             third.versions.resolver.resolve("modelled", None)
             == third.versions.resolver.resolve("modelled", "1")
-            == other
+            == second
         )
-        by_fingerprint = third.versions.resolver.resolve("modelled", one.version_with(8))
+        by_fingerprint = third.versions.resolver.resolve("modelled", first.version_with(8))
         found = await third.lookup.get(FeatureKey(digest_of(b"image"), by_fingerprint))
         assert found is not None
-        assert found.payload.data == made.payload.data
+        assert found.payload.data == result.payload.data
 
 
 @in_virtual_time
-async def test_a_fine_tune_made_current_replaces_the_other() -> None:
-    tuned, again = ModeledEncoder(dim=8), ModeledEncoder(dim=16)
-    async with Cluster(3, encoder=lambda index: (tuned, again, None)[index]) as cluster:
-        keys = [FeatureKey(digest_of(b"image"), encoder.known.identity) for encoder in (tuned, again)]
+async def test_promoted_fine_tune_replaces_the_other() -> None:
+    tuned, retuned = ModeledEncoder(dim=8), ModeledEncoder(dim=16)
+    async with Cluster(3, encoder=lambda index: (tuned, retuned, None)[index]) as cluster:
+        keys = [FeatureKey(digest_of(b"image"), encoder.known.identity) for encoder in (tuned, retuned)]
         for node, key in zip(cluster.nodes, keys, strict=False):
             await node.lookup.get(key, b"image")
         third = cluster.nodes[2]

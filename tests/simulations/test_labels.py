@@ -19,7 +19,7 @@ from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.simulations.test_similar import MINE, payload
+from tests.simulations.test_similar import ENCODER, payload
 
 LABEL = ImageLabel("", "the front door", 1000, 1000)
 
@@ -31,7 +31,7 @@ def create_fleet(size, **options):
 
 
 async def put(node, number):
-    for encoder in (MINE, label_encoder(MINE.digest)):
+    for encoder in (ENCODER, label_encoder(ENCODER.digest)):
         await node.encoders.announce(encoder)
     return (await node.writes.put(payload(number))).payload
 
@@ -64,34 +64,34 @@ async def test_labels_outlast_their_features_in_a_full_cache(size, has_disk):
     cluster = (
         create_fleet(size, **options).cluster if has_disk else Cluster(size, encoder=lambda index: None, **options)
     )
-    rng, keys = np.random.default_rng(1), [SearchableKey(digest_of(b"%d" % number), MINE) for number in range(300)]
+    rng, keys = np.random.default_rng(1), [SearchableKey(digest_of(b"%d" % number), ENCODER) for number in range(300)]
     async with cluster:
         node = cluster.nodes[0]
         for count, key in enumerate(keys):
-            for encoder in MINE, label_encoder(MINE.digest):
+            for encoder in ENCODER, label_encoder(ENCODER.digest):
                 await node.encoders.announce(encoder)
             features = payloads.encode(rng.standard_normal((15_000, 3), np.float32), key)
             await node.labels.add((await node.writes.put(features)).payload, LABEL)
             for holder in cluster.nodes:
                 holder.store.get(keys[count % 3].packed)  # These features stay hot, but their labels do not.
             await asyncio.sleep(1)
-        held = [key for key in keys if any(key.packed in holder.store for holder in cluster.nodes)]
-        assert held[:3] == keys[:3]
-        assert len(held) < len(keys) / 3
-        labels = await node.labels.get_many([key.digest for key in held], MINE, LookupScope.CLUSTER, 10)
-        assert list(labels.values()) == [[LABEL]] * len(held)
+        stored_keys = [key for key in keys if any(key.packed in holder.store for holder in cluster.nodes)]
+        assert stored_keys[:3] == keys[:3]
+        assert len(stored_keys) < len(keys) / 3
+        labels = await node.labels.get_many([key.digest for key in stored_keys], ENCODER, LookupScope.CLUSTER, 10)
+        assert list(labels.values()) == [[LABEL]] * len(stored_keys)
 
 
 def test_eviction_proceeds_when_every_victim_is_a_needed_label():
-    retention = LabelRetention(lambda digest: label_encoder(MINE.digest), lambda key: True)
-    kept = [retention.reprieve(bytes(64)) for _ in range(10 * REPRIEVES_MAX)]
-    assert all(kept[:REPRIEVES_MAX])
-    assert kept[-100:].count(False) == 100 // (REPRIEVES_PER_EVICTION + 1)
+    retention = LabelRetention(lambda digest: label_encoder(ENCODER.digest), lambda key: True)
+    reprieved = [retention.reprieve(bytes(64)) for _ in range(10 * REPRIEVES_MAX)]
+    assert all(reprieved[:REPRIEVES_MAX])
+    assert reprieved[-100:].count(False) == 100 // (REPRIEVES_PER_EVICTION + 1)
 
 
-@pytest.mark.parametrize("how", ["image", "key", "clear", "invalidate", "expire", "race"])
+@pytest.mark.parametrize("removal", ["image", "key", "clear", "invalidate", "expire", "race"])
 @in_virtual_time
-async def test_labels_are_erased_with_their_features(how):
+async def test_labels_are_erased_with_their_features(removal):
     fleet = create_fleet(2, max_age_s=100.0)
     async with fleet.cluster as cluster:
         writer, other = cluster.nodes
@@ -100,16 +100,16 @@ async def test_labels_are_erased_with_their_features(how):
         await writer.labels.add(features, LABEL)
         await asyncio.sleep(5)
         assert await find(other, LabelQuery()) == {1: [LABEL]}
-        if how == "clear":
-            await other.invalidator.clear(MINE.name)
-        elif how == "invalidate":
-            await other.invalidator.invalidate(MINE.name, "2", immediately=True)
-        elif how == "expire":
+        if removal == "clear":
+            await other.invalidator.clear(ENCODER.name)
+        elif removal == "invalidate":
+            await other.invalidator.invalidate(ENCODER.name, "2", immediately=True)
+        elif removal == "expire":
             await asyncio.sleep(15)
         else:
-            keys = [features.key.digest + encoder.digest for encoder in with_derived(MINE)]
-            await other.writes.delete(keys if how == "key" else [features.key.digest])
-        if how == "race":
+            keys = [features.key.digest + encoder.digest for encoder in with_derived(ENCODER)]
+            await other.writes.delete(keys if removal == "key" else [features.key.digest])
+        if removal == "race":
             await writer.labels.add(features, LABEL)
         assert not any(record_key(features.key).packed in node.store for node in cluster.nodes)
         assert await find(other, LabelQuery()) == {}
@@ -128,7 +128,7 @@ async def test_overwritten_features_lose_their_labels():
 
 
 @in_virtual_time
-async def test_member_that_cannot_filter_is_reported_instead_of_asked():
+async def test_member_that_cannot_filter_is_reported_instead_of_queried():
     async with create_fleet(1).cluster as cluster:
         cluster._capabilities &= ~messages.LABELS
         await cluster.join()
@@ -142,13 +142,13 @@ async def test_member_that_cannot_filter_is_reported_instead_of_asked():
 async def test_invalidation_deletes_labels_links_and_thumbnails_from_every_tier():
     async with (fleet := create_fleet(1, has_cloud=True)).cluster as cluster:
         (node,) = cluster.nodes
-        keys = [FeatureKey(bytes(32), encoder) for encoder in with_derived(MINE)]
+        keys = [FeatureKey(bytes(32), encoder) for encoder in with_derived(ENCODER)]
         for key in keys:
             await node.writes.put(payload(1).with_key(key))
             await node.encoders.announce(key.encoder)
         await asyncio.sleep(10)
         assert all(feature_name(key.packed) in fleet.bucket.objects for key in keys)
-        await node.invalidator.invalidate(MINE.name, "2", immediately=True)
+        await node.invalidator.invalidate(ENCODER.name, "2", immediately=True)
         await asyncio.sleep(10)
         assert [key.encoder.name for key in keys if key.packed in node.store] == []
         assert [key.encoder.name for key in keys if feature_name(key.packed) in fleet.bucket.objects] == []

@@ -12,30 +12,30 @@ from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 
 
-class Heard(LRU[bytes]):
-    """LRU that remembers its calls."""
+class RecordingPolicy(LRU[bytes]):
+    """An LRU policy that records the hints of each admitted key."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.facts: dict[bytes, EvictionHints] = {}
+        self.hints: dict[bytes, EvictionHints] = {}
 
     def admit(self, key: bytes, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
-        self.facts[key] = hints
+        self.hints[key] = hints
         super().admit(key, size, hints)
 
 
 @in_virtual_time
 async def test_miss_cost_is_encode_or_transfer_time() -> None:
-    heard = [Heard(), Heard(), Heard()]
+    policies = [RecordingPolicy(), RecordingPolicy(), RecordingPolicy()]
     model = FeatureModel(4, 16)
     async with Cluster(
         3,
         copies=1,
         encoder=lambda index: DeviceEncoder(model, 0.06),
-        memory=lambda index: MemoryStore(1 << 20, heard[index]),
+        memory=lambda index: MemoryStore(1 << 20, policies[index]),
     ) as cluster:
         image = next(
             image
@@ -44,15 +44,15 @@ async def test_miss_cost_is_encode_or_transfer_time() -> None:
         )
         key = cluster.key(image)
         await cluster.nodes[0].lookup.get(key, image)
-        assert heard[0].facts[key.packed].cost_ms == pytest.approx(60, abs=1)
+        assert policies[0].hints[key.packed].cost_ms == pytest.approx(60, abs=1)
         await cluster.nodes[1].lookup.get(key)
-        cost_ms = heard[1].facts[key.packed].cost_ms
+        cost_ms = policies[1].hints[key.packed].cost_ms
         assert cost_ms is not None
         assert 0 < cost_ms < 10
 
         # The node cannot know what a user's own features have cost.
-        given = FeatureKey(key.digest, MINE)
-        await cluster.nodes[0].writes.put(payloads.encode(model.array(key.digest), given))
-        costs = [policy.facts[given.packed].cost_ms for policy in heard if given.packed in policy.facts]
+        user_key = FeatureKey(key.digest, ENCODER)
+        await cluster.nodes[0].writes.put(payloads.encode(model.array(key.digest), user_key))
+        costs = [policy.hints[user_key.packed].cost_ms for policy in policies if user_key.packed in policy.hints]
         assert costs
         assert set(costs) == {None}

@@ -14,7 +14,7 @@ IMAGES = [b"photograph %d" % number for number in range(5)]
 OLD = ModeledEncoder().known.identity
 
 
-def currents(cluster: Cluster) -> set[str | None]:
+def current_versions(cluster: Cluster) -> set[str | None]:
     """The current version on each running node."""
     running = [node for index, node in enumerate(cluster.nodes) if cluster.is_running(index)]
     return {now.version if (now := node.versions.table.current().get(OLD.name)) else None for node in running}
@@ -31,14 +31,14 @@ async def test_mistyped_version_invalidates_nothing() -> None:
     async with Cluster(3) as cluster:
         for image in IMAGES:
             await cluster.nodes[0].lookup.get(cluster.key(image), image)
-        done = await cluster.nodes[1].invalidator.invalidate(OLD.name, "11")
-        assert (done.is_current, done.dropped, list(done.still_serving)) == (False, 0, [f"{OLD}"])
+        result = await cluster.nodes[1].invalidator.invalidate(OLD.name, "11")
+        assert (result.is_current, result.dropped, list(result.still_serving)) == (False, 0, [f"{OLD}"])
         await asyncio.sleep(600)
         for node in cluster.nodes:
             assert node.versions.resolver.resolve(None, None) == OLD
             assert all([await node.lookup.get(cluster.key(image)) for image in IMAGES])
-        taken_back = await cluster.nodes[2].invalidator.invalidate(OLD.name, OLD.version)
-        assert (taken_back.is_current, taken_back.dropped) == (True, 0)
+        reverted = await cluster.nodes[2].invalidator.invalidate(OLD.name, OLD.version)
+        assert (reverted.is_current, reverted.dropped) == (True, 0)
         await asyncio.sleep(1)
         assert [node.versions.table.pending() for node in cluster.nodes] == [{}] * 3
 
@@ -51,13 +51,13 @@ async def test_pending_version_activates_when_first_node_runs_it() -> None:
         cluster.network.cut("n1", "n3")
         cluster.network.cut("n2", "n3")
         await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")
-        await cluster.crash(0)  # the node that was asked need not live to see it
+        await cluster.crash(0)  # The node that received the request need not survive until activation.
         await asyncio.sleep(30)
         cluster.network.heal()
         await cluster.wait_until(lambda: bool(cluster.nodes[3].versions.table.pending()))
-        assert currents(cluster) == {None}
+        assert current_versions(cluster) == {None}
         await upgrade(cluster, 3)
-        await cluster.wait_until(lambda: currents(cluster) == {"2"}, timeout_s=5)
+        await cluster.wait_until(lambda: current_versions(cluster) == {"2"}, timeout_s=5)
         assert not any(len(node.store.memory) for node in cluster.nodes[1:])
 
 
@@ -66,11 +66,11 @@ async def test_all_nodes_serve_new_images_during_announced_upgrade() -> None:
     async with Cluster(3) as cluster:
         await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")
         await upgrade(cluster, 0)
-        await cluster.wait_until(lambda: currents(cluster) == {"2"})
+        await cluster.wait_until(lambda: current_versions(cluster) == {"2"})
         for index, node in enumerate(cluster.nodes):
-            meant = node.versions.resolver.resolve(None, None)
-            found = await node.lookup.get(FeatureKey(digest_of(IMAGES[index]), meant), IMAGES[index])
-            assert (meant.version, found is not None) == ("2", True)
+            resolved = node.versions.resolver.resolve(None, None)
+            found = await node.lookup.get(FeatureKey(digest_of(IMAGES[index]), resolved), IMAGES[index])
+            assert (resolved.version, found is not None) == ("2", True)
 
 
 @in_virtual_time
@@ -80,7 +80,7 @@ async def test_running_or_forced_version_activates_immediately() -> None:
         await cluster.wait_until(cluster.membership_converged)
         assert (await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")).is_current
         assert (await cluster.nodes[0].invalidator.invalidate(OLD.name, "3", immediately=True)).is_current
-        assert currents(cluster) == {"3"}
+        assert current_versions(cluster) == {"3"}
 
 
 @in_virtual_time
@@ -93,12 +93,12 @@ async def test_stored_features_do_not_make_a_version_count_as_running() -> None:
         assert any(OLD in node.versions.registry.known() for node in cluster.nodes)
         assert not (await cluster.nodes[0].invalidator.invalidate(OLD.name, OLD.version)).is_current
         await asyncio.sleep(100)
-        assert currents(cluster) == {None}
+        assert current_versions(cluster) == {None}
 
 
 def test_every_node_logs_the_requester(caplog: pytest.LogCaptureFixture) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(3) as cluster:
             await cluster.nodes[0].invalidator.invalidate("mine", "2", by="10.0.0.7 at n0")
             await cluster.nodes[0].invalidator.invalidate(OLD.name, "11", by="10.0.0.8 at n0")
@@ -106,17 +106,17 @@ def test_every_node_logs_the_requester(caplog: pytest.LogCaptureFixture) -> None
             await asyncio.sleep(30)
 
     with caplog.at_level(logging.INFO):
-        story()
+        scenario()
     lines = [record.getMessage() for record in caplog.records]
-    for asker in ("10.0.0.7", "10.0.0.8", "10.0.0.9"):
-        assert len([line for line in lines if f"requested by {asker} at n0" in line]) == 3, lines
+    for requester in ("10.0.0.7", "10.0.0.8", "10.0.0.9"):
+        assert len([line for line in lines if f"requested by {requester} at n0" in line]) == 3, lines
 
 
 def test_external_encoder_version_changes_immediately() -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(2) as cluster:
             await cluster.nodes[0].encoders.announce(EncoderIdentity.declared("mine", "1"), 8)
             assert (await cluster.nodes[1].invalidator.invalidate("mine", "11")).is_current
 
-    story()
+    scenario()

@@ -54,7 +54,7 @@ def test_log_beyond_a_limit_needs_an_override(tmp_path: Path) -> None:
 def test_sweep_follows_the_log(tmp_path: Path) -> None:
     grid = tmp_path / "grid.toml"
     grid.write_text(f"workload = '{write_log(tmp_path, 11, 36_000)}'\ngrid.seed = [1]")
-    assert [(each.devices, round(each.hours)) for each in sweep.load_grid(grid)] == [(11, 100)]
+    assert [(scenario.devices, round(scenario.hours)) for scenario in sweep.load_grid(grid)] == [(11, 100)]
 
 
 @pytest.mark.parametrize("command", ["cluster", "plan", "sweep"])
@@ -68,7 +68,7 @@ def test_every_command_reports_deviations(command: str, tmp_path: Path, capsys: 
         "sweep": [str(grid), "--out", str(tmp_path / "out.csv")],
     }
     assert cli.main([command, *arguments[command], "--quiet"]) == 0
-    shown = capsys.readouterr().out
+    output = capsys.readouterr().out
     for text in ("dropped 2 of 3 requests", "merged the log's 3 devices into 1", "best possible", "rpi5, estimated"):
-        assert text in shown
-    assert shown.splitlines()[-1].startswith("A cluster is not worth it")
+        assert text in output
+    assert output.splitlines()[-1].startswith("A cluster is not worth it")

@@ -23,43 +23,43 @@ from edgecache.simulations.world import load_requests, simulate
 
 
 def _arrivals(run: Callable[[], object], hash_seed: int) -> str:
-    """A digest of when everything arrived in a run whose objects have the hashes that `hash_seed` draws."""
+    """Return a digest of all arrival times in a run whose object hashes are drawn from `hash_seed`."""
     hashes = random.Random(hash_seed)
-    drawn: dict[object, int] = {}
+    assigned_hashes: dict[object, int] = {}
     arrivals = sha256()
 
     class _Task(asyncio.Task[Any]):
-        def __init__(self, coro: Coroutine[Any, Any, Any], **how: Any) -> None:
+        def __init__(self, coro: Coroutine[Any, Any, Any], **kwargs: Any) -> None:
             self._hash = hashes.getrandbits(60)
-            super().__init__(coro, **how)
+            super().__init__(coro, **kwargs)
 
         def __hash__(self) -> int:
             return self._hash
 
     class _ById:
-        """Equal to itself alone, as what it stands for."""
+        """Compares by the identity of the wrapped object."""
 
-        def __init__(self, of: object) -> None:
-            self.of = of  # kept, or another could have its address
+        def __init__(self, target: object) -> None:
+            self.target = target  # The reference keeps the address from being reused.
 
         def __hash__(self) -> int:
-            return id(self.of)
+            return id(self.target)
 
         def __eq__(self, other: object) -> bool:
-            return isinstance(other, _ById) and other.of is self.of
+            return isinstance(other, _ById) and other.target is self.target
 
     def hash_of(self: object) -> int:
-        return drawn.setdefault(_ById(self), hashes.getrandbits(60))
+        return assigned_hashes.setdefault(_ById(self), hashes.getrandbits(60))
 
     post_at = VirtualTimeLoop.post_at
 
-    def post_and_note(self: VirtualTimeLoop, when: float, callback: Callable[..., object], *args: Any) -> None:
+    def recording_post_at(self: VirtualTimeLoop, when: float, callback: Callable[..., object], *args: Any) -> None:
         arrivals.update(repr(when).encode())
         post_at(self, when, callback, *args)
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(VirtualTimeLoop, "post_at", post_and_note)
-        patched.setattr(VirtualTimeLoop, "create_task", lambda self, coro, **how: _Task(coro, loop=self, **how))
+        patched.setattr(VirtualTimeLoop, "post_at", recording_post_at)
+        patched.setattr(VirtualTimeLoop, "create_task", lambda self, coro, **kwargs: _Task(coro, loop=self, **kwargs))
         for kind in (PeerProtocol, PeerConnection, InMemoryTransport):
             patched.setattr(kind, "__hash__", hash_of)
         run()
@@ -71,7 +71,7 @@ def test_a_scenario_does_not_depend_on_addresses_in_memory(fault: str) -> None:
     scenario = load_scenario(fault, {"devices": 5, "hours": 0.05, "seed": 7})
 
     def run() -> None:
-        simulate(scenario, lambda share, what: None, load_requests(scenario))
+        simulate(scenario, lambda share, stage: None, load_requests(scenario))
 
     assert _arrivals(run, 1) == _arrivals(run, 2) == _arrivals(run, 3)
 

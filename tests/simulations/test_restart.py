@@ -20,7 +20,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from tests.node.store.disk.test_disk_store import start_store
 
 from .consistency.helpers import files_with, get, put
-from .test_cluster import made_elsewhere
+from .test_cluster import external_payload
 
 IMAGES = [b"photograph %d" % number for number in range(20)]
 
@@ -73,23 +73,23 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
         for _ in range(40):
             seen |= {source(await node.lookup.get(cluster.key(image), scope=LookupScope.LOCAL)) for image in IMAGES}
             await asyncio.sleep(0.1)
-        assert seen == {None}, "not for a moment"
+        assert seen == {None}, "outdated features must never be served"
         assert node.store.disk is not None
         assert len(node.store.disk.tier) == 0
 
 
-@pytest.mark.parametrize("by", [0, 1])  # 1 has not had the former ones
+@pytest.mark.parametrize("writer", [0, 1])  # Node 1 never stored the previous value.
 @in_virtual_time
-async def test_overwrite_replaces_entry_on_device_that_was_offline(by: int) -> None:
+async def test_overwrite_replaces_entry_on_device_that_was_offline(writer: int) -> None:
     async with Devices(3).cluster as cluster:
-        old, new = made_elsewhere(IMAGES[0], 1.0), made_elsewhere(IMAGES[0], 2.0)
+        old, new = external_payload(IMAGES[0], 1.0), external_payload(IMAGES[0], 2.0)
         await cluster.nodes[0].writes.put(old)
         await cluster.nodes[2].lookup.get(old.key)
         await asyncio.sleep(3)
         await cluster.crash(2)
         await asyncio.sleep(2)
         cluster.nodes[1].store.remove(old.key.packed)
-        await cluster.nodes[by].writes.put(new)
+        await cluster.nodes[writer].writes.put(new)
         node = await cluster.restart(2)
         await asyncio.sleep(30)
         found = await node.lookup.get(new.key)
@@ -154,7 +154,7 @@ async def test_corrupt_disk_entries_are_counted_and_reencoded() -> None:
         for name in devices.directories[0].names():
             if name.startswith("segment-"):
                 content = devices.directories[0].open(name).content
-                for start in range(4096 + 200, len(content), 4096):  # the data of some records, and no header
+                for start in range(4096 + 200, len(content), 4096):  # Corrupt the data of some records, but no header.
                     content[start] ^= 16
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)

@@ -30,29 +30,29 @@ def expected(array: NDArray[np.float32], version: str) -> NDArray[np.float32]:
 @pytest.mark.parametrize("seed", range(6))
 def test_every_response_matches_version_of_its_node(seed: int) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         rng = random.Random(seed)
-        answers: dict[str, int] = {}
+        responses: dict[str, int] = {}
         async with Cluster(SIZE, seed=seed, encoder=lambda index: Versioned(version="1")) as cluster:
 
-            async def ask() -> None:
+            async def send_requests() -> None:
                 while True:
                     await asyncio.sleep(rng.expovariate(1 / 0.02))
                     index, image = rng.randrange(SIZE), rng.choice(IMAGES)
                     if not cluster.is_running(index):
                         continue
                     node = cluster.nodes[index]
-                    own = node.versions.resolver.resolve(None, None)
-                    in_hand = image if rng.random() < 0.7 else None
-                    found = await node.lookup.get(FeatureKey(digest_of(image), own), in_hand)
-                    assert found is not None or in_hand is None
+                    identity = node.versions.resolver.resolve(None, None)
+                    upload = image if rng.random() < 0.7 else None
+                    found = await node.lookup.get(FeatureKey(digest_of(image), identity), upload)
+                    assert found is not None or upload is None
                     if found is not None:
                         version = found.payload.key.encoder.version
-                        assert version == own.version
+                        assert version == identity.version
                         assert 10 ** int(version) < np.abs(found.payload.array()).max() < 6 * 10 ** int(version)
-                        answers[version] = answers.get(version, 0) + 1
+                        responses[version] = responses.get(version, 0) + 1
 
-            asking = [asyncio.ensure_future(ask()) for _ in range(3)]
+            clients = [asyncio.ensure_future(send_requests()) for _ in range(3)]
             for index in rng.sample(range(SIZE), SIZE):
                 await asyncio.sleep(2)
                 await (cluster.leave(index) if rng.random() < 0.7 else cluster.crash(index))
@@ -62,11 +62,11 @@ def test_every_response_matches_version_of_its_node(seed: int) -> None:
             await asyncio.sleep(2)
             await cluster.nodes[0].invalidator.invalidate("modelled", "2")
             await asyncio.sleep(2)
-            for task in asking:
+            for task in clients:
                 assert not task.done() or task.exception() is None, task.exception()
                 task.cancel()
-            assert min(answers["1"], answers["2"]) > 50
-            held = [payload.key.encoder.version for node in cluster.nodes for payload in node.store.memory]
-            assert set(held) == {"2"}
+            assert min(responses["1"], responses["2"]) > 50
+            stored_versions = [payload.key.encoder.version for node in cluster.nodes for payload in node.store.memory]
+            assert set(stored_versions) == {"2"}
 
-    story()
+    scenario()

@@ -14,36 +14,38 @@ from edgecache.protocol.messages import ABORT, POOLING, SIMILARITY
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-MINE = EncoderIdentity.declared("mine", "1")
+ENCODER = EncoderIdentity.declared("mine", "1")
 DIRECTIONS = [(1.0, 0.0), (0.9, 0.3), (0.5, 0.8), (-1.0, 0.0)]
 
 
-def payload(at: int, kind: type[FeatureKey] = SearchableKey) -> payloads.Payload:
-    return payloads.encode(np.array([DIRECTIONS[at]] * 3, np.float32), kind(bytes([at]) * 32, MINE), exact=True)
+def payload(number: int, kind: type[FeatureKey] = SearchableKey) -> payloads.Payload:
+    return payloads.encode(
+        np.array([DIRECTIONS[number]] * 3, np.float32), kind(bytes([number]) * 32, ENCODER), exact=True
+    )
 
 
 async def similar(
-    cluster: Cluster, reach: LookupScope = LookupScope.ANY, count: int = 10
+    cluster: Cluster, scope: LookupScope = LookupScope.ANY, count: int = 10
 ) -> tuple[list[int], SimilarityResult]:
-    """The pictures that the first node finds like picture 0, and its whole answer."""
-    answer = await cluster.nodes[0].similarity.search(payload(0), count, scope=reach, wait_s=INDEXING_WAIT_S)
-    return [digest[0] for digest, _ in answer.found], answer
+    """Return the images that the first node finds similar to image 0, and the full search result."""
+    result = await cluster.nodes[0].similarity.search(payload(0), count, scope=scope, wait_s=INDEXING_WAIT_S)
+    return [digest[0] for digest, _ in result.found], result
 
 
 @in_virtual_time
 async def test_each_member_searches_its_own_images() -> None:
     async with Cluster(4, copies=1, encoder=lambda index: None, capabilities=ABORT | SIMILARITY) as cluster:
-        for at, node in enumerate(cluster.nodes):
-            node.store.put(payload(at))
-        cluster.nodes[1].store.put(payload(2))  # a copy
-        cluster.nodes[2].store.put(payloads.encode(np.ones((3, 2), np.float32), FeatureKey(b"9" * 32, MINE)))
-        names, answer = await similar(cluster)
+        for number, node in enumerate(cluster.nodes):
+            node.store.put(payload(number))
+        cluster.nodes[1].store.put(payload(2))  # a replica
+        cluster.nodes[2].store.put(payloads.encode(np.ones((3, 2), np.float32), FeatureKey(b"9" * 32, ENCODER)))
+        names, result = await similar(cluster)
         assert names == [1, 2, 3]
-        assert [round(cosine, 3) for _, cosine in answer.found] == [0.949, 0.53, -1.0]
-        assert (answer.compared, answer.unread, answer.queried, answer.responded) == (5, 0, 3, 3)
+        assert [round(cosine, 3) for _, cosine in result.found] == [0.949, 0.53, -1.0]
+        assert (result.compared, result.unread, result.queried, result.responded) == (5, 0, 3, 3)
         assert (await similar(cluster, count=1))[0] == [1]
-        names, answer = await similar(cluster, LookupScope.LOCAL)
-        assert (names, answer.compared, answer.queried) == ([], 1, 0)
+        names, result = await similar(cluster, LookupScope.LOCAL)
+        assert (names, result.compared, result.queried) == ([], 1, 0)
 
 
 @in_virtual_time
@@ -52,15 +54,15 @@ async def test_old_or_hung_members_are_skipped_with_little_delay() -> None:
         cluster._capabilities = ABORT
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
-        for at, node in enumerate(cluster.nodes):
-            node.store.put(payload(at))
-        _, answer = await similar(cluster)
-        assert (answer.queried, answer.responded) == (3, 2)
+        for number, node in enumerate(cluster.nodes):
+            node.store.put(payload(number))
+        _, result = await similar(cluster)
+        assert (result.queried, result.responded) == (3, 2)
         cluster.network.freeze("n1")
         started = asyncio.get_running_loop().time()
-        names, answer = await similar(cluster)
+        names, result = await similar(cluster)
         assert asyncio.get_running_loop().time() - started <= MEMBER_TIMEOUT_S + 0.01
-        assert (names, answer.queried, answer.responded) == ([2], 3, 1)
+        assert (names, result.queried, result.responded) == ([2], 3, 1)
         cluster.network.thaw("n1")
 
 
@@ -70,8 +72,8 @@ async def test_members_that_only_compare_means_are_left_out_of_a_pooled_search()
         cluster._capabilities = SIMILARITY
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
-        for at, node in enumerate(cluster.nodes):
-            node.store.put(payloads.encode(np.eye(2, dtype=np.float32), SearchableKey(bytes([at]) * 32, MINE)))
+        for number, node in enumerate(cluster.nodes):
+            node.store.put(payloads.encode(np.eye(2, dtype=np.float32), SearchableKey(bytes([number]) * 32, ENCODER)))
         similarity = cluster.nodes[0].similarity
         result = await similarity.search(payload(0), 10, scope=LookupScope.ANY, wait_s=10, pooling="model")
         assert (result.found, result.queried, result.responded) == ([(b"\1" * 32, 1.0)], 2, 1)

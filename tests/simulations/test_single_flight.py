@@ -20,7 +20,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
 
 ENCODE_S = 0.06
-PROMISE_S = 1.2 * ENCODE_S
+LATENCY_BUDGET_S = 1.2 * ENCODE_S
 IMAGES = [f"image {number}".encode() for number in range(60)]
 
 
@@ -30,10 +30,10 @@ def encodes(cluster: Cluster) -> int:
 
 async def timed(node: Node, cluster: Cluster, image: bytes) -> tuple[FoundFeatures, float]:
     loop = asyncio.get_running_loop()
-    asked_at = loop.time()
+    started_at = loop.time()
     found = await node.lookup.get(cluster.key(image), image)
     assert found is not None
-    return found, loop.time() - asked_at
+    return found, loop.time() - started_at
 
 
 async def warm_up(cluster: Cluster) -> None:
@@ -61,30 +61,30 @@ def owned_by(cluster: Cluster, index: int, *, replica: int | None = None) -> byt
 @pytest.mark.parametrize("is_warm", [False, True])
 def test_thousand_concurrent_gets_on_five_nodes_encode_once(is_warm: bool) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5) as cluster:
             if is_warm:
                 await warm_up(cluster)
             before = encodes(cluster)
-            answers = await asyncio.gather(
+            results = await asyncio.gather(
                 *(timed(cluster.nodes[number % 5], cluster, IMAGES[0]) for number in range(1000))
             )
             assert encodes(cluster) == before + 1
-            assert len({found.payload.checksum for found, _ in answers}) == 1
-            assert max(took_s for _, took_s in answers) < PROMISE_S + (0 if is_warm else 0.03)
+            assert len({found.payload.checksum for found, _ in results}) == 1
+            assert max(took_s for _, took_s in results) < LATENCY_BUDGET_S + (0 if is_warm else 0.03)
 
-    story()
+    scenario()
 
 
 @pytest.mark.parametrize("holder", ["owner", "replica", "other"])
 def test_crashed_lease_holder_is_replaced_immediately(holder: str) -> None:
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5) as cluster:
             await warm_up(cluster)
             image = owned_by(cluster, 0, replica=1)
             encoding = {"owner": 0, "replica": 1, "other": 2}[holder]
-            doomed = asyncio.ensure_future(timed(cluster.nodes[encoding], cluster, image))
+            lease_holder = asyncio.ensure_future(timed(cluster.nodes[encoding], cluster, image))
             await asyncio.sleep(0.01)
             waiting = [asyncio.ensure_future(timed(cluster.nodes[index], cluster, image)) for index in (3, 4)]
             await asyncio.sleep(0.02)
@@ -93,20 +93,20 @@ def test_crashed_lease_holder_is_replaced_immediately(holder: str) -> None:
             await cluster.crash(encoding)
             for found, took_s in await asyncio.gather(*waiting):
                 assert found.payload.key == cluster.key(image)
-                assert took_s < 0.02 + PROMISE_S + 0.01  # what they had waited, and one encode
+                assert took_s < 0.02 + LATENCY_BUDGET_S + 0.01  # The time already spent waiting, plus one encode.
             after = sum(len(encoder.encoded) for encoder in survivors if encoder is not None)
-            assert after - before == 2  # each has waited once; to wait for the other too would be longer than promised
-            doomed.cancel()
+            assert after - before == 2  # Each has waited once, and a second wait would exceed the latency budget.
+            lease_holder.cancel()
 
-    story()
+    scenario()
 
 
 @pytest.mark.parametrize("hanging", ["the encoding node", "the owner"])
 def test_hung_lease_holder_is_replaced(hanging: str) -> None:
-    slow_s = 10 * ENCODE_S  # a camera's, long beside what a silence is
+    slow_s = 10 * ENCODE_S  # A camera's encode time, which is long compared with failure detection.
 
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5, encoder=lambda index: ModeledEncoder(encode_s=slow_s)) as cluster:
             await warm_up(cluster)
             image = owned_by(cluster, 0, replica=1)
@@ -119,41 +119,42 @@ def test_hung_lease_holder_is_replaced(hanging: str) -> None:
                 assert took_s < 0.1 * slow_s + POLL_INTERVAL_MAX_S + POLL_ATTEMPTS * RETRY_DELAY_S_MIN + 1.2 * slow_s
             first.cancel()
 
-    story()
+    scenario()
 
 
 @in_virtual_time
 async def test_late_encoder_can_still_win() -> None:
-    class Moody(ModeledEncoder):
+    class VariableSpeedEncoder(ModeledEncoder):
         is_slow = False
 
         async def encode(self, image: bytes) -> NDArray[np.float32]:
             await asyncio.sleep(0.5 * ENCODE_S if self.is_slow else 0.0)
             return await super().encode(image)
 
-    moody = Moody()
-    async with Cluster(4, encoder=lambda index: moody if index == 2 else ModeledEncoder()) as cluster:
+    variable_encoder = VariableSpeedEncoder()
+    async with Cluster(4, encoder=lambda index: variable_encoder if index == 2 else ModeledEncoder()) as cluster:
         await warm_up(cluster)
         image = owned_by(cluster, 0)
-        moody.is_slow = True
+        variable_encoder.is_slow = True
         late = asyncio.ensure_future(timed(cluster.nodes[2], cluster, image))
         await asyncio.sleep(0.002)
         found, took_s = await timed(cluster.nodes[3], cluster, image)
         assert found.source is Source.PEER
-        assert 1.4 * ENCODE_S < took_s < 1.6 * ENCODE_S  # not 1.2 that it has waited, and its own encode
+        # Waiting 1.2 encodes and then encoding locally would take longer.
+        assert 1.4 * ENCODE_S < took_s < 1.6 * ENCODE_S
         await late
 
 
-@pytest.mark.parametrize("silent", ["the encoding node", "the owner"])
-def test_encoder_presumed_lost_can_still_win(silent: str) -> None:
+@pytest.mark.parametrize("unresponsive", ["the encoding node", "the owner"])
+def test_encoder_presumed_lost_can_still_win(unresponsive: str) -> None:
     slow_s = 10 * ENCODE_S
 
     @in_virtual_time
-    async def story() -> None:
+    async def scenario() -> None:
         async with Cluster(5, encoder=lambda index: ModeledEncoder(encode_s=slow_s)) as cluster:
             await warm_up(cluster)
             image = owned_by(cluster, 0, replica=1)
-            host = "n2" if silent == "the encoding node" else "n0"
+            host = "n2" if unresponsive == "the encoding node" else "n0"
             first = asyncio.ensure_future(timed(cluster.nodes[2], cluster, image))
             await asyncio.sleep(0.2 * slow_s)
             waiting = asyncio.ensure_future(timed(cluster.nodes[3], cluster, image))
@@ -163,10 +164,10 @@ def test_encoder_presumed_lost_can_still_win(silent: str) -> None:
             cluster.network.thaw(host)
             found, took_s = await waiting
             assert found.source is Source.PEER
-            assert took_s < slow_s  # its own encode, begun when the other fell silent, would have ended later
+            assert took_s < slow_s  # A local encode, started when the peer became unresponsive, would finish later.
             await first
 
-    story()
+    scenario()
 
 
 @in_virtual_time
@@ -184,7 +185,7 @@ async def test_node_that_cannot_encode_releases_lease() -> None:
         with pytest.raises(UndecodableImage):
             await failing
         assert found.source is Source.ENCODER
-        assert took_s < 0.01 + PROMISE_S
+        assert took_s < 0.01 + LATENCY_BUDGET_S
 
 
 @in_virtual_time
@@ -200,7 +201,7 @@ async def test_image_that_crashes_one_encoder_is_served_by_another() -> None:
         image = owned_by(cluster, 0, replica=1)
         await timed(cluster.nodes[3], cluster, image)
         for host in ("n0", "n1", "n3"):
-            cluster.network.slow_down(host, 0.4 * ENCODE_S)  # an encode is begun before they answer
+            cluster.network.slow_down(host, 0.4 * ENCODE_S)  # An encode starts before the peers respond.
         found, _ = await timed(cluster.nodes[2], cluster, image)
         assert found.source is Source.PEER
 
@@ -211,7 +212,8 @@ async def test_lease_is_released_on_cache_hit() -> None:
         await warm_up(cluster)
         image = owned_by(cluster, 0, replica=1)
         key = cluster.key(image)
-        cluster.nodes[4].store.put(payloads.encode(np.ones((4, 8), np.float32), key))  # where the ring has it not
+        # This node is not a holder on the ring.
+        cluster.nodes[4].store.put(payloads.encode(np.ones((4, 8), np.float32), key))
         await cluster.wait_until(cluster.directories_converged)
         found, _ = await timed(cluster.nodes[3], cluster, image)
         assert (found.source, found.node) == (Source.PEER, "n4")
@@ -219,11 +221,11 @@ async def test_lease_is_released_on_cache_hit() -> None:
         assert len(cluster.nodes[0].leases._leases) == 0
 
 
-# -- nobody waits -----------------------------------------------------------------------------------------------------
+# -- bounded waits ----------------------------------------------------------------------------------------------------
 
 
 async def slowest(cluster: Cluster, images: list[bytes]) -> float:
-    """Seconds of gets on the first node, with an image that no node holds."""
+    """Return the highest latency of gets on the first node for images that no node stores."""
     return max([(await timed(cluster.nodes[0], cluster, image))[1] for image in images])
 
 
@@ -232,7 +234,7 @@ async def test_hung_member_adds_bounded_latency() -> None:
     async with Cluster(5) as cluster:
         await warm_up(cluster)
         cluster.network.freeze("n1")
-        assert await slowest(cluster, IMAGES) < PROMISE_S
+        assert await slowest(cluster, IMAGES) < LATENCY_BUDGET_S
 
 
 @in_virtual_time
@@ -240,7 +242,7 @@ async def test_slow_member_adds_bounded_latency() -> None:
     async with Cluster(5) as cluster:
         await warm_up(cluster)
         cluster.network.slow_down("n1", 0.3)
-        assert await slowest(cluster, IMAGES) < PROMISE_S
+        assert await slowest(cluster, IMAGES) < LATENCY_BUDGET_S
         image = owned_by(cluster, 1, replica=2)
         await timed(cluster.nodes[2], cluster, image)
         found, took_s = await timed(cluster.nodes[0], cluster, image)  # from its replica
@@ -255,7 +257,7 @@ async def test_partition_adds_bounded_latency() -> None:
         for left in ("n0", "n1"):
             for right in ("n2", "n3", "n4"):
                 cluster.network.cut(left, right)
-        assert await slowest(cluster, IMAGES) < PROMISE_S
+        assert await slowest(cluster, IMAGES) < LATENCY_BUDGET_S
 
 
 @in_virtual_time
@@ -264,7 +266,7 @@ async def test_late_peer_hit_frees_encoder() -> None:
         await warm_up(cluster)
         key = cluster.key(IMAGES[0])
         cluster.nodes[1].store.put(payloads.encode(np.ones((4, 8), np.float32), key))
-        cluster.network.slow_down("n1", 0.01)  # 20 ms there and back, more than a tenth of an encode
+        cluster.network.slow_down("n1", 0.01)  # The 20 ms round trip exceeds a tenth of an encode.
         before = encodes(cluster)
         found, took_s = await timed(cluster.nodes[0], cluster, IMAGES[0])
         assert found.source is Source.PEER
@@ -284,8 +286,10 @@ async def test_with_a_busy_encoder_a_slow_peer_is_awaited() -> None:
             return await super().encode(image)
 
     busy = Busy()
-    usual = ModeledEncoder()
-    async with Cluster(2, encoder=lambda index: (busy, usual)[index], delegate=DelegationPolicy.NEVER) as cluster:
+    default_encoder = ModeledEncoder()
+    async with Cluster(
+        2, encoder=lambda index: (busy, default_encoder)[index], delegate=DelegationPolicy.NEVER
+    ) as cluster:
         await warm_up(cluster)
         cluster.nodes[1].store.put(payloads.encode(np.ones((4, 8), np.float32), cluster.key(IMAGES[0])))
         cluster.network.slow_down("n1", 0.01)
@@ -302,7 +306,7 @@ async def test_slow_replication_finishes_after_response() -> None:
         cluster.network.slow_down("n1", 0.05)
         found, took_s = await timed(cluster.nodes[0], cluster, IMAGES[0])
         assert found.source is Source.ENCODER
-        assert took_s < PROMISE_S
+        assert took_s < LATENCY_BUDGET_S
         assert found.payload.key.packed not in cluster.nodes[1].store
         await cluster.wait_until(lambda: found.payload.key.packed in cluster.nodes[1].store, 1.0)
 
@@ -315,10 +319,10 @@ async def test_batch_does_not_wait_for_hung_replica() -> None:
         await asyncio.sleep(1)
         cluster.network.freeze("n1")
         loop = asyncio.get_running_loop()
-        asked_at = loop.time()
+        started_at = loop.time()
         keys = [cluster.key(image) for image in IMAGES]
         assert set(await cluster.nodes[2].lookup.get_many(keys)) == set(keys)
-        assert loop.time() - asked_at < FETCH_TIMEOUT_S / 4
+        assert loop.time() - started_at < FETCH_TIMEOUT_S / 4
 
 
 @in_virtual_time

@@ -15,18 +15,18 @@ from edgecache.simulations.world import InvariantViolation
 
 @pytest.fixture(autouse=True)
 def _quiet() -> Iterator[None]:
-    ours = logging.getLogger("edgecache")
-    level = ours.level
-    ours.setLevel(logging.CRITICAL)
+    logger = logging.getLogger("edgecache")
+    level = logger.level
+    logger.setLevel(logging.CRITICAL)
     yield
-    ours.setLevel(level)
+    logger.setLevel(level)
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_soak_violates_no_invariant(seed: int) -> None:
-    happened = soak.soak(seed, minutes=0.6)
-    assert happened["get"] > 100
-    assert len(happened) > 7
+    events = soak.soak(seed, minutes=0.6)
+    assert events["get"] > 100
+    assert len(events) > 7
 
 
 def test_soak_is_deterministic() -> None:
@@ -36,18 +36,18 @@ def test_soak_is_deterministic() -> None:
 def test_wrong_features_are_reported_with_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    right = Lookup.get
+    original_get = Lookup.get
     first: list[Any] = []
 
-    async def wrong(self: Lookup, *arguments: Any, **named: Any) -> Any:
-        found = await right(self, *arguments, **named)
+    async def corrupt_get(self: Lookup, *arguments: Any, **kwargs: Any) -> Any:
+        found = await original_get(self, *arguments, **kwargs)
         first.append(found)
         return first[0] if found is not None else None
 
-    monkeypatch.setattr(Lookup, "get", wrong)
+    monkeypatch.setattr(Lookup, "get", corrupt_get)
     assert cli.main(["soak", "--seeds", "3", "--first", "11", "--minutes", "0.2", "--quiet"]) == 1
-    assert "invariant violated: " in (shown := capsys.readouterr().err)
-    assert "(seed 11)" in shown
+    assert "invariant violated: " in (output := capsys.readouterr().err)
+    assert "(seed 11)" in output
 
 
 def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

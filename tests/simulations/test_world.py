@@ -59,7 +59,7 @@ def test_a_helper_encodes_for_devices_that_cannot() -> None:
     assert result["failed"] == 0
     assert [camera["encodes"] for camera in cameras] == [0, 0, 0]
     assert helper["encodes"] == result["encodes"] <= result["delegated"]
-    assert sum(helper[tier] for tier in measure.TIERS) == 0  # it asks for nothing itself
+    assert sum(helper[tier] for tier in measure.TIERS) == 0  # The helper sends no requests of its own.
     assert result["latency_ms"]["encoder"]["p50"] < 150
     assert result["joules"]["encoding"] == pytest.approx(result["encodes"] * 8 * 0.017, rel=1e-3)
     with pytest.raises(InvalidValue, match="no_encoder requires a helper"):
@@ -70,9 +70,9 @@ def test_without_a_cache_each_request_pays_for_an_encode(kiosks: RunRecord) -> N
     encode_s = 0.194
     encoding = measure.always_encode_latencies(kiosks)
     assert encoding.min() == pytest.approx(encode_s + 0.0006)
-    mine = kiosks.requests.devices == 0
-    finished = kiosks.requests.times[mine] + encoding[mine] - 0.0006
-    assert (np.diff(finished) >= encode_s - 1e-9).all()  # never two at once
+    is_first_device = kiosks.requests.devices == 0
+    finished = kiosks.requests.times[is_first_device] + encoding[is_first_device] - 0.0006
+    assert (np.diff(finished) >= encode_s - 1e-9).all()  # Encodes never overlap.
     assert measure.cloud_only_latencies(kiosks).min() > 120_000 / (38e6 / 8)
 
 
@@ -90,8 +90,8 @@ def test_cloud_baseline_uses_image_sizes_from_log(tmp_path: Path) -> None:
     log.write_text(f"0,cam,{digests[0]},1000000\n10,cam,{digests[1]},\n20,cam,{digests[0]},\n3600,cam,{digests[2]},5\n")
     scenario = apply_overrides(Scenario(), {"workload": str(log), "devices": 1, "hours": 1.0, "image_bytes": 2000})
     requests = world.load_requests(scenario)
-    none = np.zeros(1, np.int64)
-    record = RunRecord(scenario, requests, np.zeros(3, np.int8), np.zeros(3), none, none, none, [Meter()])
+    zeros = np.zeros(1, np.int64)
+    record = RunRecord(scenario, requests, np.zeros(3, np.int8), np.zeros(3), zeros, zeros, zeros, [Meter()])
     assert measure.image_sizes(record).tolist() == [1_000_000, 2000, 1_000_000]  # the last request is after the hour
     assert measure.summarize(record)["without_cache"]["cloud_only"]["bytes"]["uplink_up"] == 2_002_000
     first, second, third = measure.cloud_only_latencies(record)
@@ -100,17 +100,17 @@ def test_cloud_baseline_uses_image_sizes_from_log(tmp_path: Path) -> None:
 
 
 def test_seed_determines_result() -> None:
-    one, same, other = (measure.summarize(simulate(short("retail", seed=seed))) for seed in (3, 3, 4))
-    assert one == same
-    assert one != other
+    first, same, other = (measure.summarize(simulate(short("retail", seed=seed))) for seed in (3, 3, 4))
+    assert first == same
+    assert first != other
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if SCENARIOS[name].faults])
 def test_faults_of_devices_break_no_invariant(name: str) -> None:
     record = simulate(short(name, hours=0.25))
-    answers = measure.count_by_tier(record.outcomes)
-    assert answers["encoder"] > 0
-    assert answers["memory"] + answers["peer"] > 0
+    counts = measure.count_by_tier(record.outcomes)
+    assert counts["encoder"] > 0
+    assert counts["memory"] + counts["peer"] > 0
     assert (record.outcomes >= 0).all()
     if name == "churn":
         assert (record.outcomes == Outcome.DOWN).any()
@@ -118,31 +118,31 @@ def test_faults_of_devices_break_no_invariant(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if not SCENARIOS[name].faults])
 def test_each_scenario_runs(name: str) -> None:
-    # The longer ways round take half an hour, and chats begin six minutes apart.
-    brisk = {"warehouse": {"waypoints": 60}, "drones": {"length": 6}, "chat": {"per_hour": 60, "turn_s": 5}}
-    brisk["video"] = {"frames_per_s": 0.5}
-    result = measure.summarize(simulate(short(name, hours=0.15, **brisk.get(name, {}))))
+    # By default, the longer routes take half an hour and chats start six minutes apart.
+    overrides = {"warehouse": {"waypoints": 60}, "drones": {"length": 6}, "chat": {"per_hour": 60, "turn_s": 5}}
+    overrides["video"] = {"frames_per_s": 0.5}
+    result = measure.summarize(simulate(short(name, hours=0.15, **overrides.get(name, {}))))
     assert result["requests"] > 50
     assert result["failed"] == 0
     assert result["hit_rate"] > 0
 
 
 def test_wrong_response_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Lookup.get
+    original_get = Lookup.get
     first: list[Any] = []
 
-    async def wrong(self: Lookup, *arguments: Any, **named: Any) -> Any:
-        found = await right(self, *arguments, **named)
+    async def corrupt_get(self: Lookup, *arguments: Any, **kwargs: Any) -> Any:
+        found = await original_get(self, *arguments, **kwargs)
         first.append(found)
         return first[0]
 
-    monkeypatch.setattr(Lookup, "get", wrong)
+    monkeypatch.setattr(Lookup, "get", corrupt_get)
     with pytest.raises(InvariantViolation, match=r"returned .* for .* s after the start \(--seed 7\)"):
         simulate(short("kiosks", seed=7))
 
 
 def test_node_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def broken(self: Lookup, *arguments: Any, **named: Any) -> Any:
+    async def broken(self: Lookup, *arguments: Any, **kwargs: Any) -> Any:
         raise KeyError("lost")
 
     monkeypatch.setattr(Lookup, "get", broken)
@@ -201,7 +201,7 @@ def test_extra_log_devices_share_nodes(tmp_path: Any) -> None:
 def test_fixed_route_is_prefetched(tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     rounds = [number % 20 for number in range(160)]  # its memory holds 14
-    log.write_text("".join(f"{at},robot,{image:064x}\n" for at, image in enumerate(rounds)))
+    log.write_text("".join(f"{second},robot,{image:064x}\n" for second, image in enumerate(rounds)))
     record = simulate(apply_overrides(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0, "memory": "2MiB"}))
     ahead = measure.summarize(record)["fetched_ahead"]
     assert ahead["all"] >= ahead["in_time"] > 20

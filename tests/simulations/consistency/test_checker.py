@@ -31,7 +31,7 @@ def test_seed_determines_the_history():
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "sabotage", "seeds", "complaint"),
+    ("owner", "name", "sabotage", "seeds", "violation"),
     [
         (WriteSync, "merge", lambda *_: None, [0, 4], "divergence|stale read"),
         (Sweeper, "distrust", lambda *_: None, [2, 8, 14], "divergence|stale read"),
@@ -40,7 +40,7 @@ def test_seed_determines_the_history():
         (coordinator, "Label", lambda *_, label=coordinator.Label: label(), [0], "lost write|stale read"),
     ],
 )
-def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, seeds, complaint):
+def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, seeds, violation):
     monkeypatch.setattr(owner, name, sabotage)
-    with pytest.raises(InvariantViolation, match=complaint):
+    with pytest.raises(InvariantViolation, match=violation):
         [check_history(seed, faults=["partition"]) for seed in seeds]

@@ -12,7 +12,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from .helpers import delete, files_with, get, put, put_everywhere, values
 
 LIMIT = 16
-DELETED, KEPT = 1, 2
+DELETED, RETAINED = 1, 2
 
 
 async def overflow(node, first=1000, times=2):
@@ -25,20 +25,20 @@ async def overflow(node, first=1000, times=2):
 @in_virtual_time
 async def test_connected_members_keep_their_data_at_ten_times_the_limit():
     async with Fleet(4, tombstones_max=LIMIT).cluster as cluster:
-        await put_everywhere(cluster, KEPT)
+        await put_everywhere(cluster, RETAINED)
         await asyncio.gather(*(overflow(node, 1000 * n, times=10) for n, node in enumerate(cluster.nodes, 1)))
-        assert all(numbered_key(KEPT).packed in node.store for node in cluster.nodes)
+        assert all(numbered_key(RETAINED).packed in node.store for node in cluster.nodes)
         await cluster.join()
-        assert await values(cluster, KEPT) == {KEPT}
-        await put(cluster.nodes[4], KEPT, 22)
-        assert await values(cluster, KEPT) == {22}
+        assert await values(cluster, RETAINED) == {RETAINED}
+        await put(cluster.nodes[4], RETAINED, 22)
+        assert await values(cluster, RETAINED) == {22}
 
 
 @pytest.mark.parametrize("clock_error_s", [0, -1.8e9, 1e9])
 @in_virtual_time
 async def test_device_that_missed_discarded_deletes_distrusts_its_data(caplog, clock_error_s):
     async with (fleet := Fleet(3, tombstones_max=LIMIT)).cluster as cluster:
-        await put_everywhere(cluster, DELETED, KEPT)
+        await put_everywhere(cluster, DELETED, RETAINED)
         await fleet.kill(2)
         await delete(cluster.nodes[0], DELETED)
         await overflow(cluster.nodes[0])
@@ -51,14 +51,14 @@ async def test_device_that_missed_discarded_deletes_distrusts_its_data(caplog, c
         assert "2 stored features are not trusted" in caplog.text
         await cluster.restart(2)
         await asyncio.sleep(30)
-        assert (await values(cluster, DELETED), await values(cluster, KEPT)) == ({None}, {KEPT})
+        assert (await values(cluster, DELETED), await values(cluster, RETAINED)) == ({None}, {RETAINED})
 
 
 @pytest.mark.parametrize("clock_error_s", [0, 2 * LEGACY_TOMBSTONE_TTL_S, 1.5e9])
 @in_virtual_time
 async def test_device_that_missed_only_retained_deletes_keeps_its_data(clock_error_s):
     async with (fleet := Fleet(3, tombstones_max=LIMIT)).cluster as cluster:
-        await put_everywhere(cluster, DELETED, KEPT)
+        await put_everywhere(cluster, DELETED, RETAINED)
         await overflow(cluster.nodes[0])
         await fleet.kill(2)
         await delete(cluster.nodes[1], DELETED, *range(10, 16))
@@ -66,7 +66,7 @@ async def test_device_that_missed_only_retained_deletes_keeps_its_data(clock_err
         cluster.clock_errors_s[2] = clock_error_s
         node = await cluster.restart(2)
         await node.persistence.is_restored.wait()
-        assert node.store.keys() == [numbered_key(KEPT).packed]
+        assert node.store.keys() == [numbered_key(RETAINED).packed]
 
 
 @in_virtual_time
@@ -102,7 +102,7 @@ async def test_new_device_passes_on_what_was_discarded():
 @in_virtual_time
 async def test_bucket_does_not_resurrect_a_delete_that_was_discarded_during_an_outage():
     async with (fleet := Fleet(2, has_cloud=True, tombstones_max=LIMIT)).cluster as cluster:
-        await put_everywhere(cluster, DELETED, KEPT)
+        await put_everywhere(cluster, DELETED, RETAINED)
         fleet.bucket.is_down = True
         await delete(cluster.nodes[0], DELETED)
         await overflow(cluster.nodes[0])
@@ -113,11 +113,11 @@ async def test_bucket_does_not_resurrect_a_delete_that_was_discarded_during_an_o
         assert await get(newcomer, DELETED) is None
         await asyncio.sleep(120)
         assert files_with(fleet, DELETED) == []
-        assert await newcomer.store.get_from_cloud(numbered_key(KEPT).packed) is not None
+        assert await newcomer.store.get_from_cloud(numbered_key(RETAINED).packed) is not None
 
 
 @pytest.mark.parametrize(
-    ("downtime_s", "forgotten", "is_trusted"),
+    ("downtime_s", "discarded", "is_trusted"),
     [
         (LEGACY_TOMBSTONE_TTL_S - 60, None, True),
         (LEGACY_TOMBSTONE_TTL_S, None, False),
@@ -127,13 +127,13 @@ async def test_bucket_does_not_resurrect_a_delete_that_was_discarded_during_an_o
     ],
 )
 @in_virtual_time
-async def test_expiry_of_tombstones_on_older_releases_is_respected(downtime_s, forgotten, is_trusted):
+async def test_expiry_of_tombstones_on_older_releases_is_respected(downtime_s, discarded, is_trusted):
     async with Fleet(1).cluster as cluster:
         await cluster.nodes[0].persistence.is_restored.wait()
-        await put(cluster.nodes[0], KEPT, KEPT, is_fill=True)
+        await put(cluster.nodes[0], RETAINED, RETAINED, is_fill=True)
         await cluster.leave(0)
         cluster.clock_errors_s[0] = downtime_s
         node = await cluster.restart(0)
-        node.roster.sync.respond_to_legacy(TombstoneChecksums(bytes(512), forgotten))
+        node.roster.sync.respond_to_legacy(TombstoneChecksums(bytes(512), discarded))
         await node.persistence.is_restored.wait()
         assert bool(node.store.keys()) == is_trusted

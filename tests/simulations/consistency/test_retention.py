@@ -17,7 +17,7 @@ AGE_S = 100.0
 
 @pytest.mark.parametrize("errors_s", [(0, 0, 0), (1e6, 0, 0), (0, -1e6, -EPOCH_S), (-EPOCH_S,) * 3, (1e10, 0, 0)])
 @in_virtual_time
-async def test_copies_expire_with_the_original_whatever_the_clocks_say(errors_s):
+async def test_replicas_expire_with_the_original_despite_clock_skew(errors_s):
     fleet = Fleet(2, has_cloud=True, max_age_s=AGE_S, encoder=lambda index: ModeledEncoder())
     fleet.cluster.clock_errors_s = dict(enumerate(errors_s))
     async with fleet.cluster as cluster:

@@ -12,7 +12,7 @@ WINDOW = 14_480  # ten packets
     ("size", "waits_s"),
     [
         (WINDOW, 0.0),
-        (3 * WINDOW, 0.1 - 0.01448),  # ten packets, which take 14 ms; their acknowledgement; twenty
+        (3 * WINDOW, 0.1 - 0.01448),  # Ten packets take 14 ms, and twenty follow their acknowledgement.
         (3 * WINDOW + 1, 2 * 0.1 - 3 * 0.01448),
         (10**8, 3 * 0.1 - 7 * 0.01448),  # eighty packets fill 1 MB/s for 0.1 s
     ],

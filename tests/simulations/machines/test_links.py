@@ -38,7 +38,7 @@ def test_transfers_to_all_peers_queue_on_the_senders_link() -> None:
 def test_two_senders_queue_on_the_receivers_link() -> None:
     receiver = AccessLink(PLAIN)
     arrivals = [path(AccessLink(PLAIN), receiver).transmit(0.0, 400_000) for _ in range(4)]
-    assert arrivals == pytest.approx([0.42, 0.42, 0.62, 0.82])  # 2 MB/s receive what 1 MB/s each send
+    assert arrivals == pytest.approx([0.42, 0.42, 0.62, 0.82])  # A 2 MB/s receiver keeps up with two 1 MB/s senders.
 
 
 def test_a_single_packet_does_not_wait_for_payloads_of_other_connections() -> None:
@@ -48,8 +48,8 @@ def test_a_single_packet_does_not_wait_for_payloads_of_other_connections() -> No
 
 
 def test_a_packet_does_not_overtake_its_own_connection() -> None:
-    one = path(AccessLink(PLAIN), AccessLink(PLAIN))
-    assert one.transmit(0.0, 1_000_000) == one.transmit(0.0, 100)
+    route = path(AccessLink(PLAIN), AccessLink(PLAIN))
+    assert route.transmit(0.0, 1_000_000) == route.transmit(0.0, 100)
 
 
 def test_on_a_shared_channel_every_byte_is_sent_twice() -> None:
@@ -60,17 +60,21 @@ def test_on_a_shared_channel_every_byte_is_sent_twice() -> None:
 
 def test_jitter_has_its_mean_and_never_reorders() -> None:
     jittery = replace(PLAIN, jitter_s=0.005)
-    one = path(AccessLink(jittery), AccessLink(PLAIN))
-    arrivals = [one.transmit(float(second), 0) for second in range(4000)]
+    route = path(AccessLink(jittery), AccessLink(PLAIN))
+    arrivals = [route.transmit(float(second), 0) for second in range(4000)]
     assert arrivals == sorted(arrivals)
-    delays = [at - second for second, at in enumerate(arrivals)]
+    delays = [arrival - second for second, arrival in enumerate(arrivals)]
     assert sum(delays) / len(delays) == pytest.approx(0.025, rel=0.05)
 
 
 def test_packet_loss_adds_retransmission_delay() -> None:
     lossy = replace(PLAIN, loss=0.1)
-    one = path(AccessLink(lossy), AccessLink(PLAIN))
-    late = [at - second - 0.02 for second in range(4000) if (at := one.transmit(float(second), 100)) > second + 0.021]
+    route = path(AccessLink(lossy), AccessLink(PLAIN))
+    late = [
+        arrival - second - 0.02
+        for second in range(4000)
+        if (arrival := route.transmit(float(second), 100)) > second + 0.021
+    ]
     assert len(late) / 4000 == pytest.approx(0.1, abs=0.02)
     assert min(late) == pytest.approx(2 * 0.04 + DELAYED_ACK_S, abs=0.001)
     assert max(late) > 0.2  # lost twice

@@ -28,10 +28,10 @@ ONE, OTHER = digest_of(b"one"), digest_of(b"other")
 @pytest.mark.parametrize("shape", MODELS.values())
 def test_modeled_payload_is_lossless_and_has_realistic_size(shape: tuple[int, int]) -> None:
     model = FeatureModel(*shape)
-    made = payloads.encode(model.array(ONE), model.key(ONE))
-    assert made.compression is payloads.Compression.NONE
-    assert made.nbytes == made.body_offset + payloads.Codec.INT8.body_bytes(*shape)
-    assert np.array_equal(made.array(), model.array(ONE))
+    original = payloads.encode(model.array(ONE), model.key(ONE))
+    assert original.compression is payloads.Compression.NONE
+    assert original.nbytes == original.body_offset + payloads.Codec.INT8.body_bytes(*shape)
+    assert np.array_equal(original.array(), model.array(ONE))
 
 
 @pytest.mark.parametrize("shape", MODELS.values())
@@ -39,19 +39,19 @@ def test_template_packing_equals_quantization(shape: tuple[int, int]) -> None:
     model = FeatureModel(*shape)
     for image in (ONE, OTHER, ONE):
         packed = model.pack(model.placeholder, model.key(image))
-        made = payloads.encode(model.array(image), model.key(image))
+        original = payloads.encode(model.array(image), model.key(image))
         assert model.matches(packed, image)
-        assert (packed.key, packed.nbytes, packed.fidelity) == (made.key, made.nbytes, made.fidelity)
-        assert np.allclose(packed.array(), made.array(), rtol=1e-6)
+        assert (packed.key, packed.nbytes, packed.fidelity) == (original.key, original.nbytes, original.fidelity)
+        assert np.allclose(packed.array(), original.array(), rtol=1e-6)
 
 
 def test_payload_matches_only_its_image_and_version() -> None:
     model, newer = FeatureModel(4, 8), FeatureModel(4, 8, version="2")
-    made = payloads.encode(model.array(ONE), model.key(ONE))
-    assert model.matches(made, ONE)
-    assert not model.matches(made, OTHER)
-    assert not newer.matches(made, ONE)
-    for wrong in (model.array(OTHER), newer.array(ONE)):  # right by its key, wrong by its body
+    original = payloads.encode(model.array(ONE), model.key(ONE))
+    assert model.matches(original, ONE)
+    assert not model.matches(original, OTHER)
+    assert not newer.matches(original, ONE)
+    for wrong in (model.array(OTHER), newer.array(ONE)):  # The key is correct, but the body is not.
         assert not model.matches(payloads.encode(wrong, model.key(ONE)), ONE)
 
 
@@ -60,17 +60,17 @@ def test_compact_store_returns_complete_payloads() -> None:
     stores = [CompactMemoryStore(10**7, LRU(), bodies) for _ in range(2)]
     tails = set()
     for digest in (ONE, OTHER):
-        made = payloads.encode(model.array(digest), model.key(digest))
+        original = payloads.encode(model.array(digest), model.key(digest))
         for store in stores:
-            store.put(made)
-            held = store.get(made.key.packed)
-            assert isinstance(held, CompactPayload)
-            tails.add(id(held._tail))
-            assert sys.getsizeof(held.head) < 400
-            assert held.data == held.sendable == made.data
-            assert held.nbytes == made.nbytes
-            assert payloads.parse(held.data, made.key.packed).checksum == held.checksum
-            assert model.matches(held, digest)
+            store.put(original)
+            stored = store.get(original.key.packed)
+            assert isinstance(stored, CompactPayload)
+            tails.add(id(stored._tail))
+            assert sys.getsizeof(stored.head) < 400
+            assert stored.data == stored.sendable == original.data
+            assert stored.nbytes == original.nbytes
+            assert payloads.parse(stored.data, original.key.packed).checksum == stored.checksum
+            assert model.matches(stored, digest)
             store.check()
     assert len(tails) == 1
 
@@ -81,9 +81,9 @@ def test_a_different_body_of_the_same_size_is_kept() -> None:
     other = payloads.encode(np.random.default_rng(1).standard_normal((4, 8), np.float32), model.key(OTHER))
     store.put(payloads.encode(model.array(ONE), model.key(ONE)))
     store.put(other)
-    held = store.get(other.key.packed)
-    assert held is not None
-    assert held.data == other.data
+    stored = store.get(other.key.packed)
+    assert stored is not None
+    assert stored.data == other.data
 
 
 @in_virtual_time

@@ -22,12 +22,12 @@ def test_run_restores_gc_settings() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this call")
 def test_freeze_heap_preserves_memory_contents() -> None:
-    kept = [bytes([number]) * 100_000 for number in range(200)]
+    buffers = [bytes([number]) * 100_000 for number in range(200)]
     before = _resident_bytes()
     with reduce_gc_frequency():
         freeze_heap()
-    assert all(part == bytes([number]) * 100_000 for number, part in enumerate(kept))
-    # Where it is mostly in use, a region is rounded up to its last pages of 2 MB.
+    assert all(part == bytes([number]) * 100_000 for number, part in enumerate(buffers))
+    # A mostly used region is rounded up to whole 2 MB pages.
     assert _resident_bytes() < 1.5 * before
 
 

@@ -23,8 +23,8 @@ NAMES = ["fifo", "lru", "lfu", "lru-2", "2q", "arc", "lirs", "sieve", "s3-fifo",
 
 
 @pytest.fixture
-def street(tmp_path: Path) -> Path:
-    """2000 requests, few of the keys popular."""
+def trace_path(tmp_path: Path) -> Path:
+    """A trace of 2000 requests with a few popular keys."""
     rng = random.Random(1)
     keys = [min(int(rng.paretovariate(0.5)), 300) for _ in range(2000)]
     path = tmp_path / "street.u64.gz"
@@ -52,9 +52,9 @@ def test_an_entry_larger_than_the_store_evicts_nothing(policy: str) -> None:
     assert policies.replay(trace("aLaLLaL", L=3), policy, 2)[0] == 2
 
 
-def test_results_have_the_documented_form(street: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_results_have_the_documented_form(trace_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "results.json"
-    assert cli.main(["policies", "--trace", str(street), "--size", "1%,10%", "--json", str(out)]) == 0
+    assert cli.main(["policies", "--trace", str(trace_path), "--size", "1%,10%", "--json", str(out)]) == 0
     results = json.loads(out.read_text())["results"]
     assert [result["policy"] for result in results] == [*policies.POLICY_FACTORIES] * 2
     assert set(NAMES) <= {*policies.POLICY_FACTORIES}
@@ -66,14 +66,14 @@ def test_results_have_the_documented_form(street: Path, tmp_path: Path, capsys: 
     assert first["ns_per_request"] > 0
     belady = {result["size"]: result["hit_ratio"] for result in results if result["policy"] == "belady"}
     assert all(result["hit_ratio"] <= belady[result["size"]] for result in results)
-    shown = capsys.readouterr()
-    assert f"[{len(results)}/{len(results)}] street at 10.000%, belady" in shown.err
-    assert shown.out.splitlines()[1].startswith("street 1 %")
-    assert "relative to Belady" in shown.out
+    output = capsys.readouterr()
+    assert f"[{len(results)}/{len(results)}] street at 10.000%, belady" in output.err
+    assert output.out.splitlines()[1].startswith("street 1 %")
+    assert "relative to Belady" in output.out
 
 
 def test_the_results_are_the_same_in_several_processes(
-    street: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    trace_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tables = []
     for jobs in ("1", "2"):
@@ -81,7 +81,7 @@ def test_the_results_are_the_same_in_several_processes(
             command = [
                 "policies",
                 "--trace",
-                str(street),
+                str(trace_path),
                 "--policy",
                 "lru",
                 "lru-2",
@@ -99,16 +99,16 @@ def test_the_results_are_the_same_in_several_processes(
 def test_ctrl_c_exits_immediately_with_short_message(tmp_path: Path, jobs: str) -> None:
     path = tmp_path / "long.u64.gz"
     path.write_bytes(gzip.compress(random.Random(1).randbytes(8 * 200_000), 1))
-    program = "import sys; from edgecache.simulations.cli import main; sys.exit(main())"
+    script = "import sys; from edgecache.simulations.cli import main; sys.exit(main())"
     arguments = ["policies", "--trace", str(path), "--policy", "fifo", "predictive-lru-k", "--size", "10%,20%,30%"]
     with subprocess.Popen(
-        [sys.executable, "-c", program, *arguments, "--jobs", jobs], stderr=subprocess.PIPE, start_new_session=True
+        [sys.executable, "-c", script, *arguments, "--jobs", jobs], stderr=subprocess.PIPE, start_new_session=True
     ) as process:
         try:
             assert process.stderr is not None
             assert process.stderr.readline().endswith(b"fifo\n")
-            os.killpg(process.pid, signal.SIGINT)  # as a terminal sends it, to all of them
-            _, errors = process.communicate(timeout=30)  # the other processes hold the pipe, too
+            os.killpg(process.pid, signal.SIGINT)  # A terminal signals the whole process group.
+            _, errors = process.communicate(timeout=30)  # The workers also hold the pipe open.
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -122,11 +122,11 @@ def test_each_policy_has_distinct_color() -> None:
     assert len(set(policies_report.COLORS.values())) == len(policies.POLICY_FACTORIES)
 
 
-def test_quiet_prints_only_the_table(street: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(["policies", "--trace", str(street), "--policy", "lru", "fifo", "--size", "5%", "--quiet"]) == 0
-    shown = capsys.readouterr()
-    assert shown.err == ""
-    assert shown.out.split()[:2] == ["lru", "fifo"]
+def test_quiet_prints_only_the_table(trace_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["policies", "--trace", str(trace_path), "--policy", "lru", "fifo", "--size", "5%", "--quiet"]) == 0
+    output = capsys.readouterr()
+    assert output.err == ""
+    assert output.out.split()[:2] == ["lru", "fifo"]
 
 
 @pytest.mark.parametrize(
@@ -141,10 +141,10 @@ def test_quiet_prints_only_the_table(street: Path, capsys: pytest.CaptureFixture
     ],
 )
 def test_wrong_usage_is_explained(
-    street: Path, arguments: list[str], reason: str, capsys: pytest.CaptureFixture[str]
+    trace_path: Path, arguments: list[str], reason: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     try:
-        status: object = cli.main(["policies", "--trace", str(street), *arguments])
+        status: object = cli.main(["policies", "--trace", str(trace_path), *arguments])
     except SystemExit as exit_:
         status = exit_.code
     assert status == 2
@@ -159,10 +159,10 @@ def test_a_malformed_trace_is_explained(tmp_path: Path, capsys: pytest.CaptureFi
 
 
 def test_plot_is_saved_or_missing_matplotlib_is_reported(
-    street: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    trace_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plot = tmp_path / "street.png"
-    status = cli.main(["policies", "--trace", str(street), "--policy", "lru", "belady", "--plot", str(plot)])
+    status = cli.main(["policies", "--trace", str(trace_path), "--policy", "lru", "belady", "--plot", str(plot)])
     if importlib.util.find_spec("matplotlib") is None:
         assert status == 2
         assert f"--plot needs matplotlib: {install_command('simulations')}" in capsys.readouterr().err
@@ -171,8 +171,8 @@ def test_plot_is_saved_or_missing_matplotlib_is_reported(
         assert plot.read_bytes().startswith(b"\x89PNG")
 
 
-def test_lru_size_finds_the_smallest_size(street: Path) -> None:
-    read = traces.read(street)
+def test_lru_size_finds_the_smallest_size(trace_path: Path) -> None:
+    read = traces.read(trace_path)
     size = policies.find_lru_size(read, 0.5)
     assert size is not None
     assert policies.replay(read, "lru", size)[0] >= 1000 > policies.replay(read, "lru", size - 1)[0]
@@ -181,16 +181,27 @@ def test_lru_size_finds_the_smallest_size(street: Path) -> None:
 
 
 def test_policies_are_compared_at_the_size_for_an_lru_hit_ratio(
-    street: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    trace_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "results.json"
-    command = ["policies", "--trace", str(street), "--policy", "lru", "belady", "--lru-at", "50%", "--json", str(out)]
+    command = [
+        "policies",
+        "--trace",
+        str(trace_path),
+        "--policy",
+        "lru",
+        "belady",
+        "--lru-at",
+        "50%",
+        "--json",
+        str(out),
+    ]
     assert cli.main(command) == 0
     lru, belady = json.loads(out.read_text())["results"]
     assert 0.5 <= lru["hit_ratio"] < 0.51 < belady["hit_ratio"]
-    assert lru["size"] == belady["size"] == policies.find_lru_size(traces.read(street), 0.5)
+    assert lru["size"] == belady["size"] == policies.find_lru_size(traces.read(trace_path), 0.5)
     assert "skipped" not in capsys.readouterr().err
-    assert cli.main(["policies", "--trace", str(street), "--lru-at", "99%"]) == 2
+    assert cli.main(["policies", "--trace", str(trace_path), "--lru-at", "99%"]) == 2
     errors = capsys.readouterr().err
     assert "street skipped" in errors
     assert "--lru-at 99" in errors

@@ -12,10 +12,10 @@ from edgecache.simulations.policies.traces import Trace
 
 
 def compressed(content: bytes) -> bytes:
-    return gzip.compress(content, mtime=0)  # the same name for the test each time
+    return gzip.compress(content, mtime=0)  # A fixed mtime keeps the test ID stable.
 
 
-def written(path: Path, text: str) -> Path:
+def write_trace(path: Path, text: str) -> Path:
     path.write_bytes(gzip.compress(text.encode()) if path.suffix == ".gz" else text.encode())
     return path
 
@@ -29,17 +29,17 @@ def test_64_bit_keys_are_numbered(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["street.csv", "street.csv.gz"])
 @pytest.mark.parametrize("heading", ["", "time,key,size\n"])
 def test_lines_have_a_key_and_a_size(tmp_path: Path, name: str, heading: str) -> None:
-    path = written(tmp_path / name, f"{heading}0,a,100\n0.5,b,7\n1,a,100\n")
+    path = write_trace(tmp_path / name, f"{heading}0,a,100\n0.5,b,7\n1,a,100\n")
     assert traces.read(path) == Trace("street", [0, 1, 0], [100, 7])
 
 
 def test_the_access_log_of_a_node_is_a_trace(tmp_path: Path) -> None:
     rows = "".join(f"{time},porch,{digest * 64}\n" for time, digest in enumerate("aba"))
-    assert traces.read(written(tmp_path / "log.csv", f"time,device,digest\n{rows}")).keys == [0, 1, 0]
+    assert traces.read(write_trace(tmp_path / "log.csv", f"time,device,digest\n{rows}")).keys == [0, 1, 0]
 
 
 def test_byte_order_mark_is_ignored(tmp_path: Path) -> None:
-    assert traces.read(written(tmp_path / "street.csv", "\ufefftime,key\n0,a\n")).keys == [0]
+    assert traces.read(write_trace(tmp_path / "street.csv", "\ufefftime,key\n0,a\n")).keys == [0]
 
 
 @pytest.mark.parametrize(
@@ -55,11 +55,11 @@ def test_byte_order_mark_is_ignored(tmp_path: Path) -> None:
     ],
 )
 def test_trace_is_read_in_every_export_format(tmp_path: Path, text: str) -> None:
-    assert traces.read(written(tmp_path / "street.CSV", text)) == Trace("street", [0, 1, 0], [100, 7])
+    assert traces.read(write_trace(tmp_path / "street.CSV", text)) == Trace("street", [0, 1, 0], [100, 7])
 
 
 def test_entry_size_defaults_to_one(tmp_path: Path) -> None:
-    assert traces.read(written(tmp_path / "street.csv", "0,a\n1,b\n")).sizes == [1, 1]
+    assert traces.read(write_trace(tmp_path / "street.csv", "0,a\n1,b\n")).sizes == [1, 1]
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_entry_size_defaults_to_one(tmp_path: Path) -> None:
     ],
 )
 def test_malformed_line_is_reported(tmp_path: Path, line: str, reason: str) -> None:
-    path = written(tmp_path / "street.csv", f"0,a,1\n1,b,1\n{line}\n3,d,1\n")
+    path = write_trace(tmp_path / "street.csv", f"0,a,1\n1,b,1\n{line}\n3,d,1\n")
     with pytest.raises(InvalidValue) as error:
         traces.read(path)
     assert str(error.value) == f"{path}, line 3: {reason}"

@@ -14,85 +14,85 @@ from edgecache.simulations.scenario import Scenario
 MIB = 2**20
 
 
-def tried(memory: int, replicas: int, uplink: str, *p95s_ms: float, limit_ms: float = 80.0) -> plan.Candidate:
+def make_candidate(memory: int, replicas: int, uplink: str, *p95s_ms: float, limit_ms: float = 80.0) -> plan.Candidate:
     runs = tuple(plan.RunResult(0.9, 1.0, p95_ms, p95_ms <= limit_ms) for p95_ms in p95s_ms)
     return plan.Candidate(memory, replicas, uplink, runs)
 
 
-def enough_if(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[int, int, str], bool]) -> None:
-    """Instead of runs: whether memory in MiB, copies and uplink are enough."""
+def stub_trials(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[int, int, str], bool]) -> None:
+    """Replace the simulation with a predicate on the memory in MiB, the replica count and the uplink."""
 
-    def trying(
+    def fake_trial(
         scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int, progress: object
     ) -> plan.Candidate:
-        return tried(memory, replicas, uplink, 79.0 if is_enough(memory // MIB, replicas, uplink) else 81.0)
+        return make_candidate(memory, replicas, uplink, 79.0 if is_enough(memory // MIB, replicas, uplink) else 81.0)
 
-    monkeypatch.setattr(plan, "_evaluate_candidate", trying)
+    monkeypatch.setattr(plan, "_evaluate_candidate", fake_trial)
 
 
-@pytest.mark.parametrize("least", [4, 8, 64, 1024, 2048])
-def test_smallest_sufficient_memory_is_found(monkeypatch: pytest.MonkeyPatch, least: int) -> None:
-    enough_if(monkeypatch, lambda memory, replicas, uplink: memory >= least)
+@pytest.mark.parametrize("minimum", [4, 8, 64, 1024, 2048])
+def test_smallest_sufficient_memory_is_found(monkeypatch: pytest.MonkeyPatch, minimum: int) -> None:
+    stub_trials(monkeypatch, lambda memory, replicas, uplink: memory >= minimum)
     found = plan.plan(Scenario(hours=0.1), 80.0)
     assert found.best is not None
-    assert (found.best.memory_bytes, found.best.replicas, found.best.uplink) == (least * MIB, 1, "none")
-    assert len(found.candidates) <= 5 + 7  # halving, and one look at each other kind of cluster
+    assert (found.best.memory_bytes, found.best.replicas, found.best.uplink) == (minimum * MIB, 1, "none")
+    assert len(found.candidates) <= 5 + 7  # A binary search, plus one trial of each other cluster configuration.
 
 
 def test_cloud_or_replicas_are_recommended_if_they_save_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    least = {(1, "none"): 256, (2, "none"): 512, (1, "4g"): 256, (1, "5g"): 64, (2, "5g"): 64, (2, "wan"): 32}
-    enough_if(monkeypatch, lambda memory, replicas, uplink: memory >= least.get((replicas, uplink), 10**6))
+    minimum = {(1, "none"): 256, (2, "none"): 512, (1, "4g"): 256, (1, "5g"): 64, (2, "5g"): 64, (2, "wan"): 32}
+    stub_trials(monkeypatch, lambda memory, replicas, uplink: memory >= minimum.get((replicas, uplink), 10**6))
     found = plan.plan(Scenario(hours=0.1), 80.0)
     assert found.best is not None
     assert (found.best.memory_bytes, found.best.replicas, found.best.uplink) == (32 * MIB, 2, "wan")
 
 
-def test_without_a_solution_the_report_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    enough_if(monkeypatch, lambda memory, replicas, uplink: False)
+def test_report_explains_why_there_is_no_solution(monkeypatch: pytest.MonkeyPatch) -> None:
+    stub_trials(monkeypatch, lambda memory, replicas, uplink: False)
     scenario = Scenario(hours=0.1)
     found = plan.plan(scenario, 80.0)
     assert found.best is None
     assert len(found.candidates) == len(plan.REPLICAS) * len(plan.UPLINKS)
-    shown = plan.format_report(found, scenario, 80.0)
-    assert "nothing up to 2048 MiB each keeps p95 below 80 ms" in shown
-    assert "encoding one takes 430 ms: more memory will not help" in shown
+    output = plan.format_report(found, scenario, 80.0)
+    assert "nothing up to 2048 MiB each keeps p95 below 80 ms" in output
+    assert "encoding one takes 430 ms: more memory will not help" in output
 
 
 def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The seeds' p95s scatter by 10 ms: a single one would have taken 16 MiB for enough."""
+    """The p95 varies by 10 ms between seeds, so a single seed would accept 16 MiB."""
     scatter_ms = {5: 0.0, 6: 5.0, 7: -5.0}
-    usual_ms = {4 * MIB: 95.0, 8 * MIB: 90.0, 16 * MIB: 78.0}
+    typical_ms = {4 * MIB: 95.0, 8 * MIB: 90.0, 16 * MIB: 78.0}
     runs = []
 
     def run(scenario: Scenario, p95_ms: float, progress: object) -> plan.RunResult:
         runs.append((scenario.memory_bytes, scenario.seed))
-        took_ms = usual_ms.get(scenario.memory_bytes, 60.0) + scatter_ms[scenario.seed]
+        took_ms = typical_ms.get(scenario.memory_bytes, 60.0) + scatter_ms[scenario.seed]
         return plan.RunResult(0.9, 1.0, took_ms, took_ms <= p95_ms)
 
     monkeypatch.setattr(plan, "_run", run)
     scenario = Scenario(hours=0.1, seed=5)
-    alone = plan.plan(scenario, 80.0, seeds=1)
-    assert alone.best is not None
-    assert alone.best.memory_bytes == 16 * MIB
+    single_seed = plan.plan(scenario, 80.0, seeds=1)
+    assert single_seed.best is not None
+    assert single_seed.best.memory_bytes == 16 * MIB
     runs.clear()
     found = plan.plan(scenario, 80.0, seeds=3)
     assert found.best is not None
     assert found.best.memory_bytes == 32 * MIB
     assert {seed for memory, seed in runs if memory == 16 * MIB} == {5, 6}
-    shown = plan.format_report(found, scenario, 80.0, seeds=3)
-    assert "32 MiB for features on each of 8 × rpi5, --replicas 1, no cloud tier: p95 55.0-65.0 ms" in shown
-    assert "seeds 5 to 7, the worst decides" in shown
+    output = plan.format_report(found, scenario, 80.0, seeds=3)
+    assert "32 MiB for features on each of 8 × rpi5, --replicas 1, no cloud tier: p95 55.0-65.0 ms" in output
+    assert "seeds 5 to 7, the worst decides" in output
     best = plan.as_json(found)["best"]
     assert (best["p95_ms"], best["p95_ms_by_seed"], best["is_enough"]) == (65.0, [60.0, 65.0, 55.0], True)
 
 
 def test_seed_without_responses_has_no_p95() -> None:
-    none = plan.Candidate(
+    no_responses = plan.Candidate(
         4 * MIB, 1, "none", (plan.RunResult(0.9, 1.0, 50.0, True), plan.RunResult(0.0, None, None, False))
     )
-    assert (none.meets_target, none.worst.p95_ms) == (False, None)
-    shown = plan.format_report(plan.Plan(None, [none], 0.0, 10, 2), Scenario(), 80.0)
-    assert shown.splitlines()[-1].split() == ["4", "1", "none", "0.0%", "2", "no"]
+    assert (no_responses.meets_target, no_responses.worst.p95_ms) == (False, None)
+    output = plan.format_report(plan.Plan(None, [no_responses], 0.0, 10, 2), Scenario(), 80.0)
+    assert output.splitlines()[-1].split() == ["4", "1", "none", "0.0%", "2", "no"]
 
 
 def test_plan_accepts_request_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -104,10 +104,10 @@ def test_plan_accepts_request_log(tmp_path: Path, capsys: pytest.CaptureFixture[
     best = json.loads(out.read_text())["best"]
     assert (best["memory_bytes"], best["replicas"], best["uplink"]) == (4 * MIB, 1, "none")
     assert best["p95_ms"] <= 80
-    shown = capsys.readouterr().out
-    assert "4 MiB for features on each of 3 × rpi5, --replicas 1, no cloud tier" in shown
-    assert f"60 requests from 3 devices, 1.98 min of {log}, vit-b16 in 430 ms, wifi, seeds 1 to 3" in shown
-    assert shown.endswith("a local cache of the same size on each device also meets it.\n")
+    output = capsys.readouterr().out
+    assert "4 MiB for features on each of 3 × rpi5, --replicas 1, no cloud tier" in output
+    assert f"60 requests from 3 devices, 1.98 min of {log}, vit-b16 in 430 ms, wifi, seeds 1 to 3" in output
+    assert output.endswith("a local cache of the same size on each device also meets it.\n")
 
 
 @pytest.mark.parametrize(

@@ -57,24 +57,24 @@ def test_every_combination_is_run_and_written_in_the_grids_order(
     small, large = str(2 * 2**20), str(8 * 2**20)
     assert combinations == [(small, "lru"), (small, "s3-fifo"), (large, "lru"), (large, "s3-fifo")]
     assert all(0 < float(row["hit_rate"]) < 1 and '"overlap": 0.9' in row["parameters"] for row in rows)
-    shown = capsys.readouterr().out.split("\n\n")[1].splitlines()
-    assert shown[0].startswith("4 runs; ")
-    assert shown[1].split()[:4] == ["MiB", "each", "policy", "hit"]
-    assert [line.split()[:2] for line in shown[2:]] == [["2", "lru"], ["2", "s3-fifo"], ["8", "lru"], ["8", "s3-fifo"]]
+    output = capsys.readouterr().out.split("\n\n")[1].splitlines()
+    assert output[0].startswith("4 runs; ")
+    assert output[1].split()[:4] == ["MiB", "each", "policy", "hit"]
+    assert [line.split()[:2] for line in output[2:]] == [["2", "lru"], ["2", "s3-fifo"], ["8", "lru"], ["8", "s3-fifo"]]
 
 
 def test_finished_runs_are_not_repeated(grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     out = tmp_path / "out.csv"
     scenarios = sweep.load_grid(grid)
-    done = dict(sweep.run(scenarios[:2], out, 1, None))
+    results = dict(sweep.run(scenarios[:2], out, 1, None))
     ran: list[Scenario] = []
-    really = sweep.run_scenario
+    run_scenario = sweep.run_scenario
 
     def counted(scenario: Scenario, progress: object) -> dict[str, Any]:
         ran.append(scenario)
         if len(ran) == 2:
             raise KeyboardInterrupt
-        return really(scenario)
+        return run_scenario(scenario)
 
     monkeypatch.setattr(sweep, "run_scenario", counted)
     with pytest.raises(KeyboardInterrupt):
@@ -82,20 +82,20 @@ def test_finished_runs_are_not_repeated(grid: Path, tmp_path: Path, monkeypatch:
     assert ran == scenarios[2:]
     ran[:] = [scenarios[0]] * 2  # no further interruption
     assert dict(sweep.run(scenarios, out, 1, None)).keys() == {0, 1, 2, 3}
-    assert ran[2:] == [scenarios[3]]  # the third was kept beside, though the run was interrupted
+    assert ran[2:] == [scenarios[3]]  # The third result was saved to the side file despite the interruption.
     written = sweep._read_results(out)
-    assert written[:2] == [done[0], done[1]]
+    assert written[:2] == [results[0], results[1]]
     assert not out.with_name("out.csv.unfinished").exists()
 
 
 def test_sweep_resumes_from_first_release_file(grid: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.csv"
     scenarios = sweep.load_grid(grid)[:1]
-    done = dict(sweep.run(scenarios, out, 1, None))
+    results = dict(sweep.run(scenarios, out, 1, None))
     added_later = ("helper", "no_encoder", "failed_local", "mean_ms_local")
-    sweep.write([{name: value for name, value in done[0].items() if name not in added_later}], out)
-    assert dict(sweep.run(scenarios, out, 1, None)) == done
-    assert sweep._read_results(out) == [done[0]]
+    sweep.write([{name: value for name, value in results[0].items() if name not in added_later}], out)
+    assert dict(sweep.run(scenarios, out, 1, None)) == results
+    assert sweep._read_results(out) == [results[0]]
 
 
 def test_names_do_not_become_formulas_and_still_resume(
@@ -103,9 +103,9 @@ def test_names_do_not_become_formulas_and_still_resume(
 ) -> None:
     out = tmp_path / "out.csv"
     scenarios = [replace(sweep.load_grid(grid)[0], name="=1+1\x1b")]
-    done = dict(sweep.run(scenarios, out, 1, None))
+    results = dict(sweep.run(scenarios, out, 1, None))
     monkeypatch.setattr(sweep, "run_scenario", None)
-    assert dict(sweep.run(scenarios, out, 1, None)) == done
+    assert dict(sweep.run(scenarios, out, 1, None)) == results
     assert [row["name"] for row in rows_in(out)] == ["'=1+1\\x1b"]
 
 
@@ -121,20 +121,20 @@ def test_rows_of_other_grids_stay_in_the_file(grid: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_stops_sweep_and_workers(grid: Path, tmp_path: Path, jobs: int) -> None:
     grid.write_text(GRID.replace("0.01", "200"))
-    program = "import sys; from edgecache.simulations.cli import main; print('begins', flush=True); sys.exit(main())"
+    script = "import sys; from edgecache.simulations.cli import main; print('begins', flush=True); sys.exit(main())"
     arguments = ["sweep", str(grid), "--out", str(tmp_path / "out.csv"), "--jobs", str(jobs), "--quiet"]
     with subprocess.Popen(
-        [sys.executable, "-c", program, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+        [sys.executable, "-c", script, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         start_new_session=True,
     ) as process:  # fmt: skip
         try:
             assert process.stdout is not None
             process.stdout.readline()
-            aside = tmp_path / "out.csv.unfinished"
-            while not aside.exists():
+            unfinished = tmp_path / "out.csv.unfinished"
+            while not unfinished.exists():
                 time.sleep(0.05)
             os.killpg(process.pid, signal.SIGINT)
-            _, errors = process.communicate(timeout=30)  # its processes hold the pipe, too
+            _, errors = process.communicate(timeout=30)  # The workers also hold the pipe open.
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -150,9 +150,9 @@ def test_a_failure_in_a_sweep_names_all_settings_of_the_run(grid: Path, monkeypa
 
 def test_parallel_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
     scenarios = sweep.load_grid(grid)
-    one = dict(sweep.run(scenarios, tmp_path / "one.csv", 1, None))
-    two = dict(sweep.run(scenarios, tmp_path / "two.csv", 2, None))
-    assert one == two
+    serial = dict(sweep.run(scenarios, tmp_path / "one.csv", 1, None))
+    parallel = dict(sweep.run(scenarios, tmp_path / "two.csv", 2, None))
+    assert serial == parallel
 
 
 @pytest.mark.skipif(importlib.util.find_spec("pyarrow") is None, reason="needs pyarrow")
@@ -170,8 +170,8 @@ def test_dask_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
     distributed = importlib.import_module("distributed")
     scenarios = sweep.load_grid(grid)[:2]
     with distributed.LocalCluster(n_workers=1, threads_per_worker=1, dashboard_address=None) as cluster:
-        there = dict(sweep.run(scenarios, tmp_path / "dask.csv", 1, cluster.scheduler_address))
-    assert there == dict(sweep.run(scenarios, tmp_path / "here.csv", 1, None))
+        dask_results = dict(sweep.run(scenarios, tmp_path / "dask.csv", 1, cluster.scheduler_address))
+    assert dask_results == dict(sweep.run(scenarios, tmp_path / "here.csv", 1, None))
 
 
 def test_pareto_front_excludes_dominated_rows() -> None:
@@ -179,8 +179,8 @@ def test_pareto_front_excludes_dominated_rows() -> None:
         return {"memory_bytes": memory, "devices": 1, "hit_rate_warm": hit_rate, "uplink_bytes": uplink, "requests": 10}
 
     small, large, worse, twin = row(1, 0.5), row(2, 0.7), row(2, 0.6), row(1, 0.5)
-    cloudy, beaten = row(1, 0.6, 100), row(2, 0.7, 5)
-    assert sweep.pareto_front([large, worse, small, twin, cloudy, beaten]) == [small, twin, cloudy, large]
+    with_cloud, dominated = row(1, 0.6, 100), row(2, 0.7, 5)
+    assert sweep.pareto_front([large, worse, small, twin, with_cloud, dominated]) == [small, twin, with_cloud, large]
 
 
 def test_the_uplink_is_compared_by_bytes_per_request() -> None:
@@ -292,7 +292,7 @@ def test_a_missing_dask_cluster_is_an_error(
     capsys: pytest.CaptureFixture[str],
 ) -> None:  # fmt: skip
     monkeypatch.setattr(sweep, "DASK_TIMEOUT_S", 0.2)
-    gc.collect()  # Dask's thread waits for itself for 10 s if it is the one to find an earlier client in the garbage
+    gc.collect()  # Dask's thread deadlocks for 10 s if it is the one that garbage-collects an earlier client.
     arguments = ["sweep", str(grid), "--out", str(tmp_path / "out.csv"), "--quiet", "--dask", address]
     assert cli.main(arguments) == 2
     assert reason in capsys.readouterr().err

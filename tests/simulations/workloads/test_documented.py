@@ -20,7 +20,7 @@ def test_each_parameter_of_a_workload_is_documented(name: str) -> None:
     row = next(line for line in TEXT.splitlines() if line.startswith(f"| `{name}` |"))
     own = [field for field in fields(WORKLOADS[name]) if not (name == "flash-crowd" and "crowd" not in field.name)]
     for parameter in own:
-        if parameter.default == "":  # a file of one's own
+        if parameter.default == "":  # The user supplies this file.
             assert f"`{parameter.name}`" in row
             continue
         documented = re.search(rf"`{parameter.name}`(?: at)? ([0-9][0-9,.]*)", row)

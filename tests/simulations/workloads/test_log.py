@@ -18,7 +18,7 @@ from edgecache.simulations.workloads.log import read_log
 A, B = "a" * 64, "B" * 64
 
 
-def written(tmp_path: Path, text: str) -> Path:
+def write_log(tmp_path: Path, text: str) -> Path:
     path = tmp_path / "log.csv"
     path.write_text(text)
     return path
@@ -27,7 +27,7 @@ def written(tmp_path: Path, text: str) -> Path:
 def test_header_and_sizes_are_optional(tmp_path: Path) -> None:
     lines = f"100.5,cam-1,{A}\n101,cam-2,sha256:{B}\n101,cam-1,{A}\n"
     for text in (lines, "time,device,digest\n" + lines, "Time,Device,Digest,bytes\n" + lines.replace("\n", ",512\n")):
-        requests = read_log(written(tmp_path, text))
+        requests = read_log(write_log(tmp_path, text))
         assert requests.times.tolist() == [0.0, 0.5, 0.5]
         assert requests.devices.tolist() == [0, 1, 0]
         assert [requests.digest(image) for image in requests.images] == [bytes.fromhex(d) for d in (A, B, A)]
@@ -35,10 +35,10 @@ def test_header_and_sizes_are_optional(tmp_path: Path) -> None:
 
 def test_first_size_of_an_image_wins(tmp_path: Path) -> None:
     text = f"1,cam,{A},\n2,cam,{B},7\n3,cam,{A},512\n4,cam,{A},600\n"
-    sizes = read_log(written(tmp_path, text)).sizes
+    sizes = read_log(write_log(tmp_path, text)).sizes
     assert sizes is not None
     assert sizes.tolist() == [512, 7]
-    assert read_log(written(tmp_path, f"1,cam,{A}\n")).sizes is None
+    assert read_log(write_log(tmp_path, f"1,cam,{A}\n")).sizes is None
 
 
 def test_missing_file_and_workbook_are_reported(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_missing_file_and_workbook_are_reported(tmp_path: Path) -> None:
 
 
 def test_requests_are_sorted_by_time(tmp_path: Path) -> None:
-    requests = read_log(written(tmp_path, f"time,device,digest\n12,b,{B}\n10,a,{A}\n11,b,{A}\n"))
+    requests = read_log(write_log(tmp_path, f"time,device,digest\n12,b,{B}\n10,a,{A}\n11,b,{A}\n"))
     assert requests.times.tolist() == [0, 1, 2]
     assert [requests.digest(image).hex() for image in requests.images] == [A, A, B.lower()]
     assert requests.devices.tolist() == [1, 0, 0]
@@ -62,14 +62,14 @@ SECONDS = (0.0, 12.5, 30.25, 61.0, 120.5, 900.0)
 
 
 def day(second: float) -> float:
-    """A time as spreadsheets count days."""
+    """Convert a time to a spreadsheet's serial day number."""
     return round(46374.375 + second / 86400, 10)
 
 
-def log(time: Callable[[float], object], separator: str = ",", heading: str = "time,device,digest,bytes") -> str:
-    """Six equal requests, whose times are written by `time`."""
+def log(time: Callable[[float], object], separator: str = ",", header: str = "time,device,digest,bytes") -> str:
+    """Return a log of six identical requests, with timestamps formatted by `time`."""
     rows = [(time(second), f"till-{number % 2}", (A, B)[number % 3 == 1], 512) for number, second in enumerate(SECONDS)]
-    return "\n".join([heading.replace(",", separator), *(separator.join(map(str, row)) for row in rows), ""])
+    return "\n".join([header.replace(",", separator), *(separator.join(map(str, row)) for row in rows), ""])
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def log(time: Callable[[float], object], separator: str = ",", heading: str = "t
         "\n" + log(str) + "\n , , , \n\n",
         "Access log,,,\n,,,\n" + log(str),
         "Exported by,till,,\n" + log(str).replace("\n", ",\n"),
-        log(str) + "time,device,digest,bytes\n",  # files that were joined
+        log(str) + "time,device,digest,bytes\n",  # concatenated files
         log(str).replace(A, f'"sha256:{A.upper()}"'),
         log(str).replace(A, f'"=""{A}"""'),
         log(str, "\t"),
@@ -89,7 +89,7 @@ def log(time: Callable[[float], object], separator: str = ",", heading: str = "t
         log(lambda second: 1797584400 + second),
         log(lambda second: int((1797584400 + second) * 1e3)),
         log(lambda second: int((1797584400 + second) * 1e6)),
-        log(lambda second: int(second * 1000), heading="Time (ms),Device,Digest,Bytes"),
+        log(lambda second: int(second * 1000), header="Time (ms),Device,Digest,Bytes"),
         log(lambda second: (START + timedelta(seconds=second)).isoformat()),
         log(lambda second: (START + timedelta(seconds=second)).isoformat(" ").replace("+00:00", "")),
         log(
@@ -97,7 +97,7 @@ def log(time: Callable[[float], object], separator: str = ",", heading: str = "t
         ),
         log(lambda second: (START + timedelta(seconds=second)).strftime("%d.%m.%Y %H:%M:%S.%f"), ";"),
         log(lambda second: (START + timedelta(seconds=second)).strftime("%Y/%m/%d %H:%M:%S.%f")),
-        log(lambda second: int(second * 1000), heading="Timestamp_ms,Camera ID,SHA256,File size"),
+        log(lambda second: int(second * 1000), header="Timestamp_ms,Camera ID,SHA256,File size"),
         log(lambda second: (START + timedelta(seconds=second)).strftime("%m/%d/%Y %I:%M:%S.%f %p")),
         log(lambda second: (START + timedelta(seconds=second)).strftime("%d-%m-%Y %H:%M:%S.%f")),
         log(day),
@@ -119,12 +119,12 @@ def test_log_is_read_in_every_export_format(tmp_path: Path, text: str) -> None:
 @pytest.mark.parametrize(("last", "days"), [("2/13/2026", 42), ("13/2/2026", 12)])
 def test_last_row_can_settle_the_order_of_day_and_month(tmp_path: Path, last: str, days: int) -> None:
     text = f"1/2/2026 12:00:00 AM,cam,{A}\n" * 100 + f"{last} 12:00:00 PM,cam,{A}\n"
-    assert read_log(written(tmp_path, text)).times[-1] == (days + 0.5) * 86400
+    assert read_log(write_log(tmp_path, text)).times[-1] == (days + 0.5) * 86400
 
 
 def test_header_selects_columns(tmp_path: Path) -> None:
     text = f"bytes,remark,Digest ,DEVICE,time\n512,seen,{A},cam,1\n,,{B},cam,3\n"
-    requests = read_log(written(tmp_path, text))
+    requests = read_log(write_log(tmp_path, text))
     assert requests.times.tolist() == [0, 2]
     assert requests.sizes is not None
     assert requests.sizes.tolist() == [512, 0]
@@ -174,18 +174,18 @@ def test_header_selects_columns(tmp_path: Path) -> None:
         ),
         (log(str).replace(",512", ",120.000"), "line 2: bytes '120.000' is ambiguous: it may be 120.000 or 120000"),
         (log(str).replace("0.0,", "0,0,"), "line 2: '0,0,till-0,.*' is not the 4 cells of the header"),
-        (log(str, heading="time,device,what,bytes"), "missing column digest; found time, device, what, bytes"),
+        (log(str, header="time,device,what,bytes"), "missing column digest; found time, device, what, bytes"),
         (
-            log(str, ";", heading="Zeit,Kasse,Bild,Bytes"),
+            log(str, ";", header="Zeit,Kasse,Bild,Bytes"),
             r"unrecognized header 'Zeit;Kasse;Bild;Bytes'; name the columns time,device,image\[,bytes\]",
         ),
-        (log(str, heading="time,device,digest,time"), "2 columns are called time"),
+        (log(str, header="time,device,digest,time"), "2 columns are called time"),
         (log(lambda second: 5e12 + second), "from line 2: times from 5e.12 to 5e.12 fit no known unit"),
     ],
 )
 def test_malformed_line_is_reported(tmp_path: Path, text: str, reason: str) -> None:
     with pytest.raises(InvalidValue, match=reason):
-        read_log(written(tmp_path, text))
+        read_log(write_log(tmp_path, text))
 
 
 def test_invalid_utf8_line_is_reported(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def test_invalid_utf8_line_is_reported(tmp_path: Path) -> None:
 def test_request_limit_is_enforced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_reader, "REQUESTS_MAX", 2)
     with pytest.raises(InvalidValue, match="line 3: more than 2 requests"):
-        read_log(written(tmp_path, f"1,cam,{A}\n" * 3))
+        read_log(write_log(tmp_path, f"1,cam,{A}\n" * 3))
 
 
 WEB = """10.0.0.7 - - [18/Dec/2026:10:00:00 +0100] "GET /a.jpg?w=300 HTTP/1.1" 200 512 "-" "Mozilla/5.0 (X11)"
@@ -238,7 +238,7 @@ def test_json_lines_accept_column_aliases(tmp_path: Path) -> None:
         '{"ts": "2026-12-18T09:00:02Z", "camera": "hall", "image": "cat.jpg", "size": null}',
     ]
     for text in ("\n".join(lines), "[\n" + ",\n".join(lines) + "\n]\n"):
-        requests = read_log(written(tmp_path, text))
+        requests = read_log(write_log(tmp_path, text))
         assert requests.times.tolist() == [0, 1.5, 2]
         assert requests.warnings == ["skipped 1 of the log's lines: a required field is missing"]
         assert requests.devices.tolist() == [0, 1, 1]
@@ -250,7 +250,7 @@ def test_json_lines_accept_column_aliases(tmp_path: Path) -> None:
         (lines[1] + "\n{", r"line 2: '{' is not a JSON object. Convert with: jq -c '\.\[\]' FILE"),
     ):
         with pytest.raises(InvalidValue, match=reason):
-            read_log(written(tmp_path, text))
+            read_log(write_log(tmp_path, text))
 
 
 @pytest.mark.skipif(importlib.util.find_spec("pyarrow") is None, reason="needs pyarrow")

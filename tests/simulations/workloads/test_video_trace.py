@@ -19,11 +19,11 @@ from tests.client.video.films import CORRIDOR, STREET, film
 
 
 def test_replay_matches_decisions_on_real_frames() -> None:
-    """A scene in which something comes and goes, and features that change where it is large enough."""
+    """An object enters and leaves the scene, and the features change when it is large enough."""
     rng = np.random.default_rng(1)
     scene, tokens = rng.integers(0, 40, (1, SIDE, SIDE), np.uint8), rng.standard_normal((16, 8)).astype(np.float32)
     rule: ReusePolicy[int] = ReusePolicy()
-    recorder, given = Recorder(), []
+    recorder, served = Recorder(), []
     for number in range(150):
         size = max(0.0, np.sin(number / 20) * 0.6)
         pixels = scene + rng.integers(0, 3, scene.shape, np.uint8)
@@ -31,37 +31,37 @@ def test_replay_matches_decisions_on_real_frames() -> None:
         features = tokens + (size > 0.1) * np.roll(tokens, 1, 0) + rng.normal(0, 0.01, tokens.shape).astype(np.float32)
         thumbnail = Thumbnail(pixels, "360p")
         recorder.add(thumbnail, features)
-        look = rule.decide(thumbnail)
-        if look.reused is None:
-            rule.learn(look, features, number)
-        given.append(number if look.reused is None else look.reused)
+        decision = rule.decide(thumbnail)
+        if decision.reused is None:
+            rule.learn(decision, features, number)
+        served.append(number if decision.reused is None else decision.reused)
     limit, numbers = AdaptiveThreshold(), np.arange(150)
     is_encoded = recorder.build_trace(5).replay(range(150), limit) == numbers
     assert 0.05 < is_encoded.mean() < 0.5
-    assert np.mean(is_encoded == (given == numbers)) > 0.98  # distances are rounded
+    assert np.mean(is_encoded == (served == numbers)) > 0.98  # distances are rounded
     assert limit.stats.broken == rule.stats.broken
 
 
 def encode(image: Any) -> Any:
-    """Features that only the scene decides."""
+    """Return features that depend only on the scene."""
     return np.asarray(image)[10::20, 10::20, :].reshape(6, -1).astype(np.float32) - 127
 
 
 async def test_a_camera_is_recorded_and_simulated(tmp_path: Path) -> None:
-    pytest.importorskip("av", reason="films need PyAV")
+    pytest.importorskip("av", reason="videos need PyAV")
     source = film(tmp_path / "corridor.mp4", [CORRIDOR] * 100 + [STREET] * 100)
     async with Client("http://127.0.0.1:1", encode=encode, encoder="mine", version="1") as cache:
-        whole, _ = await recording.record(cache, str(source), 5, 60)
+        trace, _ = await recording.record(cache, str(source), 5, 60)
         begin, _ = await recording.record(cache, str(source), 5, 4)
-    assert (len(whole), whole.fps) == (100, pytest.approx(5))
+    assert (len(trace), trace.fps) == (100, pytest.approx(5))
     assert (len(begin), begin.fps) == (21, pytest.approx(5))
-    given = np.array(whole.replay(range(100), AdaptiveThreshold()))
-    assert 0.8 < np.mean(given != np.arange(100)) < 1
-    assert given[49] < given[50] == 50  # the street has features of its own
-    whole.write(tmp_path / "corridor.npz")
+    served = np.array(trace.replay(range(100), AdaptiveThreshold()))
+    assert 0.8 < np.mean(served != np.arange(100)) < 1
+    assert served[49] < served[50] == 50  # the street has features of its own
+    trace.write(tmp_path / "corridor.npz")
     read = video_trace.read(tmp_path / "corridor.npz")
-    assert (read.distances == whole.distances).all()
-    assert (read.lost == whole.lost).all()
+    assert (read.distances == trace.distances).all()
+    assert (read.lost == trace.lost).all()
 
 
 def test_invalid_video_trace_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
