@@ -1,4 +1,4 @@
-"""edgecache's connector for vLLM, with a line in the file $ENCODED for each picture that a worker encodes."""
+"""edgecache's vLLM connector, extended to append a line to the file $ENCODED for each image that a worker encodes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Several devices on this machine: each is a network namespace, on a bridge in one more. Needs Linux and root.
+"""Simulates devices as network namespaces, joined by a bridge in another namespace. Needs Linux and root.
 
-No interface of this machine's own is touched, so nothing that is sent here can leave the machine.
+The host's interfaces are untouched, so no traffic can leave the machine.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ class Lan:
         self._ip("-n", device, "link", "set", "eth0", "up")
 
     def readdress(self, number: int, address: str) -> None:
-        """Another lease: the old address goes, and `address` comes."""
+        """Replace the device's address with `address`, as a new DHCP lease would."""
         self.configure(number, "address flush dev eth0", f"address add {address}/24 dev eth0")
 
     def configure(self, number: int | str, *commands: str) -> None:
-        """Commands of `ip` on a device."""
+        """Run `ip` commands on a device."""
         for command in commands:
             self._ip("-n", f"{self._prefix}-{number}", *command.split())
 
     def add_container(self, number: int, rules: str) -> None:
-        """A container `c` at 172.17.0.2 behind device `number`, which forwards by nftables' `rules`."""
+        """Add a container `c` at 172.17.0.2 behind device `number`, which forwards with the nftables `rules`."""
         inside = self._space("c")
         self.configure(number, f"link add docker0 type veth peer name eth0 netns {inside}")
         self.configure(number, "address add 172.17.0.1/16 dev docker0", "link set docker0 up")
@@ -81,7 +81,7 @@ class Lan:
                     process.kill()
 
     def inside(self, number: int | str) -> list[str]:
-        """What to put before a command to run it on a device."""
+        """Return the prefix that runs a command on a device."""
         return ["ip", "netns", "exec", f"{self._prefix}-{number}"]
 
     def remove(self) -> None:
@@ -113,9 +113,9 @@ class Output:
             ready, _, _ = select.select([self._descriptor], [], [], max(0, end - time.monotonic()))
             assert ready, f"not within {deadline_s} s: {set(lines) - self.lines()}; printed: {self._text}"
             chunk = os.read(self._descriptor, 65536)
-            assert chunk, f"ended after: {self._text}"
+            assert chunk, f"the process exited after: {self._text}"
             self._text += chunk.decode()
 
     def lines(self) -> set[str]:
-        """What was printed up to the last `until`."""
+        """Return the lines printed up to the last call of `until`."""
         return set(self._text.splitlines())

@@ -24,13 +24,13 @@ START_TIMEOUT_S = 30.0
 NODE = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
 CLIENT = "from edgecache.client.cli.start import client_main; raise SystemExit(client_main())"
 
-# For tests that need an encoder and not its features: it takes any bytes for an image, and loads no torch.
+# For tests that need an encoder but not real features. It accepts any bytes as an image and does not load torch.
 MODELLED = ("--encoder", "module:edgecache.simulations.machines.sleeping:encoder")
 
 
 @dataclass
 class Response:
-    """What came back."""
+    """An HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -46,7 +46,7 @@ class Response:
 
 @dataclass
 class RunningNode:
-    """One process."""
+    """A node process."""
 
     process: subprocess.Popen[str]
     url: str
@@ -56,8 +56,8 @@ class RunningNode:
         split = urlsplit(self.url)
         connection = http.client.HTTPConnection(split.hostname or "", split.port, timeout=30)
         try:
-            named = {name.replace("_", "-"): value for name, value in headers.items()}
-            connection.request(method, path, body, named)
+            http_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+            connection.request(method, path, body, http_headers)
             response = connection.getresponse()
             return Response(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
         finally:
@@ -68,7 +68,7 @@ class RunningNode:
 
     @property
     def peer(self) -> str:
-        """HOST:PORT where it listens for peers."""
+        """The HOST:PORT on which the node listens for peers."""
         peer: str = self.get("/v1/cluster").json()["node"]["peer"]
         return peer
 
@@ -76,7 +76,7 @@ class RunningNode:
         return sum(member["state"] == "alive" for member in self.get("/v1/cluster").json()["members"])
 
     def until_members(self, count: int) -> None:
-        """Wait until it hears so many, itself among them."""
+        """Wait until the node sees `count` live members, including itself."""
         until(lambda: self.alive_members() == count, f"{count} members")
 
     def kill(self) -> None:
@@ -84,14 +84,14 @@ class RunningNode:
         self.process.wait()
 
     def terminate(self) -> int:
-        """SIGTERM, and the exit status."""
+        """Send SIGTERM and return the exit status."""
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(30)
 
 
 @dataclass
 class Nodes:
-    """Starts nodes in directories and a cluster of their own, and ends them with the test."""
+    """Starts nodes with their own directories and cluster name, and kills them when the test ends."""
 
     directory: Path
     running: list[RunningNode] = field(default_factory=list)
@@ -104,20 +104,20 @@ class Nodes:
         executable: Path | None = None,
         without: tuple[str, ...] = (),
     ) -> RunningNode:
-        """One node; `without` some of the usual flags."""
+        """Start a node, omitting the default flags listed in `without`."""
         number = len(self.running) + 1
         defaults = {
             "--name": f"n{number}", "--cluster": f"test-{self.directory.name}-{os.getpid()}",
             "--listen": "127.0.0.1:0", "--data-dir": str(self.directory / f"n{number}"), "--memory": "64MiB",
             "--disk": "0",
         }  # fmt: skip
-        usual = [(flag, value) for flag, value in defaults.items() if flag not in (*flags, *without)]
-        given = [word for pair in usual for word in pair]
+        default_pairs = [(flag, value) for flag, value in defaults.items() if flag not in (*flags, *without)]
+        default_flags = [word for pair in default_pairs for word in pair]
         log = self.directory / f"n{number}.log"
         command = [executable] if executable else [sys.executable, "-c", program]
         with log.open("w") as stderr:
             process = subprocess.Popen(
-                [*command, *given, *flags],
+                [*command, *default_flags, *flags],
                 stdout=subprocess.PIPE, stderr=stderr, text=True, env={**os.environ, **(environment or {})},
             )  # fmt: skip
         assert process.stdout is not None
@@ -128,7 +128,7 @@ class Nodes:
         return node
 
     def start_cluster(self, size: int, *flags: str) -> list[RunningNode]:
-        """`size` nodes that have met."""
+        """Start `size` nodes and wait until they have discovered each other."""
         nodes = [self.start(*flags) for _ in range(size)]
         for node in nodes:
             node.until_members(size)
@@ -150,13 +150,13 @@ def until(condition: Callable[[], bool], what: str) -> None:
 
 
 def edgecache(*arguments: str, url: str) -> subprocess.CompletedProcess[str]:
-    """The client's command line."""
+    """Run the client CLI."""
     command = [sys.executable, "-c", CLIENT, *arguments, "--url", url]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def photo(seed: int, size: tuple[int, int] = (96, 64)) -> bytes:
-    """A JPEG file that no other seed gives."""
+    """Return a JPEG file that is unique to `seed`."""
     pixels = np.random.default_rng(seed).integers(0, 256, (size[1] // 8, size[0] // 8, 3), np.uint8)
     file = io.BytesIO()
     Image.fromarray(pixels).resize(size).save(file, "JPEG")

@@ -1,6 +1,6 @@
-"""The simulation against five real processes: the same nodes answer, and in nearly the same time.
+"""The simulation matches five real processes in which nodes respond and, approximately, in latency.
 
-Times depend on what else the machine does, so that test runs with `make soak`; `make agreement` shows them.
+Latency depends on the machine's load, so that test runs with `make soak`. `make agreement` prints the figures.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ TIMES_MAX = 0.2
 ATTEMPTS = 3
 
 
-def agree_on_who_answers(really: Side, simulated: Side) -> bool:
-    return all(abs(really.shares[tier] - simulated.shares[tier]) <= POINTS_MAX for tier in really.shares)
+def agree_on_sources(real: Side, simulated: Side) -> bool:
+    return all(abs(real.shares[tier] - simulated.shares[tier]) <= POINTS_MAX for tier in real.shares)
 
 
-def agree_on_times(really: Side, simulated: Side) -> bool:
-    return all(abs(getattr(simulated, name) / getattr(really, name) - 1) <= TIMES_MAX for name in ("p50_ms", "p95_ms"))
+def agree_on_times(real: Side, simulated: Side) -> bool:
+    return all(abs(getattr(simulated, name) / getattr(real, name) - 1) <= TIMES_MAX for name in ("p50_ms", "p95_ms"))
 
 
 @pytest.mark.timeout(300)
 def test_simulation_matches_real_hit_sources(tmp_path: Path) -> None:
-    # On a machine that has no time for a node within a quarter of a second, another one encodes: try again then.
+    # If a busy machine stalls a node for a quarter of a second, another node encodes, so retry.
     sides: list[tuple[Side, Side]] = []
     for attempt in range(ATTEMPTS):
         directory = tmp_path / str(attempt)
         directory.mkdir()
         sides.append(compare(15.0, 1, directory, images=2))
-        really, simulated = sides[-1]
-        if agree_on_who_answers(really, simulated):
-            assert all(really.shares[tier] > 0.05 for tier in ("memory", "peer", "encoder"))
+        real, simulated = sides[-1]
+        if agree_on_sources(real, simulated):
+            assert all(real.shares[tier] > 0.05 for tier in ("memory", "peer", "encoder"))
             return
     raise AssertionError(sides)
 
@@ -47,6 +47,6 @@ def test_simulation_matches_real_latencies(tmp_path: Path) -> None:
         directory = tmp_path / str(attempt)
         directory.mkdir()
         sides.append(compare(60.0, 1, directory))
-        if agree_on_who_answers(*sides[-1]) and agree_on_times(*sides[-1]):
+        if agree_on_sources(*sides[-1]) and agree_on_times(*sides[-1]):
             return
     raise AssertionError(sides)

@@ -71,11 +71,14 @@ def search(node: RunningNode, text: str, *flags: str) -> list[dict[str, Any]]:
 
 
 def test_search_names_the_camera_and_time_after_interruptions(nodes: Nodes, tmp_path: Path) -> None:
-    one = nodes.start(*FLAGS)
-    two = nodes.start(*FLAGS, "--seed", one.peer)
-    two.until_members(2)
+    first_node = nodes.start(*FLAGS)
+    second_node = nodes.start(*FLAGS, "--seed", first_node.peer)
+    second_node.until_members(2)
     with ExitStack() as stack:
-        yard, door = WatchedCamera("yard", one, tmp_path, stack), WatchedCamera("door", two, tmp_path, stack)
+        yard, door = (
+            WatchedCamera("yard", first_node, tmp_path, stack),
+            WatchedCamera("door", second_node, tmp_path, stack),
+        )
         yard.wait(lambda: "trying again" in yard.log.read_text())
         yard.show("rocket.jpg")
         door.show("astronaut.jpg")
@@ -85,14 +88,17 @@ def test_search_names_the_camera_and_time_after_interruptions(nodes: Nodes, tmp_
         expected = {"a cat": ("yard", *yard.show("chelsea.png")), "a cup of coffee": ("door", *door.show("coffee.jpg"))}
         yard.show("hubble_deep_field.jpg")
 
-        door.wait(lambda: len(search(one, "a cat", "--since", "1h")) == 5)  # Labels are sent in the background.
-        for node in (one, two):
+        door.wait(lambda: len(search(first_node, "a cat", "--since", "1h")) == 5)  # Labels are sent in the background.
+        for node in (first_node, second_node):
             for text, (name, start, end) in expected.items():
                 best = search(node, text, "--since", "1h")[0]
                 assert best["camera"] == name
                 assert start <= best["time"] <= end
-        assert [label["camera"] for label in search(one, "a cat", "--camera", "door")] == ["door"] * 2
-        assert " yard " in edgecache("similar", "--text", "a cat", "--since", "1h", url=two.url).stdout.split("\n")[0]
+        assert [label["camera"] for label in search(first_node, "a cat", "--camera", "door")] == ["door"] * 2
+        assert (
+            " yard "
+            in edgecache("similar", "--text", "a cat", "--since", "1h", url=second_node.url).stdout.split("\n")[0]
+        )
 
         for camera in (yard, door):
             camera.process.terminate()

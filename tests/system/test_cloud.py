@@ -32,23 +32,23 @@ def start(nodes: Nodes, bucket: Path, *flags: str) -> RunningNode:
 
 
 def encoded(node: RunningNode, image: bytes) -> str:
-    answer = node.request("POST", "/v1/features", image, Content_Type="image/jpeg")
-    assert answer.status == 200, answer.body
+    response = node.request("POST", "/v1/features", image, Content_Type="image/jpeg")
+    assert response.status == 200, response.body
     return sha256(image).hexdigest()
 
 
 def test_cloud_serves_features_after_their_node_exits(nodes: Nodes, bucket: Path) -> None:
     first = start(nodes, bucket)
     digest = encoded(first, photo(1))
-    made = first.get(f"/v1/features/{digest}").array()
+    expected = first.get(f"/v1/features/{digest}").array()
     until(lambda: len(objects(bucket)) == 1, "uploaded")
     first.kill()
     second = start(nodes, bucket)
     head = second.request("HEAD", f"/v1/features/{digest}")
     assert (head.status, head.headers["edgecache-source"]) == (200, "cloud")
-    answer = second.get(f"/v1/features/{digest}")
-    assert (answer.status, answer.headers["edgecache-source"]) == (200, "cloud")
-    assert (answer.array() == made).all()
+    response = second.get(f"/v1/features/{digest}")
+    assert (response.status, response.headers["edgecache-source"]) == (200, "cloud")
+    assert (response.array() == expected).all()
     assert second.get(f"/v1/features/{digest}").headers["edgecache-source"] == "memory"
     stats = second.get("/v1/stats").json()
     assert (stats["hits"]["cloud"], stats["encodes"]) == (1, 0)
@@ -56,11 +56,11 @@ def test_cloud_serves_features_after_their_node_exits(nodes: Nodes, bucket: Path
     assert 'edgecache_tier_hits_total{tier="cloud"} 1.0' in second.get("/metrics").body.decode()
     assert second.get(f"/v1/features/{'0' * 64}").status == 404
     second.kill()
-    third = start(nodes, bucket, "--no-encoder")  # and has nobody to tell it of an encoder, but the cloud
+    third = start(nodes, bucket, "--no-encoder")  # Only the cloud can supply the encoder's identity.
     assert third.get(f"/v1/features/{digest}?source=local").status == 404
-    answer = third.get(f"/v1/features/{digest}")
-    assert (answer.status, answer.headers["edgecache-source"]) == (200, "cloud"), answer.body
-    assert (answer.array() == made).all()
+    response = third.get(f"/v1/features/{digest}")
+    assert (response.status, response.headers["edgecache-source"]) == (200, "cloud"), response.body
+    assert (response.array() == expected).all()
     assert third.get(f"/v1/features/{digest}?encoder=another").status == 404
 
 
@@ -74,12 +74,12 @@ def test_shutdown_flushes_pending_uploads(nodes: Nodes, bucket: Path) -> None:
 
 def test_delete_reaches_the_cloud(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
-    digest, kept = encoded(node, photo(1)), encoded(node, photo(2))
+    digest, retained = encoded(node, photo(1)), encoded(node, photo(2))
     until(lambda: len(objects(bucket)) == 2, "uploaded")
     node.terminate()
     later = start(nodes, bucket)
-    assert edgecache("rm", digest, url=later.url).returncode == 0  # though no device has it
-    assert [path.name for path in objects(bucket)] == [kept]
+    assert edgecache("rm", digest, url=later.url).returncode == 0  # No device stores the entry.
+    assert [path.name for path in objects(bucket)] == [retained]
     assert edgecache("rm", digest, url=later.url).returncode == 1
     assert later.get(f"/v1/features/{digest}").status == 404
 
@@ -88,10 +88,10 @@ def test_invalidation_deletes_cloud_objects(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
     encoded(node, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
-    done = edgecache("invalidate", "--encoder", "modelled", "--version", "99", "--now", url=node.url)
-    assert done.returncode == 0, done.stderr
+    result = edgecache("invalidate", "--encoder", "modelled", "--version", "99", "--now", url=node.url)
+    assert result.returncode == 0, result.stderr
     until(lambda: objects(bucket) == [], "removed")
-    until(lambda: objects(bucket, "encoders") == [], "its description too")
+    until(lambda: objects(bucket, "encoders") == [], "the encoder's descriptor is deleted")
 
 
 def test_corrupt_cloud_object_is_a_counted_miss_and_is_deleted(nodes: Nodes, bucket: Path) -> None:
@@ -99,8 +99,8 @@ def test_corrupt_cloud_object_is_a_counted_miss_and_is_deleted(nodes: Nodes, buc
     digest = encoded(first, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
     first.kill()
-    (held,) = objects(bucket)
-    held.write_bytes(held.read_bytes()[:-1] + b"?")
+    (object_path,) = objects(bucket)
+    object_path.write_bytes(object_path.read_bytes()[:-1] + b"?")
     second = start(nodes, bucket)
     assert second.get(f"/v1/features/{digest}").status == 404
     until(lambda: objects(bucket) == [], "deleted")
@@ -119,14 +119,14 @@ def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucke
     assert "is not mounted" in ready.json()["parts"]["cloud_trouble"]
     assert node.get(f"/v1/features/{'0' * 64}").status == 504  # the cloud may have them
     node.terminate()
-    again = start(nodes, bucket, "--data-dir", str(nodes.directory / "n1"))
-    encoded(again, photo(9))
-    assert "degraded: " in again.log.read_text()
+    restarted = start(nodes, bucket, "--data-dir", str(nodes.directory / "n1"))
+    encoded(restarted, photo(9))
+    assert "degraded: " in restarted.log.read_text()
     assert list(bucket.iterdir()) == []
     bucket.rmdir()
     disk.rename(bucket)
-    until(lambda: len(objects(bucket)) == 1, "uploaded when it is back")
-    until(lambda: again.get("/readyz").json()["parts"]["cloud"] == "ok", "ok again")
+    until(lambda: len(objects(bucket)) == 1, "the upload after recovery")
+    until(lambda: restarted.get("/readyz").json()["parts"]["cloud"] == "ok", "ok again")
 
 
 def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> None:
@@ -139,8 +139,8 @@ def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> N
         assert first.log.read_text().count("lack s3:ListBucket") == 1
         first.kill()
         second = nodes.start(*flags, environment=environment)
-        answer = second.get(f"/v1/features/{digest}")
-        assert (answer.status, answer.headers["edgecache-source"]) == (200, "cloud")
+        response = second.get(f"/v1/features/{digest}")
+        assert (response.status, response.headers["edgecache-source"]) == (200, "cloud")
         assert second.get(f"/v1/features/{'0' * 64}").status == 404
         assert second.get("/readyz").json()["parts"]["cloud"] == "ok"
         assert edgecache("rm", digest, url=second.url).returncode == 0
@@ -159,14 +159,14 @@ def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> N
 )
 def test_invalid_cloud_url_exits_with_status_2(prelude: str, url: str, expected: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", prelude + NODE, "--cloud", url, "--listen", "127.0.0.1:0", "--no-encoder"]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "--data-dir", str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 2
-    last = done.stderr.strip().splitlines()[-1]
+    assert result.returncode == 2
+    last = result.stderr.strip().splitlines()[-1]
     assert last.startswith("edgecache-node: ")
     assert expected in last
-    assert "secret" not in done.stderr
+    assert "secret" not in result.stderr
 
 
 def test_cloud_node_refills_an_empty_edge_and_its_outage_is_tolerated(nodes: Nodes, tmp_path: Path) -> None:
@@ -176,27 +176,27 @@ def test_cloud_node_refills_an_empty_edge_and_its_outage_is_tolerated(nodes: Nod
     flags = ("--cloud", f"edgecache://{cloud.peer}", "--cluster-key", key, "--no-mdns", *cluster)
     edge = nodes.start(*flags, *MODELLED)
     digests = [encoded(edge, photo(seed)) for seed in range(3)]
-    made = edge.get(f"/v1/features/{digests[0]}").array()
+    expected = edge.get(f"/v1/features/{digests[0]}").array()
     until(lambda: cloud.get("/v1/stats").json()["items"] == 3, "uploaded")
     edge.kill()
 
     empty = nodes.start(*flags, *MODELLED)
-    answer = empty.get(f"/v1/features/{digests[0]}")
-    assert (answer.status, answer.headers["edgecache-source"]) == (200, "cloud")
-    assert (answer.array() == made).all()
+    response = empty.get(f"/v1/features/{digests[0]}")
+    assert (response.status, response.headers["edgecache-source"]) == (200, "cloud")
+    assert (response.array() == expected).all()
     assert cloud.get("/v1/cluster").json()["members"][1:] == []
     assert edgecache("rm", digests[1], url=empty.url).returncode == 0
     assert cloud.get("/v1/stats").json()["items"] == 2
 
-    bare = nodes.start(*flags, "--no-encoder")  # nobody has told it of an encoder
-    answer = bare.get(f"/v1/features/{digests[0]}")
-    assert (answer.status, answer.headers["edgecache-source"]) == (200, "cloud"), answer.body
-    assert (answer.array() == made).all()
+    bare = nodes.start(*flags, "--no-encoder")  # This node knows no encoder yet.
+    response = bare.get(f"/v1/features/{digests[0]}")
+    assert (response.status, response.headers["edgecache-source"]) == (200, "cloud"), response.body
+    assert (response.array() == expected).all()
     bare.kill()
 
     cloud.kill()
-    answer = empty.request("POST", "/v1/features", photo(9))
-    assert (answer.status, answer.headers["edgecache-source"]) == (200, "encoder")
+    response = empty.request("POST", "/v1/features", photo(9))
+    assert (response.status, response.headers["edgecache-source"]) == (200, "encoder")
     assert empty.get(f"/v1/features/{digests[0]}").headers["edgecache-source"] == "memory"
     assert empty.get(f"/v1/features/{digests[2]}").status == 504
     assert empty.terminate() == 0

@@ -17,8 +17,8 @@ from edgecache.common.network.cluster_key import create_key_file, read_keys, ret
 from tests.system.lan import Lan
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, edgecache, photo, until
 
-# Asks for a url with a token, and prints the status.
-_ASK = """
+# Requests a URL with a token and prints the status.
+_REQUEST_SCRIPT = """
 import sys, urllib.error, urllib.request
 url, token = sys.argv[1:]
 request = urllib.request.Request(url, headers={"Authorization": "Bearer " + token} if token else {})
@@ -33,7 +33,7 @@ except OSError:
 
 @pytest.fixture
 def keys(tmp_path: Path) -> tuple[str, str]:
-    """The files of two keys."""
+    """Return the paths of two key files."""
     files = tmp_path / "key", tmp_path / "other-key"
     for file in files:
         create_key_file(file)
@@ -50,10 +50,10 @@ def test_node_with_a_different_key_is_rejected(nodes: Nodes, keys: tuple[str, st
     second.until_members(2)
     first.until_members(2)
     image = photo(1)
-    made = first.request("POST", "/v1/features", image)
+    response = first.request("POST", "/v1/features", image)
     found = second.get(f"/v1/features/{sha256(image).hexdigest()}")
-    assert (made.status, found.status) == (200, 200)
-    assert found.body == made.body
+    assert (response.status, found.status) == (200, 200)
+    assert found.body == response.body
 
     until(lambda: first.get("/v1/stats").json()["refused_handshakes"] >= 4, "refused handshakes")
     for node, members in ((first, 2), (second, 2), (stranger, 1), (plain, 1)):
@@ -61,13 +61,13 @@ def test_node_with_a_different_key_is_rejected(nodes: Nodes, keys: tuple[str, st
     assert [node.get("/v1/cluster").json()["node"]["secured"] for node in (first, plain)] == [True, False]
     assert "it does not speak TLS" in first.log.read_text()
     assert "its certificate was not made with this cluster key" in stranger.log.read_text()
-    until(lambda: "it ended the TLS handshake: another cluster key" in first.log.read_text(), "the stranger is told")
+    until(lambda: "it ended the TLS handshake: another cluster key" in first.log.read_text(), "the rejection is logged")
     for node in (first, second, stranger):
         assert "Traceback" not in node.log.read_text()
-        shown = node.log.read_text() + "".join(node.get(path).body.decode() for path in ("/v1/cluster", "/metrics"))
+        output = node.log.read_text() + "".join(node.get(path).body.decode() for path in ("/v1/cluster", "/metrics"))
         for file in keys:
-            assert Path(file).read_text().strip().partition(":")[2] not in shown
-            assert read_keys(Path(file))[0].token not in shown
+            assert Path(file).read_text().strip().partition(":")[2] not in output
+            assert read_keys(Path(file))[0].token not in output
     assert first.terminate() == 0
 
 
@@ -82,12 +82,12 @@ def test_rolling_key_rotation_keeps_all_members(nodes: Nodes, keys: tuple[str, s
         node.until_members(2)
     not_reached.terminate()
     retire(Path(changing))
-    done = nodes.start(*quiet, changing, "--seed", reached.peer)
-    for node in (done, reached):
+    rotated = nodes.start(*quiet, changing, "--seed", reached.peer)
+    for node in (rotated, reached):
         node.until_members(2)
-    forgotten = nodes.start(*quiet, former, "--seed", done.peer)
+    outdated = nodes.start(*quiet, former, "--seed", rotated.peer)
     until(
-        lambda: "its certificate was not made with this cluster key" in forgotten.log.read_text(),
+        lambda: "its certificate was not made with this cluster key" in outdated.log.read_text(),
         "the former key is refused",
     )
 
@@ -100,10 +100,10 @@ def test_unusable_key_exits_with_status_2(tmp_path: Path, keys: tuple[str, str])
         (["--cluster-key", keys[0], "--insecure"], "--cluster-key and --insecure exclude each other"),
     ):
         command = [sys.executable, "-c", NODE, *flags, "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-        assert (ended.returncode, ended.stdout) == (2, "")
-        assert complaint in ended.stderr.splitlines()[-1]
-        assert "shopping" not in ended.stderr
+        result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        assert (result.returncode, result.stdout) == (2, "")
+        assert complaint in result.stderr.splitlines()[-1]
+        assert "shopping" not in result.stderr
 
 
 def test_doctor_reports_a_key_created_by_the_cli(nodes: Nodes, tmp_path: Path) -> None:
@@ -137,8 +137,8 @@ def test_lan_devices_need_the_key_to_join(lan: Lan, tmp_path: Path, keys: tuple[
     key, other_key = keys
     token = read_keys(Path(key))[0].token
 
-    def ask(device: int, path: str, token: str = "", host: str = "10.99.0.1") -> str:
-        command = [*lan.inside(device), sys.executable, "-c", _ASK, f"http://{host}:7440{path}", token]
+    def request(device: int, path: str, token: str = "", host: str = "10.99.0.1") -> str:
+        command = [*lan.inside(device), sys.executable, "-c", _REQUEST_SCRIPT, f"http://{host}:7440{path}", token]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
     def peers(device: int, *flags: str) -> subprocess.CompletedProcess[str]:
@@ -151,11 +151,11 @@ def test_lan_devices_need_the_key_to_join(lan: Lan, tmp_path: Path, keys: tuple[
             assert time.monotonic() < deadline
             time.sleep(0.1)
         assert "10.99.0.3" not in peers(2, "--cluster-key", key).stdout
-        assert ask(1, "/v1/cluster", host="127.0.0.1") == "200"
-        assert ask(2, "/v1/cluster", token) == ask(3, "/healthz") == "200"
+        assert request(1, "/v1/cluster", host="127.0.0.1") == "200"
+        assert request(2, "/v1/cluster", token) == request(3, "/healthz") == "200"
         for path in ("/v1/cluster", "/metrics", "/"):
-            assert ask(2, path) == '401 Bearer realm="edgecache"'
-            other = ask(3, path, read_keys(Path(other_key))[0].token)
+            assert request(2, path) == '401 Bearer realm="edgecache"'
+            other = request(3, path, read_keys(Path(other_key))[0].token)
             assert other == '401 Bearer realm="edgecache", error="invalid_token"'
         refused = peers(3, "--cluster-key", other_key)
         assert (refused.returncode, "does not have this cluster key" in refused.stderr) == (1, True)

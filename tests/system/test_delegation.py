@@ -21,10 +21,10 @@ def test_node_without_an_encoder_delegates_images(nodes: Nodes, tmp_path: Path) 
     images = {str(tmp_path / f"{number}.jpg"): photo(number) for number in range(PHOTOS)}
     for path, image in images.items():
         Path(path).write_bytes(image)
-    done = edgecache("put", "--json", *images, url=weak.url)
-    assert done.returncode == 0, done.stderr
-    assert [(it["source"], it["node"]) for it in json.loads(done.stdout)] == [("encoder", "strong")] * PHOTOS
-    answer = weak.request("POST", "/v1/features", images[str(tmp_path / "0.jpg")])
-    assert np.abs(answer.array() - versioned.features(photo(0), "1")).max() < 2  # INT8: a step of 256/127
+    result = edgecache("put", "--json", *images, url=weak.url)
+    assert result.returncode == 0, result.stderr
+    assert [(item["source"], item["node"]) for item in json.loads(result.stdout)] == [("encoder", "strong")] * PHOTOS
+    response = weak.request("POST", "/v1/features", images[str(tmp_path / "0.jpg")])
+    assert np.abs(response.array() - versioned.features(photo(0), "1")).max() < 2  # INT8: a step of 256/127
     assert weak.get("/v1/stats").json()["delegated_out"] == PHOTOS
     assert strong.get("/v1/stats").json()["delegated_in"] == PHOTOS

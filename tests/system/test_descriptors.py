@@ -1,4 +1,4 @@
-"""A node whose descriptors are used up: it goes on serving its clients, and recovers."""
+"""A node that runs out of file descriptors keeps serving its connected clients and recovers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.system.nodes import NODE, Nodes, until
 
 LIMIT = 96
 LIMITED = f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({LIMIT}, {LIMIT})); {NODE}"
-QUESTION = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+REQUEST = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
@@ -25,11 +25,11 @@ def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, i
     http, (peer_host, _, peer_port) = urlsplit(node.url), node.peer.rpartition(":")
     served = socket.create_connection((http.hostname or "", http.port or 0), timeout=10)
 
-    def answer() -> bytes:
-        served.sendall(QUESTION)
+    def read_response() -> bytes:
+        served.sendall(REQUEST)
         return served.recv(65536)
 
-    assert answer().startswith(b"HTTP/1.1 200")
+    assert read_response().startswith(b"HTTP/1.1 200")
     crowd = []
     for address in [(http.hostname or "", http.port or 0), (peer_host, int(peer_port))] * (2 * LIMIT):
         crowd.append(socket.socket())
@@ -39,11 +39,11 @@ def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, i
         except OSError:
             break  # its backlog is full
     assert len(crowd) > LIMIT
-    assert answer().startswith(b"HTTP/1.1 200")
-    for one in crowd:
-        one.close()
-    until(lambda: _is_well(node.url), "it is well again")
-    assert answer().startswith(b"HTTP/1.1 200")
+    assert read_response().startswith(b"HTTP/1.1 200")
+    for connection in crowd:
+        connection.close()
+    until(lambda: _is_healthy(node.url), "the node recovers")
+    assert read_response().startswith(b"HTTP/1.1 200")
     assert node.process.poll() is None
     log = node.log.read_text()
     assert log.count("\n") < 200, "one line, not thousands of tracebacks"
@@ -53,11 +53,11 @@ def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, i
     served.close()
 
 
-def _is_well(url: str) -> bool:
+def _is_healthy(url: str) -> bool:
     split = urlsplit(url)
     try:
         with socket.create_connection((split.hostname or "", split.port or 0), timeout=2) as fresh:
-            fresh.sendall(QUESTION)
+            fresh.sendall(REQUEST)
             return fresh.recv(65536).startswith(b"HTTP/1.1 200")
     except OSError:
         return False

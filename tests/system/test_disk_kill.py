@@ -49,7 +49,7 @@ async def verify_store(path: Path, durable: dict[int, int]) -> dict[int, int]:
             except CorruptPayload:  # SIGKILL can interrupt a write between two pages. A node treats this as a miss.
                 data = None
             if data is None:
-                assert number not in durable, f"key {number} was durable in generation {durable[number]} and is gone"
+                assert number not in durable, f"key {number} was durable in generation {durable[number]} and is missing"
                 continue
             generation = generation_of(number, data)
             assert generation is not None, f"key {number} holds {bytes(data[:40])!r}…"

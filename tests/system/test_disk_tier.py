@@ -1,4 +1,4 @@
-"""A real node with a disk: kill -9, a restart, and what is durable."""
+"""Durability of a real node's disk tier across kill -9 and restarts."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ def test_durable_put_survives_kill_9(nodes: Nodes, tmp_path: Path) -> None:
         assert put(node, number, durable=True) == 201
     before = [node.get(url(number)).body for number in range(20)]
     node.kill()
-    again = nodes.start(*flags)
-    after = [again.get(url(number)) for number in range(20)]
-    assert [answer.body for answer in after] == before
-    assert {answer.headers["edgecache-source"] for answer in after} <= {"disk", "memory"}
-    assert again.get("/readyz").json()["parts"]["disk"] == "ok"
-    assert again.get("/v1/stats").json()["tiers"]["disk"]["items"] == 20
-    assert 'edgecache_tier_evictions_total{tier="disk"}' in again.get("/metrics").body.decode()
+    restarted = nodes.start(*flags)
+    after = [restarted.get(url(number)) for number in range(20)]
+    assert [response.body for response in after] == before
+    assert {response.headers["edgecache-source"] for response in after} <= {"disk", "memory"}
+    assert restarted.get("/readyz").json()["parts"]["disk"] == "ok"
+    assert restarted.get("/v1/stats").json()["tiers"]["disk"]["items"] == 20
+    assert 'edgecache_tier_evictions_total{tier="disk"}' in restarted.get("/metrics").body.decode()
 
 
 def test_invalidation_survives_a_full_restart(nodes: Nodes, tmp_path: Path) -> None:
     flags = (*FLAGS, "--data-dir", str(tmp_path / "kept"))
     node = nodes.start(*flags)
     assert put(node, 1, durable=True) == 201
-    answer = node.request("POST", "/v1/invalidations", b'{"encoder": "mine", "version": "2"}')
-    assert answer.status == 200
+    response = node.request("POST", "/v1/invalidations", b'{"encoder": "mine", "version": "2"}')
+    assert response.status == 200
     node.kill()
-    again = nodes.start(*flags)
-    until(lambda: again.get("/v1/stats").json()["tiers"]["disk"]["items"] == 0, "an empty disk")
-    assert again.get(url(1)).status == 409, "another version is current"
+    restarted = nodes.start(*flags)
+    until(lambda: restarted.get("/v1/stats").json()["tiers"]["disk"]["items"] == 0, "an empty disk")
+    assert restarted.get(url(1)).status == 409, "another version is current"
 
 
 def test_durable_put_without_a_disk_is_refused(nodes: Nodes) -> None:
@@ -72,11 +72,11 @@ def test_unusable_data_directory_is_reported(nodes: Nodes) -> None:
 
 
 def test_symlinked_disk_directory_is_not_followed(nodes: Nodes, tmp_path: Path) -> None:
-    kept, outside = tmp_path / "kept", tmp_path / "outside"
-    kept.mkdir()
+    data_dir, outside = tmp_path / "kept", tmp_path / "outside"
+    data_dir.mkdir()
     outside.mkdir()
-    (kept / "features").symlink_to(outside)
-    node = nodes.start(*FLAGS, "--data-dir", str(kept))
+    (data_dir / "features").symlink_to(outside)
+    node = nodes.start(*FLAGS, "--data-dir", str(data_dir))
     assert put(node, 1, durable=True) == 507
     assert put(node, 1, durable=False) == 201
     assert "cannot be opened" in node.get("/readyz").json()["parts"]["disk"]

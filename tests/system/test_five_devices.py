@@ -1,4 +1,4 @@
-"""The main job on a LAN: five devices with real multicast, and nodes started with nothing configured."""
+"""End-to-end test on a LAN of five devices with real multicast and unconfigured nodes."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.system.lan import Lan
 from tests.system.nodes import NODE, photo
 
 DEVICES = (1, 2, 3, 4, 5)
-# Posts images to the node on this device, or asks it for paths; prints each status, and the digest of the body or the
-# body's own JSON.
-_ASK = """
+# Posts images to the local node or requests paths from it. Prints each status, followed by the digest of the body or
+# the body's JSON.
+_REQUEST_SCRIPT = """
 import hashlib, sys, urllib.error, urllib.request
-for asked in sys.argv[1:]:
-    is_path = asked.startswith("/v1/")
-    path, image = (asked, None) if is_path else ("/v1/features", open(asked, "rb").read())
+for target in sys.argv[1:]:
+    is_path = target.startswith("/v1/")
+    path, image = (target, None) if is_path else ("/v1/features", open(target, "rb").read())
     try:
         with urllib.request.urlopen("http://127.0.0.1:7440" + path, image, timeout=60) as response:
             body, is_json = response.read(), response.headers.get_content_type() == "application/json"
@@ -35,7 +35,7 @@ for asked in sys.argv[1:]:
 
 
 class Devices:
-    """Five devices, each with a node that was given no flags but where to listen."""
+    """Five devices, each running a node with no flags except its listen address."""
 
     def __init__(self, lan: Lan, home: Path) -> None:
         self._lan = lan
@@ -51,14 +51,14 @@ class Devices:
                 stderr=subprocess.DEVNULL,
             )
 
-    def ask(self, device: int, *asked: str) -> list[tuple[int, str]]:
-        """Status and body of each image's file, or path under /v1/."""
-        command = [*self._lan.inside(device), sys.executable, "-c", _ASK, *asked]
+    def request(self, device: int, *targets: str) -> list[tuple[int, str]]:
+        """Return the status and body for each target, which is an image file or a path under /v1/."""
+        command = [*self._lan.inside(device), sys.executable, "-c", _REQUEST_SCRIPT, *targets]
         lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
         return [(int(line.partition(" ")[0]), line.partition(" ")[2]) for line in lines]
 
     def members(self, device: int) -> list[dict[str, str]]:
-        ((status, text),) = self.ask(device, "/v1/cluster")
+        ((status, text),) = self.request(device, "/v1/cluster")
         return [m for m in json.loads(text)["members"] if m["state"] == "alive"] if status == 200 else []
 
 
@@ -80,18 +80,18 @@ def test_five_devices_with_nothing_configured_share_features_and_lose_none_to_a_
     while any(len(devices.members(device)) != len(DEVICES) for device in DEVICES):
         assert time.monotonic() < deadline, {device: devices.members(device) for device in DEVICES}
     ids = {member["id"] for member in devices.members(1)}
-    assert len(ids) == len(DEVICES)  # though they share everything that an id could be read from
+    assert len(ids) == len(DEVICES)  # The IDs differ although the devices share every hardware identifier.
 
     images = [tmp_path / f"{number}.jpg" for number in range(4)]
     for number, image in enumerate(images):
         image.write_bytes(photo(number))
-    made = devices.ask(2, *map(str, images))
-    assert [status for status, _ in made] == [200] * 4
-    assert len(set(made)) == 4
+    encoded = devices.request(2, *map(str, images))
+    assert [status for status, _ in encoded] == [200] * 4
+    assert len(set(encoded)) == 4
     paths = [f"/v1/features/{sha256(image.read_bytes()).hexdigest()}" for image in images]
     for device in DEVICES:
-        assert devices.ask(device, *paths) == made
+        assert devices.request(device, *paths) == encoded
 
     devices.processes[2].kill()
     for device in (1, 3, 4, 5):
-        assert devices.ask(device, *paths) == made
+        assert devices.request(device, *paths) == encoded

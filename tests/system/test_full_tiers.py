@@ -19,8 +19,8 @@ from edgecache.protocol.payload import Codec, parse
 from tests.system.nodes import Nodes, RunningNode, until
 
 MIB = 1 << 20
-# Beside 1.1 × the memory tier: the interpreter and the cloud's client, 67 MiB before anything is done, and what waits
-# to be written, up to 32 MiB for the disk and as much for the cloud.
+# Overhead beyond 1.1 × the memory tier: 67 MiB for the idle interpreter and cloud client, plus write queues of up to
+# 32 MiB each for the disk and the cloud.
 BASE_MIB = 128
 SHAPES = ((196, 768), (577, 1024))
 NOISE = np.random.default_rng(0).standard_normal((577, 1024), np.float32)
@@ -28,7 +28,7 @@ PAYLOAD = "application/vnd.edgecache.payload"
 
 
 def body(image: int) -> bytes:
-    """The payload of an image's features, no other image's."""
+    """Return a payload that is unique to `image`."""
     tokens, dim = SHAPES[image % 2]
     NOISE[0, 0] = image % 1000 / 1000
     key = FeatureKey(digest(image), EncoderIdentity.declared(f"mine{image % 2}", "1"))
@@ -39,7 +39,7 @@ def digest(image: int) -> bytes:
     return sha256(b"%d" % image).digest()
 
 
-class Asking:
+class NodeClient:
     """One connection to a node."""
 
     def __init__(self, node: RunningNode) -> None:
@@ -48,23 +48,23 @@ class Asking:
         self._connection = http.client.HTTPConnection(split.hostname or "", split.port, timeout=60)
 
     def put(self, image: int) -> int:
-        """How many bytes were kept."""
+        """Store the image's features and return their size in bytes."""
         data = body(image)
         self._connection.request("PUT", self._path(image), data, {"Content-Type": PAYLOAD})
-        answer = self._connection.getresponse()
-        answer.read()
-        assert answer.status == 201
+        response = self._connection.getresponse()
+        response.read()
+        assert response.status == 201
         return len(data)
 
     def get(self, image: int) -> str:
-        """Where its features came from; they are those of this image."""
+        """Verify the image's features and return their source."""
         self._connection.request("GET", self._path(image), headers={"Accept": PAYLOAD})
-        answer = self._connection.getresponse()
-        data = answer.read()
-        if answer.status == 404:
+        response = self._connection.getresponse()
+        data = response.read()
+        if response.status == 404:
             return "nobody"
         assert parse(data).with_stamp(0).data == body(image)
-        return answer.headers["EdgeCache-Source"]
+        return response.headers["EdgeCache-Source"]
 
     @staticmethod
     def _path(image: int) -> str:
@@ -80,7 +80,7 @@ def on_disk_bytes(directory: Path) -> int:
     return sum(file.stat().st_blocks * 512 for file in directory.rglob("*"))
 
 
-def fed_and_restarted(nodes: Nodes, memory_mib: int, disk_mib: int, fed_mib: int) -> None:
+def fill_and_restart(nodes: Nodes, memory_mib: int, disk_mib: int, written_mib: int) -> None:
     directory = nodes.directory / "node"
     (nodes.directory / "cloud").mkdir()
     flags = (
@@ -88,63 +88,64 @@ def fed_and_restarted(nodes: Nodes, memory_mib: int, disk_mib: int, fed_mib: int
         "--data-dir", str(directory), "--no-mdns", "--no-encoder",
     )  # fmt: skip
     node = nodes.start(*flags)
-    asking, images, fed, most_mib = Asking(node), 0, 0, 0.0
+    client, images, total, peak_mib = NodeClient(node), 0, 0, 0.0
 
     def stats() -> dict[str, dict[str, dict[str, int]]]:
-        seen: dict[str, dict[str, dict[str, int]]] = node.get("/v1/stats").json()
-        return seen
+        report: dict[str, dict[str, dict[str, int]]] = node.get("/v1/stats").json()
+        return report
 
     def uploaded() -> bool:
         return stats()["tiers"]["cloud"]["queued_bytes"] < MIB
 
-    while fed < fed_mib * MIB:
-        fed += asking.put(images)
+    while total < written_mib * MIB:
+        total += client.put(images)
         images += 1
         if images % (memory_mib // 8) == 0:
-            most_mib = max(most_mib, resident_mib(node))
-            until(uploaded, "uploaded")  # where an uplink is too slow the oldest are dropped, which is not asked here
+            peak_mib = max(peak_mib, resident_mib(node))
+            until(uploaded, "uploaded")  # A slow uplink would drop the oldest uploads, which this test does not cover.
     limit_mib = 1.1 * memory_mib + BASE_MIB
-    assert most_mib <= limit_mib
+    assert peak_mib <= limit_mib
 
-    seen = node.get("/v1/stats").json()
-    disk = seen["tiers"]["disk"]
-    assert seen["used_bytes"] <= seen["capacity_bytes"] == memory_mib * MIB
-    assert seen["utilisation"] > (0.97 if memory_mib > 64 else 0.94)  # in a small store, the room for an entry is 4 %
+    report = node.get("/v1/stats").json()
+    disk = report["tiers"]["disk"]
+    assert report["used_bytes"] <= report["capacity_bytes"] == memory_mib * MIB
+    # In a small store, the reserve for one entry is 4 %.
+    assert report["utilisation"] > (0.97 if memory_mib > 64 else 0.94)
     assert disk["used_bytes"] <= disk["capacity_bytes"] == disk_mib * MIB
     assert on_disk_bytes(directory) <= disk_mib * MIB + MIB
 
     rng = random.Random(1)
-    asked = [rng.randrange(images) for _ in range(200)]
-    sources = Counter(asking.get(image) for image in asked)
+    sampled = [rng.randrange(images) for _ in range(200)]
+    sources = Counter(client.get(image) for image in sampled)
     assert sources["nobody"] == 0
     assert all(sources[tier] > 0 for tier in ("memory", "disk", "cloud")), sources
 
-    # What is asked for again and again before the restart is answered from here after it.
+    # Entries that are requested repeatedly before the restart are served locally after it.
     hot = [rng.randrange(images) for _ in range(memory_mib // 2)]
     for _ in range(4):
-        before = Counter(asking.get(image) for image in hot)
-        time.sleep(1.1)  # the disk is told of uses each second, and several in one are one
+        before = Counter(client.get(image) for image in hot)
+        time.sleep(1.1)  # Accesses reach the disk tier once per second, and repeats within a second are coalesced.
     assert node.terminate() == 0
     node = nodes.start(*flags)
     until(lambda: "features from disk into memory" in node.log.read_text(), "a warm memory")
-    asking = Asking(node)
-    after = Counter(asking.get(image) for image in hot)
+    client = NodeClient(node)
+    after = Counter(client.get(image) for image in hot)
     local_before, local_after = (counted["memory"] + counted["disk"] for counted in (before, after))
     assert local_after >= 0.95 * local_before
     assert after["memory"] > 0.5 * before["memory"]
     print(
-        f"\n{memory_mib} MiB of memory, {disk_mib} of disk, fed {fed / MIB:.0f} MiB in {images} features: RSS at most "
-        f"{most_mib:.0f} MiB (limit {limit_mib:.0f}), memory {100 * seen['utilisation']:.1f} % full, "
+        f"\n{memory_mib} MiB of memory, {disk_mib} of disk, fed {total / MIB:.0f} MiB in {images} features: "
+        f"RSS at most {peak_mib:.0f} MiB (limit {limit_mib:.0f}), memory {100 * report['utilisation']:.1f} % full, "
         f"{on_disk_bytes(directory) / MIB:.1f} MiB on disk, {disk['items']} features there; of 200 at random "
         f"{dict(sources)}; {len(hot)} hot ones before the restart {dict(before)}, after it {dict(after)}"
     )
 
 
 def test_overfilled_node_respects_limits_and_serves_from_every_tier(nodes: Nodes) -> None:
-    fed_and_restarted(nodes, memory_mib=16, disk_mib=64, fed_mib=192)
+    fill_and_restart(nodes, memory_mib=16, disk_mib=64, written_mib=192)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_overfilled_node_with_three_gibibytes(nodes: Nodes) -> None:
-    fed_and_restarted(nodes, memory_mib=256, disk_mib=1024, fed_mib=3072)
+    fill_and_restart(nodes, memory_mib=256, disk_mib=1024, written_mib=3072)

@@ -22,7 +22,7 @@ VALUES = np.random.default_rng(0).standard_normal((196, 768), np.float32)
 
 
 def put_mib(node: RunningNode, mib: int, first: int = 0) -> None:
-    """So many MiB of features."""
+    """Put `mib` MiB of features."""
     encoder = EncoderIdentity.declared("mine", "1")
     for image in range(first, first + mib * MIB // 151_504):
         digest = sha256(b"%d" % image).digest()
@@ -48,12 +48,12 @@ def test_sighup_reloads_the_memory_limit(nodes: Nodes, tmp_path: Path) -> None:
     until(lambda: capacity(node) == 4 * MIB and "only `memory` was reloaded" in node.log.read_text(), "4 MiB")
     file.write_text('memory = "4XB"\n')
     node.process.send_signal(signal.SIGHUP)
-    until(lambda: "keeping the previous settings" in node.log.read_text(), "a complaint")
+    until(lambda: "keeping the previous settings" in node.log.read_text(), "a warning")
     file.write_text('memory = "1GiB"\n')
     node.process.send_signal(signal.SIGHUP)
     until(
         lambda: f"capacity is {1024 * MIB} bytes; it must be between 1378 and {16 * MIB}" in node.log.read_text(),
-        "a complaint",
+        "a warning",
     )
     assert capacity(node) == 4 * MIB
     assert node.terminate() == 0
@@ -61,7 +61,7 @@ def test_sighup_reloads_the_memory_limit(nodes: Nodes, tmp_path: Path) -> None:
 
 @pytest.fixture
 def cgroup() -> Iterator[Path]:
-    """A cgroup with a memory controller, of either version, that this test may change; skipped where there is none."""
+    """A writable v1 or v2 cgroup with a memory controller. The test is skipped if there is none."""
     for parent in (Path("/sys/fs/cgroup/memory"), Path("/sys/fs/cgroup")):
         directory = parent / f"edgecache-test-{os.getpid()}"
         try:
@@ -74,7 +74,7 @@ def cgroup() -> Iterator[Path]:
                 directory.rmdir()
             return
         directory.rmdir()
-    pytest.skip("no cgroup may be made here")
+    pytest.skip("cannot create a cgroup here")
 
 
 def test_node_shrinks_under_cgroup_pressure(nodes: Nodes, cgroup: Path) -> None:
@@ -91,17 +91,17 @@ def test_node_shrinks_under_cgroup_pressure(nodes: Nodes, cgroup: Path) -> None:
     assert before > 55 * MIB
     limit_bytes = int(before / 0.97)
     limit.write_text(str(limit_bytes))
-    until(lambda: charged_bytes(cgroup) < 0.91 * limit_bytes, "memory given back")
+    until(lambda: charged_bytes(cgroup) < 0.91 * limit_bytes, "memory is released")
     assert capacity(node) < 60 * MIB
     assert node.get("/v1/stats").json()["evictions_by_reason"]["pressure"] > 10
-    put_mib(node, 30, first=10_000)  # and the kernel has no reason to kill it
+    put_mib(node, 30, first=10_000)  # The kernel has no reason to kill the node.
     assert charged_bytes(cgroup) < 0.96 * limit_bytes
     limit.write_text(str(1024 * MIB))
-    until(lambda: capacity(node) == 64 * MIB, "its memory back")
+    until(lambda: capacity(node) == 64 * MIB, "the capacity recovers")
 
 
 def charged_bytes(cgroup: Path) -> int:
-    """Bytes of memory that the cgroup has, without files' page cache; not what a process had before it came."""
+    """Return the bytes charged to the cgroup, excluding the page cache and memory allocated before joining."""
     numbers = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
     own, shared = ("total_rss", "total_shmem") if "total_rss" in numbers else ("anon", "shmem")
     return int(numbers[own]) + int(numbers[shared])

@@ -34,7 +34,7 @@ def scrape(node: RunningNode) -> dict[str, float]:
 
 def alerts(node: RunningNode, *others: RunningNode) -> set[str]:
     """Evaluate the rules for `node`. A missing series matches nothing, and a young counter equals its increase."""
-    samples, up = scrape(node), sum(scrape(each)[UP] for each in (node, *others))
+    samples, up = scrape(node), sum(scrape(member)[UP] for member in (node, *others))
 
     def holds(rule: str) -> bool:
         rule = re.sub(r"increase\((.*?)\[\w+\]\)", r"\1", rule.replace(f"scalar(sum({UP}))", str(up)))
@@ -49,7 +49,7 @@ def wait_for_alert(name: str, *nodes: RunningNode) -> None:
 
 
 def assert_reported_everywhere(node: RunningNode, component: str, cause: str) -> None:
-    (issue,) = (each for each in node.get("/readyz").json()["issues"] if each["component"] == component)
+    (issue,) = (item for item in node.get("/readyz").json()["issues"] if item["component"] == component)
     assert cause in issue["cause"]
     cluster = node.get("/v1/cluster").json()
     status = "\n".join(format_status(cluster, node.get("/v1/stats").json()))

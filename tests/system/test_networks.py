@@ -21,7 +21,7 @@ try:
 except OSError:
     pass
 """
-# Port 17441 of the device leads to a container, whose own connections come from the device.
+# Port 17441 of the device is forwarded to a container, whose outbound connections use the device's address.
 _PUBLISHED = """table ip nat {
   chain pre {
     type nat hook prerouting priority -100;
@@ -42,18 +42,18 @@ class Fleet:
 
     def start(self, device: int | str, *flags: str, listen: str = "0.0.0.0:7440") -> None:
         with (self._home / f"{device}.log").open("wb") as log:
-            usual = ["--insecure", "--no-encoder", "--disk", "0", "--memory", "16MiB", "--name", f"d{device}"]
+            defaults = ["--insecure", "--no-encoder", "--disk", "0", "--memory", "16MiB", "--name", f"d{device}"]
             data_dir = str(self._home / str(device))
             self._running.append(
                 subprocess.Popen(
-                    [*self.lan.inside(device), sys.executable, "-c", NODE, *usual, "--listen", listen,
+                    [*self.lan.inside(device), sys.executable, "-c", NODE, *defaults, "--listen", listen,
                      "--data-dir", data_dir, *flags],
                     stdout=log, stderr=log,
                 )
             )  # fmt: skip
 
     def members(self, device: int | str) -> dict[str, str]:
-        """Where the node on `device` has each live member, itself too."""
+        """Return the address of each live member, including itself, as seen by the node on `device`."""
         command = [*self.lan.inside(device), sys.executable, "-c", _MEMBERS]
         text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         return {m["name"]: m["peer"] for m in json.loads(text)["members"] if m["state"] == "alive"} if text else {}
@@ -106,7 +106,7 @@ def test_ipv4_and_ipv6_nodes_share_a_cluster(fleet: Fleet) -> None:
         fleet.lan.configure(device, f"address add fd99::{device}/64 dev eth0 nodad")
         fleet.start(device, "--no-mdns", *(["--seed", "[fd99::2]:7441"] if device != 2 else []), listen=listen)
     fleet.until(2, {"d1": "[fd99::1]:7441", "d2": "10.99.0.2:7441", "d3": "10.99.0.3:7441"})
-    until(lambda: sorted(fleet.members(3)) == ["d1", "d2", "d3"], "d3 has all")
+    until(lambda: sorted(fleet.members(3)) == ["d1", "d2", "d3"], "d3 sees all members")
 
 
 @pytest.mark.skipif(shutil.which("nft") is None, reason="forwarding a port needs nftables")

@@ -1,7 +1,7 @@
-"""README.md and docs/: every command and every piece of code runs, and prints what stands below it.
+"""Every command and code block in README.md and docs/ runs and prints the output shown below it.
 
-A page's commands run in one shell and its Python in one process, both in a folder with the pictures that they name. Two
-nodes run: `camera-1`, which encodes, stands where the pages say 127.0.0.1:7440, and `camera-2` beside it.
+A page's commands run in one shell and its Python in one process, both in a folder with the images that they name. Two
+nodes run: `camera-1`, which encodes and replaces 127.0.0.1:7440 in the pages, and its peer `camera-2`.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 URL = "http://127.0.0.1:7440"
 
-# What is not run, by how it begins. Of edgecache-node, edgecache-sim and edgecache-encoder only the arguments are
-# checked, and of `python -m` that the module is there (warm.py).
+# Prefixes of commands that are skipped. For edgecache-node, edgecache-sim and edgecache-encoder only the arguments
+# are checked, and for `python -m` only that the module exists (warm.py).
 NOT_RUN = {
     r"(pip|pipx|uv|git|python3 -m venv)\b": "changes what is installed",
     r"(sudo|ssh|scp|journalctl|systemctl)\b": "is for a device",
@@ -41,11 +41,11 @@ NOT_RUN = {
     r".*\bmlx_vlm\.": "is for a Mac",
     r"from llama_cpp\b": "takes a library that is built for a quarter of an hour",
     r"edgecache doctor\b": "searches the whole network, for three seconds",
-    r"(?!edgecache-).*\w://(?!127\.0\.0\.1|/)": "would ask another machine, which a test never does",
+    r"(?!edgecache-).*\w://(?!127\.0\.0\.1|/)": "would contact another machine, which a test never does",
 }
 
-# What a page's Python takes for given.
-GIVEN = """
+# The names that a page's Python code assumes to be defined.
+PRELUDE = """
 import edgecache, numpy
 from PIL import Image
 image = Image.open("photo.jpg")
@@ -55,8 +55,8 @@ earlier = digest[::-1]
 def embed(path): return numpy.asarray(Image.open(path).resize((8, 8)), "f4").reshape(64, 3)
 """
 
-OF_KEPT = {"memory"}
-"""Pages whose code begins with features that are kept already, whatever the commands of other pages have removed."""
+NEEDS_CACHED_FEATURES = {"memory"}
+"""Pages whose code expects cached features, even if the commands of other pages have deleted them."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```\n", re.M | re.S)
 _UNIT = re.compile(r"\b(?:B|[KMG]iB)\b")
@@ -65,7 +65,7 @@ _CHANGES = re.compile(r"\b[0-9a-f]{8}\b|\b\d+(?:\\?[.,]\d+)*")
 
 @dataclass(frozen=True)
 class Block:
-    """What stands between two fences, and, where two others follow at once, between those: what it prints."""
+    """A fenced code block, and its expected output if another block follows immediately."""
 
     line: int
     language: str
@@ -75,7 +75,7 @@ class Block:
 
 @dataclass(frozen=True)
 class Step:
-    """Commands, and what they are to print; None: anything, but none may fail."""
+    """Commands and their expected output. None accepts any output as long as no command fails."""
 
     line: int
     commands: str
@@ -84,7 +84,7 @@ class Step:
 
 @dataclass(frozen=True)
 class Running:
-    """The nodes, and programs that ask the first."""
+    """The nodes, and the executables that connect to the first one."""
 
     nodes: Nodes
     programs: Path
@@ -102,11 +102,11 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     nodes, path, programs = Nodes(directory), directory / "programs", directory / "bin"
     programs.mkdir()
     warm.install(programs, path)
-    usual = ("--no-mdns", "--cluster", "default", "--disk", "64MiB")
+    defaults = ("--no-mdns", "--cluster", "default", "--disk", "64MiB")
     with subprocess.Popen([sys.executable, warm.__file__, str(path)], stdout=subprocess.PIPE) as process:
         try:
-            first = nodes.start("--name", "camera-1", *usual)
-            nodes.start("--name", "camera-2", *usual, "--no-encoder", "--seed", first.peer)
+            first = nodes.start("--name", "camera-1", *defaults)
+            nodes.start("--name", "camera-2", *defaults, "--no-encoder", "--seed", first.peer)
             assert process.stdout is not None
             process.stdout.readline()
             yield Running(nodes, programs)
@@ -117,7 +117,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 @pytest.fixture
 def folder(tmp_path: Path, running: Running) -> Path:
-    """What a page finds beside it; no node has features of these pictures yet."""
+    """The files that a page expects in its working directory. No node has features of these images yet."""
     (tmp_path / "docs").symlink_to(ROOT / "docs")
     photos, node = tmp_path / "photos", running.nodes.running[0]
     node.request("POST", "/v1/invalidations", b'{"encoder": "mine", "version": "1"}')
@@ -137,21 +137,21 @@ def folder(tmp_path: Path, running: Running) -> Path:
 
 def _blocks(page: Path) -> list[Block]:
     text, found, end = page.read_text(), [], -9
-    for at in _BLOCK.finditer(text):
-        if at.start() - end == 1 and not at[1]:
-            found[-1] = replace(found[-1], prints=at[2])
+    for match in _BLOCK.finditer(text):
+        if match.start() - end == 1 and not match[1]:
+            found[-1] = replace(found[-1], prints=match[2])
         else:
-            found.append(Block(text.count("\n", 0, at.start()) + 1, at[1], at[2], None))
-        end = at.end()
+            found.append(Block(text.count("\n", 0, match.start()) + 1, match[1], match[2], None))
+        end = match.end()
     return found
 
 
-def _is_left(command: str) -> bool:
+def _is_skipped(command: str) -> bool:
     return any(re.match(beginning, command, re.S) for beginning in NOT_RUN)
 
 
 CODE = {
-    page: [block for block in _blocks(page) if block.language == "python" and not _is_left(block.text)]
+    page: [block for block in _blocks(page) if block.language == "python" and not _is_skipped(block.text)]
     for page in PAGES
 }
 COMMANDS = {page: [block for block in _blocks(page) if not block.language] for page in PAGES}
@@ -166,85 +166,85 @@ def test_documented_commands_run(page: Path, running: Running, folder: Path, req
         running = replace(running, nodes=nodes)
     steps = [step for block in COMMANDS[page] for step in _steps(block)]
     script = "".join(f"{'' if step.prints else 'failed='}\n{step.commands}\nended\n" for step in steps)
-    told = _run(["bash", "-c", _SHELL + script], running, folder).split("\036")
-    assert len(told) == 2 * len(steps) + 1, told[-1]
-    wrong = [
+    outputs = _run(["bash", "-c", _SHELL + script], running, folder).split("\036")
+    assert len(outputs) == 2 * len(steps) + 1, outputs[-1]
+    failures = [
         f"{page.name}:{step.line}: {step.commands}\n{printed.strip()}\n{failed}"
-        for step, printed, failed in zip(steps, told[::2], told[1::2], strict=False)
-        if (failed if step.prints is None else not _is_as(printed, step.prints))
+        for step, printed, failed in zip(steps, outputs[::2], outputs[1::2], strict=False)
+        if (failed if step.prints is None else not _matches(printed, step.prints))
     ]
-    if wrong:
-        pytest.fail("\n\n".join(wrong), pytrace=False)
+    if failures:
+        pytest.fail("\n\n".join(failures), pytrace=False)
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if CODE[page]], ids=lambda page: page.stem)
 def test_documented_python_runs(page: Path, running: Running, folder: Path) -> None:
-    if page.stem in OF_KEPT:
+    if page.stem in NEEDS_CACHED_FEATURES:
         running.nodes.running[0].request("POST", "/v1/features", (folder / "photo.jpg").read_bytes())
     blocks = [(block.line, block.text.replace(URL, running.url)) for block in CODE[page]]
-    (folder / "blocks.json").write_text(json.dumps({"name": page.name, "given": GIVEN, "blocks": blocks}))
-    told = _run(["run-blocks", "blocks.json"], running, folder).split("\036")
-    if len(told) <= len(blocks):
-        pytest.fail(told[-1], pytrace=False)
-    for block, printed in zip(CODE[page], told, strict=False):
-        if block.prints is not None and not _is_as(printed, block.prints):
+    (folder / "blocks.json").write_text(json.dumps({"name": page.name, "given": PRELUDE, "blocks": blocks}))
+    outputs = _run(["run-blocks", "blocks.json"], running, folder).split("\036")
+    if len(outputs) <= len(blocks):
+        pytest.fail(outputs[-1], pytrace=False)
+    for block, printed in zip(CODE[page], outputs, strict=False):
+        if block.prints is not None and not _matches(printed, block.prints):
             pytest.fail(f"{page.name}:{block.line} prints\n{printed}\nand not the block below it", pytrace=False)
 
 
 def test_documented_metrics_exist(running: Running) -> None:
-    there = re.findall(r"^# TYPE (\w+)", running.nodes.running[0].get("/metrics").body.decode(), re.M)
-    named = {name for page in PAGES for name in re.findall(r"\bedgecache_[a-z_]+[a-z]\b", page.read_text())}
-    assert {name for name in named if not any(one.startswith(name) for one in there)} == set()
+    exported = re.findall(r"^# TYPE (\w+)", running.nodes.running[0].get("/metrics").body.decode(), re.M)
+    documented = {name for page in PAGES for name in re.findall(r"\bedgecache_[a-z_]+[a-z]\b", page.read_text())}
+    assert {name for name in documented if not any(metric.startswith(name) for metric in exported)} == set()
 
 
-# After each step: a mark, what has failed, a mark; `$?` stays what it was.
+# After each step, prints the failed commands between two separators and preserves `$?`.
 _SHELL = """trap 'failed="$failed $BASH_COMMAND: status $?"' ERR
 ended() { local status=$?; printf '\\036%s\\036' "$failed"; return $status; }
 """
 
 
 def _run(command: list[str], running: Running, folder: Path) -> str:
-    """What it prints, as if the node were where the pages say."""
+    """Run `command` and return its output, with the node's URL replaced by the documented one."""
     environment = {"PATH": f"{running.programs}:{os.environ['PATH']}", "HOME": str(folder), "LANG": "C.UTF-8"}
     environment[warm.URL_VARIABLE] = running.url
-    done = subprocess.run(
+    result = subprocess.run(
         [word.replace(URL, running.url) for word in command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         stdin=subprocess.DEVNULL, text=True, cwd=folder, env=environment, timeout=60, check=False,
     )  # fmt: skip
-    return done.stdout.replace(running.url, URL)
+    return result.stdout.replace(running.url, URL)
 
 
 def _steps(block: Block) -> Iterator[Step]:
-    """Each command after `$ ` with what stands below it; or all that a block has, as one."""
+    """Yield each `$ ` command with the output below it, or the whole block as one step."""
     if not block.text.startswith("$ "):
-        commands = [words for words in _whole(block.text) if not _is_left(words)]
+        commands = [text for text in _split_commands(block.text) if not _is_skipped(text)]
         if commands:
             prints = None if "edgecache-node" in block.text else block.prints
             yield Step(block.line + 1, "\n".join(commands), prints)
         return
     for part in re.split(r"^\$ ", block.text, flags=re.M)[1:]:
-        command, *printed = _whole(part)
-        if not _is_left(command):
+        command, *printed = _split_commands(part)
+        if not _is_skipped(command):
             yield Step(block.line + 1, command, "\n".join(printed))
 
 
-def _whole(text: str) -> list[str]:
-    """The lines of `text`, those as one that only together are a command."""
-    found, begun = [], ""
+def _split_commands(text: str) -> list[str]:
+    """Split `text` into commands, joining continuation lines."""
+    found, partial = [], ""
     for line in text.splitlines():
-        begun += line
+        partial += line
         try:
-            shlex.split(begun, comments=True)
-        except ValueError:  # a quotation is open, or a backslash ends it
-            begun += "\n"
+            shlex.split(partial, comments=True)
+        except ValueError:  # A quote is still open, or the line ends with a backslash.
+            partial += "\n"
             continue
-        found.append(begun)
-        begun = ""
-    return [*found, begun] if begun else found
+        found.append(partial)
+        partial = ""
+    return [*found, partial] if partial else found
 
 
-def _is_as(printed: str, told: str) -> bool:
-    """Whether that is what the page tells, with any number or size for one, any space for a space, anything for …"""
-    escaped = re.escape(" ".join(told.split())).replace(r"\ ", r"\s+").replace("…", ".*")
+def _matches(printed: str, expected: str) -> bool:
+    """Return whether the output matches the page. Numbers, sizes and whitespace may vary, and … matches anything."""
+    escaped = re.escape(" ".join(expected.split())).replace(r"\ ", r"\s+").replace("…", ".*")
     sized = _UNIT.sub("(?:B|[KMG]iB)", _CHANGES.sub(r"[\\w.,-]+", escaped))
     return re.fullmatch(sized, printed.strip(), re.S) is not None

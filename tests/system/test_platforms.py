@@ -11,7 +11,7 @@ from edgecache.common.network.cluster_key import create_key_file
 from tests.system.nodes import CLIENT, MODELLED, NODE, photo
 from tests.system.platforms import imitate
 
-PROGRAM = """
+SCRIPT = """
 import gc, importlib, pkgutil, sys, time
 import edgecache, edgecache.client.cli, numpy
 
@@ -51,7 +51,7 @@ def run(tmp_path, key):
 def test_conda_python_has_cluster_keys_and_shared_memory(nodes, key, run, tmp_path):
     conda = imitate("conda", tmp_path)
     node = nodes.start("--cluster-key", key, "--no-mdns", "--no-encoder", environment=conda)
-    assert run(conda | {"EDGECACHE_URL": node.url}, PROGRAM, "SharedMemoryTransport") == "memory 32\n"
+    assert run(conda | {"EDGECACHE_URL": node.url}, SCRIPT, "SharedMemoryTransport") == "memory 32\n"
 
 
 def test_macos_node_encodes_persists_and_joins_a_keyed_cluster(nodes, key, tmp_path):
@@ -73,7 +73,7 @@ def test_macos_node_encodes_persists_and_joins_a_keyed_cluster(nodes, key, tmp_p
 def test_windows_client_and_commands_reach_a_keyed_node(nodes, key, run, tmp_path):
     node = nodes.start("--cluster-key", key, "--no-mdns", *MODELLED)
     windows = imitate("windows", tmp_path) | {"EDGECACHE_URL": node.url}
-    assert run(windows, PROGRAM, "SSLObject", "SSLSocket") == "memory 32\n"
+    assert run(windows, SCRIPT, "SSLObject", "SSLSocket") == "memory 32\n"
     run(windows, CLIENT, "encode", "photo.jpg", "-o", "photo.npy")
     assert (tmp_path / "photo.npy").exists()
     assert "Nodes need Linux or macOS" in run(windows, NODE, status=1)

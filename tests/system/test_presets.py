@@ -31,7 +31,9 @@ def start_pair(nodes, preset):
 
 
 def embed(node, model, *inputs):
-    values = [one if isinstance(one, str) else f"data:;base64,{base64.b64encode(one).decode()}" for one in inputs]
+    values = [
+        value if isinstance(value, str) else f"data:;base64,{base64.b64encode(value).decode()}" for value in inputs
+    ]
     body = json.dumps({"model": model, "input": values}).encode()
     response = node.request("POST", "/v1/embeddings", body, content_type="application/json")
     assert response.status == 200, response.body
@@ -59,8 +61,8 @@ def test_nodes_share_dinov2_features_even_if_a_download_fails(nodes, tmp_path):
 
 def test_unavailable_device_stops_the_node(tmp_path):
     flags = ("--no-mdns", "--listen", "127.0.0.1:0", "--data-dir", tmp_path / "data", "--encoder", "edgecache/tiny")
-    done = subprocess.run([sys.executable, "-c", NODE, *flags, "--device", "cuda"], capture_output=True, timeout=60)
-    assert (done.returncode, b"--device cuda is not available" in done.stderr) == (1, True)
+    result = subprocess.run([sys.executable, "-c", NODE, *flags, "--device", "cuda"], capture_output=True, timeout=60)
+    assert (result.returncode, b"--device cuda is not available" in result.stderr) == (1, True)
 
 
 @pytest.mark.soak

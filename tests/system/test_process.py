@@ -43,10 +43,10 @@ def run(*flags: str) -> subprocess.CompletedProcess[str]:
 )
 def test_invalid_flag_gives_a_one_line_error(flags: list[str], complaint: str, tmp_path: Path) -> None:
     listen = [] if "--listen" in flags else ["--listen", "127.0.0.1:0"]
-    ended = run(*flags, *listen, "--data-dir", str(tmp_path))
-    assert ended.returncode == 2
-    assert ended.stdout == ""
-    (line,) = ended.stderr.splitlines()
+    result = run(*flags, *listen, "--data-dir", str(tmp_path))
+    assert result.returncode == 2
+    assert result.stdout == ""
+    (line,) = result.stderr.splitlines()
     assert complaint in line
 
 
@@ -72,15 +72,17 @@ def test_copied_data_directory_gets_a_new_node_id(nodes: Nodes, tmp_path: Path) 
     assert copy.process.stdout.read() == ""
 
 
-@pytest.mark.parametrize(("environment", "shown"), [({"PYTHONIOENCODING": "ascii"}, r"K\xfcche"), ({}, "Küche")])
-def test_node_name_is_printable_in_any_output_encoding(nodes: Nodes, environment: dict[str, str], shown: str) -> None:
+@pytest.mark.parametrize(("environment", "expected"), [({"PYTHONIOENCODING": "ascii"}, r"K\xfcche"), ({}, "Küche")])
+def test_node_name_is_printable_in_any_output_encoding(
+    nodes: Nodes, environment: dict[str, str], expected: str
+) -> None:
     node = nodes.start("--no-encoder", "--no-mdns", "--name", "Küche", environment=environment)
-    asked = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", CLIENT, "peers", "--url", node.url],
         capture_output=True, text=True, timeout=60, check=False, env={**os.environ, **environment},
     )  # fmt: skip
-    assert (asked.returncode, asked.stderr) == (0, "")
-    assert f"{shown} (asked)" in asked.stdout
+    assert (result.returncode, result.stderr) == (0, "")
+    assert f"{expected} (asked)" in result.stdout
 
 
 @pytest.mark.parametrize("redirected", [">&- 2>&- <&-", "> /dev/full", "| :"])
@@ -109,7 +111,7 @@ def test_node_works_with_broken_stdout(redirected: str, tmp_path: Path) -> None:
         )
     node = RunningNode(process, f"http://127.0.0.1:{port}", log)
     try:
-        until(lambda: is_open(port), "it serves")
+        until(lambda: is_open(port), "the port is open")
         assert node.request("POST", "/v1/features", photo(1)).status == 200
         assert "Traceback" not in log.read_text()
     finally:
@@ -125,22 +127,22 @@ def is_open(port: int) -> bool:
 @pytest.mark.parametrize("command", [CLIENT, SIMULATION])
 @pytest.mark.parametrize("redirected", [">&-", "2>&-", ">&- 2>&- <&-"])
 def test_a_command_without_standard_streams_leaves_no_traceback(command: str, redirected: str) -> None:
-    words = ["key", "token", "/nowhere"] if command == CLIENT else ["policies", "--trace", "/nowhere"]
-    shell = ["sh", "-c", f'exec "$@" {redirected}', "sh", sys.executable, "-c", command, *words]
-    ended = subprocess.run(shell, capture_output=True, text=True, timeout=60, check=False)
-    assert ended.returncode in (1, 2)
-    assert ended.stdout == ""  # what is said of an error goes to standard error alone
-    assert len(ended.stderr.splitlines()) == ("2>&-" not in redirected)
+    arguments = ["key", "token", "/nowhere"] if command == CLIENT else ["policies", "--trace", "/nowhere"]
+    shell = ["sh", "-c", f'exec "$@" {redirected}', "sh", sys.executable, "-c", command, *arguments]
+    result = subprocess.run(shell, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode in (1, 2)
+    assert result.stdout == ""  # Errors go only to standard error.
+    assert len(result.stderr.splitlines()) == ("2>&-" not in redirected)
 
 
 def test_in_flight_request_completes_during_shutdown(nodes: Nodes) -> None:
     node = nodes.start(*MODELLED, environment={MODEL_ENV_VAR: "vit-b16:1.5"})
     node.request("POST", "/v1/features", b"to have it loaded")
     with ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(node.request, "POST", "/v1/features", b"an image")
-        until(lambda: node.get("/v1/stats").json()["requests"] == 2, "the second request is there")
+        future = pool.submit(node.request, "POST", "/v1/features", b"an image")
+        until(lambda: node.get("/v1/stats").json()["requests"] == 2, "the second request arrives")
         assert node.terminate() == 0
-        assert asked.result().status == 200
+        assert future.result().status == 200
 
 
 def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
@@ -148,16 +150,16 @@ def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
         port = taken.getsockname()[1]
         for flag in ("--listen", "--peer-listen"):
             others = ["--listen", "127.0.0.1:0"] if flag == "--peer-listen" else []
-            ended = run(flag, f"127.0.0.1:{port}", *others, "--data-dir", str(tmp_path / flag), "--no-encoder")
-            assert ended.returncode == 1
-            assert f"127.0.0.1:{port}: the port is in use" in ended.stderr.splitlines()[-1]
+            result = run(flag, f"127.0.0.1:{port}", *others, "--data-dir", str(tmp_path / flag), "--no-encoder")
+            assert result.returncode == 1
+            assert f"127.0.0.1:{port}: the port is in use" in result.stderr.splitlines()[-1]
 
 
 def test_a_data_directory_serves_one_node_at_a_time(nodes: Nodes, tmp_path: Path) -> None:
     nodes.start("--data-dir", str(tmp_path / "shared"), "--no-encoder")
-    ended = run("--data-dir", str(tmp_path / "shared"), "--listen", "127.0.0.1:0")
-    assert ended.returncode == 2
-    assert "is in use by process" in ended.stderr.splitlines()[-1]
+    result = run("--data-dir", str(tmp_path / "shared"), "--listen", "127.0.0.1:0")
+    assert result.returncode == 2
+    assert "is in use by process" in result.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize(("host", "level"), [("0.0.0.0", "WARNING"), ("127.0.0.1", "INFO")])
@@ -180,8 +182,8 @@ class Interrupted:
 sys.meta_path.insert(0, Interrupted())
 {main}()
 """
-    ended = subprocess.run([sys.executable, "-c", start], capture_output=True, text=True, timeout=30, check=False)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (130, "", "")
+    result = subprocess.run([sys.executable, "-c", start], capture_output=True, text=True, timeout=30, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (130, "", "")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -193,10 +195,10 @@ import edgecache.node.config
 edgecache.node.config.load = lambda *_: os.kill(os.getpid(), {int(number)}) or os.read(0, 1)
 node_main()
 """
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", start], capture_output=True, text=True, timeout=30, check=False, stdin=subprocess.DEVNULL
     )
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
 def test_flags_win_over_variables_and_variables_over_the_file(nodes: Nodes, tmp_path: Path) -> None:
@@ -229,11 +231,11 @@ def test_seeds_work_without_mdns_and_are_persisted(nodes: Nodes) -> None:
     third = nodes.start("--no-encoder", "--no-mdns", "--seed", seed)
     for node in (first, second, third):
         node.until_members(3)
-    book = nodes.directory / "n3" / "peers.json"
-    until(lambda: book.exists() and book.read_text().count('"boot"') == 2, f"two peers in {book}")
+    peers_file = nodes.directory / "n3" / "peers.json"
+    until(lambda: peers_file.exists() and peers_file.read_text().count('"boot"') == 2, f"two peers in {peers_file}")
     third.kill()
-    again = nodes.start("--no-encoder", "--no-mdns", "--name", "n3", "--data-dir", str(nodes.directory / "n3"))
-    again.until_members(3)
+    restarted = nodes.start("--no-encoder", "--no-mdns", "--name", "n3", "--data-dir", str(nodes.directory / "n3"))
+    restarted.until_members(3)
 
 
 def test_ipv6_nodes_advertise_reachable_urls(nodes: Nodes) -> None:

@@ -80,7 +80,7 @@ def capped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         nodes.kill_all()
 
 
-def send_at_once(node: RunningNode, route: str, body: bytes, clients: int, label: str) -> set[int]:
+def send_concurrently(node: RunningNode, route: str, body: bytes, clients: int, label: str) -> set[int]:
     """Send `body` from all `clients`, check the node's peak memory and return the statuses."""
     method, path = route.split()
 
@@ -107,12 +107,12 @@ def send_at_once(node: RunningNode, route: str, body: bytes, clients: int, label
 )
 def test_large_requests_stay_within_the_cap(capped: RunningNode, load: str, clients: int) -> None:
     route, make_body, status = LOADS[load]
-    assert send_at_once(capped, route, make_body(), clients, load) - {429} == {status}
+    assert send_concurrently(capped, route, make_body(), clients, load) - {429} == {status}
 
 
 @pytest.mark.soak
 def test_hundreds_of_waiting_uploads_stay_within_the_cap(capped: RunningNode) -> None:
-    assert send_at_once(capped, ENCODE, bytes(2 * MIB), 500, "frame") - {429, 503} == {200}
+    assert send_concurrently(capped, ENCODE, bytes(2 * MIB), 500, "frame") - {429, 503} == {200}
 
 
 def test_every_route_with_a_body_is_covered(capped: RunningNode) -> None:

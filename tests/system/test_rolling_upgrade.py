@@ -17,19 +17,21 @@ from tests.system import versioned
 from tests.system.nodes import Nodes, RunningNode, edgecache, photo, until
 
 PHOTOS = [photo(number) for number in range(12)]
-ASKERS = 2
+CLIENT_THREADS = 2
 ROOT = Path(__file__).parents[2]  # where the workers find the encoder
 
 
 class Load:
-    """Programs that ask any node, and the next where nothing listens; what they got that they should not have."""
+    """Clients that query random nodes, retry elsewhere if a connection is refused, and record invalid responses."""
 
     def __init__(self, nodes: list[RunningNode], versions: list[str]) -> None:
         self.nodes, self.versions = nodes, versions
-        self.wrong: list[str] = []
-        self.answers: Counter[str] = Counter()
-        self._is_over = threading.Event()
-        self._threads = [threading.Thread(target=self._ask, args=(random.Random(seed),)) for seed in range(ASKERS)]
+        self.errors: list[str] = []
+        self.responses: Counter[str] = Counter()
+        self._stopped = threading.Event()
+        self._threads = [
+            threading.Thread(target=self._send_requests, args=(random.Random(seed),)) for seed in range(CLIENT_THREADS)
+        ]
 
     def __enter__(self) -> Load:
         for thread in self._threads:
@@ -37,39 +39,39 @@ class Load:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._is_over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
-    def _ask(self, rng: random.Random) -> None:
-        while not self._is_over.wait(0.04):
+    def _send_requests(self, rng: random.Random) -> None:
+        while not self._stopped.wait(0.04):
             index, image, by_hash = rng.randrange(len(self.nodes)), rng.choice(PHOTOS), rng.random() < 0.3
             node, version = self.nodes[index], self.versions[index]
             try:
                 if by_hash:
-                    answer = node.get(f"/v1/features/{sha256(image).hexdigest()}")
+                    response = node.get(f"/v1/features/{sha256(image).hexdigest()}")
                 else:
-                    answer = node.request("POST", "/v1/features", image)
+                    response = node.request("POST", "/v1/features", image)
             except ConnectionRefusedError:
-                self.answers["refused"] += 1  # it is being upgraded
+                self.responses["refused"] += 1  # The node is being upgraded.
                 continue
             except OSError as error:
-                self.wrong.append(f"n{index + 1} broke off: {error!r}")
+                self.errors.append(f"n{index + 1} dropped the connection: {error!r}")
                 continue
-            if answer.status == 404 and by_hash:
-                self.answers["not here"] += 1
+            if response.status == 404 and by_hash:
+                self.responses["not here"] += 1
                 continue
-            if answer.status != 200:
-                self.wrong.append(f"n{index + 1} answered {answer.status}: {answer.body[:300]!r}")
+            if response.status != 200:
+                self.errors.append(f"n{index + 1} returned {response.status}: {response.body[:300]!r}")
                 continue
-            said = answer.headers["edgecache-encoder"]
-            self.answers[said] += 1
-            # Which version it runs is known but for the moment of its upgrade.
-            if version and said != f"{versioned.NAME}@{version}":
-                self.wrong.append(f"n{index + 1} answered for {said} and runs {version}")
-            expected = versioned.features(image, said.rpartition("@")[2])
-            if np.abs(answer.array() - expected).max() > 2:  # INT8: a step of 256/127
-                self.wrong.append(f"n{index + 1} answered other features than those of {said}")
+            encoder = response.headers["edgecache-encoder"]
+            self.responses[encoder] += 1
+            # A node's version is known except while it is being upgraded.
+            if version and encoder != f"{versioned.NAME}@{version}":
+                self.errors.append(f"n{index + 1} responded for {encoder} and runs {version}")
+            expected = versioned.features(image, encoder.rpartition("@")[2])
+            if np.abs(response.array() - expected).max() > 2:  # INT8: a step of 256/127
+                self.errors.append(f"n{index + 1} returned features that do not match {encoder}")
 
 
 def start(nodes: Nodes, index: int, version: str, *flags: str) -> RunningNode:
@@ -93,14 +95,14 @@ def test_rolling_upgrade_has_no_stale_response_or_failed_request(nodes: Nodes) -
             node.until_members(5)
             load.nodes[index], load.versions[index] = node, "2"
         time.sleep(0.5)
-        done = edgecache("invalidate", "--encoder", versioned.NAME, "--version", "2", url=load.nodes[0].url)
-        assert done.returncode == 0, done.stderr
+        result = edgecache("invalidate", "--encoder", versioned.NAME, "--version", "2", url=load.nodes[0].url)
+        assert result.returncode == 0, result.stderr
         time.sleep(0.5)
-    assert load.wrong == []
-    assert load.answers[f"{versioned.NAME}@1"] > 20
-    assert load.answers[f"{versioned.NAME}@2"] > 20
+    assert load.errors == []
+    assert load.responses[f"{versioned.NAME}@1"] > 20
+    assert load.responses[f"{versioned.NAME}@2"] > 20
     path = f"/v1/features/{sha256(PHOTOS[0]).hexdigest()}?version=1"
-    until(lambda: all(node.get(path).status == 409 for node in load.nodes), "version 1 is gone everywhere")
+    until(lambda: all(node.get(path).status == 409 for node in load.nodes), "version 1 is invalidated everywhere")
 
 
 def test_conversion_serves_old_features_after_an_upgrade(nodes: Nodes, tmp_path: Path) -> None:
@@ -110,15 +112,15 @@ def test_conversion_serves_old_features_after_an_upgrade(nodes: Nodes, tmp_path:
     path = tmp_path / "map.safetensors"
     conversion.save(conversion.Conversion(old, new, weight, bias, 0.9, 0.95, 20), path)
     first = start(nodes, 0, "1", "--disk", "32MiB")
-    made = first.request("POST", "/v1/features?durable=true", PHOTOS[0])
-    assert made.status == 200, made.body
+    original = first.request("POST", "/v1/features?durable=true", PHOTOS[0])
+    assert original.status == 200, original.body
     assert first.terminate() == 0
     second = start(nodes, 0, "2", "--disk", "32MiB", "--convert", str(path))
     by_hash = f"/v1/features/{sha256(PHOTOS[0]).hexdigest()}"
-    until(lambda: second.get(by_hash).status == 200, "old features stand in")
-    answer = second.get(by_hash)
-    assert answer.headers["edgecache-converted-from"] == str(old)
-    assert np.allclose(answer.array(), bias, atol=0.1)
+    until(lambda: second.get(by_hash).status == 200, "converted features are served")
+    response = second.get(by_hash)
+    assert response.headers["edgecache-converted-from"] == str(old)
+    assert np.allclose(response.array(), bias, atol=0.1)
     real = second.request("POST", "/v1/features?durable=true", PHOTOS[0])
     assert "edgecache-converted-from" not in real.headers
     assert np.abs(real.array() - versioned.features(PHOTOS[0], "2")).max() < 2

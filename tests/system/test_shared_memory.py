@@ -30,12 +30,12 @@ from tests.python_calls import calls_of
 from tests.system.nodes import NODE, until
 from tests.system.nodes import Nodes as Processes
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="such memory is Linux's")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shared memory requires Linux")
 
 DIGESTS = [sha256(bytes([n])).digest() for n in range(8)]
-# Calls of Python for one hit, and for eight in one question.
+# The maximum number of Python calls for one hit, and for a batch of eight.
 ONE_MAX, EIGHT_MAX = (20, 40) if native.is_built else (38, 280)
-MINE = {"encoder": "mine", "version": "1"}
+ENCODER_ARGS = {"encoder": "mine", "version": "1"}
 
 
 def features(n: int, tokens: int = 4):
@@ -48,11 +48,11 @@ def node(nodes: Processes):
 
 
 @pytest.fixture
-def no_questions(monkeypatch):
-    """Call it, and this process asks no node any more."""
+def forbid_requests(monkeypatch):
+    """Return a function that makes any further request from this process fail."""
 
     def refuse(*_, **__):
-        raise AssertionError("asked the node")
+        raise AssertionError("unexpected request to the node")
 
     def forbid() -> None:
         monkeypatch.setattr(HttpTransport, "request", refuse)
@@ -67,16 +67,16 @@ def memory_of(client: SyncClient):
     return None if direct is None else direct.memory
 
 
-def filled(client: SyncClient, **more) -> None:
-    """Put everything, and ask once: the client learns which encoder is meant."""
+def filled(client: SyncClient, **options) -> None:
+    """Put all features and send one request, from which the client learns the resolved encoder."""
     for n, digest in enumerate(DIGESTS):
-        client.put(digest, features(n), **MINE, **more)
+        client.put(digest, features(n), **ENCODER_ARGS, **options)
     until(lambda: memory_of(client) is not None, "the node's memory is mapped")
-    assert client.get(DIGESTS[0], **MINE) is not None
+    assert client.get(DIGESTS[0], **ENCODER_ARGS) is not None
 
 
 def in_a_process(work) -> int:
-    """The id of a process that ends with 0 if `work` returns True."""
+    """Fork a process that exits with 0 if `work` returns True, and return its PID."""
     if (child := os.fork()) == 0:
         status = 1
         try:
@@ -88,72 +88,80 @@ def in_a_process(work) -> int:
     return child
 
 
-def near(found, n: int) -> bool:
+def is_close(found, n: int) -> bool:
     return found is not None and np.abs(found.array - features(n)).max() < 0.05
 
 
-def test_memory_hit_sends_no_request(node, no_questions) -> None:
+def test_memory_hit_sends_no_request(node, forbid_requests) -> None:
     with SyncClient(node.url) as client:
         filled(client, note={"grid": [1, 2]})
-        client.put(DIGESTS[0], features(0), **MINE, exact=True)
-        asked = client.get(DIGESTS[1], **MINE)
-        no_questions()
-        found = client.get(DIGESTS[3], **MINE)
-        assert near(found, 3)
+        client.put(DIGESTS[0], features(0), **ENCODER_ARGS, exact=True)
+        first_result = client.get(DIGESTS[1], **ENCODER_ARGS)
+        forbid_requests()
+        found = client.get(DIGESTS[3], **ENCODER_ARGS)
+        assert is_close(found, 3)
         assert (found.source, found.node, found.key.digest) == (Source.MEMORY, "n1", DIGESTS[3])
         assert found.note["grid"].tolist() == [1, 2]
         assert not found.array.flags.writeable
-        assert (found.codec, found.dtype, found.key.encoder) == (asked.codec, asked.dtype, asked.key.encoder)
-        assert np.array_equal(client.get(DIGESTS[0], **MINE, exact=True).array, features(0))
-        many = client.get_many([digest.hex() for digest in DIGESTS], **MINE)
-        assert all(near(many[digest.hex()], n) for n, digest in enumerate(DIGESTS))
+        assert (found.codec, found.dtype, found.key.encoder) == (
+            first_result.codec,
+            first_result.dtype,
+            first_result.key.encoder,
+        )
+        assert np.array_equal(client.get(DIGESTS[0], **ENCODER_ARGS, exact=True).array, features(0))
+        batch = client.get_many([digest.hex() for digest in DIGESTS], **ENCODER_ARGS)
+        assert all(is_close(batch[digest.hex()], n) for n, digest in enumerate(DIGESTS))
 
 
 def test_views_stay_valid_when_the_entry_changes(node) -> None:
     with SyncClient(node.url) as client:
         filled(client, exact=True)
-        asked = client.get(DIGESTS[1], **MINE, copy=False)  # maybe a copy: the node hears first that views are wanted
+        # This may be a copy, since the node must first learn that the client wants views.
+        first_result = client.get(DIGESTS[1], **ENCODER_ARGS, copy=False)
         until(lambda: memory_of(client)._pins.fits_budget(1), "the node allows views")
-        seen = client.get(DIGESTS[1], **MINE, copy=False)
+        seen = client.get(DIGESTS[1], **ENCODER_ARGS, copy=False)
         array = seen.array
         assert np.shares_memory(array, np.frombuffer(memory_of(client)._map, np.uint8))
         assert not array.flags.writeable
-        assert (seen.source, seen.key, seen.codec) == (asked.source, asked.key, asked.codec)
+        assert (seen.source, seen.key, seen.codec) == (first_result.source, first_result.key, first_result.codec)
         names = [digest.hex() for digest in DIGESTS]
-        for many in (client.get_many(names, **MINE, copy=False), client.get_many(iter(names), **MINE, copy=False)):
-            for n, found in enumerate(many.values()):
+        for batch in (
+            client.get_many(names, **ENCODER_ARGS, copy=False),
+            client.get_many(iter(names), **ENCODER_ARGS, copy=False),
+        ):
+            for n, found in enumerate(batch.values()):
                 assert np.shares_memory(found.array, np.frombuffer(memory_of(client)._map, np.uint8))
                 assert np.array_equal(found.rows(1, 3), features(n)[1:3])
-        del seen, many, found
+        del seen, batch, found
         client.forget(DIGESTS[1])
-        client.put(DIGESTS[2], features(9), **MINE, exact=True)
-        assert client.get(DIGESTS[1], **MINE, copy=False) is None
-    for found in (array, asked.array):
+        client.put(DIGESTS[2], features(9), **ENCODER_ARGS, exact=True)
+        assert client.get(DIGESTS[1], **ENCODER_ARGS, copy=False) is None
+    for found in (array, first_result.array):
         assert np.array_equal(found, features(1))
 
 
-async def test_async_client_returns_views(node, no_questions) -> None:
+async def test_async_client_returns_views(node, forbid_requests) -> None:
     async with Client(node.url) as client:
-        await client.put(DIGESTS[1], features(1), **MINE)
+        await client.put(DIGESTS[1], features(1), **ENCODER_ARGS)
         await client._http._open_task
         for _ in range(2):
-            assert near(await client.get(DIGESTS[1], **MINE, copy=False), 1)
-        no_questions()
-        found = await client.get(DIGESTS[1], **MINE, copy=False)
+            assert is_close(await client.get(DIGESTS[1], **ENCODER_ARGS, copy=False), 1)
+        forbid_requests()
+        found = await client.get(DIGESTS[1], **ENCODER_ARGS, copy=False)
         assert np.array_equal(found.rows(1, 3), found.array[1:3])
-        (many,) = (await client.get_many(DIGESTS[1:2], **MINE, copy=False)).values()
-        assert np.array_equal(many.kept[0], found.kept[0])
+        (batch,) = (await client.get_many(DIGESTS[1:2], **ENCODER_ARGS, copy=False)).values()
+        assert np.array_equal(batch.kept[0], found.kept[0])
 
 
-async def test_async_client_reads_shared_memory(node, no_questions) -> None:
+async def test_async_client_reads_shared_memory(node, forbid_requests) -> None:
     async with Client(node.url) as client:
-        await client.put(DIGESTS[0], features(0), **MINE)
+        await client.put(DIGESTS[0], features(0), **ENCODER_ARGS)
         await client._http._open_task
         assert client._http.socket.memory is not None
-        assert near(await client.get(DIGESTS[0], **MINE), 0)
-        no_questions()
-        assert near(await client.get(DIGESTS[0], **MINE), 0)
-        assert near((await client.get_many(DIGESTS[:1], **MINE))[DIGESTS[0]], 0)
+        assert is_close(await client.get(DIGESTS[0], **ENCODER_ARGS), 0)
+        forbid_requests()
+        assert is_close(await client.get(DIGESTS[0], **ENCODER_ARGS), 0)
+        assert is_close((await client.get_many(DIGESTS[:1], **ENCODER_ARGS))[DIGESTS[0]], 0)
 
 
 def test_writes_are_visible_immediately(node) -> None:
@@ -161,25 +169,25 @@ def test_writes_are_visible_immediately(node) -> None:
         filled(client)
         filled(other)
         for n in range(20):
-            client.put(DIGESTS[0], features(n), **MINE)
-            assert near(other.get(DIGESTS[0], **MINE), n)
+            client.put(DIGESTS[0], features(n), **ENCODER_ARGS)
+            assert is_close(other.get(DIGESTS[0], **ENCODER_ARGS), n)
         client.forget(DIGESTS[1])
-        assert other.get(DIGESTS[1], **MINE) is None
+        assert other.get(DIGESTS[1], **ENCODER_ARGS) is None
         assert other.get(DIGESTS[2], encoder="mine") is not None
         client.put(DIGESTS[2], features(9), encoder="mine", version="2")
         client.invalidate("mine", "2")
-        assert near(other.get(DIGESTS[2], encoder="mine"), 9)
+        assert is_close(other.get(DIGESTS[2], encoder="mine"), 9)
         assert other.get(DIGESTS[3], encoder="mine") is None
         with pytest.raises(Exception, match="2 is current"):
-            other.get(DIGESTS[3], **MINE)
+            other.get(DIGESTS[3], **ENCODER_ARGS)
 
 
-def test_namespaces_are_isolated(node, no_questions) -> None:
+def test_namespaces_are_isolated(node, forbid_requests) -> None:
     with SyncClient(node.url, namespace="a-secret-of-its-own") as owner, SyncClient(node.url) as other:
         filled(owner)
-        assert other.get(DIGESTS[0], **MINE) is None
-        no_questions()
-        assert near(owner.get(DIGESTS[0], **MINE), 0)
+        assert other.get(DIGESTS[0], **ENCODER_ARGS) is None
+        forbid_requests()
+        assert is_close(owner.get(DIGESTS[0], **ENCODER_ARGS), 0)
 
 
 def test_node_records_client_accesses(node) -> None:
@@ -187,29 +195,29 @@ def test_node_records_client_accesses(node) -> None:
         filled(client)
         before = client.stats()["hits"]["memory"]
         for _ in range(1000):
-            client.get(DIGESTS[0], **MINE)
-        until(lambda: client.stats()["hits"]["memory"] == before + 1000, "1000 uses")
+            client.get(DIGESTS[0], **ENCODER_ARGS)
+        until(lambda: client.stats()["hits"]["memory"] == before + 1000, "1000 accesses")
         assert client.stats()["requests"] >= before + 1000
 
 
 def test_concurrent_clients_survive_others_being_killed(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        way, encoder = client._client._http.socket.endpoint, client.get(DIGESTS[0], **MINE).key.encoder
-        ask = RequestOptions("mine", "1", None)
+        endpoint, encoder = client._client._http.socket.endpoint, client.get(DIGESTS[0], **ENCODER_ARGS).key.encoder
+        options = RequestOptions("mine", "1", None)
 
         def read(number: int) -> bool:
-            memory, until_then = asyncio.run(attach_memory(way.addresses[0][0] + MEMORY_SUFFIX, "n1"))
-            memory.record_encoder(ask, encoder, memory.generation)
-            is_right = all(near(memory.get(DIGESTS[n % 8], ask), n % 8) for n in range(200))
+            memory, connection = asyncio.run(attach_memory(endpoint.addresses[0][0] + MEMORY_SUFFIX, "n1"))
+            memory.record_encoder(options, encoder, memory.generation)
+            is_right = all(is_close(memory.get(DIGESTS[n % 8], options), n % 8) for n in range(200))
             if number % 8 == 0:
                 os.kill(os.getpid(), signal.SIGKILL)
-            return is_right and until_then.fileno() > 0
+            return is_right and connection.fileno() > 0
 
         children = [in_a_process(partial(read, number)) for number in range(64)]
-        ends = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
-        assert ends == [-signal.SIGKILL if number % 8 == 0 else 0 for number in range(64)]
-        assert near(client.get(DIGESTS[0], **MINE), 0)
+        exit_codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
+        assert exit_codes == [-signal.SIGKILL if number % 8 == 0 else 0 for number in range(64)]
+        assert is_close(client.get(DIGESTS[0], **ENCODER_ARGS), 0)
 
 
 async def test_local_node_is_recognized_at_any_address(node, monkeypatch) -> None:
@@ -224,21 +232,24 @@ async def test_local_node_is_recognized_at_any_address(node, monkeypatch) -> Non
 def test_hit_makes_few_python_calls(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        assert client.get_many(DIGESTS, **MINE)
-        assert calls_of(lambda: client.get(DIGESTS[0], **MINE).array) <= ONE_MAX
-        assert calls_of(lambda: [one.array for one in client.get_many(DIGESTS, **MINE).values()]) <= EIGHT_MAX
+        assert client.get_many(DIGESTS, **ENCODER_ARGS)
+        assert calls_of(lambda: client.get(DIGESTS[0], **ENCODER_ARGS).array) <= ONE_MAX
+        assert (
+            calls_of(lambda: [result.array for result in client.get_many(DIGESTS, **ENCODER_ARGS).values()])
+            <= EIGHT_MAX
+        )
 
 
-def test_client_attaches_to_the_successor_of_a_killed_node(nodes: Processes, node, no_questions) -> None:
+def test_client_attaches_to_the_successor_of_a_killed_node(nodes: Processes, node, forbid_requests) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         node.kill()
-        until(lambda: memory_of(client) is None, "the memory is let go")
+        until(lambda: memory_of(client) is None, "the memory is unmapped")
         nodes.start("--no-encoder", "--no-mdns", "--listen", urlsplit(node.url).netloc)
-        assert client.get(DIGESTS[0], **MINE) is None
+        assert client.get(DIGESTS[0], **ENCODER_ARGS) is None
         filled(client)
-        no_questions()
-        assert near(client.get(DIGESTS[0], **MINE), 0)
+        forbid_requests()
+        assert is_close(client.get(DIGESTS[0], **ENCODER_ARGS), 0)
 
 
 def test_hung_node_memory_is_not_trusted(node) -> None:
@@ -247,9 +258,9 @@ def test_hung_node_memory_is_not_trusted(node) -> None:
         memory = memory_of(client)
         node.process.send_signal(signal.SIGSTOP)
         try:
-            until(lambda: not memory.is_alive, "its last word is old")
+            until(lambda: not memory.is_alive, "the heartbeat is stale")
             with pytest.raises(Exception, match="did not respond"):
-                client.get(DIGESTS[0], **MINE)
+                client.get(DIGESTS[0], **ENCODER_ARGS)
         finally:
             node.process.send_signal(signal.SIGCONT)
 
@@ -258,33 +269,33 @@ def test_forked_process_drops_the_mapping(node) -> None:
     def mapped() -> set[str]:
         return {line for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:edgecache" in line}
 
-    others = mapped()  # of other tests
+    others = mapped()  # These mappings belong to other tests.
     with SyncClient(node.url) as client:
         filled(client)
         assert mapped() - others
-        child = in_a_process(lambda: mapped() <= others and near(client.get(DIGESTS[0], **MINE), 0))
+        child = in_a_process(lambda: mapped() <= others and is_close(client.get(DIGESTS[0], **ENCODER_ARGS), 0))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         assert memory_of(client) is not None
-        assert near(client.get(DIGESTS[0], **MINE), 0)
+        assert is_close(client.get(DIGESTS[0], **ENCODER_ARGS), 0)
 
 
 @pytest.mark.parametrize(
-    ("flags", "program"),
+    ("flags", "script"),
     [
         (("--no-shared-memory",), NODE),
         (("--access-log", "log.csv"), NODE),
         ((), f"from edgecache.common import system; system.create_memory_file = lambda *_, **__: open('/'); {NODE}"),
     ],
 )
-def test_client_falls_back_without_shared_memory(nodes: Processes, flags, program, tmp_path) -> None:
-    given = [str(tmp_path / flag) if "." in flag else flag for flag in flags]
-    node = nodes.start("--no-encoder", "--no-mdns", *given, program=program)
+def test_client_falls_back_without_shared_memory(nodes: Processes, flags, script, tmp_path) -> None:
+    resolved_flags = [str(tmp_path / flag) if "." in flag else flag for flag in flags]
+    node = nodes.start("--no-encoder", "--no-mdns", *resolved_flags, program=script)
     with SyncClient(node.url) as client:
         for n, digest in enumerate(DIGESTS):
-            client.put(digest, features(n), **MINE)
-        until(lambda: client._client._http.socket is not None, "the direct way is open")
+            client.put(digest, features(n), **ENCODER_ARGS)
+        until(lambda: client._client._http.socket is not None, "the socket transport is open")
         assert memory_of(client) is None
-        assert near(client.get(DIGESTS[3], **MINE), 3)
+        assert is_close(client.get(DIGESTS[3], **ENCODER_ARGS), 3)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -294,15 +305,17 @@ def test_other_users_read_only_what_is_shared_with_their_group(nodes: Processes,
     flags = ("--share-with", group.gr_name) if is_shared_with else ()
     node = nodes.start("--no-encoder", "--no-mdns", *flags)
 
-    def ask() -> bool:
+    def read_as_other_user() -> bool:
         os.setgroups([group.gr_gid])
         os.setgid(12345)
         os.setuid(12345)
         with SyncClient(node.url) as other:
-            other.put(DIGESTS[0], features(0), **MINE)
-            until(lambda: other._client._http.socket is not None, "the direct way is open")
+            other.put(DIGESTS[0], features(0), **ENCODER_ARGS)
+            until(lambda: other._client._http.socket is not None, "the socket transport is open")
             if is_shared_with:
                 until(lambda: memory_of(other) is not None, "the node's memory is mapped")
-            return (memory_of(other) is not None) == is_shared_with and near(other.get(DIGESTS[0], **MINE), 0)
+            return (memory_of(other) is not None) == is_shared_with and is_close(
+                other.get(DIGESTS[0], **ENCODER_ARGS), 0
+            )
 
-    assert os.waitstatus_to_exitcode(os.waitpid(in_a_process(ask), 0)[1]) == 0
+    assert os.waitstatus_to_exitcode(os.waitpid(in_a_process(read_as_other_user), 0)[1]) == 0

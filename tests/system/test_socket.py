@@ -24,10 +24,10 @@ from tests.python_calls import calls_of
 from tests.system.nodes import Nodes as Processes
 from tests.system.nodes import until
 
-# Calls of Python for one hit, and for eight in one question.
+# The maximum number of Python calls for one hit, and for a batch of eight.
 ONE_MAX, EIGHT_MAX = 85, 400 if native.is_built else 450
 DIGESTS = [sha256(bytes([n])).digest() for n in range(8)]
-MINE = {"encoder": "mine", "version": "1"}
+ENCODER_ARGS = {"encoder": "mine", "version": "1"}
 
 
 def features(n: int, dim: int = 64):
@@ -40,95 +40,97 @@ def node(nodes: Processes):
 
 
 @pytest.fixture
-def no_http(monkeypatch):
-    """Call it, and no question goes over HTTP any more."""
+def forbid_http(monkeypatch):
+    """Return a function that makes any further HTTP request fail."""
 
     async def refuse(*_, **__):
-        raise AssertionError("asked over HTTP")
+        raise AssertionError("unexpected HTTP request")
 
     return lambda: monkeypatch.setattr(HttpTransport, "request", refuse)
 
 
 def filled(client: SyncClient) -> None:
     for n, digest in enumerate(DIGESTS):
-        client.put(digest, features(n), **MINE)
-    until(lambda: client._client._http.socket is not None, "the direct way is open")
+        client.put(digest, features(n), **ENCODER_ARGS)
+    until(lambda: client._client._http.socket is not None, "the socket transport is open")
 
 
-def test_memory_hit_avoids_http(node, no_http) -> None:
+def test_memory_hit_avoids_http(node, forbid_http) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        no_http()
-        found = client.get(DIGESTS[3], **MINE)
+        forbid_http()
+        found = client.get(DIGESTS[3], **ENCODER_ARGS)
         assert (found.source, found.key.digest) == (Source.MEMORY, DIGESTS[3])
         assert np.abs(found.array - features(3)).max() < 0.05
-        many = client.get_many(DIGESTS[::-1], encoder="mine")
-        assert list(many) == DIGESTS[::-1]
-        assert all(np.array_equal(many[digest].array, client.get(digest, **MINE).array) for digest in DIGESTS)
+        batch = client.get_many(DIGESTS[::-1], encoder="mine")
+        assert list(batch) == DIGESTS[::-1]
+        assert all(np.array_equal(batch[digest].array, client.get(digest, **ENCODER_ARGS).array) for digest in DIGESTS)
 
 
-async def test_async_client_uses_the_socket(node, no_http) -> None:
+async def test_async_client_uses_the_socket(node, forbid_http) -> None:
     async with Client(node.url) as client:
-        await client.put(DIGESTS[0], features(0), **MINE)
+        await client.put(DIGESTS[0], features(0), **ENCODER_ARGS)
         await client._http._open_task
-        no_http()
-        assert (await client.get(DIGESTS[0], **MINE)).source is Source.MEMORY
-        assert list(await client.get_many(DIGESTS[:1], **MINE)) == DIGESTS[:1]
+        forbid_http()
+        assert (await client.get(DIGESTS[0], **ENCODER_ARGS)).source is Source.MEMORY
+        assert list(await client.get_many(DIGESTS[:1], **ENCODER_ARGS)) == DIGESTS[:1]
 
 
 def test_memory_miss_falls_back_to_http(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        assert client.get(sha256(b"unknown").digest(), **MINE) is None
+        assert client.get(sha256(b"unknown").digest(), **ENCODER_ARGS) is None
         assert client.get(DIGESTS[0], encoder="mine", min_fidelity=0.999999999) is None
         assert client.get(DIGESTS[0], encoder="another") is None
-        assert list(client.get_many([*DIGESTS, sha256(b"unknown").digest()], **MINE)) == DIGESTS
+        assert list(client.get_many([*DIGESTS, sha256(b"unknown").digest()], **ENCODER_ARGS)) == DIGESTS
         client.forget(DIGESTS[0])
-        assert client.get(DIGESTS[0], **MINE) is None
+        assert client.get(DIGESTS[0], **ENCODER_ARGS) is None
         client.invalidate("mine", "2")
         assert client.get(DIGESTS[1], encoder="mine") is None
 
 
-def test_namespaces_are_isolated(node, no_http) -> None:
+def test_namespaces_are_isolated(node, forbid_http) -> None:
     secret = "a-secret-of-its-own"
     with SyncClient(node.url, namespace=secret) as owner, SyncClient(node.url) as other:
         filled(owner)
-        assert other.get(DIGESTS[0], **MINE) is None
-        no_http()
-        assert owner.get(DIGESTS[0], **MINE).source is Source.MEMORY
+        assert other.get(DIGESTS[0], **ENCODER_ARGS) is None
+        forbid_http()
+        assert owner.get(DIGESTS[0], **ENCODER_ARGS).source is Source.MEMORY
 
 
 def test_threads_and_a_forked_process_share_a_client(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        wrong = []
+        errors = []
 
-        def ask(n: int) -> None:
-            expected = client.get(DIGESTS[n], **MINE).array
-            wrong.extend(n for _ in range(100) if not np.array_equal(client.get(DIGESTS[n], **MINE).array, expected))
+        def read_repeatedly(n: int) -> None:
+            expected = client.get(DIGESTS[n], **ENCODER_ARGS).array
+            errors.extend(
+                n for _ in range(100) if not np.array_equal(client.get(DIGESTS[n], **ENCODER_ARGS).array, expected)
+            )
 
-        threads = [threading.Thread(target=ask, args=(n,)) for n in range(8)]
+        threads = [threading.Thread(target=read_repeatedly, args=(n,)) for n in range(8)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert not wrong
+        assert not errors
         if (child := os.fork()) == 0:
-            os._exit(0 if all(client.get(digest, **MINE) is not None for digest in DIGESTS) else 1)
+            os._exit(0 if all(client.get(digest, **ENCODER_ARGS) is not None for digest in DIGESTS) else 1)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-        assert client.get(DIGESTS[0], **MINE) is not None
+        assert client.get(DIGESTS[0], **ENCODER_ARGS) is not None
 
 
-def test_client_reconnects_after_node_restart(nodes: Processes, node, no_http) -> None:
+def test_client_reconnects_after_node_restart(nodes: Processes, node, forbid_http) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        assert client.get(DIGESTS[0], **MINE) is not None
+        assert client.get(DIGESTS[0], **ENCODER_ARGS) is not None
         node.kill()
         nodes.start("--no-encoder", "--no-mdns", "--listen", urlsplit(node.url).netloc)
-        assert client.get(DIGESTS[0], **MINE) is None  # it has no disk
+        assert client.get(DIGESTS[0], **ENCODER_ARGS) is None  # it has no disk
         filled(client)
-        no_http()
-        assert client.get(DIGESTS[0], **MINE).source is Source.MEMORY
+        forbid_http()
+        assert client.get(DIGESTS[0], **ENCODER_ARGS).source is Source.MEMORY
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets are Linux's")
@@ -137,45 +139,47 @@ def test_local_socket_allows_only_lookups(nodes: Processes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns", "--cluster-key", str(nodes.directory / "key"))
     with SyncClient(node.url) as client:
         filled(client)
-        way = Endpoint.from_cluster(node.url, client.cluster())
-    assert way.addresses == (unix_address(way.node.id, way.node.boot),), "its peers' port lets only members in"
-    wire = BlockingConnection(way, way.addresses[0], ClientDialer())
+        endpoint = Endpoint.from_cluster(node.url, client.cluster())
+    assert endpoint.addresses == (unix_address(endpoint.node.id, endpoint.node.boot),), (
+        "the peer port accepts only members"
+    )
+    wire = BlockingConnection(endpoint, endpoint.addresses[0], ClientDialer())
     assert isinstance(wire.send(messages.ClientGet(DIGESTS[0], "mine", "1"))[0], messages.Found)
     for request in (messages.Drop([DIGESTS[0]]), messages.GetState(), messages.Leave()):
         with pytest.raises(Exception, match="this socket only accepts"):
-            BlockingConnection(way, way.addresses[0], ClientDialer()).send(request)
+            BlockingConnection(endpoint, endpoint.addresses[0], ClientDialer()).send(request)
     assert isinstance(wire.send(messages.ClientGet(DIGESTS[0], "mine", "1"))[0], messages.Found)
 
 
-def test_remote_client_with_the_key_uses_tls(nodes: Processes, no_http, monkeypatch) -> None:
+def test_remote_client_with_the_key_uses_tls(nodes: Processes, forbid_http, monkeypatch) -> None:
     monkeypatch.setattr(direct, "HAS_ABSTRACT_SOCKETS", False)  # as on another device
     key, other_key = nodes.directory / "key", nodes.directory / "other-key"
     create_key_file(key)
     create_key_file(other_key)
     node = nodes.start("--no-encoder", "--no-mdns", "--cluster-key", str(key))
-    rotate(key)  # the program's file is newer than the node's: both lines are tried
+    rotate(key)  # The client's key file is newer than the node's, so both keys are tried.
     with SyncClient(node.url, cluster_key=key) as client:
         filled(client)
         cluster = client.cluster()
-        no_http()
-        assert client.get(DIGESTS[0], **MINE).source is Source.MEMORY
-        assert list(client.get_many(DIGESTS, **MINE)) == DIGESTS
-    assert Endpoint.from_cluster(node.url, cluster) is None, "without the key there is no such way"
-    way = Endpoint.from_cluster(node.url, cluster, has_key=True)
+        forbid_http()
+        assert client.get(DIGESTS[0], **ENCODER_ARGS).source is Source.MEMORY
+        assert list(client.get_many(DIGESTS, **ENCODER_ARGS)) == DIGESTS
+    assert Endpoint.from_cluster(node.url, cluster) is None, "the socket transport needs the key"
+    endpoint = Endpoint.from_cluster(node.url, cluster, has_key=True)
     with pytest.raises(ConnectionRefusedError, match="its certificate was not made with this cluster key"):
-        BlockingConnection(way, way.addresses[0], ClientDialer(read_keys(other_key)))
+        BlockingConnection(endpoint, endpoint.addresses[0], ClientDialer(read_keys(other_key)))
 
 
 def test_different_node_at_the_same_address_is_not_queried(nodes: Processes, node) -> None:
     with SyncClient(node.url) as client:
-        way = Endpoint.from_cluster(node.url, client.cluster())
+        endpoint = Endpoint.from_cluster(node.url, client.cluster())
     other = nodes.start("--no-encoder", "--no-mdns")
     with SyncClient(other.url) as client:
-        elsewhere = Endpoint.from_cluster(other.url, client.cluster())
+        other_endpoint = Endpoint.from_cluster(other.url, client.cluster())
     with pytest.raises(Exception, match="a different node is listening at this address"):
-        BlockingConnection(way, elsewhere.addresses[-1], ClientDialer())
-    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises((TimeoutError, BlockingIOError)):
-        BlockingConnection(way, silent.getsockname(), ClientDialer())
+        BlockingConnection(endpoint, other_endpoint.addresses[-1], ClientDialer())
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive, pytest.raises((TimeoutError, BlockingIOError)):
+        BlockingConnection(endpoint, unresponsive.getsockname(), ClientDialer())
 
 
 def test_hit_makes_few_python_calls(node) -> None:
@@ -184,6 +188,9 @@ def test_hit_makes_few_python_calls(node) -> None:
         direct = client._client._http.socket
         until(lambda: not HAS_ABSTRACT_SOCKETS or direct.memory is not None, "the node's memory is open")
         direct.memory = None  # only the socket is left
-        client.get_many(DIGESTS, **MINE)
-        assert calls_of(lambda: client.get(DIGESTS[0], **MINE).array) <= ONE_MAX
-        assert calls_of(lambda: [one.array for one in client.get_many(DIGESTS, **MINE).values()]) <= EIGHT_MAX
+        client.get_many(DIGESTS, **ENCODER_ARGS)
+        assert calls_of(lambda: client.get(DIGESTS[0], **ENCODER_ARGS).array) <= ONE_MAX
+        assert (
+            calls_of(lambda: [result.array for result in client.get_many(DIGESTS, **ENCODER_ARGS).values()])
+            <= EIGHT_MAX
+        )

@@ -1,4 +1,4 @@
-"""The main job with real processes: real mDNS on loopback, real HTTP, the real encoder, and a real kill -9."""
+"""End-to-end tests with real processes: mDNS on loopback, HTTP, the real encoder and kill -9."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ def path_of(image: bytes) -> str:
 
 def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> None:
     first, *others = nodes.start_cluster(3)
-    made = [first.request("POST", "/v1/features", image) for image in PHOTOS]
-    assert [answer.status for answer in made] == [200] * len(PHOTOS)
-    assert {answer.headers["edgecache-source"] for answer in made} == {"encoder"}
-    assert {answer.array().shape for answer in made} == {(64, 192)}
+    responses = [first.request("POST", "/v1/features", image) for image in PHOTOS]
+    assert [response.status for response in responses] == [200] * len(PHOTOS)
+    assert {response.headers["edgecache-source"] for response in responses} == {"encoder"}
+    assert {response.array().shape for response in responses} == {(64, 192)}
 
     for node in others:
-        for image, answer in zip(PHOTOS, made, strict=True):
+        for image, response in zip(PHOTOS, responses, strict=True):
             found = node.get(path_of(image))
             assert found.status == 200
             assert found.headers["edgecache-source"] in ("memory", "peer")
-            assert found.body == answer.body
+            assert found.body == response.body
 
     def get_members():
         return others[0].get("/v1/members").json()["members"]
@@ -41,18 +41,18 @@ def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> Non
     assert [member["encoder"] for member in members] == ["edgecache/tiny@1"] * 3
     assert sorted(member["encodes"] for member in members) == [0, 0, len(PHOTOS)]
 
-    more = [photo(number) for number in range(100, 106)]
-    acknowledged = [first.request("POST", "/v1/features", image) for image in more]
+    more_photos = [photo(number) for number in range(100, 106)]
+    acknowledged = [first.request("POST", "/v1/features", image) for image in more_photos]
     first.kill()
     for node in others:
-        for image, answer in zip(more, acknowledged, strict=True):
-            asked_at = time.monotonic()
-            assert node.get(path_of(image)).body == answer.body
-            assert time.monotonic() - asked_at < 1.0
+        for image, response in zip(more_photos, acknowledged, strict=True):
+            started_at = time.monotonic()
+            assert node.get(path_of(image)).body == response.body
+            assert time.monotonic() - started_at < 1.0
 
 
 def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -> None:
-    # An installation without extras: an import of one of these fails.
+    # Imitate an installation without extras, in which these imports fail.
     shim = tmp_path / "shim"
     shim.mkdir()
     (shim / "sitecustomize.py").write_text(
@@ -60,7 +60,8 @@ def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -
     )
     bare = {"PYTHONPATH": str(shim)}
     first = nodes.start("--no-encoder", environment=bare)
-    second = nodes.start(environment=bare)  # without the flag, too: it finds no torch, and says so
+    # Even without the flag, the node detects that torch is missing and reports it.
+    second = nodes.start(environment=bare)
     first.until_members(2)
     array = np.random.default_rng(1).standard_normal((5, 16), dtype=np.float32)
     npy = tmp_path / "mine.npy"
@@ -78,12 +79,12 @@ def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -
 
 def test_sigterm_hands_off_entries_and_exits_with_0(nodes: Nodes) -> None:
     first, second = nodes.start_cluster(2, "--replicas", "1")
-    made = [first.request("POST", "/v1/features", image) for image in PHOTOS]
+    responses = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert first.terminate() == 0
-    for image, answer in zip(PHOTOS, made, strict=True):
+    for image, response in zip(PHOTOS, responses, strict=True):
         found = second.get(path_of(image))
         assert (found.status, found.headers["edgecache-source"]) == (200, "memory")
-        assert found.body == answer.body
+        assert found.body == response.body
     states = {member["state"] for member in second.get("/v1/cluster").json()["members"]}
     assert states == {"alive", "left"}
 
@@ -101,14 +102,14 @@ def test_cli_shares_features_across_nodes(nodes: Nodes, tmp_path: Path) -> None:
     assert np.load(saved).shape == (64, 192)
     assert edgecache("has", digest, url=second.url).returncode == 0
     for command in ("status", "peers"):
-        shown = edgecache(command, url=first.url)
-        assert shown.returncode == 0
+        result = edgecache(command, url=first.url)
+        assert result.returncode == 0
     assert "n2" in edgecache("peers", url=first.url).stdout
     assert edgecache("rm", digest, url=second.url).returncode == 0
     assert edgecache("has", digest, url=first.url).returncode == 1
     assert edgecache("get", digest, url=first.url).returncode == 1
     first.kill()
     second.kill()
-    nobody = edgecache("get", digest, url=first.url)
-    assert nobody.returncode == 3
-    assert len(nobody.stderr.splitlines()) == 1
+    no_node = edgecache("get", digest, url=first.url)
+    assert no_node.returncode == 3
+    assert len(no_node.stderr.splitlines()) == 1

@@ -21,7 +21,7 @@ from tests.system.nodes import Nodes
 
 ROOT = Path(__file__).parents[2]
 SIDE, PATCH = 56, 14
-PROGRAM = """
+SCRIPT = """
 import json, os, sys
 from PIL import Image
 from vllm import LLM, SamplingParams
@@ -36,33 +36,33 @@ if __name__ == "__main__":
             "ec_role": "ec_both", "ec_connector_extra_config": {"url": url},
         },
     )
-    said = []
+    outputs = []
     for question in ("what is this?", "and which colour?", "and after a reset?"):
         if "reset" in question:
             print("RESET", file=open(os.environ["ENCODED"], "a"), flush=True)
             llm.llm_engine.reset_encoder_cache()
-        given = {"prompt": f"<image>{question}", "multi_modal_data": {"image": Image.open(photo).convert("RGB")}}
-        [answer] = llm.generate([given], SamplingParams(temperature=0, max_tokens=8, ignore_eos=True), use_tqdm=False)
-        said.append(list(answer.outputs[0].token_ids))
-    print("\\nSAID", json.dumps(said))
+        request = {"prompt": f"<image>{question}", "multi_modal_data": {"image": Image.open(photo).convert("RGB")}}
+        [result] = llm.generate([request], SamplingParams(temperature=0, max_tokens=8, ignore_eos=True), use_tqdm=False)
+        outputs.append(list(result.outputs[0].token_ids))
+    print("\\nSAID", json.dumps(outputs))
 """
 
 
 def save_tiny_llava(folder: Path) -> None:
-    """A tiny LLaVA with random weights, a word for each byte, and its real processor."""
+    """Save a tiny LLaVA with random weights, one token per byte and its real processor."""
     special = ["<pad>", "<s>", "</s>", "<image>"]
-    words = {word: at for at, word in enumerate(special + sorted(pre_tokenizers.ByteLevel.alphabet()))}
-    made = Tokenizer(models.BPE(words, [], unk_token="<pad>"))
-    made.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    vocabulary = {word: index for index, word in enumerate(special + sorted(pre_tokenizers.ByteLevel.alphabet()))}
+    base_tokenizer = Tokenizer(models.BPE(vocabulary, [], unk_token="<pad>"))
+    base_tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer = t.PreTrainedTokenizerFast(
-        tokenizer_object=made, pad_token="<pad>", bos_token="<s>", eos_token="</s>",
+        tokenizer_object=base_tokenizer, pad_token="<pad>", bos_token="<s>", eos_token="</s>",
         additional_special_tokens=["<image>"],
     )  # fmt: skip
     vision = t.CLIPVisionConfig(
         hidden_size=64, intermediate_size=64, num_hidden_layers=3, num_attention_heads=2, patch_size=PATCH,
         image_size=SIDE,
     )  # fmt: skip
-    text = t.LlamaConfig(**{**WORDS, "vocab_size": len(words), "hidden_size": 128, "head_dim": 64})
+    text = t.LlamaConfig(**{**WORDS, "vocab_size": len(vocabulary), "hidden_size": 128, "head_dim": 64})
     torch.manual_seed(7)
     model = t.LlavaForConditionalGeneration(
         t.LlavaConfig(vision_config=vision, text_config=text, image_token_id=3, vision_feature_layer=-2)
@@ -78,38 +78,38 @@ def save_tiny_llava(folder: Path) -> None:
         chat_template="{{ messages }}",
     ).save_pretrained(folder)  # fmt: skip
     # The names of published checkpoints, which vLLM knows.
-    named = {re.sub(r"^model\.(vision_tower|multi_modal)", r"\1", name): x for name, x in model.state_dict().items()}
-    named = {re.sub(r"^model\.language_model\.", "language_model.model.", name): x for name, x in named.items()}
-    named = {re.sub(r"^lm_head", "language_model.lm_head", name): x.contiguous() for name, x in named.items()}
+    weights = {re.sub(r"^model\.(vision_tower|multi_modal)", r"\1", name): x for name, x in model.state_dict().items()}
+    weights = {re.sub(r"^model\.language_model\.", "language_model.model.", name): x for name, x in weights.items()}
+    weights = {re.sub(r"^lm_head", "language_model.lm_head", name): x.contiguous() for name, x in weights.items()}
     tower = re.compile(r"vision_tower\.(embeddings|encoder|pre_layrnorm|post_layernorm)")
-    named = {tower.sub(r"vision_tower.vision_model.\1", name): x for name, x in named.items()}
-    save_file(named, folder / "model.safetensors", {"format": "pt"})
+    weights = {tower.sub(r"vision_tower.vision_model.\1", name): x for name, x in weights.items()}
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
 
 
 @pytest.mark.skipif(find_spec("vllm") is None, reason="vLLM is not installed")
 @pytest.mark.timeout(1800)
 def test_a_second_engine_encodes_nothing_that_the_first_has_seen(nodes: Nodes, tmp_path: Path) -> None:
-    one = nodes.start("--no-encoder", "--no-mdns")
-    two = nodes.start("--no-encoder", "--no-mdns", "--seed", one.peer)
-    two.until_members(2)
+    first_node = nodes.start("--no-encoder", "--no-mdns")
+    second_node = nodes.start("--no-encoder", "--no-mdns", "--seed", first_node.peer)
+    second_node.until_members(2)
     save_tiny_llava(tmp_path / "model")
-    program, encoded = tmp_path / "engine.py", tmp_path / "encoded"
-    program.write_text(PROGRAM)
+    script, encoded = tmp_path / "engine.py", tmp_path / "encoded"
+    script.write_text(SCRIPT)
     encoded.touch()
     environment = {
         **os.environ,
         "ENCODED": str(encoded),
         "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
-        # Nothing of it leaves this machine.
+        # Keep all traffic on this machine.
         "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1",
     }  # fmt: skip
-    said, counts = [], []
-    for node in (one, two):
-        command = [sys.executable, program, tmp_path / "model", node.url, ROOT / "docs/photos/coffee.jpg"]
+    outputs, counts = [], []
+    for node in (first_node, second_node):
+        command = [sys.executable, script, tmp_path / "model", node.url, ROOT / "docs/photos/coffee.jpg"]
         run = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert "\nSAID " in run.stdout, run.stdout[-5000:] + run.stderr[-5000:]
-        said.append(json.loads(run.stdout.partition("\nSAID ")[2].splitlines()[0]))
+        outputs.append(json.loads(run.stdout.partition("\nSAID ")[2].splitlines()[0]))
         counts.append([part.count("\n") for part in encoded.read_text().split("RESET\n")])
         encoded.write_text("")
     assert counts == [[1, 1], [0, 1]]  # Each engine's encodes before and after the reset.
-    assert said[0] == said[1]
+    assert outputs[0] == outputs[1]

@@ -1,4 +1,4 @@
-"""A vision-language model on two devices: what one has seen, the other does not encode, with real nodes."""
+"""A vision-language model on two real nodes: one device does not encode what the other has seen."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import edgecache
 import pytest
 import torch
 from edgecache import SyncClient
-from edgecache.client.transports import http as of_the_client
+from edgecache.client.transports import http as http_transport
 
 from tests.client.integrations.layer_calls import layer_calls
 from tests.client.integrations.shelf import settled
@@ -18,49 +18,49 @@ from tests.client.integrations.tiny_vlms import Picture, asked, tiny
 from tests.system.nodes import Nodes
 
 
-def last_word(url: str) -> tuple[list[float], int]:
-    """What a model says of two pictures, and how often its tower ran for that."""
+def last_token_logits(url: str) -> tuple[list[float], int]:
+    """Return the model's final logits for two images, and the number of vision tower runs."""
     model = tiny("qwen3_vl")
-    question = asked(model, [Picture(1), Picture(2)])
+    inputs = asked(model, [Picture(1), Picture(2)])
     with SyncClient(url) as client, torch.no_grad(), layer_calls(model.model.visual) as runs:
         edgecache.cached(model, client=client)
-        logits = model(**question).logits[0, -1].tolist()
+        logits = model(**inputs).logits[0, -1].tolist()
     return logits, len(runs)
 
 
 def test_the_second_device_encodes_nothing_that_the_first_has_seen(nodes: Nodes) -> None:
-    one, two = nodes.start_cluster(2, "--no-encoder")
-    first, runs = last_word(one.url)
+    first_node, second_node = nodes.start_cluster(2, "--no-encoder")
+    first, runs = last_token_logits(first_node.url)
     assert runs == 2  # The batch, and its last image alone to test for independence.
-    assert last_word(two.url) == (first, 0)
+    assert last_token_logits(second_node.url) == (first, 0)
 
 
 def test_short_lived_client_flushes_its_features(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
-    program = """
+    script = """
 import sys, torch, edgecache
 from tests.client.integrations.tiny_vlms import Picture, asked, tiny
 model = tiny("llava")
-question = asked(model, [Picture(1)])
+inputs = asked(model, [Picture(1)])
 edgecache.cached(model, client=edgecache.SyncClient(sys.argv[1]))
 with torch.no_grad():
-    model(**question)
+    model(**inputs)
 """
-    run = subprocess.run([sys.executable, "-c", program, node.url], capture_output=True, text=True, check=False)
+    run = subprocess.run([sys.executable, "-c", script, node.url], capture_output=True, text=True, check=False)
     assert (run.returncode, run.stderr) == (0, "")
     assert node.get("/v1/stats").json()["items"] == 1
 
 
 @pytest.mark.parametrize("exact", [True, False])
 def test_cached_model_finds_the_local_node(nodes: Nodes, monkeypatch, exact: bool) -> None:
-    monkeypatch.setattr(of_the_client, "DEFAULT_URL", nodes.start("--no-encoder", "--no-mdns").url)
+    monkeypatch.setattr(http_transport, "DEFAULT_URL", nodes.start("--no-encoder", "--no-mdns").url)
     model = tiny("llava")
-    question = asked(model, [Picture(1)])
+    inputs = asked(model, [Picture(1)])
     edgecache.cached(model, exact=exact)
     with torch.no_grad(), layer_calls(model.model.vision_tower) as runs:
-        first = model(**question).logits
+        first = model(**inputs).logits
         settled()
-        second = model(**question).logits
+        second = model(**inputs).logits
     assert len(runs) == 1
     assert torch.equal(first, second) == exact
     assert torch.allclose(first, second, atol=0.5)

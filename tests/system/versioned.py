@@ -1,4 +1,4 @@
-"""An encoder for `module:tests.system.versioned:Encoder` whose version is in the environment, and what it makes."""
+"""An encoder for `module:tests.system.versioned:Encoder` that reads its version from the environment."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ENCODE_S = 0.01
 
 
 def features(image: bytes, version: str) -> NDArray[np.float32]:
-    """What that version makes of `image`: different for every image and version."""
+    """Return the features of `image`, which differ for every image and version."""
     bits = sha256(version.encode() + image).digest()
     return np.frombuffer(bits, np.uint8).astype(np.float32).reshape(2, 16) + 1
 
@@ -28,7 +28,7 @@ def identity(version: str) -> EncoderIdentity:
 
 
 class Encoder:
-    """Looks at no pixels, and takes a moment."""
+    """Derives features without decoding the image, after a short delay."""
 
     shape = (2, 16)
 

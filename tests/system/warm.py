@@ -1,7 +1,7 @@
-"""Runs the programs that the pages name, each in a fork of one process that has imported what they need.
+"""Runs the programs that the pages name, each in a fork of one process that has preloaded their imports.
 
-`python warm.py SOCKET` serves, and the programs that `install` writes ask it. Nodes never end, and simulations and
-the benches of encoders take minutes: of those only the arguments are checked.
+`python warm.py SOCKET` starts the server, and the launchers that `install` writes connect to it. Nodes never exit, and
+simulations and encoder benchmarks take minutes, so only their arguments are checked.
 """
 
 from __future__ import annotations
@@ -23,54 +23,55 @@ from edgecache.compat import aio
 PROGRAMS = ("edgecache", "edgecache-node", "edgecache-sim", "edgecache-encoder", "python", "python3", "run-blocks")
 URL_VARIABLE = "NODE_OF_THE_PAGES"  # the node that clients find on this device
 
-_ASKS = """#!{python} -IS
+_LAUNCHER = """#!{python} -IS
 import json, os, socket, sys
-with socket.socket(socket.AF_UNIX) as asked:
-    asked.connect({path!r})
+with socket.socket(socket.AF_UNIX) as server:
+    server.connect({path!r})
     words = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
-    socket.send_fds(asked, [json.dumps([words, os.getcwd(), dict(os.environ)]).encode() + b"\\n"], [0, 1, 2])
-    sys.exit((asked.recv(1) or b"\\x7f")[0])
+    socket.send_fds(server, [json.dumps([words, os.getcwd(), dict(os.environ)]).encode() + b"\\n"], [0, 1, 2])
+    sys.exit((server.recv(1) or b"\\x7f")[0])
 """
 
 
 def install(directory: Path, path: Path) -> None:
-    """Write a program for each of PROGRAMS that has the process at `path` run it."""
+    """Write a launcher for each of PROGRAMS that runs it through the server at `path`."""
     for name in PROGRAMS:
         program = directory / name
-        program.write_text(_ASKS.format(python=sys.executable, path=str(path)))
+        program.write_text(_LAUNCHER.format(python=sys.executable, path=str(path)))
         program.chmod(0o755)
 
 
 def _serve(path: str) -> None:
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them: their status goes to the process that asked
-    with socket.socket(socket.AF_UNIX) as listening:
-        listening.bind(path)
-        listening.listen()
+    # Children are not waited for. They send their status to the launcher.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(path)
+        listener.listen()
         print("ready", flush=True)
         while True:
-            asking, _ = listening.accept()
+            connection, _ = listener.accept()
             if os.fork() == 0:
-                listening.close()
-                _answer(asking)
-            asking.close()
+                listener.close()
+                _handle(connection)
+            connection.close()
 
 
-def _answer(asking: socket.socket) -> None:
+def _handle(connection: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    data, descriptors, _, _ = socket.recv_fds(asking, 1 << 20, 3)
+    data, descriptors, _, _ = socket.recv_fds(connection, 1 << 20, 3)
     while not data.endswith(b"\n"):
-        data += asking.recv(1 << 20)
-    words, directory, environment = json.loads(data)
+        data += connection.recv(1 << 20)
+    arguments, directory, environment = json.loads(data)
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
         os.close(descriptor)
     os.chdir(directory)
     os.environ.clear()
     os.environ.update(environment)
-    sys.argv = words
+    sys.argv = arguments
     nodes.DEFAULT_URL = parser.DEFAULT_URL = environment[URL_VARIABLE]
     try:
-        status = _run(*words)
+        status = _run(*arguments)
     except SystemExit as end:
         status = end.code if isinstance(end.code, int) else end.code is not None
     except BaseException:
@@ -78,37 +79,37 @@ def _answer(asking: socket.socket) -> None:
         status = 1
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
-    asking.sendall(bytes([status or 0]))
+    connection.sendall(bytes([status or 0]))
     os._exit(0)
 
 
-def _run(name: str, *words: str) -> int | None:
+def _run(name: str, *arguments: str) -> int | None:
     if name == "edgecache":
-        return cli.main(words)
+        return cli.main(arguments)
     if name == "edgecache-node":
-        config.load(words, {})
+        config.load(arguments, {})
     elif name == "edgecache-sim":
-        simulations._build_parser().parse_args(words)
+        simulations._build_parser().parse_args(arguments)
     elif name == "edgecache-encoder":
-        workbench.build_parser().parse_args(words)
+        workbench.build_parser().parse_args(arguments)
     elif name == "run-blocks":
-        return _run_blocks(json.loads(Path(words[0]).read_text()))
-    elif words[0] == "-m":
-        return find_spec(words[1]) is None
-    elif words[0] == "-c":
-        exec(words[1], {"__name__": "__main__"})  # noqa: S102
+        return _run_blocks(json.loads(Path(arguments[0]).read_text()))
+    elif arguments[0] == "-m":
+        return find_spec(arguments[1]) is None
+    elif arguments[0] == "-c":
+        exec(arguments[1], {"__name__": "__main__"})  # noqa: S102
     else:
-        runpy.run_path(words[0], run_name="__main__")
+        runpy.run_path(arguments[0], run_name="__main__")
     return 0
 
 
 def _run_blocks(page: dict[str, object]) -> int:
-    """Run a page's Python in one namespace, with a mark after each block. `await` may stand anywhere."""
+    """Run a page's Python in one namespace, with a separator after each block. Top-level `await` is allowed."""
     space: dict[str, object] = {"__name__": "__main__"}
     exec(page["given"], space)  # noqa: S102
     with aio.Runner() as runner:
         for line, text in page["blocks"]:
-            # As many empty lines before it as the page has, so that a traceback names the page's own.
+            # Pad with empty lines so that tracebacks show the page's line numbers.
             code = compile("\n" * line + text, page["name"], "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
             waits = bool(code.co_flags & inspect.CO_COROUTINE)
             if "cache =" not in text and " as cache" not in text:
