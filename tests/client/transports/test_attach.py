@@ -18,13 +18,13 @@ async def test_client_can_close_just_as_the_response_arrives() -> None:
     with socket.socket(socket.AF_UNIX) as node:
         node.bind(address)
         node.listen()
-        asking = asyncio.create_task(attach_memory(address, "n1"))
+        attach_task = asyncio.create_task(attach_memory(address, "n1"))
         await asyncio.sleep(0)
-        answering, _ = node.accept()
-        with answering:
-            answering.send(b"\0")
-            await asyncio.sleep(0)  # the next round of the loop has seen the answer, and not yet told the future
-            asking.cancel()
+        connection, _ = node.accept()
+        with connection:
+            connection.send(b"\0")
+            await asyncio.sleep(0)  # The next loop iteration has seen the response but not yet resolved the future.
+            attach_task.cancel()
             with pytest.raises(asyncio.CancelledError):
-                await asking
+                await attach_task
     assert errors == []

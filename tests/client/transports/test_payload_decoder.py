@@ -14,23 +14,23 @@ from edgecache.protocol.codecs import Codec
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.namespaces import Namespace, storage_digest
 
-MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
+ENCODER, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
 A, B = bytes(32), b"\1" * 32
-ASK = RequestOptions("mine", None, None)
+OPTIONS = RequestOptions("mine", None, None)
 
 
 @pytest.fixture(params=[True, False], ids=["in C", "in Python"])
-def looked(request, monkeypatch) -> PayloadDecoder:
-    """One that has read features of the encoder before, so it knows what they are like."""
+def decoder(request, monkeypatch) -> PayloadDecoder:
+    """A decoder that has already decoded this encoder's features, and so knows their layout."""
     if request.param and not native.is_built:
-        pytest.skip("the C extension was not built here, or is left out")
+        pytest.skip("the C extension is not built or is disabled")
     monkeypatch.setattr(native, "is_built", request.param)
-    looked = PayloadDecoder("n", lambda call: None)
-    assert looked.decode(found(stored(B)), B, ASK) is not None
-    return looked
+    decoder = PayloadDecoder("n", lambda call: None)
+    assert decoder.decode(found(stored(B)), B, OPTIONS) is not None
+    return decoder
 
 
-def stored(digest: bytes, encoder: EncoderIdentity = MINE, shape=(1, 99), codec=None) -> bytes:
+def stored(digest: bytes, encoder: EncoderIdentity = ENCODER, shape=(1, 99), codec=None) -> bytes:
     values = np.random.default_rng(digest[0]).standard_normal(shape, np.float32)
     return bytes(payload.encode(values, FeatureKey(digest, encoder), codec=codec).data)
 
@@ -40,24 +40,24 @@ def found(data: bytes):
 
 
 def batch(payloads):
-    """An answer with these payloads; b"" for what is missing."""
+    """Return a batch response with these payloads, in which b"" stands for a miss."""
     sizes = [len(data) or messages.NOT_STORED for data in payloads]
     return messages.Batch(sizes), memoryview(b"".join(payloads))
 
 
-def test_valid_payload_is_decoded(looked) -> None:
-    features, expected = looked.decode(found(stored(A)), A, ASK), payload.parse(stored(A))
+def test_valid_payload_is_decoded(decoder) -> None:
+    features, expected = decoder.decode(found(stored(A)), A, OPTIONS), payload.parse(stored(A))
     assert features.array.tobytes() == expected.array().tobytes()
     assert not features.array.flags.writeable
     assert (features.key, features.fidelity, features.codec) == (expected.key, expected.fidelity, "int8")
     assert (features.source, features.node, features.shape, features.note) == ("memory", "n", (1, 99), {})
     assert features.kept.codes.nbytes == 99
-    sent = pickle.dumps(looked.decode(found(stored(A)), A, ASK))  # to another process
+    sent = pickle.dumps(decoder.decode(found(stored(A)), A, OPTIONS))  # to another process
     assert pickle.loads(sent).key == features.key  # noqa: S301
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         None,
         (messages.Missing(), memoryview(b"")),
@@ -69,46 +69,46 @@ def test_valid_payload_is_decoded(looked) -> None:
     ],
     ids=["silence", "a miss", "nothing", "cut off", "damaged", "another image's", "another encoder's"],
 )
-def test_invalid_response_is_a_miss(looked, answer) -> None:
-    assert looked.decode(answer, A, ASK) is None
+def test_invalid_response_is_a_miss(decoder, response) -> None:
+    assert decoder.decode(response, A, OPTIONS) is None
 
 
-def test_insufficient_fidelity_is_a_miss(looked) -> None:
-    assert looked.decode(found(stored(A)), A, RequestOptions("mine", None, 0.99)) is not None
-    assert looked.decode(found(stored(A)), A, RequestOptions("mine", None, 1.0)) is None
+def test_insufficient_fidelity_is_a_miss(decoder) -> None:
+    assert decoder.decode(found(stored(A)), A, RequestOptions("mine", None, 0.99)) is not None
+    assert decoder.decode(found(stored(A)), A, RequestOptions("mine", None, 1.0)) is None
 
 
-def test_namespaced_payload_uses_a_derived_digest(looked) -> None:
-    ask = RequestOptions("mine", None, None, Namespace("a secret of the program".replace(" ", "-")))
-    assert looked.decode(found(stored(A)), A, ask) is None
+def test_namespaced_payload_uses_a_derived_digest(decoder) -> None:
+    options = RequestOptions("mine", None, None, Namespace("a secret of the program".replace(" ", "-")))
+    assert decoder.decode(found(stored(A)), A, options) is None
     for _ in range(2):
-        assert looked.decode(found(stored(storage_digest(A, ask.namespace))), A, ask).key.digest == A
+        assert decoder.decode(found(stored(storage_digest(A, options.namespace))), A, options).key.digest == A
 
 
-def test_each_payload_of_a_batch_is_verified(looked) -> None:
-    first, second = stored(A), stored(A)  # the second was asked for by another digest
-    answer = batch([first, b"", second])
-    assert list(looked.decode_batch(answer, [A, b"\2" * 32, B], ASK)) == [A]
-    assert looked.decode_batch(answer, [A], ASK) == {}, "an answer to other digests"
-    assert looked.decode_batch((messages.Batch([len(first) + 99]), memoryview(first)), [A], ASK).keys() <= {A}
-    assert looked.decode_batch(None, [A], ASK) == looked.decode_batch(batch([]), [], ASK) == {}
+def test_each_payload_of_a_batch_is_verified(decoder) -> None:
+    first, second = stored(A), stored(A)  # The second was requested under another digest.
+    response = batch([first, b"", second])
+    assert list(decoder.decode_batch(response, [A, b"\2" * 32, B], OPTIONS)) == [A]
+    assert decoder.decode_batch(response, [A], OPTIONS) == {}, "the response is for other digests"
+    assert decoder.decode_batch((messages.Batch([len(first) + 99]), memoryview(first)), [A], OPTIONS).keys() <= {A}
+    assert decoder.decode_batch(None, [A], OPTIONS) == decoder.decode_batch(batch([]), [], OPTIONS) == {}
 
 
-def test_c_and_python_agree_on_mixed_batches(looked) -> None:
-    chance, digests = random.Random(1), [bytes([n]) * 32 for n in range(9)]
+def test_c_and_python_agree_on_mixed_batches(decoder) -> None:
+    rng, digests = random.Random(1), [bytes([n]) * 32 for n in range(9)]
     kinds = [{}, {}, {}, {"codec": Codec.FLOAT16}, {"shape": (3, 99)}, {"encoder": OTHER}]
     for _ in range(60):
-        payloads = [stored(digest, **chance.choice(kinds)) for digest in digests]
-        for at in chance.sample(range(9), chance.randrange(4)):
-            damaged = bytearray(payloads[at])
-            damaged[chance.randrange(len(damaged))] ^= 1
-            payloads[at] = chance.choice([b"", bytes(damaged), payloads[at - 1]])
+        payloads = [stored(digest, **rng.choice(kinds)) for digest in digests]
+        for index in rng.sample(range(9), rng.randrange(4)):
+            damaged = bytearray(payloads[index])
+            damaged[rng.randrange(len(damaged))] ^= 1
+            payloads[index] = rng.choice([b"", bytes(damaged), payloads[index - 1]])
         expected = {}
         for digest, data in zip(digests, payloads, strict=True):
             try:
-                expected[digest] = payload.parse(data, FeatureKey(digest, MINE).packed).array().tobytes()
+                expected[digest] = payload.parse(data, FeatureKey(digest, ENCODER).packed).array().tobytes()
             except payload.CorruptPayload:
                 continue
-        taken = looked.decode_batch(batch(payloads), digests, ASK)
-        assert {digest: features.array.tobytes() for digest, features in taken.items()} == expected
-        assert all(features.key.digest == digest for digest, features in taken.items())
+        decoded = decoder.decode_batch(batch(payloads), digests, OPTIONS)
+        assert {digest: features.array.tobytes() for digest, features in decoded.items()} == expected
+        assert all(features.key.digest == digest for digest, features in decoded.items())

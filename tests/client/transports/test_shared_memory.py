@@ -30,12 +30,12 @@ from tests.client.forked import in_a_process
 
 pytestmark = pytest.mark.skipif(not node_memory._IS_SUPPORTED, reason="this system has no such memory")
 
-MINE, ASK = EncoderIdentity.declared("mine", "1"), RequestOptions("mine", None, None)
+ENCODER, OPTIONS = EncoderIdentity.declared("mine", "1"), RequestOptions("mine", None, None)
 
 
 @pytest.fixture(params=["C", "Python", "another processor"], autouse=True)
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Each test runs with the C extension, without it, and with the fences that processors need which are not x86."""
+def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run each test with the C extension, without it, and with the fences that non-x86 processors need."""
     if request.param != "Python" and not native.is_built:
         pytest.skip("the C extension was not built")
     if request.param == "Python":
@@ -48,25 +48,25 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 class Node:
-    """The memory of one, and a program that reads it."""
+    """A node's memory and a client that reads it."""
 
     def __init__(self, capacity_bytes: int = 8 << 20) -> None:
         self.shared = node_memory.SharedMemory(capacity_bytes)
         self.store = MemoryStore(capacity_bytes, LRU(), Arena(capacity_bytes, shared=self.shared))
         self.page = system.create_memory_file("page")
         os.ftruncate(self.page, layout.PAGE_BYTES)
-        self.program = SharedMemoryTransport(self.shared.readable, self.page, "n1")
-        self.program.record_encoder(ASK, MINE, self.program.generation)
+        self.client = SharedMemoryTransport(self.shared.readable, self.page, "n1")
+        self.client.record_encoder(OPTIONS, ENCODER, self.client.generation)
 
-    def put(self, image: int, shape: tuple[int, int] = (4, 64), **more) -> payload.Payload:
-        made = np.random.default_rng(image).standard_normal(shape, np.float32)
-        kept = payload.encode(made, FeatureKey(digest(image), MINE), **more)
-        self.store.put(kept)
-        return kept
+    def put(self, image: int, shape: tuple[int, int] = (4, 64), **kwargs) -> payload.Payload:
+        array = np.random.default_rng(image).standard_normal(shape, np.float32)
+        stored = payload.encode(array, FeatureKey(digest(image), ENCODER), **kwargs)
+        self.store.put(stored)
+        return stored
 
-    def get(self, image: int, ask: RequestOptions = ASK):
+    def get(self, image: int, options: RequestOptions = OPTIONS):
         self.shared.heartbeat()
-        return self.program.get(digest(image), ask)
+        return self.client.get(digest(image), options)
 
     def recent_accesses(self) -> int:
         return int.from_bytes(os.pread(self.page, 8, 0), "little")
@@ -84,12 +84,12 @@ def digest(image: int) -> bytes:
 def test_read_returns_the_stored_features(node: Node) -> None:
     shapes = [(4, 64), (4, 64), (1, 768), (196, 768), (3, 5), (300, 300)]
     for image, shape in enumerate(shapes):
-        kept = node.put(image, shape)
+        stored = node.put(image, shape)
         for _ in range(2):
             found = node.get(image)
-            assert np.array_equal(found.array, kept.array())
+            assert np.array_equal(found.array, stored.array())
             assert not found.array.flags.writeable
-            assert (found.key, found.fidelity, found.codec) == (kept.key, kept.fidelity, kept.codec.label)
+            assert (found.key, found.fidelity, found.codec) == (stored.key, stored.fidelity, stored.codec.label)
             assert (found.source, found.node, found.dtype, found.note) == (Source.MEMORY, "n1", "float32", {})
             assert repr(found) == repr(copy.copy(found))
     assert node.get(99) is None
@@ -99,9 +99,9 @@ def test_read_returns_the_stored_features(node: Node) -> None:
 @pytest.mark.parametrize("codec", list(Codec))
 def test_every_codec_is_read(node: Node, codec: Codec) -> None:
     for image in range(2):
-        kept = node.put(image, codec=codec)
-        assert np.array_equal(node.get(image).array, kept.array())
-        assert np.array_equal(node.get(image).tensor.numpy(), kept.array())
+        stored = node.put(image, codec=codec)
+        assert np.array_equal(node.get(image).array, stored.array())
+        assert np.array_equal(node.get(image).tensor.numpy(), stored.array())
 
 
 def test_notes_are_read_and_compressed_entries_are_skipped(node: Node) -> None:
@@ -109,45 +109,45 @@ def test_notes_are_read_and_compressed_entries_are_skipped(node: Node) -> None:
     node.get(0)
     node.put(1, note={"grid": "3 x 4"})
     assert node.get(1).note == {"grid": "3 x 4"}
-    node.store.put(payload.encode(np.ones((64, 64), np.float32), FeatureKey(digest(2), MINE)))
-    assert node.store.peek(FeatureKey(digest(2), MINE).packed).compression
+    node.store.put(payload.encode(np.ones((64, 64), np.float32), FeatureKey(digest(2), ENCODER)))
+    assert node.store.peek(FeatureKey(digest(2), ENCODER).packed).compression
     assert node.get(2) is None
 
 
-def test_batch_read(node: Node, way: str) -> None:
-    kept = [node.put(image) for image in range(20)]
+def test_batch_read(node: Node, implementation: str) -> None:
+    stored = [node.put(image) for image in range(20)]
     images = [digest(image) for image in range(20)]
     assert node.get(0) is not None
     assert all(
-        np.array_equal(found.array, one.array()) and found.key == one.key
-        for found, one in zip(node.program.get_many(images, ASK), kept, strict=True)
+        np.array_equal(found.array, entry.array()) and found.key == entry.key
+        for found, entry in zip(node.client.get_many(images, OPTIONS), stored, strict=True)
     )
     node.shared.heartbeat()
-    together = node.program.get_many_native(images, ASK)
-    if way == "Python":
-        assert not together
+    batch = node.client.get_many_native(images, OPTIONS)
+    if implementation == "Python":
+        assert not batch
         return
-    together = dict(zip(images, together, strict=True))
-    assert all(np.array_equal(together[name].array, one.array()) for name, one in zip(images, kept, strict=True))
-    assert (together[images[3]].key, together[images[3]].codec) == (kept[3].key, "int8")
+    batch = dict(zip(images, batch, strict=True))
+    assert all(np.array_equal(batch[name].array, entry.array()) for name, entry in zip(images, stored, strict=True))
+    assert (batch[images[3]].key, batch[images[3]].codec) == (stored[3].key, "int8")
     with pytest.raises(AttributeError, match="no attribute 'colour'"):
-        together[images[3]].colour  # noqa: B018
-    node.store.remove(kept[3].key.packed)
-    node.put(4, (5, 64))  # of another shape than the others
-    uses = node.recent_accesses()
-    some = {name: hit for name, hit in zip(images, node.program.get_many_native(images, ASK), strict=True) if hit}
-    assert list(some) == images[:3] + images[5:]
-    assert all(np.array_equal(found.array, kept[images.index(name)].array()) for name, found in some.items())
-    assert some[images[7]].key == kept[7].key
-    assert node.recent_accesses() == uses + 18
-    assert [index for index, hit in enumerate(node.program.get_many(images, ASK)) if hit is None] == [3]
-    for wrong in ([images[0][:-1]], []):
-        assert not node.program.get_many_native(wrong, ASK)
+        batch[images[3]].colour  # noqa: B018
+    node.store.remove(stored[3].key.packed)
+    node.put(4, (5, 64))  # This entry has a different shape.
+    accesses = node.recent_accesses()
+    hits = {name: hit for name, hit in zip(images, node.client.get_many_native(images, OPTIONS), strict=True) if hit}
+    assert list(hits) == images[:3] + images[5:]
+    assert all(np.array_equal(found.array, stored[images.index(name)].array()) for name, found in hits.items())
+    assert hits[images[7]].key == stored[7].key
+    assert node.recent_accesses() == accesses + 18
+    assert [index for index, hit in enumerate(node.client.get_many(images, OPTIONS)) if hit is None] == [3]
+    for invalid in ([images[0][:-1]], []):
+        assert not node.client.get_many_native(invalid, OPTIONS)
 
 
 def test_entry_must_match_the_request_options(node: Node) -> None:
-    kept = node.put(1)
-    assert node.get(1, RequestOptions("mine", None, kept.fidelity)) is not None
+    stored = node.put(1)
+    assert node.get(1, RequestOptions("mine", None, stored.fidelity)) is not None
     assert node.get(1, RequestOptions("mine", None, 1.0)) is None
     assert node.get(1, RequestOptions("mine", "2", None)) is None
     assert node.get(1, RequestOptions(None, None, None)) is None
@@ -156,26 +156,26 @@ def test_entry_must_match_the_request_options(node: Node) -> None:
 
 def test_new_generation_invalidates_the_resolved_encoder(node: Node) -> None:
     node.put(1)
-    before = node.program.generation
+    before = node.client.generation
     assert node.get(1) is not None
     node.shared.bump_generation()
     assert node.get(1) is None
-    node.program.record_encoder(ASK, MINE, before)  # the answer to a question from before the change
+    node.client.record_encoder(OPTIONS, ENCODER, before)  # This is the response to a request sent before the change.
     assert node.get(1) is None
-    node.program.record_encoder(ASK, MINE, node.program.generation)
+    node.client.record_encoder(OPTIONS, ENCODER, node.client.generation)
     assert node.get(1) is not None
 
 
 def test_stale_heartbeat_disables_reads(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put(1)
     now = node_memory.time.monotonic_ns()
-    for later, is_believed in (
+    for elapsed_s, is_trusted in (
         (HEARTBEAT_TIMEOUT_NS // 2, True),
         (2 * HEARTBEAT_TIMEOUT_NS, False),
         (-HEARTBEAT_TIMEOUT_NS, False),
     ):
-        monkeypatch.setattr(node_memory.time, "monotonic_ns", lambda later=later: now + later)
-        assert (node.program.get(digest(1), ASK) is not None) == is_believed
+        monkeypatch.setattr(node_memory.time, "monotonic_ns", lambda elapsed_s=elapsed_s: now + elapsed_s)
+        assert (node.client.get(digest(1), OPTIONS) is not None) == is_trusted
 
 
 def test_buffer_is_not_reused_while_referenced(node: Node) -> None:
@@ -201,7 +201,7 @@ def test_idle_buffer_pool_is_emptied() -> None:
     for _ in range(3):
         results.allocate_array(100, 300)
     assert (len(calls), results._free_bytes) == (1, 120_000)
-    calls.pop()()  # some came
+    calls.pop()()  # There were reads in this interval.
     assert (len(calls), results._free_bytes) == (1, 120_000)
     calls.pop()()
     assert (len(calls), results._free_bytes) == (0, 0)
@@ -215,10 +215,10 @@ def test_idle_buffer_pool_is_emptied() -> None:
 
 
 def read_while_it_changes(reads: int, capacity: int = 12, images: int = 40) -> None:
-    """Two processes read what is replaced all the time, and compare every bit."""
-    node = Node(32_600 * capacity)  # with their bookkeeping
-    made = [node.put(image, (100, 300)) for image in range(images)]
-    sums = [xxh3_64_intdigest(np.ascontiguousarray(one.array())) for one in made]
+    """Read constantly replaced entries from two processes and verify every bit."""
+    node = Node(32_600 * capacity)  # The size includes each entry's overhead.
+    entries = [node.put(image, (100, 300)) for image in range(images)]
+    checksums = [xxh3_64_intdigest(np.ascontiguousarray(entry.array())) for entry in entries]
 
     parent = os.getpid()
 
@@ -227,23 +227,23 @@ def read_while_it_changes(reads: int, capacity: int = 12, images: int = 40) -> N
         while found < reads:
             assert os.getppid() == parent
             image = rng.randrange(images)
-            features = node.program.get(digest(image), ASK)
+            features = node.client.get(digest(image), OPTIONS)
             if features is not None:
                 found += 1
-                assert xxh3_64_intdigest(features.array) == sums[image]
+                assert xxh3_64_intdigest(features.array) == checksums[image]
 
     children = [in_a_process(partial(read, seed)) for seed in range(2)]
-    rng, running, ends = random.Random(9), set(children), []
+    rng, running, exit_codes = random.Random(9), set(children), []
     while running:
         for _ in range(100):
-            node.store.put(made[rng.randrange(images)])
+            node.store.put(entries[rng.randrange(images)])
         node.shared.heartbeat()
         for child in tuple(running):
-            ended, status = os.waitpid(child, os.WNOHANG)
-            if ended:
+            pid, status = os.waitpid(child, os.WNOHANG)
+            if pid:
                 running.discard(child)
-                ends.append(status)
-    assert ends == [0, 0]
+                exit_codes.append(status)
+    assert exit_codes == [0, 0]
     node.store.check()
 
 
@@ -253,5 +253,5 @@ def test_no_feature_is_torn_under_eviction() -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_no_feature_is_torn_in_a_million_reads(way: str) -> None:
-    read_while_it_changes(500_000 if way == "C" else 25_000)
+def test_no_feature_is_torn_in_a_million_reads(implementation: str) -> None:
+    read_while_it_changes(500_000 if implementation == "C" else 25_000)
