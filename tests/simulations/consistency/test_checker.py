@@ -37,7 +37,7 @@ def test_seed_determines_the_history():
         (Sweeper, "distrust", lambda *_: None, [2, 8, 14], "divergence|stale read"),
         (Sweeper, "_is_superseded", lambda *_: False, [0], "stale read"),
         (SegmentFiles, "zero", lambda *_: None, [0], "not erased"),
-        (coordinator, "Label", lambda *_, label=coordinator.Label: label(), [0], "lost write|stale read"),
+        (coordinator, "EntryVersion", lambda *_, cls=coordinator.EntryVersion: cls(), [0], "lost write|stale read"),
     ],
 )
 def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, seeds, violation):
