@@ -11,9 +11,11 @@ from edgecache.client.images.files import Unreadable, are_all_missing, find_imag
 JPEG = b"\xff\xd8\xff and so on"
 
 
-def found(*named: Path | str) -> list[str]:
-    """Their pictures; of what cannot be used, why."""
-    return [one if isinstance(one, str) else f"{one.path}: {one}" for one in find_images(map(str, named))]
+def find(*paths: Path | str) -> list[str]:
+    """Return the image paths, with an error message in place of each unusable one."""
+    return [
+        result if isinstance(result, str) else f"{result.path}: {result}" for result in find_images(map(str, paths))
+    ]
 
 
 @pytest.fixture(autouse=True)
@@ -24,15 +26,15 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_explicit_path_is_always_included(folder: Path) -> None:
     (folder / "notes.txt").write_text("notes")
-    assert found("notes.txt", "none.jpg", "-", "notes.txt") == ["notes.txt", "none.jpg", "-"]
+    assert find("notes.txt", "none.jpg", "-", "notes.txt") == ["notes.txt", "none.jpg", "-"]
 
 
 def test_folder_order_is_deterministic(folder: Path) -> None:
     for name in ("b/2.jpg", "b/10.JPG", "a.png", "c.webp", "b/a/3.heic"):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(JPEG)
-    assert found(".") == ["./a.png", "./c.webp", "./b/10.JPG", "./b/2.jpg", "./b/a/3.heic"]
-    assert found("b", "c.webp", "b/a") == ["b/10.JPG", "b/2.jpg", "b/a/3.heic", "c.webp"]
+    assert find(".") == ["./a.png", "./c.webp", "./b/10.JPG", "./b/2.jpg", "./b/a/3.heic"]
+    assert find("b", "c.webp", "b/a") == ["b/10.JPG", "b/2.jpg", "b/a/3.heic", "c.webp"]
 
 
 def test_non_images_in_a_folder_are_skipped(folder: Path) -> None:
@@ -44,7 +46,7 @@ def test_non_images_in_a_folder_are_skipped(folder: Path) -> None:
     os.mkfifo(folder / "pipe.jpg")
     os.mkfifo(folder / "pipe")
     (folder / "empty.jpg").touch()
-    assert found(".") == ["./empty.jpg"]
+    assert find(".") == ["./empty.jpg"]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +63,7 @@ def test_non_images_in_a_folder_are_skipped(folder: Path) -> None:
 def test_image_without_extension_is_detected_by_magic_number(folder: Path, start: bytes) -> None:
     (folder / "645c5e83").write_bytes(start)
     (folder / "BMW prices").write_bytes(b"BMW prices of 2024")
-    assert found(".") == ["./645c5e83"]
+    assert find(".") == ["./645c5e83"]
 
 
 def test_symlinks_are_followed_without_looping(folder: Path) -> None:
@@ -72,13 +74,13 @@ def test_symlinks_are_followed_without_looping(folder: Path) -> None:
     (folder / "photos" / "deep" / "up").symlink_to("../..")
     (folder / "photos" / "deep" / "more").symlink_to("../../elsewhere")
     (folder / "photos" / "itself").symlink_to("itself")
-    assert found("photos") == ["photos/1.jpg", "photos/deep/more/2.jpg"]
+    assert find("photos") == ["photos/1.jpg", "photos/deep/more/2.jpg"]
 
 
 def test_broken_symlink_is_reported(folder: Path) -> None:
     (folder / "gone.jpg").symlink_to("/nowhere/photo.jpg")
     (folder / "gone.txt").symlink_to("/nowhere/notes.txt")
-    assert found(".") == ["./gone.jpg"]
+    assert find(".") == ["./gone.jpg"]
     with pytest.raises(FileNotFoundError) as missing:
         (folder / "gone.jpg").read_bytes()
     assert str(Unreadable.from_os_error("gone.jpg", missing.value)) == "broken symlink to /nowhere/photo.jpg"
@@ -88,13 +90,13 @@ def test_unreadable_folder_does_not_stop_the_walk(folder: Path, monkeypatch: pyt
     (folder / "a").mkdir()
     (folder / "b.jpg").write_bytes(JPEG)
 
-    def listdir(path: str) -> list[str]:  # as for other users than root, which the tests may run as
+    def listdir(path: str) -> list[str]:  # Simulate the error, because the tests may run as root.
         if path == "./a":
             raise PermissionError(13, "Permission denied", path)
         return ["b.jpg", "a"]
 
     monkeypatch.setattr(os, "listdir", listdir)
-    assert found(".") == ["./b.jpg", "./a: Permission denied"]
+    assert find(".") == ["./b.jpg", "./a: Permission denied"]
 
 
 def test_paths_count_as_missing_only_if_none_exists(folder: Path) -> None:

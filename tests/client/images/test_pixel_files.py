@@ -16,21 +16,21 @@ from numpy.typing import NDArray
 SIZES = [(1, 1), (2, 3), (5, 4), (7, 2), (33, 17)]
 
 
-def pixels(height: int, width: int, bytes_each: int = 3) -> NDArray[np.uint8]:
-    return np.random.default_rng(height * width).integers(0, 256, (height, width, bytes_each), np.uint8)
+def random_pixels(height: int, width: int, pixel_bytes: int = 3) -> NDArray[np.uint8]:
+    return np.random.default_rng(height * width).integers(0, 256, (height, width, pixel_bytes), np.uint8)
 
 
-def opened(data: bytes) -> Any:
-    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
-    picture = image.open(io.BytesIO(data))
-    picture.load()
-    return picture
+def open_image(data: bytes) -> Any:
+    pillow = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    image = pillow.open(io.BytesIO(data))
+    image.load()
+    return image
 
 
 @pytest.mark.parametrize(("height", "width"), SIZES)
 def test_bmp_round_trip(height: int, width: int) -> None:
-    array = pixels(height, width)
-    assert np.array_equal(np.asarray(opened(encode_bmp(array))), array)
+    array = random_pixels(height, width)
+    assert np.array_equal(np.asarray(open_image(encode_bmp(array))), array)
 
 
 def test_pixel_digest_is_stable() -> None:
@@ -40,11 +40,11 @@ def test_pixel_digest_is_stable() -> None:
     assert encode_bmp(np.asfortranarray(array)) == encode_bmp(array[::-1][::-1]) == encode_bmp(array)
 
 
-def tiff(data: NDArray[np.uint8], form: TiffFormat, **description: Any) -> bytes:
-    """A file of rows of bytes, (H, bytes of a row)."""
-    width = data.shape[1] * 8 // sum(form.bits)
+def tiff(data: NDArray[np.uint8], tiff_format: TiffFormat, **description: Any) -> bytes:
+    """Return a TIFF file for `data`, which has shape (height, bytes per row)."""
+    width = data.shape[1] * 8 // sum(tiff_format.bits)
     return b"".join(
-        iter_tiff_chunks(width, len(data), form, lambda start, end: data[start:end].tobytes(), **description)
+        iter_tiff_chunks(width, len(data), tiff_format, lambda start, end: data[start:end].tobytes(), **description)
     )
 
 
@@ -57,33 +57,33 @@ def test_tiff_bytes_are_stable() -> None:
 @pytest.mark.parametrize("mode", TIFF_FORMATS)
 @pytest.mark.parametrize(("height", "width"), SIZES)
 def test_tiff_round_trip_in_every_mode(mode: str, height: int, width: int) -> None:
-    form = TIFF_FORMATS[mode]
-    data = pixels(height, -(-width * sum(form.bits) // 8), 1)[:, :, 0]
+    tiff_format = TIFF_FORMATS[mode]
+    data = random_pixels(height, -(-width * sum(tiff_format.bits) // 8), 1)[:, :, 0]
     if mode == "F":
         data = np.linspace(-9, 9, height * width, dtype="<f4").reshape(height, width).view(np.uint8)
     if mode == "1":
         width = 8 * data.shape[1]
-    colours = bytes(range(255, -1, -1)) * 3
-    picture = opened(tiff(data, form, palette=colours))
-    assert (picture.mode, picture.size) == (mode, (width, height))
-    assert picture.tobytes() == data.tobytes()
+    colors = bytes(range(255, -1, -1)) * 3
+    image = open_image(tiff(data, tiff_format, palette=colors))
+    assert (image.mode, image.size) == (mode, (width, height))
+    assert image.tobytes() == data.tobytes()
     if mode == "P":
-        assert bytes(picture.getpalette()) == colours
+        assert bytes(image.getpalette()) == colors
 
 
 def test_tiff_records_orientation() -> None:
-    data = pixels(2, 3)
-    picture = opened(tiff(data.reshape(2, 9), TIFF_FORMATS["RGB"], orientation=6))
-    assert np.array_equal(np.asarray(picture), np.rot90(data, -1))
+    data = random_pixels(2, 3)
+    image = open_image(tiff(data.reshape(2, 9), TIFF_FORMATS["RGB"], orientation=6))
+    assert np.array_equal(np.asarray(image), np.rot90(data, -1))
 
 
 def test_tiff_records_extra_properties_in_its_description() -> None:
-    data, form = pixels(2, 3, 1)[:, :, 0], TIFF_FORMATS["L"]
-    plain, noted, another = (
-        tiff(data, form, description=description) for description in ("", "transparency 7", "transparency 77")
+    data, tiff_format = random_pixels(2, 3, 1)[:, :, 0], TIFF_FORMATS["L"]
+    plain, described, another = (
+        tiff(data, tiff_format, description=description) for description in ("", "transparency 7", "transparency 77")
     )
-    assert len({plain, noted, another}) == 3
-    assert opened(noted).tobytes() == opened(plain).tobytes()
+    assert len({plain, described, another}) == 3
+    assert open_image(described).tobytes() == open_image(plain).tobytes()
 
 
 @pytest.mark.parametrize("shape", [(5,), (2, 3), (480, 640), (3, 4, 5, 3), (1, 2, 3, 4, 5, 6, 7), (1,) * 12])
@@ -97,15 +97,15 @@ def test_npy_matches_numpy_save(kind: str, shape: tuple[int, ...]) -> None:
 
 
 def test_chunk_size_does_not_affect_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    array = pixels(33, 17)
+    array = random_pixels(33, 17)
 
     def files() -> list[bytes]:
         return [encode_bmp(array), tiff(array[:, :, 0], TIFF_FORMATS["L"]), b"".join(iter_npy_chunks(array))]
 
-    whole = files()
-    for part_bytes in (1, 100, 1000):
-        monkeypatch.setattr(pixel_files, "CHUNK_BYTES", part_bytes)
-        assert files() == whole
+    expected = files()
+    for chunk_bytes in (1, 100, 1000):
+        monkeypatch.setattr(pixel_files, "CHUNK_BYTES", chunk_bytes)
+        assert files() == expected
 
 
 @pytest.mark.parametrize(("height", "width"), [(0, 2), (2, 0), (1, 70_000), (70_000, 1), (65_535, 65_535)])

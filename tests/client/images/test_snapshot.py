@@ -17,7 +17,7 @@ from edgecache.client.images.snapshot import ImageSnapshot, take_snapshot
 from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 
-LARGE = (700, 700)  # more than is hashed at once, so that there is something to wait for
+LARGE = (700, 700)  # Too large to hash inline, so taking the snapshot yields to the event loop.
 
 
 def pixels(*shape: int, kind: Any = np.uint8) -> NDArray[Any]:
@@ -28,18 +28,18 @@ async def digest(image: Any, *, for_node: bool = False) -> bytes:
     return (await take_snapshot(image, for_node=for_node)).digest
 
 
-async def seen(image: ImageSnapshot) -> Any:
-    """What a function gets to see."""
-    return await shown(image, lambda given: given)
+async def encoder_input(image: ImageSnapshot) -> Any:
+    """Return the value that an `encode=` function receives."""
+    return await apply_encoder(image, lambda value: value)
 
 
-async def shown(image: ImageSnapshot, look: Callable[[Any], Any]) -> Any:
-    """What `look` makes of it, on a thread."""
+async def apply_encoder(image: ImageSnapshot, encode: Callable[[Any], Any]) -> Any:
+    """Call `encode` on the snapshot in a thread and return its result."""
 
-    async def aside(given: Any) -> Any:
-        return await asyncio.to_thread(look, given)
+    async def run_in_thread(value: Any) -> Any:
+        return await asyncio.to_thread(encode, value)
 
-    return await image.encode_with(aside)
+    return await image.encode_with(run_in_thread)
 
 
 # -- files ------------------------------------------------------------------------------------------------------------
@@ -50,53 +50,53 @@ async def test_file_bytes_are_unchanged(tmp_path: Path) -> None:
     path.write_bytes(b"any bytes")
     for image in (b"any bytes", bytearray(b"any bytes"), memoryview(b"any bytes"), path, str(path)):
         for for_node in (True, False):
-            given = await take_snapshot(image, for_node=for_node)
-            assert (given.digest, given.file.to_bytes()) == (sha256(b"any bytes").digest(), b"any bytes")
-            assert type(await seen(given)) is type(image)
-            assert await seen(given) == image
+            snapshot = await take_snapshot(image, for_node=for_node)
+            assert (snapshot.digest, snapshot.file.to_bytes()) == (sha256(b"any bytes").digest(), b"any bytes")
+            assert type(await encoder_input(snapshot)) is type(image)
+            assert await encoder_input(snapshot) == image
 
 
-def overwritten(path: Path) -> None:
+def overwrite_file(path: Path) -> None:
     path.write_bytes(b"frame 2")
 
 
-def replaced(path: Path) -> None:
+def replace_file(path: Path) -> None:
     (path.parent / "next").write_bytes(b"frame 2")
     os.replace(path.parent / "next", path)
 
 
 @pytest.mark.parametrize("kind", [Path, str])
-@pytest.mark.parametrize("change", [overwritten, replaced, Path.unlink])
-@pytest.mark.parametrize("is_soon", [True, False])
+@pytest.mark.parametrize("change", [overwrite_file, replace_file, Path.unlink])
+@pytest.mark.parametrize("is_before_read", [True, False])
 async def test_modified_file_is_encoded_as_it_was_hashed(
-    tmp_path: Path, kind: Callable[[Path], Any], change: Callable[[Path], None], is_soon: bool
+    tmp_path: Path, kind: Callable[[Path], Any], change: Callable[[Path], None], is_before_read: bool
 ) -> None:
     path = tmp_path / "latest.jpg"
     path.write_bytes(b"frame 1")
-    given = await take_snapshot(kind(path), for_node=False)
-    seen: list[Any] = []
+    snapshot = await take_snapshot(kind(path), for_node=False)
+    inputs: list[Any] = []
 
     def encode(image: Any) -> bytes:
-        seen.append(image)
-        if is_soon and len(seen) == 1:
+        inputs.append(image)
+        if is_before_read and len(inputs) == 1:
             change(path)
         data = Path(image).read_bytes()
-        if not is_soon and len(seen) == 1:
+        if not is_before_read and len(inputs) == 1:
             change(path)
         return data
 
-    assert await shown(given, encode) == b"frame 1"
-    assert [(type(image), Path(image).name) for image in seen] == 2 * [(type(kind(path)), "latest.jpg")]
-    assert not Path(seen[1]).parent.exists()
+    assert await apply_encoder(snapshot, encode) == b"frame 1"
+    assert [(type(image), Path(image).name) for image in inputs] == 2 * [(type(kind(path)), "latest.jpg")]
+    assert not Path(inputs[1]).parent.exists()
 
 
 async def test_briefly_replaced_file_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "latest.jpg"
     path.write_bytes(b"frame 1")
-    given = await take_snapshot(path, for_node=False)
+    snapshot = await take_snapshot(path, for_node=False)
     clock = tmp_path / "clock"
     while clock.write_bytes(b"") or clock.stat().st_ctime_ns == path.stat().st_ctime_ns:
-        pass  # 4 ms at most: what is written within one tick of the file system's clock has one time
+        pass  # Takes at most 4 ms. Writes within one tick of the file system's clock share a timestamp.
 
     def encode(image: Path) -> bytes:
         path.write_bytes(b"frame 2")
@@ -104,30 +104,30 @@ async def test_briefly_replaced_file_is_detected(tmp_path: Path) -> None:
         path.write_bytes(b"frame 1")
         return data
 
-    assert await shown(given, encode) == b"frame 1"
+    assert await apply_encoder(snapshot, encode) == b"frame 1"
 
 
 async def test_unchanged_file_is_encoded_once_in_place(tmp_path: Path) -> None:
     path = tmp_path / "photo.jpg"
     path.write_bytes(b"any bytes")
-    given, calls = await take_snapshot(path, for_node=False), []
+    snapshot, calls = await take_snapshot(path, for_node=False), []
 
     async def fail(image: Any) -> None:
         calls.append(image)
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        await given.encode_with(fail)
+        await snapshot.encode_with(fail)
     assert calls == [path]
 
 
 async def test_pipe_is_encoded_from_a_copy(tmp_path: Path) -> None:
     os.mkfifo(path := tmp_path / "frames")
-    writing = asyncio.create_task(asyncio.to_thread(path.write_bytes, b"a frame"))
-    given = await take_snapshot(path, for_node=False)
-    await writing
+    writer = asyncio.create_task(asyncio.to_thread(path.write_bytes, b"a frame"))
+    snapshot = await take_snapshot(path, for_node=False)
+    await writer
 
-    assert await shown(given, Path.read_bytes) == b"a frame"
+    assert await apply_encoder(snapshot, Path.read_bytes) == b"a frame"
 
 
 async def test_unreadable_file_raises_os_error(tmp_path: Path) -> None:
@@ -163,16 +163,16 @@ async def test_memory_layout_does_not_affect_the_digest(shape: tuple[int, ...], 
     expected = await digest(array)
     wide = np.zeros((2 * shape[0], *shape[1:]), kind)
     wide[::2] = array
-    fixed = array.copy()
-    fixed.flags.writeable = False
+    read_only = array.copy()
+    read_only.flags.writeable = False
     for same in (
-        array.astype(f">{kind}"), np.asfortranarray(array), array[::-1].copy()[::-1], wide[::2], fixed,
+        array.astype(f">{kind}"), np.asfortranarray(array), array[::-1].copy()[::-1], wide[::2], read_only,
         np.ma.masked_array(array), np.ma.masked_array(array, np.zeros(shape, bool)), array.data,
     ):  # fmt: skip
-        given = await take_snapshot(same, for_node=False)
-        assert given.digest == expected
-        assert type(await seen(given)) is type(same)
-        assert np.array_equal(np.asarray(await seen(given)), array)
+        snapshot = await take_snapshot(same, for_node=False)
+        assert snapshot.digest == expected
+        assert type(await encoder_input(snapshot)) is type(same)
+        assert np.array_equal(np.asarray(await encoder_input(snapshot)), array)
 
 
 async def test_different_arrays_have_different_digests() -> None:
@@ -191,7 +191,7 @@ async def test_point_array_may_exceed_the_image_height_limit() -> None:
 
 
 @pytest.mark.parametrize(
-    "make",
+    "factory",
     [
         lambda: pixels(*LARGE, 3),
         lambda: pixels(*LARGE, 3, kind="f4"),
@@ -200,19 +200,19 @@ async def test_point_array_may_exceed_the_image_height_limit() -> None:
         lambda: pixels(*LARGE, 3).data,
     ],
 )
-async def test_buffer_reuse_during_hashing_does_not_affect_the_snapshot(make: Callable[[], Any]) -> None:
-    frame = make()
+async def test_buffer_reuse_during_hashing_does_not_affect_the_snapshot(factory: Callable[[], Any]) -> None:
+    frame = factory()
     before, expected = bytes(frame), await digest(frame)
-    under_way = asyncio.create_task(take_snapshot(frame, for_node=False))
+    in_flight = asyncio.create_task(take_snapshot(frame, for_node=False))
     await asyncio.sleep(0)
     np.asarray(frame)[:] = 255
-    given = await under_way
-    assert given.digest == expected != await digest(frame)
-    assert bytes(await seen(given)) == before
+    snapshot = await in_flight
+    assert snapshot.digest == expected != await digest(frame)
+    assert bytes(await encoder_input(snapshot)) == before
 
 
 class Upload:
-    """What FastAPI hands on."""
+    """A stand-in for FastAPI's `UploadFile`."""
 
     async def read(self, size: int = -1) -> bytes:
         return b"a photo"
@@ -221,10 +221,10 @@ class Upload:
 async def test_file_object_is_treated_as_its_bytes(tmp_path: Path) -> None:
     (tmp_path / "photo.jpg").write_bytes(b"a photo")
     with open(tmp_path / "photo.jpg", "rb") as file:  # noqa: ASYNC230
-        file.read(3)  # as a program does that has looked what it is
+        file.read(3)  # The caller may have read the magic number already.
         for image in (file, io.BytesIO(b"a photo"), Upload()):
-            given = await take_snapshot(image, for_node=True)
-            assert (given.digest, given.is_pixels) == (sha256(b"a photo").digest(), False)
+            snapshot = await take_snapshot(image, for_node=True)
+            assert (snapshot.digest, snapshot.is_pixels) == (sha256(b"a photo").digest(), False)
     with pytest.raises(InvalidValue, match="an open file"):
         await take_snapshot(io.StringIO("a photo"), for_node=True)  # type: ignore[arg-type]
 
@@ -234,14 +234,14 @@ async def test_pillow_image_reuse_does_not_affect_the_snapshot() -> None:
     buffer = pixels(*LARGE, 4)
     for frame in (image.fromarray(buffer), image.frombuffer("RGBA", LARGE, buffer, "raw", "RGBA", 0, 1)):
         before, expected = frame.tobytes(), await digest(frame)
-        under_way = asyncio.create_task(take_snapshot(frame, for_node=False))
+        in_flight = asyncio.create_task(take_snapshot(frame, for_node=False))
         await asyncio.sleep(0)
         buffer[:] = 255
         if not frame.readonly:
             frame.paste((1, 2, 3, 4), (0, 0, *LARGE))
-        given = await under_way
-        assert given.digest == expected != await digest(frame)
-        assert (await seen(given)).tobytes() == before
+        snapshot = await in_flight
+        assert snapshot.digest == expected != await digest(frame)
+        assert (await encoder_input(snapshot)).tobytes() == before
         buffer[:] = pixels(*LARGE, 4)
 
 
@@ -249,25 +249,25 @@ async def test_lazy_image_is_decoded_off_the_event_loop(monkeypatch: pytest.Monk
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     file = io.BytesIO()
     image.fromarray(pixels(*LARGE, 3)).save(file, "PNG")
-    turns = 0
+    iterations = 0
 
-    async def others() -> None:
-        nonlocal turns
+    async def count_iterations() -> None:
+        nonlocal iterations
         while True:
             await asyncio.sleep(0)
-            turns += 1
+            iterations += 1
 
-    working = asyncio.create_task(others())
+    counter = asyncio.create_task(count_iterations())
     await take_snapshot(image.open(file), for_node=True)
-    working.cancel()
-    assert turns > 10
+    counter.cancel()
+    assert iterations > 10
 
 
-# -- what cannot be used ----------------------------------------------------------------------------------------------
+# -- invalid input ----------------------------------------------------------------------------------------------------
 
 
 class Tensor:
-    """As torch's: it has a shape and an __array__, and is no array."""
+    """A stand-in for a torch tensor: it has `shape` and `__array__` but is not an ndarray."""
 
     shape = (3, 2, 2)
 
@@ -308,16 +308,16 @@ async def test_masked_values_are_rejected(for_node: bool) -> None:
         await take_snapshot(array, for_node=for_node)
 
 
-# -- what is documented -----------------------------------------------------------------------------------------------
+# -- documented digests -----------------------------------------------------------------------------------------------
 
 
 async def test_digests_match_the_documented_recipe() -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     page = (Path(__file__).parents[3] / "docs/digests.md").read_text()
-    by_hand: dict[str, Any] = {}
-    exec(page.rpartition("```python\n")[2].partition("```")[0], by_hand)  # noqa: S102
-    assert by_hand["of_rgb"](image.fromarray(pixels(6, 5, 3))) == (await digest(pixels(6, 5, 3))).hex()
+    recipe: dict[str, Any] = {}
+    exec(page.rpartition("```python\n")[2].partition("```")[0], recipe)  # noqa: S102
+    assert recipe["of_rgb"](image.fromarray(pixels(6, 5, 3))) == (await digest(pixels(6, 5, 3))).hex()
     for kind in ("u1", "u2", ">u2", "i4", "f4"):
-        assert by_hand["of_grey"](pixels(6, 5, kind=kind)) == (await digest(pixels(6, 5, kind=kind))).hex()
+        assert recipe["of_grey"](pixels(6, 5, kind=kind)) == (await digest(pixels(6, 5, kind=kind))).hex()
     for array in (pixels(2, 6, 5, 3), pixels(6, 5, 3, kind=">f4"), pixels(7, kind="f8")):
-        assert by_hand["of_array"](array) == (await digest(array)).hex()
+        assert recipe["of_array"](array) == (await digest(array)).hex()
