@@ -35,7 +35,7 @@ def parsers_of(parser: OneLineParser) -> Iterator[OneLineParser]:
                 yield from parsers_of(command)
 
 
-EVERY_PARSER = [parser for made in COMMANDS.values() for parser in parsers_of(made())]
+EVERY_PARSER = [parser for build_parser in COMMANDS.values() for parser in parsers_of(build_parser())]
 
 
 def test_every_installed_command_is_covered() -> None:
@@ -51,25 +51,27 @@ def test_every_installed_command_is_covered() -> None:
 )
 def test_every_command_prints_the_same_version(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     name, *rest = command.split()
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         COMMANDS[name]().parse_args([*rest, "--version"])
-    assert ended.value.code == 0
+    assert exit_info.value.code == 0
     assert capsys.readouterr().out == f"edgecache {metadata.version('edgecache')}\n"
 
 
 @pytest.mark.parametrize(
-    ("asked", "usage"),
+    ("arguments", "usage"),
     [
         (["help"], "usage: edgecache [-h]"),
         (["help", "key", "new"], "usage: edgecache key new"),
         (["key", "help"], "usage: edgecache key ["),
     ],
 )
-def test_help_and_version_are_commands_too(asked: list[str], usage: str, capsys: pytest.CaptureFixture[str]) -> None:
-    for words, printed in ((asked, usage), (["version"], "edgecache ")):
-        with pytest.raises(SystemExit) as ended:
-            client.build_parser().parse_args(words)
-        assert ended.value.code == 0
+def test_help_and_version_are_commands_too(
+    arguments: list[str], usage: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for argv, printed in ((arguments, usage), (["version"], "edgecache ")):
+        with pytest.raises(SystemExit) as exit_info:
+            client.build_parser().parse_args(argv)
+        assert exit_info.value.code == 0
         assert capsys.readouterr().out.startswith(printed)
 
 
@@ -79,21 +81,21 @@ def test_version_after_a_subcommand_refers_to_the_encoder() -> None:
 
 @pytest.mark.parametrize("parser", EVERY_PARSER, ids=lambda parser: parser.prog.replace(" ", "-"))
 def test_every_list_option_accumulates(parser: OneLineParser) -> None:
-    # argparse's own store does. Whoever wants something else says so with an action of another name.
+    # argparse's default action overwrites earlier values. An option that should do so must name another action.
     assert [action.dest for action in parser._actions if type(action) is argparse._StoreAction] == []
 
 
 def test_repeated_list_option_merges_its_values() -> None:
     line = "policies --trace a.csv b.csv --policy lru --size 1%,5% --trace c.csv --policy arc lru --size 9%"
-    given = simulations._build_parser().parse_args(line.split())
-    assert given.trace == [Path("a.csv"), Path("b.csv"), Path("c.csv")]
-    assert given.policy == ["lru", "arc"]
-    assert given.size == [0.01, 0.05, 0.09]
+    options = simulations._build_parser().parse_args(line.split())
+    assert options.trace == [Path("a.csv"), Path("b.csv"), Path("c.csv")]
+    assert options.policy == ["lru", "arc"]
+    assert options.size == [0.01, 0.05, 0.09]
 
 
 def test_last_value_of_a_single_option_wins() -> None:
     parser = node.build_parser()
-    for _ in range(2):  # a node reads its flags again on SIGHUP
+    for _ in range(2):  # A node parses its flags again on SIGHUP.
         assert parser.parse_args(["--memory", "1GiB", "--name", "a", "--memory", "2GiB"]).memory == "2GiB"
     parsed = client.build_parser().parse_args(["--url", "http://127.0.0.1:1", "status", "--url", "http://127.0.0.1:2"])
     assert parsed.url == "http://127.0.0.1:2"
@@ -109,15 +111,15 @@ def test_error_is_one_escaped_line(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.parametrize("command", ["edgecache", "edgecache key", "edgecache-sim", "edgecache-encoder"])
 def test_missing_subcommand_prints_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    name, *more = command.split()
-    with pytest.raises(SystemExit) as ended:
-        COMMANDS[name]().parse_args(more)
-    assert ended.value.code == 2
+    name, *rest = command.split()
+    with pytest.raises(SystemExit) as exit_info:
+        COMMANDS[name]().parse_args(rest)
+    assert exit_info.value.code == 2
     assert capsys.readouterr().err.startswith(f"usage: {command} ")
 
 
 @pytest.mark.parametrize(
-    ("command", "parsed"),
+    ("command", "pattern"),
     [
         ("edgecache stauts", "argument COMMAND: 'stauts' is not one of put, .*; did you mean status"),
         ("edgecache encode --encodr x a.jpg", "unrecognized arguments: --encodr.*; did you mean --encoder"),
@@ -127,16 +129,16 @@ def test_missing_subcommand_prints_help(command: str, capsys: pytest.CaptureFixt
         ("edgecache-sim xyz", r"is not one of cluster, plan, sweep, record, policies, soak \("),
     ],
 )
-def test_typo_suggests_the_closest_word(command: str, parsed: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_typo_suggests_the_closest_word(command: str, pattern: str, capsys: pytest.CaptureFixture[str]) -> None:
     name, *rest = command.split()
     with pytest.raises(SystemExit):
         COMMANDS[name]().parse_args(rest)
-    assert re.search(parsed, capsys.readouterr().err)
+    assert re.search(pattern, capsys.readouterr().err)
 
 
 def test_prefix_suggests_the_full_word() -> None:
     assert suggest_closest("jetson", ["rpi5", "jetson-orin-nano"]) == "; did you mean jetson-orin-nano?"
-    assert suggest_closest("--port", ["--convert", "--listen"]) == ""  # dashes are no likeness
+    assert suggest_closest("--port", ["--convert", "--listen"]) == ""  # Leading dashes do not count as similarity.
     assert suggest_closest("moon", ["rpi5", "jetson-orin-nano"]) == ""
 
 
@@ -152,12 +154,12 @@ def test_prefix_suggests_the_full_word() -> None:
 def test_missing_package_error_gives_the_install_command(
     command: str, extra: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def lacking(options: argparse.Namespace) -> None:
+    def raise_missing_torch(options: argparse.Namespace) -> None:
         raise ModuleNotFoundError("No module named 'torch'", name="torch")
 
     monkeypatch.chdir(tmp_path)
     for run in encoder._COMMANDS:
-        monkeypatch.setitem(encoder._COMMANDS, run, lacking)
+        monkeypatch.setitem(encoder._COMMANDS, run, raise_missing_torch)
     assert encoder.main(command.split()) == 1
     assert capsys.readouterr().err == f"edgecache-encoder: torch is not installed: {install_command(extra)}\n"
 

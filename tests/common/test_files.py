@@ -49,10 +49,10 @@ def test_a_fifo_does_not_block_the_reader(tmp_path: Path) -> None:
 def test_a_write_that_fails_leaves_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replace_small_file(tmp_path / "file", b"old")
 
-    def full(_: int) -> None:
+    def fail_disk_full(_: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fail_disk_full)
     with pytest.raises(OSError, match="No space"):
         replace_small_file(tmp_path / "file", b"new")
     assert os.listdir(tmp_path) == ["file"]
@@ -67,21 +67,21 @@ def test_an_unusable_file_is_renamed(tmp_path: Path) -> None:
 
 
 async def test_canceled_write_waits_for_its_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that stops cancels its writers, and writes once more: two at a time would take each other's new file."""
-    files, sync, is_writing, may_go_on = SmallFileWriter("peers"), os.fsync, threading.Event(), threading.Event()
+    """A stopping node cancels its writers and writes once more. Concurrent writes would share a temporary file."""
+    files, sync, is_writing, may_continue = SmallFileWriter("peers"), os.fsync, threading.Event(), threading.Event()
 
-    def slow(descriptor: int) -> None:
+    def slow_fsync(descriptor: int) -> None:
         is_writing.set()
-        may_go_on.wait(10)
+        may_continue.wait(10)
         sync(descriptor)
 
-    monkeypatch.setattr(os, "fsync", slow)
-    writing = asyncio.ensure_future(files.replace(tmp_path / "file", b"whole"))
+    monkeypatch.setattr(os, "fsync", slow_fsync)
+    write = asyncio.ensure_future(files.replace(tmp_path / "file", b"whole"))
     await asyncio.to_thread(is_writing.wait, 10)
-    writing.cancel()
-    await asyncio.to_thread(is_writing.wait, 10)  # some turns of the loop
-    assert not writing.done()
-    may_go_on.set()
-    await asyncio.wait({writing})
-    assert writing.cancelled()
+    write.cancel()
+    await asyncio.to_thread(is_writing.wait, 10)  # Let the event loop run a few iterations.
+    assert not write.done()
+    may_continue.set()
+    await asyncio.wait({write})
+    assert write.cancelled()
     assert (tmp_path / "file").read_bytes() == b"whole"

@@ -29,19 +29,19 @@ async def test_a_task_is_held_until_it_is_done() -> None:
 @in_virtual_time
 async def test_tasks_are_canceled_in_start_order() -> None:
     tasks: TaskSet[None] = TaskSet()
-    ended: list[int] = []
+    cancelled: list[int] = []
 
     async def until_cancelled(number: int) -> None:
         try:
             await asyncio.sleep(60)
         finally:
-            ended.append(number)
+            cancelled.append(number)
 
     for number in range(50):
         tasks.start(until_cancelled(number))
     await asyncio.sleep(1)
     await tasks.close()
-    assert ended == list(range(50))
+    assert cancelled == list(range(50))
     assert len(tasks) == 0
 
 
@@ -65,11 +65,11 @@ async def test_a_failing_task_does_not_stop_the_others_from_ending() -> None:
 @in_virtual_time
 async def test_first_success_cancels_the_other_attempts() -> None:
     loop = asyncio.get_running_loop()
-    begun: list[tuple[float, str]] = []
+    started: list[tuple[float, str]] = []
 
-    async def attempt(name: str, takes_s: float, error: Exception | None = None) -> str:
-        begun.append((loop.time(), name))
-        await asyncio.sleep(takes_s)
+    async def attempt(name: str, duration_s: float, error: Exception | None = None) -> str:
+        started.append((loop.time(), name))
+        await asyncio.sleep(duration_s)
         if error is not None:
             raise error
         return name
@@ -80,20 +80,20 @@ async def test_first_success_cancels_the_other_attempts() -> None:
         partial(attempt, "works", 0.5),
     )
     assert await race_staggered([hangs, fails, works, hangs], gap_s=1.0) == "works"
-    assert begun == [(0, "hangs"), (1.0, "fails"), (1.25, "works")]
+    assert started == [(0, "hangs"), (1.0, "fails"), (1.25, "works")]
     with pytest.raises(KeyError):
         await race_staggered([partial(attempt, "late", 9, KeyError()), fails], gap_s=1.0)
     assert loop.time() == 1.75 + 9
 
 
 async def test_large_work_runs_on_a_thread() -> None:
-    here = threading.get_ident()
-    assert await offload_if_large(INLINE_BYTES_MAX, threading.get_ident) == here
-    assert await offload_if_large(INLINE_BYTES_MAX + 1, threading.get_ident) != here
+    loop_thread = threading.get_ident()
+    assert await offload_if_large(INLINE_BYTES_MAX, threading.get_ident) == loop_thread
+    assert await offload_if_large(INLINE_BYTES_MAX + 1, threading.get_ident) != loop_thread
 
 
 async def test_work_runs_inline_after_executor_shutdown() -> None:
-    ended = ThreadPoolExecutor()
-    ended.shutdown()
-    asyncio.get_running_loop().set_default_executor(ended)
+    executor = ThreadPoolExecutor()
+    executor.shutdown()
+    asyncio.get_running_loop().set_default_executor(executor)
     assert await offload_if_large(INLINE_BYTES_MAX + 1, threading.get_ident) == threading.get_ident()

@@ -103,12 +103,12 @@ async def test_write_failure_is_logged_once_and_retried(
 ) -> None:
     book = AddressBook(tmp_path / "peers.json")
     book.add(peer(1))
-    with monkeypatch.context() as broken:
+    with monkeypatch.context() as patch:
 
-        def refuse(path: Path, content: bytes) -> None:
+        def fail_write(path: Path, content: bytes) -> None:
             raise OSError(code, "no")
 
-        broken.setattr(files, "replace_small_file", refuse)
+        patch.setattr(files, "replace_small_file", fail_write)
         assert not await book.save()
         assert not await book.save()
     assert len(caplog.records) == 1
@@ -117,7 +117,7 @@ async def test_write_failure_is_logged_once_and_retried(
 
 async def test_writes_back_off_when_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "RETRY_S", 0.02)
-    (tmp_path / "peers.json.tmp").mkdir()  # no file can be written there
+    (tmp_path / "peers.json.tmp").mkdir()  # The directory makes every write fail.
     book = AddressBook(tmp_path / "peers.json")
     book.add(peer(1))
     assert book.needs_save

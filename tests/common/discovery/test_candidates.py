@@ -25,24 +25,24 @@ ID, BOOT = "1" * 32, "b" * 32
 DEADLINE_S = 8.0
 
 
-def txt(**changed: str | bytes) -> bytes:
+def txt(**overrides: str | bytes) -> bytes:
     """Return a valid TXT record with the given values overridden."""
     values: dict[str, str | bytes] = {"id": ID, "boot": BOOT, "cluster": "home", "version": "1", "http": "7440"}
-    values |= {"name": "camera"} | changed
+    values |= {"name": "camera"} | overrides
     strings = [k.encode() + b"=" + (v.encode() if isinstance(v, str) else v) for k, v in values.items()]
     return b"".join(bytes([len(s)]) + s for s in strings)
 
 
-def me(cluster: str = "home", name: str = "camera", **changed: int) -> Announcement:
+def make_announcement(cluster: str = "home", name: str = "camera", **overrides: int) -> Announcement:
     return replace(
         Announcement(secrets.token_hex(16), secrets.token_hex(16), name, cluster, 1, 7441, 7440),
-        **changed,  # type: ignore[arg-type]
+        **overrides,  # type: ignore[arg-type]
     )
 
 
 def test_announcement_parses_to_service_record() -> None:
-    claim = parse_service_record(txt(), 7441, ["192.0.2.30"], ETH)
-    assert claim == ServiceRecord(ID, BOOT, "camera", "home", 1, ("192.0.2.30", 7441), 7440, ETH)
+    service = parse_service_record(txt(), 7441, ["192.0.2.30"], ETH)
+    assert service == ServiceRecord(ID, BOOT, "camera", "home", 1, ("192.0.2.30", 7441), 7440, ETH)
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,10 @@ def test_malformed_announcement_is_ignored(record: bytes) -> None:
 
 @pytest.mark.parametrize("cut", range(len(txt())))
 def test_truncated_announcement_is_ignored_or_lacks_only_name(cut: int) -> None:
-    claim = parse_service_record(txt()[:cut], 7441, ["192.0.2.30"], ETH)
-    assert claim is IgnoreReason.MALFORMED or (isinstance(claim, ServiceRecord) and "camera".startswith(claim.name))
+    service = parse_service_record(txt()[:cut], 7441, ["192.0.2.30"], ETH)
+    assert service is IgnoreReason.MALFORMED or (
+        isinstance(service, ServiceRecord) and "camera".startswith(service.name)
+    )
 
 
 @pytest.mark.parametrize("port", [None, 0, -1, 65536])
@@ -111,9 +113,9 @@ def test_non_neighbor_address_is_not_dialed(address: str) -> None:
 
 @pytest.mark.parametrize("address", ["192.0.2.30", "10.1.2.3", "172.16.0.9", "192.168.7.7"])
 def test_same_subnet_and_private_addresses_are_accepted(address: str) -> None:
-    claim = parse_service_record(txt(), 7441, ["8.8.8.8", address], ETH)
-    assert isinstance(claim, ServiceRecord)
-    assert claim.address == (address, 7441)
+    service = parse_service_record(txt(), 7441, ["8.8.8.8", address], ETH)
+    assert isinstance(service, ServiceRecord)
+    assert service.address == (address, 7441)
 
 
 def test_loopback_interface_accepts_only_loopback_addresses() -> None:
@@ -126,42 +128,42 @@ def record_of(node: Announcement, address: str = "192.0.2.30") -> ServiceRecord:
 
 
 def test_each_record_is_reported_once_per_round() -> None:
-    sightings, other = CandidateFilter(me()), me()
-    sighting = PeerCandidate(other.id, other.boot, other.name, ("192.0.2.30", 7441))
-    assert sightings.admit(record_of(other)) == sighting
-    assert sightings.admit(record_of(other)) is None
-    assert sightings.admit(record_of(other, "192.0.2.31")) == replace(sighting, address=("192.0.2.31", 7441))
-    sightings.start_round()
-    assert sightings.admit(record_of(other)) == sighting
+    candidate_filter, other = CandidateFilter(make_announcement()), make_announcement()
+    candidate = PeerCandidate(other.id, other.boot, other.name, ("192.0.2.30", 7441))
+    assert candidate_filter.admit(record_of(other)) == candidate
+    assert candidate_filter.admit(record_of(other)) is None
+    assert candidate_filter.admit(record_of(other, "192.0.2.31")) == replace(candidate, address=("192.0.2.31", 7441))
+    candidate_filter.start_round()
+    assert candidate_filter.admit(record_of(other)) == candidate
 
 
 def test_own_record_is_skipped_but_clone_is_reported() -> None:
-    mine = me()
-    sightings = CandidateFilter(mine)
-    assert sightings.admit(record_of(mine)) is None
-    assert sightings.admit(record_of(replace(mine, boot="c" * 32))) is not None
-    assert not sightings.ignored
+    local = make_announcement()
+    candidate_filter = CandidateFilter(local)
+    assert candidate_filter.admit(record_of(local)) is None
+    assert candidate_filter.admit(record_of(replace(local, boot="c" * 32))) is not None
+    assert not candidate_filter.ignored
 
 
 def test_other_clusters_are_counted_and_not_dialed() -> None:
-    sightings = CandidateFilter(me("home"))
-    assert sightings.admit(record_of(me("office"))) is None
-    assert sightings.ignored == {IgnoreReason.OTHER_CLUSTER: 1}
+    candidate_filter = CandidateFilter(make_announcement("home"))
+    assert candidate_filter.admit(record_of(make_announcement("office"))) is None
+    assert candidate_filter.ignored == {IgnoreReason.OTHER_CLUSTER: 1}
 
 
 def test_announcement_flood_yields_bounded_candidates() -> None:
-    sightings = CandidateFilter(me())
-    judged = [sightings.admit(record_of(me())) for _ in range(10_000)]
-    assert sum(sighting is not None for sighting in judged) == CANDIDATES_MAX
-    assert sightings.ignored == {IgnoreReason.TOO_MANY: 10_000 - CANDIDATES_MAX}
-    assert sightings.start_round()
-    assert sightings.admit(record_of(me())) is not None
-    assert not sightings.start_round()
+    candidate_filter = CandidateFilter(make_announcement())
+    admitted = [candidate_filter.admit(record_of(make_announcement())) for _ in range(10_000)]
+    assert sum(candidate is not None for candidate in admitted) == CANDIDATES_MAX
+    assert candidate_filter.ignored == {IgnoreReason.TOO_MANY: 10_000 - CANDIDATES_MAX}
+    assert candidate_filter.start_round()
+    assert candidate_filter.admit(record_of(make_announcement())) is not None
+    assert not candidate_filter.start_round()
 
 
 @pytest.mark.parametrize("name", ["x" * 241, "é" * 121, "two\nlines"])
 def test_a_name_too_long_to_announce_is_refused(name: str) -> None:
     with pytest.raises(InvalidValue, match="node name"):
-        me(name=name)
+        make_announcement(name=name)
     with pytest.raises(InvalidValue, match="cluster name"):
-        me(cluster=name)
+        make_announcement(cluster=name)

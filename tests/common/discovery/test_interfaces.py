@@ -73,17 +73,17 @@ def test_other_interfaces_are_not_tunnels(name: str) -> None:
     assert not is_tunnel(name)
 
 
-def device(monkeypatch: pytest.MonkeyPatch, *found: tuple[str, str]) -> None:
+def patch_adapters(monkeypatch: pytest.MonkeyPatch, *pairs: tuple[str, str]) -> None:
     """Patch the machine's adapters to the given (interface, address) pairs."""
     adapters = []
-    for number, (name, host) in enumerate(found):
+    for number, (name, host) in enumerate(pairs):
         ip = ifaddr.IP((host, 0, 0) if ":" in host else host, 64 if ":" in host else 24, name)
         adapters.append(ifaddr.Adapter(name, name, [ip], index=number))
     monkeypatch.setattr(interfaces.ifaddr, "get_adapters", lambda: adapters)
 
 
 @pytest.mark.parametrize(
-    ("found", "lan"),
+    ("pairs", "lan"),
     [
         ([("lo", "127.0.0.1")], []),
         ([("lo", "127.0.0.1"), ("wg0", "10.8.0.2")], []),
@@ -96,12 +96,12 @@ def device(monkeypatch: pytest.MonkeyPatch, *found: tuple[str, str]) -> None:
     ],
 )
 def test_local_addresses_are_ordered_by_reachability(
-    monkeypatch: pytest.MonkeyPatch, found: Sequence[tuple[str, str]], lan: Sequence[str]
+    monkeypatch: pytest.MonkeyPatch, pairs: Sequence[tuple[str, str]], lan: Sequence[str]
 ) -> None:
-    device(monkeypatch, *found)
-    own = get_local_addresses("::")
-    assert own == LocalAddresses(tuple(lan), frozenset(host for _, host in found))
-    assert own.preferred == (lan[0] if lan else "")
+    patch_adapters(monkeypatch, *pairs)
+    addresses = get_local_addresses("::")
+    assert addresses == LocalAddresses(tuple(lan), frozenset(host for _, host in pairs))
+    assert addresses.preferred == (lan[0] if lan else "")
 
 
 def test_host_local_addresses_are_recognized() -> None:

@@ -26,10 +26,10 @@ ID, BOOT = "1" * 32, "b" * 32
 DEADLINE_S = 8.0
 
 
-def me(cluster: str = "home", name: str = "camera", **changed: int) -> Announcement:
+def make_announcement(cluster: str = "home", name: str = "camera", **overrides: int) -> Announcement:
     return replace(
         Announcement(secrets.token_hex(16), secrets.token_hex(16), name, cluster, 1, 7441, 7440),
-        **changed,  # type: ignore[arg-type]
+        **overrides,  # type: ignore[arg-type]
     )
 
 
@@ -37,21 +37,21 @@ class CandidateRecorder:
     """Records the candidates that one node discovers."""
 
     def __init__(self) -> None:
-        self.seen: list[PeerCandidate] = []
-        self._more = asyncio.Event()
+        self.candidates: list[PeerCandidate] = []
+        self._changed = asyncio.Event()
 
-    def __call__(self, sighting: PeerCandidate) -> None:
-        self.seen.append(sighting)
-        self._more.set()
+    def __call__(self, candidate: PeerCandidate) -> None:
+        self.candidates.append(candidate)
+        self._changed.set()
 
     async def until_ids(self, ids: set[str]) -> None:
-        await self.until(lambda seen: {sighting.id for sighting in seen} == ids)
+        await self.until(lambda candidates: {candidate.id for candidate in candidates} == ids)
 
-    async def until(self, enough: Callable[[list[PeerCandidate]], bool]) -> None:
+    async def until(self, predicate: Callable[[list[PeerCandidate]], bool]) -> None:
         async with aio.timeout(DEADLINE_S):
-            while not enough(self.seen):
-                self._more.clear()
-                await self._more.wait()
+            while not predicate(self.candidates):
+                self._changed.clear()
+                await self._changed.wait()
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
@@ -63,84 +63,87 @@ async def eventually(condition: Callable[[], bool]) -> None:
 @asynccontextmanager
 async def node(
     announcement: Announcement,
-    present: Callable[[], list[InterfaceAddress]] = lambda: [LO],
+    interfaces: Callable[[], list[InterfaceAddress]] = lambda: [LO],
     *,
     round_s: float = 60.0,
 ) -> AsyncIterator[tuple[MdnsDiscovery, CandidateRecorder]]:
-    seen = CandidateRecorder()
+    recorder = CandidateRecorder()
     mdns = MdnsDiscovery(
-        "127.0.0.1", random.Random(1), list_addresses=present, poll_s=0.02, initial_interval_s=(round_s, round_s)
+        "127.0.0.1", random.Random(1), list_addresses=interfaces, poll_s=0.02, initial_interval_s=(round_s, round_s)
     )
-    await mdns.start(announcement, seen)
+    await mdns.start(announcement, recorder)
     try:
-        yield mdns, seen
+        yield mdns, recorder
     finally:
-        begin = asyncio.get_running_loop().time()
+        started = asyncio.get_running_loop().time()
         await mdns.stop()
-        assert asyncio.get_running_loop().time() - begin < 1.0
+        assert asyncio.get_running_loop().time() - started < 1.0
 
 
 async def test_three_nodes_discover_each_other() -> None:
     cluster = secrets.token_hex(4)
-    a, b, c = (me(cluster, name) for name in "abc")
+    a, b, c = (make_announcement(cluster, name) for name in "abc")
     async with node(a) as (_, at_a), node(b) as (_, at_b), node(c) as (_, at_c):
-        for seen, others in ((at_a, {b.id, c.id}), (at_b, {a.id, c.id}), (at_c, {a.id, b.id})):
-            await seen.until_ids(others)
-        assert PeerCandidate(b.id, b.boot, "b", ("127.0.0.1", 7441)) in at_a.seen
+        for recorder, others in ((at_a, {b.id, c.id}), (at_b, {a.id, c.id}), (at_c, {a.id, b.id})):
+            await recorder.until_ids(others)
+        assert PeerCandidate(b.id, b.boot, "b", ("127.0.0.1", 7441)) in at_a.candidates
 
 
 async def test_live_node_is_reported_every_round() -> None:
     cluster = secrets.token_hex(4)
-    async with node(me(cluster), round_s=0.1) as (_, seen), node(me(cluster)):
-        await seen.until(lambda seen: len(seen) >= 3)
+    async with node(make_announcement(cluster), round_s=0.1) as (_, recorder), node(make_announcement(cluster)):
+        await recorder.until(lambda seen: len(seen) >= 3)
 
 
 async def test_restarted_node_is_discovered_immediately() -> None:
     cluster = secrets.token_hex(4)
-    first = me(cluster)
+    first = make_announcement(cluster)
     second = replace(first, boot="c" * 32)
-    async with node(me(cluster)) as (_, seen):
+    async with node(make_announcement(cluster)) as (_, recorder):
         async with node(first):
-            await seen.until_ids({first.id})
+            await recorder.until_ids({first.id})
         async with node(second):
-            await seen.until(lambda seen: [sighting.boot for sighting in seen] == [first.boot, second.boot])
+            await recorder.until(lambda seen: [candidate.boot for candidate in seen] == [first.boot, second.boot])
 
 
 async def test_added_and_removed_interfaces_are_tracked() -> None:
     cluster = secrets.token_hex(4)
-    present: list[InterfaceAddress] = []
-    async with node(me(cluster), lambda: list(present)) as (mdns, seen), node(me(cluster)):
+    interfaces: list[InterfaceAddress] = []
+    async with (
+        node(make_announcement(cluster), lambda: list(interfaces)) as (mdns, recorder),
+        node(make_announcement(cluster)),
+    ):
         assert mdns.interfaces == []
-        present.append(LO)
-        await seen.until(lambda seen: len(seen) == 1)
+        interfaces.append(LO)
+        await recorder.until(lambda seen: len(seen) == 1)
         assert mdns.interfaces == [LO]
-        present.clear()
+        interfaces.clear()
         await eventually(lambda: mdns.interfaces == [])
-        present.append(LO)
+        interfaces.append(LO)
         await eventually(lambda: mdns.interfaces == [LO])
-        present[:] = [replace(LO, index=2)]  # Reattached between two polls.
-        await eventually(lambda: mdns.interfaces == present)
+        interfaces[:] = [replace(LO, index=2)]  # Reattached between two polls.
+        await eventually(lambda: mdns.interfaces == interfaces)
 
 
 async def test_mdns_failure_is_logged_once_and_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    refusals = 3
+    failures_left = 3
 
-    class Refusing(AsyncZeroconf):
+    class FailingZeroconf(AsyncZeroconf):
         def __init__(self, **options: object) -> None:
-            nonlocal refusals
-            refusals -= 1
-            if refusals >= 0:
+            nonlocal failures_left
+            failures_left -= 1
+            if failures_left >= 0:
                 raise OSError(1, "Operation not permitted")
             super().__init__(**options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(discovery, "AsyncZeroconf", Refusing)
+    monkeypatch.setattr(discovery, "AsyncZeroconf", FailingZeroconf)
     cluster = secrets.token_hex(4)
-    async with node(me(cluster)) as (_, seen):
-        await eventually(lambda: refusals < 0)
-        async with node(me(cluster)):
-            await seen.until(lambda seen: len(seen) == 1)
+    async with node(make_announcement(cluster)) as (_, recorder):
+        await eventually(lambda: failures_left < 0)
+        async with node(make_announcement(cluster)):
+            await recorder.until(lambda seen: len(seen) == 1)
     warnings = [record for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == 1
     assert "Operation not permitted" in warnings[0].getMessage()
@@ -149,7 +152,7 @@ async def test_mdns_failure_is_logged_once_and_retried(
 async def test_stop_is_idempotent_and_safe_early() -> None:
     mdns = MdnsDiscovery("127.0.0.1", random.Random(1))
     await mdns.stop()
-    await mdns.start(me(secrets.token_hex(4)), CandidateRecorder())
+    await mdns.start(make_announcement(secrets.token_hex(4)), CandidateRecorder())
     await mdns.stop()
     await mdns.stop()
 
@@ -164,7 +167,7 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
         (txt(cluster=cluster), 7441, "224.0.0.1"),
         (txt(cluster=cluster + "x"), 7441, "127.0.0.1"),
     ]
-    async with node(me(cluster)) as (mdns, seen):
+    async with node(make_announcement(cluster)) as (mdns, recorder):
         try:
             for number, (record, port, address) in enumerate(records):
                 name = f"{cluster}-{number}"
@@ -178,9 +181,9 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
                 )
                 await rogue.async_register_service(info, cooperating_responders=True)
             expected = {IgnoreReason.MALFORMED: 3, IgnoreReason.BAD_ADDRESS: 1, IgnoreReason.OTHER_CLUSTER: 1}
-            await eventually(lambda: all(mdns.ignored[why] >= count for why, count in expected.items()))
-            async with node(me(cluster)) as (_, _):
-                await seen.until(lambda seen: len(seen) == 1)
+            await eventually(lambda: all(mdns.ignored[reason] >= count for reason, count in expected.items()))
+            async with node(make_announcement(cluster)) as (_, _):
+                await recorder.until(lambda seen: len(seen) == 1)
         finally:
             await rogue.async_close()
 
@@ -188,7 +191,7 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
 async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery, "list_interface_addresses", lambda: [LO])
     cluster = secrets.token_hex(4)
-    a, b = me(cluster, f"a-{cluster}"), me(cluster, f"b-{cluster}", http_port=0)
+    a, b = make_announcement(cluster, f"a-{cluster}"), make_announcement(cluster, f"b-{cluster}", http_port=0)
     async with node(a) as (_, at_a), node(b):
         await at_a.until(lambda seen: len(seen) == 1)
         # Each call returns soon after the first response, which may come from another user's node on this machine.
@@ -199,51 +202,51 @@ async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.Monkey
         ids: set[str] = set()
         async with aio.timeout(DEADLINE_S):
             while not {a.id, b.id} <= ids:
-                ids |= {claim.id for claim in await browse_nodes(DEADLINE_S, settle_s=0.3, available=[LO])}
+                ids |= {service.id for service in await browse_nodes(DEADLINE_S, settle_s=0.3, available=[LO])}
 
 
 class FakeEndpoint:
     """Records what would be sent, and when."""
 
-    def __init__(self, where: InterfaceAddress, hear: object) -> None:
-        self.where = where
+    def __init__(self, interface: InterfaceAddress, on_record: object) -> None:
+        self.interface = interface
         self.sent: list[tuple[str, float]] = []
-        PRESENCES.append(self)
+        ENDPOINTS.append(self)
 
-    def _send(self, what: str) -> None:
-        self.sent.append((what, asyncio.get_running_loop().time()))
+    def _send(self, kind: str) -> None:
+        self.sent.append((kind, asyncio.get_running_loop().time()))
 
-    async def open(self, me: Announcement | None) -> None:
+    async def open(self, announcement: Announcement | None) -> None:
         self._send("announcement")
 
     async def renew(self) -> None:
         self._send("announcement")
 
     def query(self, flush_cache: bool) -> None:
-        self._send("question")
+        self._send("query")
 
     async def close(self) -> None:
         pass
 
 
-PRESENCES: list[FakeEndpoint] = []
+ENDPOINTS: list[FakeEndpoint] = []
 
 
 @in_virtual_time
 async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def heard(where: InterfaceAddress) -> None:
+    async def probe_succeeds(interface: InterfaceAddress) -> None:
         return None
 
-    PRESENCES.clear()
+    ENDPOINTS.clear()
     monkeypatch.setattr(discovery, "_MdnsEndpoint", FakeEndpoint)
-    monkeypatch.setattr(discovery, "probe_multicast", heard)
+    monkeypatch.setattr(discovery, "probe_multicast", probe_succeeds)
     mdns = MdnsDiscovery("0.0.0.0", random.Random(1), list_addresses=lambda: [ETH])
     monkeypatch.setattr(mdns._connections, "poll_reconnected", lambda interface: False)
-    await mdns.start(me(), CandidateRecorder())
+    await mdns.start(make_announcement(), CandidateRecorder())
     await asyncio.sleep(86_400)
-    (eth,) = PRESENCES
-    seen = [what for what, _ in eth.sent]
-    assert (seen.count("announcement"), seen.count("question") < 32) == (1, True)
+    (eth,) = ENDPOINTS
+    kinds = [kind for kind, _ in eth.sent]
+    assert (kinds.count("announcement"), kinds.count("query") < 32) == (1, True)
     monkeypatch.setattr(mdns._connections, "poll_reconnected", lambda interface: not eth.sent[-1][0].startswith("a"))
     await asyncio.sleep(10)
     assert eth.sent[-1][0] == "announcement"
@@ -251,7 +254,7 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
     changed_at = eth.sent[-1][1]
     await asyncio.sleep(100)
     assert 30 <= eth.sent[-1][1] - changed_at <= 66
-    assert eth.sent[-1][0] == "question"
+    assert eth.sent[-1][0] == "query"
     await mdns.stop()
 
 

@@ -10,14 +10,14 @@ from edgecache.common.discovery.query_schedule import INTERVAL_MAX_S, QuerySched
 DAY_S = 86_400
 
 
-def asked(questions: QuerySchedule, seconds: range) -> list[int]:
-    return [second for second in seconds if questions.poll(second)]
+def query_times(schedule: QuerySchedule, seconds: range) -> list[int]:
+    return [second for second in seconds if schedule.poll(second)]
 
 
 def test_queries_back_off_but_never_stop() -> None:
-    questions = QuerySchedule(random.Random(1))
-    questions.reset(0.0)
-    times = asked(questions, range(DAY_S))
+    schedule = QuerySchedule(random.Random(1))
+    schedule.reset(0.0)
+    times = query_times(schedule, range(DAY_S))
     pauses = [later - earlier for earlier, later in pairwise([0, *times])]
     assert 30 <= pauses[0] <= 61
     growing = [pause for pause in pauses if pause < INTERVAL_MAX_S]
@@ -27,8 +27,8 @@ def test_queries_back_off_but_never_stop() -> None:
 
 
 def test_network_change_resets_backoff() -> None:
-    questions = QuerySchedule(random.Random(1))
-    questions.reset(0.0)
-    asked(questions, range(DAY_S))
-    questions.reset(DAY_S)
-    assert DAY_S + 30 <= asked(questions, range(DAY_S, 2 * DAY_S))[0] <= DAY_S + 61
+    schedule = QuerySchedule(random.Random(1))
+    schedule.reset(0.0)
+    query_times(schedule, range(DAY_S))
+    schedule.reset(DAY_S)
+    assert DAY_S + 30 <= query_times(schedule, range(DAY_S, 2 * DAY_S))[0] <= DAY_S + 61

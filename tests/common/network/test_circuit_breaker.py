@@ -7,104 +7,104 @@ import random
 from edgecache.common.network.circuit_breaker import BreakerState, CircuitBreaker
 
 
-def breaker() -> CircuitBreaker:
+def make_breaker() -> CircuitBreaker:
     return CircuitBreaker(random.Random(1))
 
 
-def opened(at: float, seed: int = 1) -> CircuitBreaker:
-    made = CircuitBreaker(random.Random(seed))
+def open_breaker(at: float, seed: int = 1) -> CircuitBreaker:
+    breaker = CircuitBreaker(random.Random(seed))
     for _ in range(3):
-        assert made.try_acquire(at)
-        made.record_failure(at)
-    return made
+        assert breaker.try_acquire(at)
+        breaker.record_failure(at)
+    return breaker
 
 
 def test_opens_after_three_consecutive_failures() -> None:
-    made = breaker()
-    for outcome in (made.record_failure, made.record_failure):
+    breaker = make_breaker()
+    for outcome in (breaker.record_failure, breaker.record_failure):
         outcome(0.0)
-        assert made.try_acquire(0.0)
-    made.record_failure(0.0)
-    assert not made.try_acquire(0.0)
-    assert (made.state, made.times_opened) == (BreakerState.OPEN, 1)
+        assert breaker.try_acquire(0.0)
+    breaker.record_failure(0.0)
+    assert not breaker.try_acquire(0.0)
+    assert (breaker.state, breaker.times_opened) == (BreakerState.OPEN, 1)
 
 
 def test_success_resets_failure_count() -> None:
-    made = breaker()
+    breaker = make_breaker()
     for _ in range(10):
-        made.record_failure(0.0)
-        made.record_failure(0.0)
-        made.record_success()
-    assert made.try_acquire(0.0)
+        breaker.record_failure(0.0)
+        breaker.record_failure(0.0)
+        breaker.record_success()
+    assert breaker.try_acquire(0.0)
 
 
 def test_admits_one_trial_after_cooldown() -> None:
-    made = opened(at=10.0)
-    assert not made.try_acquire(10.7)
-    assert made.would_allow(11.3)
-    assert made.try_acquire(11.3)
-    assert not made.try_acquire(11.3)
-    assert not made.would_allow(11.3)
-    made.record_success()
-    assert made.try_acquire(11.3)
-    assert made.try_acquire(11.3)
+    breaker = open_breaker(at=10.0)
+    assert not breaker.try_acquire(10.7)
+    assert breaker.would_allow(11.3)
+    assert breaker.try_acquire(11.3)
+    assert not breaker.try_acquire(11.3)
+    assert not breaker.would_allow(11.3)
+    breaker.record_success()
+    assert breaker.try_acquire(11.3)
+    assert breaker.try_acquire(11.3)
 
 
 def test_failed_trials_double_cooldown_up_to_limit() -> None:
-    made, now, pauses = opened(at=0.0), 0.0, []
+    breaker, now, cooldowns = open_breaker(at=0.0), 0.0, []
     for _ in range(8):
-        pauses.append(made.deadline() - now)
-        now = made.deadline()
-        assert made.try_acquire(now)
-        made.record_failure(now)
-    for pause, nominal in zip(pauses, (1, 2, 4, 8, 16, 32, 60, 60), strict=True):
-        assert 0.8 * nominal <= pause <= 1.2 * nominal
+        cooldowns.append(breaker.deadline() - now)
+        now = breaker.deadline()
+        assert breaker.try_acquire(now)
+        breaker.record_failure(now)
+    for cooldown, nominal in zip(cooldowns, (1, 2, 4, 8, 16, 32, 60, 60), strict=True):
+        assert 0.8 * nominal <= cooldown <= 1.2 * nominal
 
 
 def test_success_resets_cooldown() -> None:
-    made = opened(at=0.0)
-    now = made.deadline()
-    assert made.try_acquire(now)
-    made.record_failure(now)  # 2 s now
-    assert made.try_acquire(made.deadline())
-    made.record_success()
+    breaker = open_breaker(at=0.0)
+    now = breaker.deadline()
+    assert breaker.try_acquire(now)
+    breaker.record_failure(now)  # The cooldown is now 2 s.
+    assert breaker.try_acquire(breaker.deadline())
+    breaker.record_success()
     for _ in range(3):
-        made.record_failure(100.0)
-    assert 0.8 <= made.deadline() - 100.0 <= 1.2
+        breaker.record_failure(100.0)
+    assert 0.8 <= breaker.deadline() - 100.0 <= 1.2
 
 
 def test_late_failures_do_not_extend_cooldown() -> None:
-    made = opened(at=0.0)
-    deadline = made.deadline()
-    made.record_failure(0.5)
-    made.record_failure(0.6)
-    assert (made.deadline(), made.times_opened) == (deadline, 1)
+    breaker = open_breaker(at=0.0)
+    deadline = breaker.deadline()
+    breaker.record_failure(0.5)
+    breaker.record_failure(0.6)
+    assert (breaker.deadline(), breaker.times_opened) == (deadline, 1)
 
 
 def test_canceled_trial_admits_next_caller() -> None:
-    made = opened(at=0.0)
-    assert made.try_acquire(2.0)
-    made.record_cancellation(2.1)
-    assert made.try_acquire(2.1)
-    made.record_failure(2.2)
-    assert not made.try_acquire(2.3)
+    breaker = open_breaker(at=0.0)
+    assert breaker.try_acquire(2.0)
+    breaker.record_cancellation(2.1)
+    assert breaker.try_acquire(2.1)
+    breaker.record_failure(2.2)
+    assert not breaker.try_acquire(2.3)
 
 
 def test_cancellation_leaves_breaker_closed() -> None:
-    made = breaker()
-    made.record_failure(0.0)
-    made.record_failure(0.0)
-    made.record_cancellation(0.0)
-    assert made.try_acquire(0.0)
-    made.record_failure(0.0)
-    assert not made.try_acquire(0.0)
+    breaker = make_breaker()
+    breaker.record_failure(0.0)
+    breaker.record_failure(0.0)
+    breaker.record_cancellation(0.0)
+    assert breaker.try_acquire(0.0)
+    breaker.record_failure(0.0)
+    assert not breaker.try_acquire(0.0)
 
 
 def test_a_late_success_closes_an_open_breaker() -> None:
-    made = opened(at=0.0)
-    made.record_success()
-    assert made.try_acquire(0.0)
+    breaker = open_breaker(at=0.0)
+    breaker.record_success()
+    assert breaker.try_acquire(0.0)
 
 
 def test_cooldown_is_jittered() -> None:
-    assert len({opened(0.0, seed).deadline() for seed in range(5)}) == 5
+    assert len({open_breaker(0.0, seed).deadline() for seed in range(5)}) == 5

@@ -63,11 +63,11 @@ def test_rotation_keeps_previous_key_until_retired(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="there is no previous key to retire"):
         retire(path)
     rotate(link)
-    new, former = read_keys(path)
-    assert former == ClusterKey.from_secret(SECRET) != new
+    new, previous = read_keys(path)
+    assert previous == ClusterKey.from_secret(SECRET) != new
     with pytest.raises(KeyExists, match="run edgecache key retire first"):
         rotate(path)
-    assert read_keys(path) == (new, former)
+    assert read_keys(path) == (new, previous)
     retire(link)
     assert read_keys(path) == (new,)
     assert link.is_symlink()
@@ -79,10 +79,10 @@ def test_failed_write_leaves_key_file_unchanged(tmp_path: Path, monkeypatch: pyt
     path = tmp_path / "key"
     path.write_text(LINE)
 
-    def full(descriptor: int) -> None:
+    def fail_disk_full(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fail_disk_full)
     with pytest.raises(OSError, match="No space left"):
         rotate(path)
     assert path.read_text() == LINE
@@ -108,7 +108,7 @@ def test_reads_key_without_newline_and_through_symlink(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "complaint"),
+    ("content", "message"),
     [
         (b"", "expected one line, edgecache-key-1: and 64 hexadecimal digits"),
         (LINE[:-2].encode(), "expected one line"),
@@ -120,13 +120,13 @@ def test_reads_key_without_newline_and_through_symlink(tmp_path: Path) -> None:
         (bytes(FILE_BYTES_MAX + 1), f"more than {FILE_BYTES_MAX} bytes"),
     ],
 )
-def test_invalid_key_is_rejected_without_leaking_it(content: bytes, complaint: str, tmp_path: Path) -> None:
+def test_invalid_key_is_rejected_without_leaking_it(content: bytes, message: str, tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.write_bytes(content)
-    with pytest.raises(InvalidValue, match=complaint) as refused:
+    with pytest.raises(InvalidValue, match=message) as exc_info:
         read_keys(path)
-    assert str(path) in str(refused.value)
-    assert SECRET.hex()[:8] not in str(refused.value)
+    assert str(path) in str(exc_info.value)
+    assert SECRET.hex()[:8] not in str(exc_info.value)
 
 
 def test_a_missing_or_special_key_file_is_refused(tmp_path: Path) -> None:
@@ -140,9 +140,9 @@ def test_a_missing_or_special_key_file_is_refused(tmp_path: Path) -> None:
 
 
 def test_key_passed_as_path_is_not_leaked() -> None:
-    with pytest.raises(InvalidValue, match="expected a file path") as refused:
+    with pytest.raises(InvalidValue, match="expected a file path") as exc_info:
         read_keys(Path(LINE.strip()))
-    assert SECRET.hex() not in str(refused.value)
+    assert SECRET.hex() not in str(exc_info.value)
 
 
 @pytest.mark.parametrize(("mode", "warned"), [(0o600, False), (0o400, False), (0o640, True), (0o644, True)])
@@ -159,8 +159,8 @@ def test_warns_if_other_users_can_read_key(
 
 def test_the_repr_of_a_key_hides_its_secrets() -> None:
     key = ClusterKey.from_secret(SECRET)
-    for shown in (repr(key), str(key)):
-        assert shown == "ClusterKey()"
+    for text in (repr(key), str(key)):
+        assert text == "ClusterKey()"
 
 
 @pytest.mark.parametrize(

@@ -36,15 +36,15 @@ def _hello(name: str) -> Hello:
 
 
 class StubServer:
-    """A stub server that responds with 10 MB for keys that start with "big", and with `bytes_each` otherwise."""
+    """A stub server that responds with 10 MB for keys that start with "big", and `response_bytes` otherwise."""
 
-    def __init__(self, bytes_each: int = 100, *, is_silent: bool = False) -> None:
+    def __init__(self, response_bytes: int = 100, *, is_unresponsive: bool = False) -> None:
         self.protocols: list[PeerProtocol] = []
-        self.asked: list[Message] = []
+        self.requests: list[Message] = []
         self.lost: list[str] = []
-        self.pending_bytes_most = 0
-        self._bytes_each = bytes_each
-        self._is_silent = is_silent
+        self.pending_bytes_peak = 0
+        self._response_bytes = response_bytes
+        self._is_unresponsive = is_unresponsive
 
     async def start(self, network: Network, address: Address) -> Address:
         return (await network.listen(self._protocol, address)).address
@@ -56,15 +56,15 @@ class StubServer:
 
     def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
         if isinstance(event, RequestReceived):
-            self.asked.append(event.request)
+            self.requests.append(event.request)
             if isinstance(event.request, Get) and event.request.key == b"wrong":
                 protocol.close("a key of 5 bytes")
                 return
-            if not self._is_silent:
+            if not self._is_unresponsive:
                 is_big = isinstance(event.request, Get) and event.request.key.startswith(b"big")
-                blob = bytes(10 * MB if is_big else self._bytes_each)
+                blob = bytes(10 * MB if is_big else self._response_bytes)
                 protocol.connection.send_response(event.stream, Found(), (blob,), len(blob))
-                self.pending_bytes_most = max(self.pending_bytes_most, protocol.connection.pending_bytes)
+                self.pending_bytes_peak = max(self.pending_bytes_peak, protocol.connection.pending_bytes)
 
     def _on_lost(self, protocol: PeerProtocol, reason: str) -> None:
         self.lost.append(reason)
@@ -79,23 +79,25 @@ async def _dial(network: Network, address: Address) -> PeerConnection:
 
 @in_virtual_time
 async def test_small_response_is_not_blocked_by_large_ones() -> None:
-    network, answering = InMemoryNetwork(), StubServer()
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
+    network, server = InMemoryNetwork(), StubServer()
+    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     loop = asyncio.get_running_loop()
-    large = [asyncio.ensure_future(link.request(Get(b"big"), 60)) for _ in range(8)]  # This takes 0.7 s at 1 Gbit/s.
+    large = [
+        asyncio.ensure_future(connection.request(Get(b"big"), 60)) for _ in range(8)
+    ]  # This takes 0.7 s at 1 Gbit/s.
     await asyncio.sleep(0.1)
     for _ in range(5):
-        asked_at = loop.time()
-        answered = await link.request(Get(b"small"), 60)
-        assert answered is not None
-        assert len(answered.blob) == 100
+        started = loop.time()
+        response = await connection.request(Get(b"small"), 60)
+        assert response is not None
+        assert len(response.blob) == 100
         # The response waits only for the transport's buffer and the current chunk, not for all 80 MB.
-        assert loop.time() - asked_at < 3 * (WRITE_BUFFER_BYTES + CHUNK_BYTES) / LINKS["lan"].up_bytes_per_s
+        assert loop.time() - started < 3 * (WRITE_BUFFER_BYTES + CHUNK_BYTES) / LINKS["lan"].up_bytes_per_s
     assert not any(task.done() for task in large)
     for task in large:
-        answered = await task
-        assert answered is not None
-        assert len(answered.blob) == 10 * MB
+        response = await task
+        assert response is not None
+        assert len(response.blob) == 10 * MB
 
 
 @in_virtual_time
@@ -103,14 +105,14 @@ async def test_large_responses_in_both_directions_do_not_deadlock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
-    network, answering = InMemoryNetwork(), StubServer(bytes_each=1 * MB)
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
-    given = bytes(1 * MB)
-    asking = [link.request(Get(b"key"), 60) for _ in range(60)]
-    asking += [link.request(Put(0), 60, (given,), len(given)) for _ in range(60)]
-    answers = await asyncio.gather(*asking)
-    assert all(answered is not None and len(answered.blob) == 1 * MB for answered in answers)
-    assert not link.protocol.connection.requests_in_flight
+    network, server = InMemoryNetwork(), StubServer(response_bytes=1 * MB)
+    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    blob = bytes(1 * MB)
+    requests = [connection.request(Get(b"key"), 60) for _ in range(60)]
+    requests += [connection.request(Put(0), 60, (blob,), len(blob)) for _ in range(60)]
+    responses = await asyncio.gather(*requests)
+    assert all(response is not None and len(response.blob) == 1 * MB for response in responses)
+    assert not connection.protocol.connection.requests_in_flight
 
 
 @in_virtual_time
@@ -118,85 +120,85 @@ async def test_a_peer_that_reads_nothing_does_not_delay_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
-    network, answering = InMemoryNetwork(), StubServer(bytes_each=1 * MB)
-    address = await answering.start(network.host("b"), ("b", 1))
-    deaf, honest = await _dial(network.host("deaf"), address), await _dial(network.host("a"), address)
-    assert deaf.protocol._transport is not None
-    deaf.protocol._transport.pause_reading()
-    asking = []
+    network, server = InMemoryNetwork(), StubServer(response_bytes=1 * MB)
+    address = await server.start(network.host("b"), ("b", 1))
+    stalled, healthy = await _dial(network.host("deaf"), address), await _dial(network.host("a"), address)
+    assert stalled.protocol._transport is not None
+    stalled.protocol._transport.pause_reading()
+    requests = []
     for _ in range(100):
-        asking.append(asyncio.ensure_future(deaf.request(Get(b"key"), 60)))
+        requests.append(asyncio.ensure_future(stalled.request(Get(b"key"), 60)))
         await asyncio.sleep(0.02)
-    assert not answering.protocols[0]._may_read
-    assert len(answering.asked) < 12
-    assert await honest.request(Get(b"key"), 1) is not None
-    deaf.protocol._transport.resume_reading()
-    assert all(answered is not None for answered in await asyncio.gather(*asking))
-    assert answering.protocols[0]._may_read
+    assert not server.protocols[0]._may_read
+    assert len(server.requests) < 12
+    assert await healthy.request(Get(b"key"), 1) is not None
+    stalled.protocol._transport.resume_reading()
+    assert all(response is not None for response in await asyncio.gather(*requests))
+    assert server.protocols[0]._may_read
 
 
 @in_virtual_time
 async def test_a_closed_connection_ends_even_if_the_peer_reads_nothing() -> None:
-    network, answering = InMemoryNetwork(), StubServer(bytes_each=1 * MB)
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
-    asking = asyncio.ensure_future(link.request(Get(b"key"), 60))
+    network, server = InMemoryNetwork(), StubServer(response_bytes=1 * MB)
+    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    request = asyncio.ensure_future(connection.request(Get(b"key"), 60))
     await asyncio.sleep(0.005)
     network.cut("a", "b")
-    answering.protocols[0].close("enough")
+    server.protocols[0].close("enough")
     await asyncio.sleep(peer_protocol.CLOSE_TIMEOUT_S + 0.1)
-    assert answering.lost == ["enough"]
-    assert answering.protocols[0]._timer is None or answering.protocols[0]._timer.cancelled()
-    asking.cancel()
+    assert server.lost == ["enough"]
+    assert server.protocols[0]._timer is None or server.protocols[0]._timer.cancelled()
+    request.cancel()
 
 
 @in_virtual_time
 async def test_protocol_error_is_reported_to_peer() -> None:
-    network, answering = InMemoryNetwork(), StubServer()
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
-    assert await link.request(Get(b"wrong"), 60) is None
-    assert answering.lost == ["a key of 5 bytes"]
-    assert link.lost.is_set()
-    assert link.protocol._close_reason == "refused by the peer: 'a key of 5 bytes'"
+    network, server = InMemoryNetwork(), StubServer()
+    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    assert await connection.request(Get(b"wrong"), 60) is None
+    assert server.lost == ["a key of 5 bytes"]
+    assert connection.lost.is_set()
+    assert connection.protocol._close_reason == "refused by the peer: 'a key of 5 bytes'"
 
 
 @in_virtual_time
 async def test_requests_after_a_protocol_error_are_ignored() -> None:
-    network, answering = InMemoryNetwork(), StubServer()
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
+    network, server = InMemoryNetwork(), StubServer()
+    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     now = asyncio.get_running_loop().time()
     for key in (b"first", b"wrong", b"after"):
-        link.protocol.connection.send_request(Get(key), now + 60)
-    link.protocol.flush()
-    await link.lost.wait()
-    assert answering.asked == [Get(b"first"), Get(b"wrong")]
+        connection.protocol.connection.send_request(Get(key), now + 60)
+    connection.protocol.flush()
+    await connection.lost.wait()
+    assert server.requests == [Get(b"first"), Get(b"wrong")]
 
 
 @in_virtual_time
 async def test_canceled_request_leaks_no_state() -> None:
-    network, answering = InMemoryNetwork(), StubServer(is_silent=True)
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
-    asking = [asyncio.ensure_future(link.request(Get(b"key"), 60)) for _ in range(100)]
+    network, server = InMemoryNetwork(), StubServer(is_unresponsive=True)
+    peer = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    requests = [asyncio.ensure_future(peer.request(Get(b"key"), 60)) for _ in range(100)]
     await asyncio.sleep(0.1)
-    for task in asking:
+    for task in requests:
         task.cancel()
     await asyncio.sleep(0.1)
-    connection = link.protocol.connection
-    assert connection.requests_in_flight == answering.protocols[0].connection.requests_in_flight == 0
+    connection = peer.protocol.connection
+    assert connection.requests_in_flight == server.protocols[0].connection.requests_in_flight == 0
     assert connection._abandoned == set()
 
 
 @in_virtual_time
 async def test_response_that_stalls_midway_times_out() -> None:
-    network, answering = InMemoryNetwork(), StubServer()
-    link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
-    asking = asyncio.ensure_future(link.request(Get(b"big"), 0.5))
+    network, server = InMemoryNetwork(), StubServer()
+    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    request = asyncio.ensure_future(connection.request(Get(b"big"), 0.5))
     await asyncio.sleep(0.02)
     network.cut("a", "b")
-    asked_at = asyncio.get_running_loop().time()
-    assert await asking is None
-    assert asyncio.get_running_loop().time() - asked_at == pytest.approx(0.48, abs=0.01)
-    assert link.protocol.connection._arriving_bytes == 0
-    await link.lost.wait()  # A connection that stalls in the middle of a response is closed.
+    started = asyncio.get_running_loop().time()
+    assert await request is None
+    assert asyncio.get_running_loop().time() - started == pytest.approx(0.48, abs=0.01)
+    assert connection.protocol.connection._arriving_bytes == 0
+    await connection.lost.wait()  # A connection that stalls in the middle of a response is closed.
 
 
 # On real sockets
@@ -205,13 +207,15 @@ async def test_response_that_stalls_midway_times_out() -> None:
 @LOOPS
 def test_requests_time_out_at_their_deadline(new_loop: NewLoop) -> None:
     async def scenario() -> None:
-        answering = StubServer(is_silent=True)
-        link = await _dial(TcpNetwork(), await answering.start(TcpNetwork(), ("127.0.0.1", 0)))
+        server = StubServer(is_unresponsive=True)
+        connection = await _dial(TcpNetwork(), await server.start(TcpNetwork(), ("127.0.0.1", 0)))
         # uvloop's call_at() returns a different handle type for a time in the past.
         async with aio.timeout(5):
-            answers = await asyncio.gather(*(link.request(Get(bytes(64)), wait_s) for wait_s in (0.05, -1.0, 0.0)))
-        assert answers == [None, None, None]
-        link.protocol.abort("the test is over")
+            responses = await asyncio.gather(
+                *(connection.request(Get(bytes(64)), wait_s) for wait_s in (0.05, -1.0, 0.0))
+            )
+        assert responses == [None, None, None]
+        connection.protocol.abort("the test is over")
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
@@ -220,16 +224,16 @@ def test_requests_time_out_at_their_deadline(new_loop: NewLoop) -> None:
 @LOOPS
 def test_small_responses_interleave_with_large_transfers(new_loop: NewLoop) -> None:
     async def scenario() -> None:
-        answering = StubServer()
-        link = await _dial(TcpNetwork(), await answering.start(TcpNetwork(), ("127.0.0.1", 0)))
-        given = bytes(3 * MB)
-        large = [asyncio.ensure_future(link.request(Get(b"big"), 30)) for _ in range(4)]
-        large += [asyncio.ensure_future(link.request(Put(0), 30, (given,), len(given))) for _ in range(4)]
-        small = [await link.request(Get(b"key"), 30) for _ in range(20)]
-        assert all(answered is not None and len(answered.blob) == 100 for answered in small)
+        server = StubServer()
+        connection = await _dial(TcpNetwork(), await server.start(TcpNetwork(), ("127.0.0.1", 0)))
+        blob = bytes(3 * MB)
+        large = [asyncio.ensure_future(connection.request(Get(b"big"), 30)) for _ in range(4)]
+        large += [asyncio.ensure_future(connection.request(Put(0), 30, (blob,), len(blob))) for _ in range(4)]
+        small = [await connection.request(Get(b"key"), 30) for _ in range(20)]
+        assert all(response is not None and len(response.blob) == 100 for response in small)
         assert sorted(len(a.blob) for a in await asyncio.gather(*large) if a is not None) == 4 * [100] + 4 * [10 * MB]
-        link.protocol.close()
-        await link.lost.wait()
+        connection.protocol.close()
+        await connection.lost.wait()
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
@@ -241,27 +245,27 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
 
     async def scenario() -> None:
-        answering = StubServer(bytes_each=1 * MB)
-        address = await answering.start(TcpNetwork(), ("127.0.0.1", 0))
-        deaf, honest = await _dial(TcpNetwork(), address), await _dial(TcpNetwork(), address)
-        deaf.protocol._transport.pause_reading()  # type: ignore[union-attr]
-        asking = [asyncio.ensure_future(deaf.request(Get(b"key"), 60)) for _ in range(200)]
+        server = StubServer(response_bytes=1 * MB)
+        address = await server.start(TcpNetwork(), ("127.0.0.1", 0))
+        stalled, healthy = await _dial(TcpNetwork(), address), await _dial(TcpNetwork(), address)
+        stalled.protocol._transport.pause_reading()  # type: ignore[union-attr]
+        requests = [asyncio.ensure_future(stalled.request(Get(b"key"), 60)) for _ in range(200)]
         async with aio.timeout(10):
-            while answering.pending_bytes_most <= 8 * MB:  # noqa: ASYNC110
+            while server.pending_bytes_peak <= 8 * MB:  # noqa: ASYNC110
                 await asyncio.sleep(0.002)
-            assert await honest.request(Get(b"key"), 10) is not None
-            end = answering.protocols[0]
-            assert not end._may_read
-            assert end._transport is not None
-            assert end._transport.get_write_buffer_size() < 2 * (WRITE_BUFFER_BYTES + CHUNK_BYTES)
-            end.close("enough")
-            while not answering.lost:  # noqa: ASYNC110
+            assert await healthy.request(Get(b"key"), 10) is not None
+            protocol = server.protocols[0]
+            assert not protocol._may_read
+            assert protocol._transport is not None
+            assert protocol._transport.get_write_buffer_size() < 2 * (WRITE_BUFFER_BYTES + CHUNK_BYTES)
+            protocol.close("enough")
+            while not server.lost:  # noqa: ASYNC110
                 await asyncio.sleep(0.002)
-        assert answering.lost == ["enough"]
-        assert end.remote_host in ("127.0.0.1", "?")
-        deaf.protocol.abort("the test is over")
-        assert await asyncio.gather(*asking) == [None] * 200
-        honest.protocol.abort("the test is over")
+        assert server.lost == ["enough"]
+        assert protocol.remote_host in ("127.0.0.1", "?")
+        stalled.protocol.abort("the test is over")
+        assert await asyncio.gather(*requests) == [None] * 200
+        healthy.protocol.abort("the test is over")
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())

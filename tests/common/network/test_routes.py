@@ -15,11 +15,11 @@ def test_loopback_has_route_and_names_are_not_resolved(host: str) -> None:
     assert has_route((host, 7441))
 
 
-@pytest.mark.parametrize(("number", "is_there"), [(errno.ENETUNREACH, False), (errno.EACCES, True)])
-def test_unreachable_network_has_no_route(monkeypatch: pytest.MonkeyPatch, number: int, is_there: bool) -> None:
+@pytest.mark.parametrize(("code", "expected"), [(errno.ENETUNREACH, False), (errno.EACCES, True)])
+def test_unreachable_network_has_no_route(monkeypatch: pytest.MonkeyPatch, code: int, expected: bool) -> None:
     class Unconnected(socket.socket):
         def connect(self, address: Any) -> None:
-            raise OSError(number, "no")
+            raise OSError(code, "no")
 
     monkeypatch.setattr(socket, "socket", Unconnected)
-    assert has_route(("127.0.0.1", 7441)) is is_there
+    assert has_route(("127.0.0.1", 7441)) is expected

@@ -31,16 +31,16 @@ needs_ipv6 = pytest.mark.skipif(not _has_ipv6(), reason="this machine has no IPv
 @LOOPS
 def test_wildcard_host_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> None:
     async def run() -> None:
-        heard: asyncio.Queue[tuple[bytes, Address]] = asyncio.Queue()
+        received: asyncio.Queue[tuple[bytes, Address]] = asyncio.Queue()
         network = TcpNetwork()
         server = await network.listen(asyncio.Protocol, ("::", 0))
-        ears = await network.bind_datagrams(lambda *heard_: heard.put_nowait(heard_), server.address)
+        endpoint = await network.bind_datagrams(lambda *datagram: received.put_nowait(datagram), server.address)
         port = server.address[1]
         for host in ("127.0.0.1", "::1"):
             await network.connect(asyncio.Protocol, (host, port))
-            ears.send(b"hello", (host, port))
-            assert await aio.wait_for(heard.get(), 5) == (b"hello", (host, port))
-        ears.close()
+            endpoint.send(b"hello", (host, port))
+            assert await aio.wait_for(received.get(), 5) == (b"hello", (host, port))
+        endpoint.close()
         server.close()
 
     with aio.Runner(loop_factory=new_loop) as runner:
@@ -50,13 +50,13 @@ def test_wildcard_host_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> Non
 @LOOPS
 def test_a_datagram_that_cannot_be_sent_raises_nothing(new_loop: NewLoop) -> None:
     async def run() -> None:
-        heard: asyncio.Queue[bytes] = asyncio.Queue()
-        ears = await UdpSockets.bind(lambda data, _: heard.put_nowait(data), ("127.0.0.1", 0))
-        port = ears._transports[4].get_extra_info("sockname")[1]
+        received: asyncio.Queue[bytes] = asyncio.Queue()
+        endpoint = await UdpSockets.bind(lambda data, _: received.put_nowait(data), ("127.0.0.1", 0))
+        port = endpoint._transports[4].get_extra_info("sockname")[1]
         for host in ("::1", "fe80::1%nowhere", "a.name", "127.0.0.1"):
-            ears.send(host.encode(), (host, port))
-        assert await aio.wait_for(heard.get(), 5) == b"127.0.0.1"
-        ears.close()
+            endpoint.send(host.encode(), (host, port))
+        assert await aio.wait_for(received.get(), 5) == b"127.0.0.1"
+        endpoint.close()
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(run())
@@ -78,11 +78,11 @@ async def test_wildcard_host_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_a_port_in_use_is_an_error_and_leaves_no_socket_open() -> None:
-    (held,) = await bind_sockets(("127.0.0.1", 0), socket.SOCK_STREAM, 1)
-    with pytest.raises(OSError, match="in use") as refused:
-        await bind_sockets(("127.0.0.1", held.getsockname()[1]), socket.SOCK_STREAM, 1)
-    assert refused.value.errno == errno.EADDRINUSE
-    held.close()
+    (listener,) = await bind_sockets(("127.0.0.1", 0), socket.SOCK_STREAM, 1)
+    with pytest.raises(OSError, match="in use") as exc_info:
+        await bind_sockets(("127.0.0.1", listener.getsockname()[1]), socket.SOCK_STREAM, 1)
+    assert exc_info.value.errno == errno.EADDRINUSE
+    listener.close()
 
 
 def test_scoped_address_includes_scope_id() -> None:

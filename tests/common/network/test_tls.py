@@ -44,7 +44,7 @@ def _tls(node: str, *keys: ClusterKey, stats: Stats | None = None) -> TlsNetwork
     return TlsNetwork(create_tls_contexts(keys, node), [key.datagrams for key in keys], stats or Stats())
 
 
-async def _started(name: str, network: Network, stats: Stats, *seeds: Address) -> Node:
+async def _start_node(name: str, network: Network, stats: Stats, *seeds: Address) -> Node:
     settings = Settings(name, "home", 2, 64 * MB, ("127.0.0.1", 0), ("127.0.0.1", 0), seeds=seeds)
     node = Node(
         settings,
@@ -55,34 +55,34 @@ async def _started(name: str, network: Network, stats: Stats, *seeds: Address) -
     return node
 
 
-async def _with_key(
+async def _start_with_key(
     name: str, *seeds: Address, keys: Sequence[ClusterKey] = (KEY,), certified: str | None = None
 ) -> Node:
     """Start a node called `name` with a certificate issued for `certified`."""
     stats = Stats()
-    return await _started(name, _tls(certified or name, *keys, stats=stats), stats, *seeds)
+    return await _start_node(name, _tls(certified or name, *keys, stats=stats), stats, *seeds)
 
 
 def _run(new_loop: NewLoop, scenario: Scenario) -> None:
     """Run `scenario` against a node, then check that a legitimate peer can still join it."""
 
-    async def whole() -> None:
-        node = await _with_key("node")
-        honest = None
+    async def run() -> None:
+        node = await _start_with_key("node")
+        peer = None
         try:
             await scenario(node)
-            honest = await _with_key("honest", node.peer_address)
+            peer = await _start_with_key("honest", node.peer_address)
             await until(
-                lambda: "honest" in node.roster.connections.nodes() and "node" in honest.roster.connections.nodes()
+                lambda: "honest" in node.roster.connections.nodes() and "node" in peer.roster.connections.nodes()
             )
         finally:
             await node.stop()
-            if honest is not None:
-                await honest.stop()
+            if peer is not None:
+                await peer.stop()
         await until(lambda: not node.inbound.protocols)
 
     with aio.Runner(loop_factory=new_loop) as runner:
-        runner.run(whole())
+        runner.run(run())
 
 
 async def _send_raw(address: Address, data: bytes = b"", context: ssl.SSLContext | None = None) -> bytes:
@@ -123,17 +123,17 @@ def test_nodes_with_the_same_key_connect(new_loop: NewLoop) -> None:
 @LOOPS
 def test_large_bidirectional_transfers_arrive_intact(new_loop: NewLoop) -> None:
     async def scenario() -> None:
-        answering = StubServer()
-        address = await answering.start(_tls("b"), ("127.0.0.1", 0))
-        link = await _dial(_tls("a"), address)
-        given = bytes(3 * MB)
-        large = [asyncio.ensure_future(link.request(Get(b"big"), 30)) for _ in range(4)]
-        large += [asyncio.ensure_future(link.request(Put(0), 30, (given,), len(given))) for _ in range(4)]
-        small = [await link.request(Get(b"key"), 30) for _ in range(20)]
-        assert all(answered is not None and len(answered.blob) == 100 for answered in small)
+        server = StubServer()
+        address = await server.start(_tls("b"), ("127.0.0.1", 0))
+        connection = await _dial(_tls("a"), address)
+        blob = bytes(3 * MB)
+        large = [asyncio.ensure_future(connection.request(Get(b"big"), 30)) for _ in range(4)]
+        large += [asyncio.ensure_future(connection.request(Put(0), 30, (blob,), len(blob))) for _ in range(4)]
+        small = [await connection.request(Get(b"key"), 30) for _ in range(20)]
+        assert all(response is not None and len(response.blob) == 100 for response in small)
         assert sorted(len(a.blob) for a in await asyncio.gather(*large) if a is not None) == 4 * [100] + 4 * [10 * MB]
-        link.protocol.close()
-        await link.lost.wait()
+        connection.protocol.close()
+        await connection.lost.wait()
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
@@ -146,22 +146,22 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
     monkeypatch.setattr(peer_protocol, "CLOSE_TIMEOUT_S", 0.05)
 
     async def scenario() -> None:
-        answering = StubServer(bytes_each=1 * MB)
-        address = await answering.start(_tls("b"), ("127.0.0.1", 0))
-        deaf, honest = await _dial(_tls("a"), address), await _dial(_tls("a"), address)
-        assert deaf.protocol._transport is not None
-        deaf.protocol._transport.pause_reading()
-        asking = [asyncio.ensure_future(deaf.request(Get(b"key"), 60)) for _ in range(100)]
-        await until(lambda: len(answering.asked) == 100)
-        assert await honest.request(Get(b"key"), PATIENCE_S) is not None
-        end = answering.protocols[0]
-        assert end._transport is not None
-        assert end._transport.get_write_buffer_size() < 2 * WRITE_BUFFER_BYTES + MB
-        end.close("enough")
-        await until(lambda: answering.lost == ["enough"])
-        deaf.protocol.abort("the test is over")
-        honest.protocol.abort("the test is over")
-        assert await asyncio.gather(*asking) == [None] * 100
+        server = StubServer(response_bytes=1 * MB)
+        address = await server.start(_tls("b"), ("127.0.0.1", 0))
+        stalled, healthy = await _dial(_tls("a"), address), await _dial(_tls("a"), address)
+        assert stalled.protocol._transport is not None
+        stalled.protocol._transport.pause_reading()
+        requests = [asyncio.ensure_future(stalled.request(Get(b"key"), 60)) for _ in range(100)]
+        await until(lambda: len(server.requests) == 100)
+        assert await healthy.request(Get(b"key"), PATIENCE_S) is not None
+        protocol = server.protocols[0]
+        assert protocol._transport is not None
+        assert protocol._transport.get_write_buffer_size() < 2 * WRITE_BUFFER_BYTES + MB
+        protocol.close("enough")
+        await until(lambda: server.lost == ["enough"])
+        stalled.protocol.abort("the test is over")
+        healthy.protocol.abort("the test is over")
+        assert await asyncio.gather(*requests) == [None] * 100
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
@@ -169,17 +169,17 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
 
 @LOOPS
 @pytest.mark.parametrize("dialer", [(OTHER_KEY,), (OTHER_KEY, KEY), (KEY, OTHER_KEY), (KEY,)])
-@pytest.mark.parametrize("answerer", [(OTHER_KEY,), (OTHER_KEY, KEY), (KEY,)])
+@pytest.mark.parametrize("listener", [(OTHER_KEY,), (OTHER_KEY, KEY), (KEY,)])
 def test_nodes_sharing_one_key_connect_during_rotation(
-    dialer: Sequence[ClusterKey], answerer: Sequence[ClusterKey], new_loop: NewLoop
+    dialer: Sequence[ClusterKey], listener: Sequence[ClusterKey], new_loop: NewLoop
 ) -> None:
     async def scenario() -> None:
         stats = Stats()
-        address = await StubServer().start(_tls("b", *answerer), ("127.0.0.1", 0))
-        if any(key in answerer for key in dialer):
-            link = await _dial(_tls("a", *dialer, stats=stats), address)
-            assert await link.request(Get(b"key"), PATIENCE_S) is not None
-            link.protocol.abort("the test is over")
+        address = await StubServer().start(_tls("b", *listener), ("127.0.0.1", 0))
+        if any(key in listener for key in dialer):
+            connection = await _dial(_tls("a", *dialer, stats=stats), address)
+            assert await connection.request(Get(b"key"), PATIENCE_S) is not None
+            connection.protocol.abort("the test is over")
             assert stats.refused_handshakes == 0
         else:
             with pytest.raises(ConnectionRefusedError, match="its certificate was not made with this cluster key"):
@@ -195,7 +195,7 @@ def test_nodes_sharing_one_key_connect_during_rotation(
 
 @LOOPS
 @pytest.mark.parametrize(
-    ("said", "context", "reason"),
+    ("data", "context", "reason"),
     [
         (b"\x10\x00\x00\x00\x01\x00plain TCP", None, "it does not speak TLS"),
         (b"GET / HTTP/1.1\r\n\r\n", None, "it speaks HTTP"),
@@ -204,11 +204,11 @@ def test_nodes_sharing_one_key_connect_during_rotation(
     ],
 )
 def test_client_without_certificate_is_logged_and_refused(
-    said: bytes, context: ssl.SSLContext | None, reason: str, new_loop: NewLoop, caplog: pytest.LogCaptureFixture
+    data: bytes, context: ssl.SSLContext | None, reason: str, new_loop: NewLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(node: Node) -> None:
         for attempt in range(1, 6):
-            assert await _send_raw(node.peer_address, said, context) == b""
+            assert await _send_raw(node.peer_address, data, context) == b""
             await until(lambda attempt=attempt: node.stats.refused_handshakes == attempt)  # type: ignore[misc]
         assert not node.inbound.protocols
 
@@ -220,25 +220,25 @@ def test_client_without_certificate_is_logged_and_refused(
 
 
 @pytest.fixture
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the grace period so that authentication failures are logged promptly."""
     monkeypatch.setattr(tls, "GRACE_PERIOD_S", 0.01)
     monkeypatch.setattr(auth_failure_filter, "GRACE_PERIOD_S", 0.01)
 
 
 @LOOPS
-@pytest.mark.usefixtures("soon")
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_certificate_of_another_key_is_refused_by_both_sides(
     new_loop: NewLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(node: Node) -> None:
-        other = await _with_key("other", node.peer_address, keys=[OTHER_KEY])
+        other = await _start_with_key("other", node.peer_address, keys=[OTHER_KEY])
         await until(lambda: bool(node.stats.refused_handshakes and other.stats.refused_handshakes))
         # This dialer accepts the node's certificate and presents its own.
-        credulous = create_tls_contexts([OTHER_KEY], "other").clients[0][1]
-        credulous.verify_mode = ssl.CERT_NONE
+        unverified = create_tls_contexts([OTHER_KEY], "other").clients[0][1]
+        unverified.verify_mode = ssl.CERT_NONE
         before = node.stats.refused_handshakes
-        assert await _send_raw(node.peer_address, b"hello", credulous) == b""
+        assert await _send_raw(node.peer_address, b"hello", unverified) == b""
         await until(lambda: node.stats.refused_handshakes > before)
         await until(lambda: "it ended the TLS handshake: another cluster key" in caplog.text)
         await other.stop()
@@ -253,9 +253,9 @@ def test_a_certificate_of_another_key_is_refused_by_both_sides(
 @LOOPS
 def test_node_without_key_cannot_join_node_with_key(new_loop: NewLoop) -> None:
     async def scenario(node: Node) -> None:
-        plain = await _started("plain", TcpNetwork(), Stats(), node.peer_address)
+        plain = await _start_node("plain", TcpNetwork(), Stats(), node.peer_address)
         await until(lambda: node.stats.refused_handshakes > 0)
-        keyed = await _with_key("keyed", plain.peer_address)
+        keyed = await _start_with_key("keyed", plain.peer_address)
         await until(lambda: keyed.stats.refused_handshakes > 0)
         assert (
             node.roster.connections.nodes()
@@ -272,10 +272,10 @@ def test_node_without_key_cannot_join_node_with_key(new_loop: NewLoop) -> None:
 @LOOPS
 def test_a_node_cannot_use_another_nodes_certificate(new_loop: NewLoop, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: Node) -> None:
-        liar = await _with_key("victim", node.peer_address, certified="liar")
+        impostor = await _start_with_key("victim", node.peer_address, certified="liar")
         await until(lambda: node.stats.refused_handshakes > 0)
         assert (node.roster.connections.open_count, node.stats.protocol_errors) == (0, 0)
-        await liar.stop()
+        await impostor.stop()
         with pytest.raises(ConnectionError, match="node 'b': its certificate belongs to another node"):
             await _dial(_tls("a"), await StubServer().start(_tls("liar"), ("127.0.0.1", 0)))
 
@@ -292,9 +292,9 @@ def test_stalled_handshake_times_out_without_blocking_members(
     monkeypatch.setattr(tls, "HANDSHAKES_MAX", 4)
 
     async def scenario(node: Node) -> None:
-        silent = [asyncio.ensure_future(_send_raw(node.peer_address)) for _ in range(20)]
+        idle = [asyncio.ensure_future(_send_raw(node.peer_address)) for _ in range(20)]
         async with aio.timeout(PATIENCE_S / 2):
-            assert await asyncio.gather(*silent) == 20 * [b""]
+            assert await asyncio.gather(*idle) == 20 * [b""]
         assert node.stats.refused_handshakes == 20
 
     _run(new_loop, scenario)
@@ -329,15 +329,15 @@ def test_a_members_certificate_cannot_sign_others(new_loop: NewLoop) -> None:
 
 
 @LOOPS
-@pytest.mark.usefixtures("soon")
+@pytest.mark.usefixtures("short_grace_period")
 def test_unauthenticated_datagrams_are_counted_and_dropped(new_loop: NewLoop, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: Node) -> None:
         rumor = encode_rumor(Alive("ghost", 0, "1", "ghost", "127.0.0.1", 1, "", 0, 1))
         for network in (TcpNetwork(), _tls("other", OTHER_KEY)):
             before = node.stats.refused_datagrams
             datagrams = await network.bind_datagrams(lambda data, address: None, ("127.0.0.1", 0))
-            for said in (b"x", encode_datagram(GossipMessage(), [rumor]), bytes(1400)):
-                datagrams.send(said, node.peer_address)
+            for data in (b"x", encode_datagram(GossipMessage(), [rumor]), bytes(1400)):
+                datagrams.send(data, node.peer_address)
             await until(lambda: node.stats.refused_datagrams == before + 3)  # noqa: B023
             datagrams.close()
         assert node.membership.all() == []
@@ -349,9 +349,9 @@ def test_unauthenticated_datagrams_are_counted_and_dropped(new_loop: NewLoop, ca
 
 @LOOPS
 def test_members_with_one_key_probe_each_other_by_datagrams(new_loop: NewLoop) -> None:
-    async def whole() -> None:
-        node = await _with_key("node")
-        other = await _with_key("other", node.peer_address)
+    async def run() -> None:
+        node = await _start_with_key("node")
+        other = await _start_with_key("other", node.peer_address)
         await until(lambda: node.membership.is_alive("other") and other.membership.is_alive("node"))
         other.store.put(make_payload(b"something"))
         await until(lambda: node.membership.in_ring()[0].used_bytes == other.store.used_bytes)
@@ -360,7 +360,7 @@ def test_members_with_one_key_probe_each_other_by_datagrams(new_loop: NewLoop) -
         await node.stop()
 
     with aio.Runner(loop_factory=new_loop) as runner:
-        runner.run(whole())
+        runner.run(run())
 
 
 def make_payload(image: bytes) -> Payload:

@@ -18,7 +18,7 @@ CHUNK_BYTES = 1000
 
 
 class FaultyObjects:
-    """Objects in a dict. Every call is counted by name; the faults are plain attributes."""
+    """Stores objects in a dict and records every call. Set the attributes to inject faults."""
 
     def __init__(self) -> None:
         self.held: dict[str, bytes] = {}
@@ -27,17 +27,17 @@ class FaultyObjects:
         self.is_out = False
         """Every call fails."""
         self.hangs = False
-        """No call is ever answered."""
+        """Every call hangs forever."""
         self.delay_s = 0.0
-        """Each call takes so long."""
+        """The latency of each call."""
         self.breaks_after: list[int] = []
-        """Each of the next downloads breaks after so many bytes."""
+        """The number of bytes after which each of the next downloads is interrupted."""
         self.failures_left = 0
-        """So many calls fail, then they work."""
+        """The number of calls that fail before the store recovers."""
         self.denied: set[str] = set()
-        """Calls for which there is no right."""
+        """The kinds of call that are denied permission."""
         self.failing: set[str] = set()
-        """Calls that fail for a while, as others do not."""
+        """The kinds of call that fail with a transient error."""
         self.refusal = ""
         """The error for every call, if there is one."""
         self.poison = ""
@@ -46,7 +46,7 @@ class FaultyObjects:
         self.waiting_max = 0
 
     def count(self, kind: str, prefix: str = "") -> int:
-        """How many calls of `kind` there were for names that begin with `prefix`."""
+        """Count the calls of `kind` for names that start with `prefix`."""
         return sum(called == kind and name.startswith(prefix) for called, name in self.calls)
 
     async def _call(self, kind: str, name: str) -> None:

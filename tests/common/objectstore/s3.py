@@ -24,7 +24,7 @@ OBJECTS_ONLY = EVERYTHING - {"ListBucket"}
 
 
 class Refusal(NamedTuple):
-    """The server's answer to every request."""
+    """An error response that the server sends for every request."""
 
     status: int
     code: str
@@ -39,7 +39,7 @@ class S3:
         self.held: dict[str, bytes] = {}
         self.rights = EVERYTHING
         self.lists_by_prefix = False
-        """Whether the right to list needs a prefix: a request for an object has none, so that right does not apply."""
+        """Whether the list permission is scoped to a prefix, so that it does not apply to object requests."""
         self.key_ids = {KEY_ID}
         self.is_google = False
         self.region = "us-east-1"
@@ -54,17 +54,17 @@ class S3:
         """The numbers of the parts that fail once."""
 
     def names(self, prefix: str = "") -> list[str]:
-        """The bucket's objects below `prefix`."""
+        """Return the names of the objects under `prefix`."""
         return sorted(name for name in self.held if name.startswith(prefix))
 
     def google_environment(self) -> dict[str, str]:
-        """The environment for Google's protocol: a service account that needs no token, and no server for it."""
+        """Return the environment for Google's protocol, with a service account that needs no OAuth token."""
         account = {"client_email": "", "private_key": "", "private_key_id": ""}
         self.is_google = True
         return {"GOOGLE_SERVICE_ACCOUNT_KEY": json.dumps({**account, "gcs_base_url": self.url, "disable_oauth": True})}
 
     def environment(self, directory: Path) -> dict[str, str]:
-        """The environment in which a process uses this server alone: no profiles, and no metadata service."""
+        """Return an environment that points only at this server, without profiles or a metadata service."""
         return {
             **dict.fromkeys((name for name in os.environ if name.startswith("AWS_")), ""),
             "AWS_ENDPOINT_URL": self.url,
@@ -82,9 +82,9 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def log_message(self, format: str, *args: object) -> None:
-        """Nothing."""
+        """Suppress the access log."""
 
-    def _answer(self, status: int, body: bytes = b"", **headers: str) -> None:
+    def _respond(self, status: int, body: bytes = b"", **headers: str) -> None:
         self.send_response(status)
         for name, value in {"Content-Length": str(len(body)), "ETag": '"1"', **headers}.items():
             self.send_header(name.replace("_", "-"), value)
@@ -96,7 +96,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _refuse(self, status: int, code: str, message: str, **headers: str) -> None:
         error = f"<Error><Code>{code}</Code><Message>{escape(message)}</Message><RequestId>1</RequestId></Error>"
-        self._answer(status, f'<?xml version="1.0" encoding="UTF-8"?>\n{error}'.encode(), **headers)
+        self._respond(status, f'<?xml version="1.0" encoding="UTF-8"?>\n{error}'.encode(), **headers)
 
     def _deny(self) -> None:
         self._refuse(403, "AccessDenied", "Access Denied")
@@ -108,7 +108,7 @@ class _Handler(BaseHTTPRequestHandler):
         _, bucket, *rest = unquote(split.path).split("/", 2)
         name, query = "".join(rest), parse_qs(split.query, keep_blank_values=True)
         signed = re.search(r"Credential=([^/]+)/\d+/([^/]+)/s3", self.headers.get("Authorization", ""))
-        if signed is None and not s3.is_google:  # anybody may ask for a bucket's region
+        if signed is None and not s3.is_google:  # Anonymous requests may look up a bucket's region.
             return self._refuse(403, "AccessDenied", "Access Denied", x_amz_bucket_region=s3.region)
         s3.calls.append((self.command, name or split.query))
         s3.tokens.add(self.headers.get("x-amz-security-token"))
@@ -142,16 +142,16 @@ class _Handler(BaseHTTPRequestHandler):
         if name not in s3.held:
             return self._refuse(404, "NoSuchKey", "The specified key does not exist.")
         data = s3.held[name]
-        if (wanted := re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))) is None:
-            return self._answer(200, data)
-        start, end = int(wanted[1]), min(int(wanted[2] or len(data)) + 1, len(data))
-        return self._answer(206, data[start:end], Content_Range=f"bytes {start}-{end - 1}/{len(data)}")
+        if (byte_range := re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))) is None:
+            return self._respond(200, data)
+        start, end = int(byte_range[1]), min(int(byte_range[2] or len(data)) + 1, len(data))
+        return self._respond(206, data[start:end], Content_Range=f"bytes {start}-{end - 1}/{len(data)}")
 
     def _put(self, name: str, body: bytes) -> None:
         if "PutObject" not in self.server.s3.rights:
             return self._deny()
         self.server.s3.held[name] = body
-        return self._answer(200, x_amz_version_id=self.server.s3.version)
+        return self._respond(200, x_amz_version_id=self.server.s3.version)
 
     def _multipart(self, name: str, query: dict[str, list[str]], body: bytes) -> None:
         s3 = self.server.s3
@@ -162,31 +162,31 @@ class _Handler(BaseHTTPRequestHandler):
                 return self._refuse(500, "InternalError", "Try again.")
         elif "uploadId" in query:
             s3.held[name] = b"".join(part for _, part in sorted(dict(s3.parts).items()))
-        return self._answer(200, b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>")
+        return self._respond(200, b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>")
 
     def _delete(self, names: list[str]) -> None:
-        """The request as a whole succeeds: each object has its own answer."""
-        may = "DeleteObject" in self.server.s3.rights
-        answers = ""
+        """Respond with 200 and a separate result for each object."""
+        may_delete = "DeleteObject" in self.server.s3.rights
+        entries = ""
         for name in names:
-            if may:
+            if may_delete:
                 self.server.s3.held.pop(name, None)
-                answers += f"<Deleted><Key>{name}</Key></Deleted>"
+                entries += f"<Deleted><Key>{name}</Key></Deleted>"
             else:
-                answers += f"<Error><Key>{name}</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"
-        self._answer(200, f"<DeleteResult>{answers}</DeleteResult>".encode())
+                entries += f"<Error><Key>{name}</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"
+        self._respond(200, f"<DeleteResult>{entries}</DeleteResult>".encode())
 
     def _list(self, prefix: str) -> None:
         s3 = self.server.s3
         if "ListBucket" not in s3.rights:
             return self._deny()
-        answers = "".join(
+        entries = "".join(
             f"<Contents><Key>{escape(name)}</Key><LastModified>2024-01-01T00:00:00.000Z</LastModified>"
             f"<ETag>&quot;1&quot;</ETag><Size>{len(s3.held[name])}</Size></Contents>"
             for name in s3.names(prefix)
         )
-        return self._answer(
-            200, f"<ListBucketResult><IsTruncated>false</IsTruncated>{answers}</ListBucketResult>".encode()
+        return self._respond(
+            200, f"<ListBucketResult><IsTruncated>false</IsTruncated>{entries}</ListBucketResult>".encode()
         )
 
 
@@ -200,7 +200,7 @@ class _Server(ThreadingHTTPServer):
 
 @contextmanager
 def serving_s3() -> Iterator[S3]:
-    """The server, on a port of its own, for as long as the context lasts."""
+    """Run the server on a free port until the context exits."""
     server = _Server()
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()

@@ -21,13 +21,13 @@ KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
 @pytest.fixture
 def without_keys(s3: S3, monkeypatch: pytest.MonkeyPatch) -> S3:
-    """As on a device whose user has run `aws configure`, and no more."""
+    """Unset the keys, as on a device that was set up only with `aws configure`."""
     for name in KEYS:
         monkeypatch.delenv(name)
     return s3
 
 
-def opened() -> ObjectStore:
+def open_store() -> ObjectStore:
     return open_object_store("s3://bucket/prefix")
 
 
@@ -46,17 +46,17 @@ async def test_keys_region_and_endpoint_of_a_profile_are_used(
     monkeypatch.delenv("AWS_ENDPOINT_URL")
     credentials(tmp_path, profile, "AKPROFILE")
     section = f"profile {profile}" if name is not None else profile
-    place = f"region = eu-west-1\nservices = house\n[services house]\ns3 =\n  endpoint_url = {without_keys.url}\n"
-    (tmp_path / "config").write_text(f"[{section}]\n{place}")
+    settings = f"region = eu-west-1\nservices = house\n[services house]\ns3 =\n  endpoint_url = {without_keys.url}\n"
+    (tmp_path / "config").write_text(f"[{section}]\n{settings}")
     without_keys.key_ids, without_keys.region = {"AKPROFILE"}, "eu-west-1"
-    await opened().put("a", b"features")
+    await open_store().put("a", b"features")
     assert without_keys.held == {"prefix/a": b"features"}
 
 
 async def test_environment_keys_override_profile(s3: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     credentials(tmp_path, "robots", "AKPROFILE")
     monkeypatch.setenv("AWS_PROFILE", "robots")
-    await opened().put("a", b"features")
+    await open_store().put("a", b"features")
     assert s3.names() == ["prefix/a"]
 
 
@@ -66,7 +66,7 @@ async def test_empty_variable_counts_as_unset(
     for name in (*KEYS, "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_PROFILE"):
         monkeypatch.setenv(name, "")
     credentials(tmp_path, "default", "AKIDEVICE")
-    await opened().put("a", b"features")
+    await open_store().put("a", b"features")
     assert without_keys.tokens == {None}
 
 
@@ -88,7 +88,7 @@ async def test_credential_process_is_delegated_to_boto3(
     (tmp_path / "credentials.json").write_text(json.dumps(credentials))
     (tmp_path / "config").write_text(f"[profile signed-in]\ncredential_process = cat {tmp_path}/credentials.json\n")
     without_keys.key_ids = {"AKPROGRAM"}
-    await opened().put("a", b"features")
+    await open_store().put("a", b"features")
     assert without_keys.tokens == {"token"}
 
 
@@ -99,7 +99,7 @@ async def test_sign_in_failure_is_reported_on_one_line(
     monkeypatch.setenv("AWS_PROFILE", "signed-in")
     (tmp_path / "config").write_text("[profile signed-in]\ncredential_process = false\n")
     with pytest.raises(RequestRejected, match="no credentials: ") as raised:
-        await opened().put("a", b"features")
+        await open_store().put("a", b"features")
     assert "\n" not in str(raised.value)
 
 
@@ -109,50 +109,50 @@ def test_missing_boto3_is_reported(
     monkeypatch.setitem(sys.modules, "boto3", None)
     (tmp_path / "config").write_text("[default]\nsso_session = home\n[profile other]\nrole_arn = arn\n")
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "false")
-    assert load_s3_options(os.environ) == ({}, None)  # the machine may have a role of its own
+    assert load_s3_options(os.environ) == ({}, None)  # The machine may have an instance role.
     assert install_command("aws") in caplog.text
     monkeypatch.setenv("AWS_PROFILE", "other")
     with pytest.raises(InvalidValue, match=r"pip install .*boto3"):
-        opened()
+        open_store()
 
 
 def test_missing_profile_or_credentials_are_rejected(
     without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(InvalidValue, match="no credentials for S3: set AWS_ACCESS_KEY_ID"):
-        opened()
+        open_store()
     monkeypatch.setenv("AWS_PROFILE", "nobody")
     with pytest.raises(InvalidValue, match=f"no profile 'nobody' in {tmp_path}/config or"):
-        opened()
+        open_store()
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "why"),
+    ("name", "value", "reason"),
     [
         ("AWS_ENDPOINT_URL", "nas:9000", "AWS_ENDPOINT_URL: 'nas:9000': expected http:// or https://"),
         ("AWS_SECRET_ACCESS_KEY", "secret\r", "AWS_SECRET_ACCESS_KEY contains non-ASCII or control characters"),
     ],
 )
 def test_malformed_variable_is_reported(
-    s3: S3, monkeypatch: pytest.MonkeyPatch, name: str, value: str, why: str
+    s3: S3, monkeypatch: pytest.MonkeyPatch, name: str, value: str, reason: str
 ) -> None:
     monkeypatch.setenv(name, value)
-    with pytest.raises(InvalidValue, match=why) as raised:
-        opened()
+    with pytest.raises(InvalidValue, match=reason) as raised:
+        open_store()
     assert "secret" not in str(raised.value)
 
 
 async def test_region_redirect_is_followed(s3: S3, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     s3.region = "eu-central-1"
-    objects = opened()
+    objects = open_store()
     await objects.put("packs/a/b", b"features")
     assert [name async for name, _ in objects.list("packs/a/")] == ["packs/a/b"]
-    assert [name async for name, _ in opened().list("packs/a/")] == ["packs/a/b"]
+    assert [name async for name, _ in open_store().list("packs/a/")] == ["packs/a/b"]
     assert caplog.text.count("set AWS_REGION=eu-central-1 to save a request") == 2
 
 
 async def test_a_bucket_in_an_unknown_region_is_an_error(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
     s3.region = ""
     with pytest.raises(ObjectStoreError, match="another region: set AWS_REGION"):
-        await opened().put("a", b"features")
+        await open_store().put("a", b"features")

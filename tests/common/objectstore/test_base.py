@@ -25,14 +25,14 @@ from tests.common.objectstore.faulty import FaultyObjects
 
 @pytest.fixture(params=["file", "memory", "faulty"])
 async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ObjectStore]:
-    """Every kind must pass, including the one in which other tests put faults."""
+    """Yield each backend, including the fault-injecting one that other tests use."""
     if request.param == "faulty":
         yield FaultyObjects()
     else:
         yield open_object_store("memory://" if request.param == "memory" else f"file://{tmp_path}")
 
 
-async def listed(objects: ObjectStore, prefix: str) -> dict[str, int]:
+async def list_sizes(objects: ObjectStore, prefix: str) -> dict[str, int]:
     return {name: size async for name, size in objects.list(prefix)}
 
 
@@ -52,41 +52,41 @@ async def test_object_exists_until_deleted(objects: ObjectStore) -> None:
 async def test_empty_object_exists(objects: ObjectStore) -> None:
     await objects.put("removed/a/b", b"")
     assert await objects.size("removed/a/b") == 0
-    assert await listed(objects, "removed/a/") == {"removed/a/b": 0}
+    assert await list_sizes(objects, "removed/a/") == {"removed/a/b": 0}
     assert await download(objects, "removed/a/b", bytes_max=0) == b""
 
 
 async def test_list_returns_only_objects_under_prefix(objects: ObjectStore) -> None:
     for name in ("packs/a/1", "packs/a/2", "packs/ab/3", "features/a/1"):
         await objects.put(name, name.encode())
-    assert await listed(objects, "packs/a/") == {"packs/a/1": 9, "packs/a/2": 9}
-    assert await listed(objects, "nothing/") == {}
+    assert await list_sizes(objects, "packs/a/") == {"packs/a/1": 9, "packs/a/2": 9}
+    assert await list_sizes(objects, "nothing/") == {}
 
 
 async def test_directory_concurrency_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    head, under_way, most = obstore.head_async, 0, 0
+    head, in_flight, peak = obstore.head_async, 0, 0
 
-    async def counted(*args: Any) -> Any:
-        nonlocal under_way, most
-        under_way += 1
-        most = max(most, under_way)
+    async def counting_head(*args: Any) -> Any:
+        nonlocal in_flight, peak
+        in_flight += 1
+        peak = max(peak, in_flight)
         try:
             return await head(*args)
         finally:
-            under_way -= 1
+            in_flight -= 1
 
-    monkeypatch.setattr(obstore, "head_async", counted)
+    monkeypatch.setattr(obstore, "head_async", counting_head)
     objects = open_object_store(f"file://{tmp_path}")
     sizes = await asyncio.gather(*(objects.size(f"features/a/{number}") for number in range(100)))
     assert sizes == 100 * [None]
-    assert most == module.DIRECTORY_CALLS_MAX
+    assert peak == module.DIRECTORY_CALLS_MAX
 
 
 async def test_bulk_delete_ignores_missing_objects(objects: ObjectStore) -> None:
     await objects.put("features/a/1", b"1")
     await objects.put("features/a/3", b"3")
     await objects.delete(["features/a/1", "features/a/2", "features/a/3"])
-    assert await listed(objects, "features/") == {}
+    assert await list_sizes(objects, "features/") == {}
 
 
 async def test_large_object_uses_multipart_upload(tmp_path: Path) -> None:
@@ -98,24 +98,24 @@ async def test_large_object_uses_multipart_upload(tmp_path: Path) -> None:
 
 async def test_object_change_between_reads_is_detected(objects: ObjectStore) -> None:
     await objects.put("features/a/b", b"first state")
-    part = await objects.open("features/a/b")
-    assert part is not None
+    stream = await objects.open("features/a/b")
+    assert stream is not None
     await objects.put("features/a/b", b"the second state")
     with pytest.raises(ObjectStoreError):
-        await objects.open("features/a/b", 3, etag=part.etag)
+        await objects.open("features/a/b", 3, etag=stream.etag)
 
 
 async def test_local_endpoint_may_use_plain_http(monkeypatch: pytest.MonkeyPatch) -> None:
-    held: dict[str, bytes] = {}
+    stored: dict[str, bytes] = {}
 
-    async def answer(request: web.Request) -> web.Response:
+    async def respond(request: web.Request) -> web.Response:
         if request.method == "PUT":
-            held[request.path] = await request.read()
+            stored[request.path] = await request.read()
             return web.Response(headers={"ETag": '"1"'})
-        return web.Response(body=held[request.path]) if request.path in held else web.Response(status=404)
+        return web.Response(body=stored[request.path]) if request.path in stored else web.Response(status=404)
 
     server = TestServer(web.Application())
-    server.app.router.add_route("*", "/{path:.*}", answer)
+    server.app.router.add_route("*", "/{path:.*}", respond)
     await server.start_server()
     environment = {
         "ENDPOINT_URL": str(server.make_url("")),
@@ -128,7 +128,7 @@ async def test_local_endpoint_may_use_plain_http(monkeypatch: pytest.MonkeyPatch
     try:
         objects = open_object_store("s3://bucket/prefix")
         await objects.put("a", b"features")
-        assert held == {"/bucket/prefix/a": b"features"}
+        assert stored == {"/bucket/prefix/a": b"features"}
         assert await objects.size("b") is None
     finally:
         await server.close()
@@ -143,7 +143,7 @@ async def test_a_directory_that_cannot_be_written_is_an_error_on_one_line(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("url", "why"),
+    ("url", "reason"),
     [
         ("", "expected s3://"),
         ("http://127.0.0.1/bucket", "expected s3://"),
@@ -157,10 +157,10 @@ async def test_a_directory_that_cannot_be_written_is_an_error_on_one_line(tmp_pa
         ("az://container", "Account must be specified"),
     ],
 )
-def test_invalid_url_is_rejected_with_reason(url: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_url_is_rejected_with_reason(url: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"):
         monkeypatch.delenv(variable, raising=False)
-    with pytest.raises(InvalidValue, match=why):
+    with pytest.raises(InvalidValue, match=reason):
         open_object_store(url)
 
 
@@ -172,12 +172,12 @@ def test_url_credentials_are_rejected_and_not_echoed(url: str) -> None:
 
 
 def test_obstore_is_optional_and_error_suggests_installing_it() -> None:
-    program = (
+    script = (
         "import sys; sys.modules['obstore'] = None\n"
         "import edgecache.node.process, edgecache.common.objectstore.download\n"
         "from edgecache.common.objectstore.factory import open_object_store\n"
         "try: open_object_store('s3://bucket/x')\n"
         "except ValueError as error: print(error)"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == f"obstore is not installed: {install_command('cloud')}"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == f"obstore is not installed: {install_command('cloud')}"

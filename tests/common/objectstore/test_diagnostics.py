@@ -5,61 +5,75 @@ from __future__ import annotations
 import pytest
 from edgecache.common.objectstore.diagnostics import MESSAGE_CHARS_MAX, FailureKind, diagnose
 
-ASKED = "Error performing GET http://nas:9000/bucket/a%20b/c in 2.01ms"
+REQUEST = "Error performing GET http://nas:9000/bucket/a%20b/c in 2.01ms"
 
 
-def answered(status: str, code: str, message: str, more: str = "") -> str:
-    """An error for an object; Azure and Amazon begin a new line after the first tag."""
-    error = f"<Error><Code>{code}</Code><Message>{message}</Message>{more}</Error>"
-    answer = f'non-2xx status code: {status}: <?xml version="1.0" encoding="UTF-8"?>\n{error}'
-    return f"Generic S3 error: {ASKED} - Server returned {answer}\n\nDebug source:\nGeneric {{ store: S3 }}"
+def response_error(status: str, code: str, message: str, details: str = "") -> str:
+    """Return obstore's text for an error response. Azure and Amazon put a newline after the XML declaration."""
+    error = f"<Error><Code>{code}</Code><Message>{message}</Message>{details}</Error>"
+    response = f'non-2xx status code: {status}: <?xml version="1.0" encoding="UTF-8"?>\n{error}'
+    return f"Generic S3 error: {REQUEST} - Server returned {response}\n\nDebug source:\nGeneric {{ store: S3 }}"
 
 
-def connecting(cause: str) -> str:
-    return f"Generic S3 error: {ASKED}, after 2 retries  - HTTP error: error sending request\n\nDebug source:\n{cause}"
+def connection_error(cause: str) -> str:
+    return (
+        f"Generic S3 error: {REQUEST}, after 2 retries  - HTTP error: error sending request\n\nDebug source:\n{cause}"
+    )
 
 
 @pytest.mark.parametrize(
-    ("text", "kind", "said"),
+    ("text", "kind", "message"),
     [
         (
-            answered("403 Forbidden", "AccessDenied", "Access Denied"),
+            response_error("403 Forbidden", "AccessDenied", "Access Denied"),
             FailureKind.PERMISSION,
             "AccessDenied: these credentials",
         ),
         (
-            answered("403 Forbidden", "RequestTimeTooSkewed", "…"),
+            response_error("403 Forbidden", "RequestTimeTooSkewed", "…"),
             FailureKind.CREDENTIALS,
             "the clock of this device is wrong",
         ),
-        (answered("400 Bad Request", "ExpiredToken", "…"), FailureKind.CREDENTIALS, "the session token has expired"),
-        (answered("404 Not Found", "NoSuchBucket", "…"), FailureKind.BUCKET, "there is no such bucket"),
         (
-            answered("503 Service Unavailable", "SlowDown", "…"),
+            response_error("400 Bad Request", "ExpiredToken", "…"),
+            FailureKind.CREDENTIALS,
+            "the session token has expired",
+        ),
+        (response_error("404 Not Found", "NoSuchBucket", "…"), FailureKind.BUCKET, "there is no such bucket"),
+        (
+            response_error("503 Service Unavailable", "SlowDown", "…"),
             FailureKind.TRANSIENT,
             "the store is throttling requests",
         ),
-        (answered("403 Forbidden", "InvalidObjectState", "…"), FailureKind.ARCHIVED, "the object is archived"),
-        (answered("403 Forbidden", "Quota", "Pay first\nRequestId:1"), FailureKind.PERMISSION, "Quota: Pay first"),
-        (answered("400 Bad Request", "EntityTooLarge", "It is"), FailureKind.TRANSIENT, "EntityTooLarge: It is"),
+        (response_error("403 Forbidden", "InvalidObjectState", "…"), FailureKind.ARCHIVED, "the object is archived"),
+        (
+            response_error("403 Forbidden", "Quota", "Pay first\nRequestId:1"),
+            FailureKind.PERMISSION,
+            "Quota: Pay first",
+        ),
+        (response_error("400 Bad Request", "EntityTooLarge", "It is"), FailureKind.TRANSIENT, "EntityTooLarge: It is"),
         (
             "DeleteObjects request failed for key a/b: Access Denied (code: AccessDenied)",
             FailureKind.PERMISSION,
             "AccessDenied: ",
         ),
         (
-            f"{ASKED} - Received redirect without LOCATION, this normally indicates …",
+            f"{REQUEST} - Received redirect without LOCATION, this normally indicates …",
             FailureKind.REGION,
             "set AWS_REGION",
         ),
-        (f"{ASKED} - Server returned non-2xx status code: 403 Forbidden: ", FailureKind.PERMISSION, "HTTP status 403"),
         (
-            f"{ASKED} - Server returned non-2xx status code: 400 Bad Request: ",
+            f"{REQUEST} - Server returned non-2xx status code: 403 Forbidden: ",
+            FailureKind.PERMISSION,
+            "HTTP status 403",
+        ),
+        (
+            f"{REQUEST} - Server returned non-2xx status code: 400 Bad Request: ",
             FailureKind.CREDENTIALS,
             "HTTP status 400",
         ),
         (
-            f"{ASKED} - Server returned non-2xx status code: 500 Internal Server Error: ",
+            f"{REQUEST} - Server returned non-2xx status code: 500 Internal Server Error: ",
             FailureKind.TRANSIENT,
             "HTTP status 500",
         ),
@@ -74,22 +88,22 @@ def connecting(cause: str) -> str:
             "no credentials: none are set in the environment, and this machine has no instance role",
         ),
         (
-            connecting('ConnectError("tcp connect error", Os { code: 111, message: "Connection refused" })'),
+            connection_error('ConnectError("tcp connect error", Os { code: 111, message: "Connection refused" })'),
             FailureKind.TRANSIENT,
             "http://nas:9000: Connection refused",
         ),
         (
-            connecting("error: InvalidCertificate(\n    UnknownIssuer,\n)"),
+            connection_error("error: InvalidCertificate(\n    UnknownIssuer,\n)"),
             FailureKind.TRANSIENT,
             "http://nas:9000: its certificate is not trusted (UnknownIssuer): set AWS_CA_BUNDLE",
         ),
         (
-            connecting("source: reqwest::Error { source: TimedOut }"),
+            connection_error("source: reqwest::Error { source: TimedOut }"),
             FailureKind.TRANSIENT,
             "http://nas:9000: the request timed out",
         ),
         (
-            connecting("hyper::Error(\n    IncompleteMessage,\n)"),
+            connection_error("hyper::Error(\n    IncompleteMessage,\n)"),
             FailureKind.TRANSIENT,
             "http://nas:9000: the connection closed unexpectedly",
         ),
@@ -99,7 +113,7 @@ def connecting(cause: str) -> str:
             "the object store: the connection closed unexpectedly",
         ),
         (
-            connecting("hyper::Error(\n    Parse(\n    Version,\n))"),
+            connection_error("hyper::Error(\n    Parse(\n    Version,\n))"),
             FailureKind.TRANSIENT,
             "the server is not an object store",
         ),
@@ -115,26 +129,26 @@ def connecting(cause: str) -> str:
         ),
     ],
 )
-def test_error_is_classified_and_summarized(text: str, kind: FailureKind, said: str) -> None:
-    refusal = diagnose(text)
-    assert refusal.kind is kind
-    assert said in refusal.message
-    assert refusal.message.isprintable()
+def test_error_is_classified_and_summarized(text: str, kind: FailureKind, message: str) -> None:
+    diagnosis = diagnose(text)
+    assert diagnosis.kind is kind
+    assert message in diagnosis.message
+    assert diagnosis.message.isprintable()
 
 
 def test_permission_and_region_are_extracted() -> None:
     amazon = "User: arn:aws:iam::1:user/robot is not authorized to perform: s3:ListBucket on resource: …"
-    assert diagnose(answered("403 Forbidden", "AccessDenied", amazon)).permission == "s3:ListBucket"
+    assert diagnose(response_error("403 Forbidden", "AccessDenied", amazon)).permission == "s3:ListBucket"
     google = "<Details>robot@home does not have storage.objects.get access to the object.</Details>"
     assert (
-        diagnose(answered("403 Forbidden", "AccessDenied", "Access denied.", google)).permission
+        diagnose(response_error("403 Forbidden", "AccessDenied", "Access denied.", google)).permission
         == "storage.objects.get"
     )
     malformed = "the region 'us-east-1' is wrong; expecting 'eu-west-1'"
-    assert diagnose(answered("400 Bad Request", "AuthorizationHeaderMalformed", malformed)).region == "eu-west-1"
+    assert diagnose(response_error("400 Bad Request", "AuthorizationHeaderMalformed", malformed)).region == "eu-west-1"
 
 
 def test_message_is_sanitized_and_truncated() -> None:
-    said = diagnose(answered("500 Internal Server Error", "Odd", "\x1b[31m" + 1000 * "a")).message
-    assert said.isprintable()
-    assert len(said) == MESSAGE_CHARS_MAX + 1
+    message = diagnose(response_error("500 Internal Server Error", "Odd", "\x1b[31m" + 1000 * "a")).message
+    assert message.isprintable()
+    assert len(message) == MESSAGE_CHARS_MAX + 1

@@ -17,21 +17,21 @@ from edgecache.protocol.errors import InvalidValue
 
 @pytest.fixture
 def nas(tmp_path: Path) -> Path:
-    """Mounted, and empty."""
+    """An empty mounted volume."""
     path = tmp_path / "mnt" / "nas"
     path.mkdir(parents=True)
     return path
 
 
 def unmount(nas: Path, *, leaves_mount_point: bool = True) -> Path:
-    """What is on the disk goes."""
+    """Simulate an unmount by moving the volume's contents away."""
     disk = nas.rename(nas.with_name("disk"))
     if leaves_mount_point:
         nas.mkdir()
     return disk
 
 
-def has_nothing(path: Path) -> bool:
+def is_empty(path: Path) -> bool:
     return not path.exists() or not any(path.iterdir())
 
 
@@ -41,7 +41,7 @@ def mount(disk: Path, nas: Path) -> None:
     disk.rename(nas)
 
 
-def opened(path: Path, *, was_used: bool = False) -> ObjectStore:
+def open_store(path: Path, *, was_used: bool = False) -> ObjectStore:
     return open_object_store(f"file://{path}", was_used=was_used)
 
 
@@ -60,7 +60,7 @@ def test_missing_directory_is_rejected_and_not_created(nas: Path, url: str) -> N
 def test_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(InvalidValue, match="file is not a directory"):
-        opened(tmp_path / "file")
+        open_store(tmp_path / "file")
 
 
 @pytest.mark.parametrize("name", ["my photos", "Büro", "100% & +"])
@@ -72,12 +72,12 @@ async def test_unusual_directory_names_work(tmp_path: Path, name: str) -> None:
 
 
 async def test_unmounted_volume_gets_no_writes_and_loses_no_data(nas: Path) -> None:
-    objects = opened(nas)
+    objects = open_store(nas)
     await objects.put("features/a/b", b"features")
     disk = unmount(nas)
     with pytest.raises(ObjectStoreError, match=f"{nas} is not mounted, or was emptied: {MARKER} is missing"):
         await objects.put("features/a/c", b"more")
-    with pytest.raises(ObjectStoreError):  # else it would be taken for deleted
+    with pytest.raises(ObjectStoreError):  # Otherwise the object would be considered deleted.
         await objects.delete(["features/a/b"])
     with pytest.raises(ObjectStoreError):
         await objects.size("features/a/b")
@@ -85,32 +85,32 @@ async def test_unmounted_volume_gets_no_writes_and_loses_no_data(nas: Path) -> N
         await read(objects, "features/a/b")
     with pytest.raises(ObjectStoreError):
         [name async for name in objects.list("features/")]
-    assert has_nothing(nas)
+    assert is_empty(nas)
     mount(disk, nas)
     assert await read(objects, "features/a/b") == b"features"
     await objects.delete(["features/a/b"])
     assert await objects.size("features/a/b") is None
 
 
-@pytest.mark.parametrize("is_there", [True, False])
+@pytest.mark.parametrize("has_mount_point", [True, False])
 async def test_volume_mounted_after_startup_is_used(
-    nas: Path, caplog: pytest.LogCaptureFixture, is_there: bool
+    nas: Path, caplog: pytest.LogCaptureFixture, has_mount_point: bool
 ) -> None:
-    await opened(nas).put("features/a/b", b"features")
-    disk = unmount(nas, leaves_mount_point=is_there)
-    objects = opened(nas, was_used=True)
+    await open_store(nas).put("features/a/b", b"features")
+    disk = unmount(nas, leaves_mount_point=has_mount_point)
+    objects = open_store(nas, was_used=True)
     assert "degraded: " in caplog.text
     with pytest.raises(ObjectStoreError):
         await objects.put("features/a/c", b"more")
-    assert has_nothing(nas)
+    assert is_empty(nas)
     mount(disk, nas)
     assert await read(objects, "features/a/b") == b"features"
 
 
 async def test_an_emptied_directory_is_used_again_once_it_has_the_marker(nas: Path) -> None:
-    await opened(nas).put("features/a/b", b"features")
+    await open_store(nas).put("features/a/b", b"features")
     unmount(nas)
-    objects = opened(nas, was_used=True)
+    objects = open_store(nas, was_used=True)
     (nas / MARKER).touch()
     await objects.put("features/a/c", b"more")
     assert (nas / "features" / "a" / "c").exists()
@@ -119,21 +119,21 @@ async def test_an_emptied_directory_is_used_again_once_it_has_the_marker(nas: Pa
 async def test_a_directory_of_an_earlier_version_gets_a_marker(nas: Path) -> None:
     (nas / "features" / "a").mkdir(parents=True)
     (nas / "features" / "a" / "b").write_bytes(b"features")
-    assert await read(opened(nas), "features/a/b") == b"features"
+    assert await read(open_store(nas), "features/a/b") == b"features"
     assert (nas / MARKER).exists()
 
 
-@pytest.mark.parametrize("is_on_card", [True, False])
+@pytest.mark.parametrize("is_on_root", [True, False])
 async def test_legacy_volume_is_accepted_over_marked_mount_point(
-    nas: Path, monkeypatch: pytest.MonkeyPatch, is_on_card: bool
+    nas: Path, monkeypatch: pytest.MonkeyPatch, is_on_root: bool
 ) -> None:
-    objects = opened(nas)  # not mounted yet, and new to this node
-    monkeypatch.setattr(module, "is_on_root_filesystem", lambda path: is_on_card)
+    objects = open_store(nas)  # The volume is not mounted yet, and the node has never used it.
+    monkeypatch.setattr(module, "is_on_root_filesystem", lambda path: is_on_root)
     disk = nas.with_name("disk")
     (disk / "features" / "a").mkdir(parents=True)
     (disk / "features" / "a" / "b").write_bytes(b"features")
     mount(disk, nas)
-    if is_on_card:  # written beside an unmounted disk, by that version
+    if is_on_root:  # An earlier version wrote these files while the volume was unmounted.
         with pytest.raises(ObjectStoreError, match="not mounted"):
             await objects.put("features/a/c", b"more")
     else:
@@ -149,17 +149,17 @@ async def test_read_only_directory_serves_reads(
     (nas / "packs" / "a").write_bytes(b"features")
     open_file = Path.open
 
-    def refused(self: Path, mode: str = "r", *more: Any, **options: Any) -> Any:
+    def deny_create(self: Path, mode: str = "r", *more: Any, **options: Any) -> Any:
         if "x" in mode:
             raise PermissionError(13, "Permission denied")
         return open_file(self, mode, *more, **options)
 
-    monkeypatch.setattr(Path, "open", refused)  # root may write to what others may not
-    objects = opened(nas)
+    monkeypatch.setattr(Path, "open", deny_create)  # File permissions would not stop root.
+    objects = open_store(nas)
     assert await read(objects, "packs/a") == b"features"
     assert await objects.size("packs/b") is None
     assert caplog.text.count("cannot be written (Permission denied); using it read-only") == 1
-    (nas / "features").touch()  # so that nothing can be put below it
+    (nas / "features").touch()  # A regular file makes puts under this prefix fail.
     with pytest.raises(AccessDenied):
         await objects.put("features/a", b"more")
     unmount(nas)

@@ -16,22 +16,22 @@ DATA = random.Random(1).randbytes(10_500)
 
 
 @pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "INITIAL_BACKOFF_S", 0.0)
 
 
 @pytest.fixture
 async def objects() -> FaultyObjects:
-    made = FaultyObjects()
-    await made.put(NAME, DATA)
-    made.calls.clear()
-    return made
+    store = FaultyObjects()
+    await store.put(NAME, DATA)
+    store.calls.clear()
+    return store
 
 
 async def test_interrupted_download_resumes(objects: FaultyObjects) -> None:
     objects.breaks_after = [4000, 3000, 2000]
     assert await download(objects, NAME, bytes_max=1 << 20) == DATA
-    assert objects.count("open") == 4  # 4000, 3000, 2000, and the 1500 that are left
+    assert objects.count("open") == 4  # 4000, 3000, 2000 and the remaining 1500 bytes.
 
 
 async def test_interrupted_range_download_resumes(objects: FaultyObjects) -> None:
@@ -65,10 +65,10 @@ async def test_two_versions_of_an_object_are_never_mixed(objects: FaultyObjects)
     original = objects.open
 
     async def open_then_change(*arguments: object) -> object:
-        part = await original(*arguments)  # type: ignore[arg-type]
+        stream = await original(*arguments)  # type: ignore[arg-type]
         if objects.versions[NAME] == 1:
             await objects.put(NAME, newer)
-        return part
+        return stream
 
     objects.open = open_then_change  # type: ignore[method-assign, assignment]
     assert await download(objects, NAME, bytes_max=1 << 20) == newer

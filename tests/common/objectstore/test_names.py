@@ -16,8 +16,8 @@ DIGEST = digest_of(b"a photograph")
 def test_object_name_contains_no_user_text(name: str) -> None:
     identity = EncoderIdentity(name, name, digest_of(b"weights"))
     key = FeatureKey(DIGEST, identity).packed
-    for made in (names.feature_name(key), names.tombstone_name(key), names.pack_name(identity.digest, DIGEST)):
-        assert re.fullmatch(r"[a-z]+/[0-9a-f]{64}/[0-9a-f]{64}", made)
+    for object_name in (names.feature_name(key), names.tombstone_name(key), names.pack_name(identity.digest, DIGEST)):
+        assert re.fullmatch(r"[a-z]+/[0-9a-f]{64}/[0-9a-f]{64}", object_name)
     assert re.fullmatch(r"encoders/[0-9a-f]{64}\.json", names.descriptor_name(identity.digest))
 
 
@@ -35,14 +35,14 @@ def test_trailing_digest_is_parsed_and_foreign_names_are_ignored() -> None:
     key = FeatureKey(DIGEST, EncoderIdentity("a", "1", digest_of(b"weights"))).packed
     assert names.parse_trailing_digest(names.feature_name(key)) == DIGEST
     assert names.feature_name(key).startswith(names.encoder_prefix(names.FEATURES, key[32:]))
-    for stranger in (
+    for foreign_name in (
         "",
         "features/x/y",
         names.feature_name(key) + ".tmp",
         names.feature_name(key).upper(),
         f"{'0' * 63}\n",
     ):
-        assert names.parse_trailing_digest(stranger) is None
+        assert names.parse_trailing_digest(foreign_name) is None
 
 
 def test_an_encoder_is_described_by_name_version_and_fingerprint() -> None:

@@ -81,7 +81,7 @@ async def test_missing_read_permission_is_an_error(
 async def test_invalid_credentials_are_an_error(s3: S3, objects: ObjectStore, code: str) -> None:
     s3.rights = OBJECTS_ONLY
     assert await objects.size("features/a") is None
-    s3.refuses = Refusal(403, code)  # from one moment to the next
+    s3.refuses = Refusal(403, code)  # The credentials become invalid while in use.
     with pytest.raises(RequestRejected, match=code):
         await objects.size("features/a")
     with pytest.raises(RequestRejected, match=code):
