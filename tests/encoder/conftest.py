@@ -17,7 +17,7 @@ PHOTOS = Path(__file__).parent.parent.parent / "docs" / "photos"
 
 @pytest.fixture
 def one_thread() -> None:
-    """Threads that wait for each other beside other work make small models ten times as slow."""
+    """Use one thread. On a busy machine, thread synchronization makes small models ten times slower."""
     torch.set_num_threads(1)
 
 
@@ -29,11 +29,11 @@ def tiny_model() -> VisionTransformer:
 
 @pytest.fixture(scope="session")
 def pictures() -> Array:
-    """24 pictures as the bundled model takes them: smooth patterns, from plain to busy."""
-    chance = np.random.default_rng(0)
-    made = []
+    """24 preprocessed images for the bundled model: smooth patterns with low to high detail."""
+    rng = np.random.default_rng(0)
+    images = []
     for index in range(24):
         side = (2, 4, 8, 16)[index % 4]
-        coarse = torch.from_numpy(chance.normal(size=(1, 3, side, side)).astype(np.float32))
-        made.append(torch.nn.functional.interpolate(coarse, (32, 32), mode="bicubic").numpy()[0])
-    return np.stack(made)
+        coarse = torch.from_numpy(rng.normal(size=(1, 3, side, side)).astype(np.float32))
+        images.append(torch.nn.functional.interpolate(coarse, (32, 32), mode="bicubic").numpy()[0])
+    return np.stack(images)

@@ -17,7 +17,7 @@ from huggingface_hub import constants
 
 @contextmanager
 def serving(root: Path) -> Iterator[str]:
-    """The URL of a hub with the models in `root`: ORG/NAME/COMMIT/FILE, and ORG/NAME/refs.json, each ref's commit."""
+    """Serve a hub and yield its URL. `root` holds ORG/NAME/COMMIT/FILE, and each ref's commit in ORG/NAME/refs.json."""
 
     class Hub(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -28,26 +28,26 @@ def serving(root: Path) -> Iterator[str]:
             org, name, kind, revision, *file = [*(path[2:] if is_api else path), "", "", "", ""]
             model = root / org / name
             if not (model / "refs.json").exists():
-                return self.answer(404, b"{}", {"X-Error-Code": "RepoNotFound"})
+                return self.respond(404, b"{}", {"X-Error-Code": "RepoNotFound"})
             commit = json.loads((model / "refs.json").read_text()).get(revision or "main", revision)
             if not (model / commit).is_dir():
-                return self.answer(404, b"{}", {"X-Error-Code": "RevisionNotFound"})
+                return self.respond(404, b"{}", {"X-Error-Code": "RevisionNotFound"})
             files = {path.name: path.read_bytes() for path in sorted((model / commit).iterdir())}
             if kind == "resolve":
                 content = files[file[0]]
-                return self.answer(200, content, {"X-Repo-Commit": commit, "ETag": f'"{blob_id(content)}"'})
+                return self.respond(200, content, {"X-Repo-Commit": commit, "ETag": f'"{blob_id(content)}"'})
             if kind == "tree":
                 entries = [
                     {"type": "file", "path": name, "size": len(content), "oid": blob_id(content)}
                     for name, content in files.items()
                 ]
-                return self.answer(200, json.dumps(entries).encode(), {})
+                return self.respond(200, json.dumps(entries).encode(), {})
             model_info = {"id": f"{org}/{name}", "sha": commit, "siblings": [{"rfilename": name} for name in files]}
-            return self.answer(200, json.dumps(model_info).encode(), {})
+            return self.respond(200, json.dumps(model_info).encode(), {})
 
         do_HEAD = do_GET
 
-        def answer(self, status: int, body: bytes, headers: dict[str, str]) -> None:
+        def respond(self, status: int, body: bytes, headers: dict[str, str]) -> None:
             self.send_response(status)
             for name, value in headers.items():
                 self.send_header(name, value)
@@ -70,8 +70,8 @@ def serving(root: Path) -> Iterator[str]:
         server.server_close()
 
 
-def reach(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the client ask the hub at `url`, and no other."""
+def use_hub(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Point the client at the hub at `url`."""
     template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
     assert template.startswith(url)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
@@ -80,5 +80,5 @@ def reach(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def blob_id(content: bytes) -> str:
-    """The hub's name for a file's content."""
+    """Return the hub's ID for a file's content."""
     return hashlib.sha1(content).hexdigest()

@@ -17,7 +17,7 @@ from edgecache.encoder.models import huggingface  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue  # noqa: E402
 from huggingface_hub import constants  # noqa: E402
 
-from tests.encoder.small_hub import reach, serving  # noqa: E402
+from tests.encoder.small_hub import serving, use_hub  # noqa: E402
 
 OLD, NEW, CONVERTED = "0" * 39 + "1", "0" * 39 + "2", "0" * 39 + "3"
 SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -25,7 +25,7 @@ SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "nu
 
 @pytest.fixture(scope="module")
 def vit(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A model in several files, as transformers writes it."""
+    """A sharded model saved by transformers."""
     torch.manual_seed(0)
     directory = tmp_path_factory.mktemp("models") / "vit"
     transformers.ViTModel(transformers.ViTConfig(**SMALL, image_size=32)).save_pretrained(
@@ -38,7 +38,7 @@ def vit(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def hub(tmp_path: Path, vit: Path) -> Path:
-    """A hub with a model whose main branch has moved on, and one with safetensors in a pull request alone."""
+    """A hub with one model whose main branch has advanced, and one with safetensors only in a pull request."""
     shutil.copytree(vit, tmp_path / "hub/org/vit" / OLD)
     newer = shutil.copytree(vit, tmp_path / "hub/org/vit" / NEW)
     (newer / "config.json").write_text((newer / "config.json").read_text() + "\n")
@@ -62,16 +62,16 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def online(hub: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with serving(hub) as url:
-        reach(url, monkeypatch)
+        use_hub(url, monkeypatch)
         yield
 
 
-def cached(cache: Path, model: Path, commit: str, ref: str = "main") -> Path:
-    """`model` as the hub's client leaves it in the cache."""
-    home = cache / "models--org--vit"
-    (home / "refs" / ref).parent.mkdir(parents=True, exist_ok=True)
-    (home / "refs" / ref).write_text(commit)
-    return Path(shutil.copytree(model, home / "snapshots" / commit))
+def add_to_cache(cache: Path, model: Path, commit: str, ref: str = "main") -> Path:
+    """Copy `model` into the cache, in the layout that the hub client uses."""
+    repository = cache / "models--org--vit"
+    (repository / "refs" / ref).parent.mkdir(parents=True, exist_ok=True)
+    (repository / "refs" / ref).write_text(commit)
+    return Path(shutil.copytree(model, repository / "snapshots" / commit))
 
 
 @pytest.mark.usefixtures("online")
@@ -92,7 +92,7 @@ def test_a_model_is_loaded_at_the_given_revision(source: str, commit: str) -> No
 
 @pytest.mark.usefixtures("online")
 @pytest.mark.parametrize(
-    ("source", "says"),
+    ("source", "message"),
     [
         ("org/pickled", r"main has pytorch_model\.bin, tf_model\.h5, expected safetensors.*hf:org/pickled@refs/pr/N"),
         ("org/vit@v9", "org/vit has no branch, tag or commit 'v9'"),
@@ -100,13 +100,13 @@ def test_a_model_is_loaded_at_the_given_revision(source: str, commit: str) -> No
         ("org/none", "no such model on the hub"),
     ],
 )
-def test_error_names_missing_hub_model(source: str, says: str) -> None:
-    with pytest.raises(InvalidValue, match=says):
+def test_error_names_missing_hub_model(source: str, message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
         huggingface.load(source)
 
 
 @pytest.mark.usefixtures("online")
-@pytest.mark.parametrize("config", [{"model_type": "vivit"}, {"architecture": "vivit"}])  # the second is timm's
+@pytest.mark.parametrize("config", [{"model_type": "vivit"}, {"architecture": "vivit"}])  # The second is timm's format.
 def test_unsupported_model_is_rejected_before_weight_download(config: dict[str, str], hub: Path, cache: Path) -> None:
     (hub / "org/vit" / NEW / "config.json").write_text(json.dumps(config))
     with pytest.raises(InvalidValue, match=r"a model of type 'vivit', expected an image model .* runs as onnx:FILE"):
@@ -123,21 +123,21 @@ def without(*patterns: str) -> Callable[[Path], None]:
     return remove
 
 
-def nested(snapshot: Path) -> None:
-    """One file for all that belongs to a processor."""
-    own = snapshot / "preprocessor_config.json"
-    (snapshot / "processor_config.json").write_text(json.dumps({"image_processor": json.loads(own.read_text())}))
-    own.unlink()
+def nest_processor_config(snapshot: Path) -> None:
+    """Move the image processor's settings into the combined processor_config.json."""
+    path = snapshot / "preprocessor_config.json"
+    (snapshot / "processor_config.json").write_text(json.dumps({"image_processor": json.loads(path.read_text())}))
+    path.unlink()
 
 
-@pytest.mark.parametrize("change", [without(), nested])
+@pytest.mark.parametrize("change", [without(), nest_processor_config])
 def test_complete_snapshot_loads_offline(change: Callable[[Path], None], cache: Path, vit: Path) -> None:
-    change(cached(cache, vit, OLD))
+    change(add_to_cache(cache, vit, OLD))
     assert str(huggingface.load("org/vit").identity) == f"hf:org/vit@{OLD}"
     assert huggingface.load(f"org/vit@{OLD}").identity == huggingface.load("org/vit").identity
 
 
-LACKING = [
+INCOMPLETE = [
     (without("preprocessor_config.json"), "lacks preprocessor_config.json"),
     (without("config.json", "preprocessor_config.json"), "lacks config.json"),
     (without("model-00002*"), "lacks model-00002-of-"),
@@ -145,23 +145,23 @@ LACKING = [
 
 
 @pytest.mark.usefixtures("online")
-@pytest.mark.parametrize("change", [change for change, _ in LACKING])
+@pytest.mark.parametrize("change", [change for change, _ in INCOMPLETE])
 def test_a_partial_snapshot_is_completed_at_its_own_commit(
     change: Callable[[Path], None], cache: Path, vit: Path
 ) -> None:
-    change(cached(cache, vit, OLD))
-    assert huggingface.load("org/vit").identity.version == OLD  # main is another by now
+    change(add_to_cache(cache, vit, OLD))
+    assert huggingface.load("org/vit").identity.version == OLD  # main now points to another commit.
 
 
-@pytest.mark.parametrize(("change", "says"), LACKING)
+@pytest.mark.parametrize(("change", "message"), INCOMPLETE)
 def test_partial_snapshot_reports_missing_files_offline(
-    change: Callable[[Path], None], says: str, cache: Path, hub: Path, vit: Path, monkeypatch: pytest.MonkeyPatch
+    change: Callable[[Path], None], message: str, cache: Path, hub: Path, vit: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    change(cached(cache, vit, OLD))
-    with pytest.raises(InvalidValue, match=f"{says}.*HF_HUB_OFFLINE"):
+    change(add_to_cache(cache, vit, OLD))
+    with pytest.raises(InvalidValue, match=f"{message}.*HF_HUB_OFFLINE"):
         huggingface.load("org/vit")
     with serving(hub) as url:
         pass
-    reach(url, monkeypatch)  # nobody listens there any more
-    with pytest.raises(EncoderUnavailable, match=f"{says}.*cannot be reached"):  # worth another try
+    use_hub(url, monkeypatch)  # The server has stopped.
+    with pytest.raises(EncoderUnavailable, match=f"{message}.*cannot be reached"):  # This error is retryable.
         huggingface.load("org/vit")

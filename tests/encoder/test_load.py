@@ -13,8 +13,8 @@ from edgecache.protocol.errors import InvalidValue
 
 
 def test_custom_factory_is_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    mine = "class Mine:\n    identity, shape, encode_batch = 1, (1, 2), 2\n\ndef make(): return Mine()\n"
-    (tmp_path / "some_users_encoder.py").write_text(mine)
+    source = "class Mine:\n    identity, shape, encode_batch = 1, (1, 2), 2\n\ndef make(): return Mine()\n"
+    (tmp_path / "some_users_encoder.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     assert load("module:some_users_encoder:make").shape == (1, 2)
 
@@ -26,11 +26,11 @@ def test_a_missing_module_or_factory_is_named(source: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "says"),
+    ("source", "message"),
     [("os:sep", "is str, expected a callable"), ("os:getcwd", "str without identity, shape, encode_batch")],
 )
-def test_invalid_factory_is_a_permanent_error(source: str, says: str) -> None:
-    with pytest.raises(InvalidValue, match=says):
+def test_invalid_factory_is_a_permanent_error(source: str, message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
         load(f"module:{source}")
 
 
@@ -43,6 +43,6 @@ def test_invalid_factory_is_a_permanent_error(source: str, says: str) -> None:
     ],
 )
 def test_missing_dependency_error_names_extra(spec: str, missing: str, extra: str) -> None:
-    program = f"import sys; sys.modules[{missing!r}] = None; from edgecache.encoder.load import load; load({spec!r})"
-    answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert f"InvalidValue: {missing} is not installed: {install_command(extra)}" in answer.stderr
+    script = f"import sys; sys.modules[{missing!r}] = None; from edgecache.encoder.load import load; load({spec!r})"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert f"InvalidValue: {missing} is not installed: {install_command(extra)}" in result.stderr

@@ -16,8 +16,8 @@ def test_identities_are_stable():
 
 def test_only_siglip_accepts_single_token_entries():
     for name, accepted in (("dinov2-small", [257]), ("siglip-base", [1, 197])):
-        own, registry = describe_encoder(name), Versions().registry
-        registry.set_local(own.identity, own.shape)
-        key = FeatureKey(bytes(32), own.identity)
-        payloads = [encode(np.ones((tokens, own.shape[1]), np.float32), key) for tokens in (1, 2, 197, 257)]
+        description, registry = describe_encoder(name), Versions().registry
+        registry.set_local(description.identity, description.shape)
+        key = FeatureKey(bytes(32), description.identity)
+        payloads = [encode(np.ones((tokens, description.shape[1]), np.float32), key) for tokens in (1, 2, 197, 257)]
         assert [payload.tokens for payload in payloads if registry.has_expected_shape(payload)] == accepted

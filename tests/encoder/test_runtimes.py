@@ -35,28 +35,28 @@ def onnx_file(model: VisionTransformer) -> bytes:
     return export_onnx(model, [torch.zeros(1, 3, 32, 32)], ["features"])
 
 
-def pictures(count: int) -> list[tuple[Array, ...]]:
-    chance = np.random.default_rng(0)
-    coarse = chance.normal(size=(count, 1, 3, 8, 8)).astype(np.float32)
-    return [(np.repeat(np.repeat(picture, 4, axis=2), 4, axis=3),) for picture in coarse]
+def sample_inputs(count: int) -> list[tuple[Array, ...]]:
+    rng = np.random.default_rng(0)
+    coarse = rng.normal(size=(count, 1, 3, 8, 8)).astype(np.float32)
+    return [(np.repeat(np.repeat(image, 4, axis=2), 4, axis=3),) for image in coarse]
 
 
-def cosine(made: Array, expected: Array) -> float:
-    return float((made * expected).sum() / np.linalg.norm(made) / np.linalg.norm(expected))
+def cosine(actual: Array, expected: Array) -> float:
+    return float((actual * expected).sum() / np.linalg.norm(actual) / np.linalg.norm(expected))
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
 def test_export_matches_original(runtime: Runtime, model: VisionTransformer, onnx_file: bytes) -> None:
     graph = open_graph(runtime, onnx_file, 1)
-    for picture in pictures(3):
-        assert measure_export_error(model, graph, picture) < 1e-4
+    for inputs in sample_inputs(3):
+        assert measure_export_error(model, graph, inputs) < 1e-4
 
 
 def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: bytes) -> None:
     torch.manual_seed(0)
     other = VisionTransformer(VitShape()).eval()
     with pytest.raises(InvalidValue, match=r"differs by .* of the largest value, at most 0\.001"):
-        verify_export(other, open_graph(Runtime.ONNX, onnx_file, 1), pictures(1)[0])
+        verify_export(other, open_graph(Runtime.ONNX, onnx_file, 1), sample_inputs(1)[0])
 
 
 @pytest.mark.parametrize(
@@ -65,16 +65,16 @@ def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: byte
 def test_int8_is_smaller_and_accurate(
     runtime: Runtime, is_static: bool, model: VisionTransformer, onnx_file: bytes
 ) -> None:
-    small = quantization.quantize_int8(onnx_file, pictures(8), is_static=is_static)
-    assert len(small) < 0.65 * len(onnx_file)
-    graph = open_graph(runtime, small, 1)
-    for picture in pictures(3):
-        (made,), (expected,) = graph.run(*picture), TorchGraph(model).run(*picture)
-        assert 0.98 < cosine(made, expected) < 1 - 1e-7
+    quantized = quantization.quantize_int8(onnx_file, sample_inputs(8), is_static=is_static)
+    assert len(quantized) < 0.65 * len(onnx_file)
+    graph = open_graph(runtime, quantized, 1)
+    for inputs in sample_inputs(3):
+        (actual,), (expected,) = graph.run(*inputs), TorchGraph(model).run(*inputs)
+        assert 0.98 < cosine(actual, expected) < 1 - 1e-7
 
 
 def test_int8_file_uses_only_standard_operators(onnx_file: bytes) -> None:
-    graph = onnx.load_from_string(quantization.quantize_int8(onnx_file, pictures(2)))
+    graph = onnx.load_from_string(quantization.quantize_int8(onnx_file, sample_inputs(2)))
     assert [(one.domain, one.version) for one in graph.opset_import] == [("", OPSET)]
     assert {node.domain for node in graph.graph.node} == {""}
     assert not [node for node in graph.graph.node if node.op_type == "Constant"]
@@ -86,18 +86,18 @@ def test_bfloat16_approximates_float32(model: VisionTransformer, onnx_file: byte
         open_graph(Runtime.OPENVINO, onnx_file, 1, is_float16=True),
         TorchGraph(model, is_bfloat16=True),
     ):
-        (made,), (expected,) = graph.run(*pictures(1)[0]), TorchGraph(model).run(*pictures(1)[0])
-        assert made.dtype == np.float32
-        assert cosine(made, expected) > 0.999
+        (actual,), (expected,) = graph.run(*sample_inputs(1)[0]), TorchGraph(model).run(*sample_inputs(1)[0])
+        assert actual.dtype == np.float32
+        assert cosine(actual, expected) > 0.999
 
 
 def test_output_is_not_overwritten_by_next_run(onnx_file: bytes) -> None:
     graph = open_graph(Runtime.OPENVINO, onnx_file, 1)
-    one, other = pictures(2)
+    one, other = sample_inputs(2)
     (first,) = graph.run(*one)
-    kept = first.copy()
+    snapshot = first.copy()
     graph.run(*other)
-    assert np.array_equal(first, kept)
+    assert np.array_equal(first, snapshot)
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
@@ -113,31 +113,31 @@ def test_a_runtime_refuses_what_it_cannot_run(onnx_file: bytes) -> None:
 
 @pytest.mark.parametrize(("runtime", "missing"), [("onnx", "onnxruntime"), ("openvino", "openvino")])
 def test_a_runtime_that_is_not_installed_is_named_with_its_extra(runtime: str, missing: str) -> None:
-    program = (
+    script = (
         f"import sys; sys.modules[{missing!r}] = None; from edgecache.encoder.runtimes import *;"
         f"open_graph(Runtime({runtime!r}), b'', 1)"
     )
-    answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert f"InvalidValue: {missing} is not installed: {install_command(runtime)}" in answer.stderr
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert f"InvalidValue: {missing} is not installed: {install_command(runtime)}" in result.stderr
 
 
 @pytest.mark.parametrize("provider", ["CUDAExecutionProvider", "TensorrtExecutionProvider"])
 def test_a_gpu_is_used_if_there_is_one(provider: str, model: VisionTransformer, onnx_file: bytes) -> None:
     if provider not in onnxruntime.get_available_providers():
-        pytest.skip(f"this onnxruntime has no {provider}: it wants onnxruntime-gpu and a GPU")
+        pytest.skip(f"this onnxruntime has no {provider}: it needs onnxruntime-gpu and a GPU")
     graph = OnnxGraph(onnx_file, 1)
     assert provider in graph.providers
-    verify_export(model, graph, list(pictures(1)[0]))
+    verify_export(model, graph, list(sample_inputs(1)[0]))
 
 
 @pytest.mark.parametrize("module", ["runtimes", "load", "workbench.cli"])
 def test_telemetry_is_disabled_before_a_runtime_is_imported(module: str) -> None:
-    program = (
+    script = (
         f"import os, sys, edgecache.encoder.{module}; assert not {{'onnxruntime', 'openvino'}} & set(sys.modules);"
         "assert os.environ['ORT_DISABLE_TELEMETRY'] == os.environ['OPENVINO_TELEMETRY_OPTOUT'] == '1'"
     )
     environment = {name: value for name, value in os.environ.items() if "TELEMETRY" not in name}
-    subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+    subprocess.run([sys.executable, "-c", script], env=environment, check=True)
 
 
 @pytest.mark.parametrize(("machine", "expected"), [("aarch64", "float16"), ("x86_64", "bfloat16")])

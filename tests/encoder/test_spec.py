@@ -52,13 +52,13 @@ def test_every_spec_kind_parses(text: str, expected: Spec) -> None:
     ],
 )
 def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
-    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, edgecache/tiny, hf:") as refused:
+    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, edgecache/tiny, hf:") as exc_info:
         describe_encoder(text)
-    assert str(refused.value).isprintable()
+    assert str(exc_info.value).isprintable()
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "suggestion"),
     [
         ("facebook/dinov2-small", "hf:facebook/dinov2-small"),
         ("https://huggingface.co/facebook/dinov2-small", "hf:facebook/dinov2-small"),
@@ -67,20 +67,20 @@ def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
         ("edgecache/tyni", "edgecache/tiny"),
     ],
 )
-def test_missing_prefix_error_suggests_spec(text: str, meant: str) -> None:
-    with pytest.raises(InvalidValue, match=re.escape(f"; did you mean {meant}?")):
+def test_missing_prefix_error_suggests_spec(text: str, suggestion: str) -> None:
+    with pytest.raises(InvalidValue, match=re.escape(f"; did you mean {suggestion}?")):
         describe_encoder(text)
 
 
 def test_tiny_is_described_without_torch_or_pillow() -> None:
-    program = (
+    script = (
         "import sys; from edgecache.encoder.describe import describe_encoder;"
         "from edgecache.encoder.worker.worker import EncoderWorker;"
         "known = EncoderWorker('edgecache/tiny').known; assert known == describe_encoder('edgecache/tiny');"
         "print(known.identity, known.shape, len(known.identity.fingerprint), *{'torch', 'PIL'} & set(sys.modules))"
     )
-    answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert answer.stdout == "edgecache/tiny@1 (64, 192) 32\n"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout == "edgecache/tiny@1 (64, 192) 32\n"
 
 
 def test_other_encoders_are_unknown_until_they_are_loaded() -> None:
@@ -114,16 +114,16 @@ def test_the_identity_changes_with_the_weights(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_every_input_affects_fingerprint() -> None:
-    how = spec.TINY_PREPROCESSING
-    made = [
-        compute_fingerprint(FILES, how, (64, 192)),
-        compute_fingerprint(FILES[:1], how, (64, 192)),
-        compute_fingerprint([("other.safetensors", FILES[0][1]), FILES[1]], how, (64, 192)),
-        compute_fingerprint([("model.safetensors", sha256(b"others").digest()), FILES[1]], how, (64, 192)),
-        compute_fingerprint(FILES, replace(how, shorter_side=36), (64, 192)),
-        compute_fingerprint(FILES, how, (192, 64)),
+    preprocessing = spec.TINY_PREPROCESSING
+    fingerprints = [
+        compute_fingerprint(FILES, preprocessing, (64, 192)),
+        compute_fingerprint(FILES[:1], preprocessing, (64, 192)),
+        compute_fingerprint([("other.safetensors", FILES[0][1]), FILES[1]], preprocessing, (64, 192)),
+        compute_fingerprint([("model.safetensors", sha256(b"others").digest()), FILES[1]], preprocessing, (64, 192)),
+        compute_fingerprint(FILES, replace(preprocessing, shorter_side=36), (64, 192)),
+        compute_fingerprint(FILES, preprocessing, (192, 64)),
     ]
-    assert len(set(made)) == len(made)
+    assert len(set(fingerprints)) == len(fingerprints)
 
 
 def test_a_change_in_decoding_changes_the_identity(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,24 +13,24 @@ from edgecache.encoder.shortcuts.resolution import ImageDownsampler, TokenUpsamp
 
 @pytest.mark.parametrize("count", [8, 9])
 @pytest.mark.parametrize("protected", [0, 1, 3])
-@pytest.mark.parametrize("gone", [0, 1, 3, 100])
-def test_a_merged_token_is_the_mean_of_its_parts(count: int, protected: int, gone: int) -> None:
+@pytest.mark.parametrize("merge_count", [0, 1, 3, 100])
+def test_a_merged_token_is_the_mean_of_its_parts(count: int, protected: int, merge_count: int) -> None:
     torch.manual_seed(count + protected)
     tokens, key = torch.randn(2, count, 5), torch.randn(2, 3, count, 4)
     sizes = torch.randint(1, 4, (2, count)).float()
-    matching = merging.match(key, gone, protected)
-    merged, grown = merging.merge(tokens, sizes, matching)
-    where = merging.remap_indexes(matching, count)
+    matching = merging.match(key, merge_count, protected)
+    merged, merged_sizes = merging.merge(tokens, sizes, matching)
+    indexes = merging.remap_indexes(matching, count)
     assert merged.shape[1] == count - matching.sources.shape[1]
     for image in range(2):
-        for place in range(merged.shape[1]):
-            members = where[image] == place
+        for index in range(merged.shape[1]):
+            members = indexes[image] == index
             weights = sizes[image][members]
             mean = (tokens[image][members] * weights[:, None]).sum(0) / weights.sum()
-            assert torch.allclose(merged[image, place], mean, atol=1e-5)
-            assert grown[image, place] == weights.sum()
-        lonely = [int((where[image] == where[image, token]).sum()) for token in range(protected)]
-        assert lonely == [1] * protected
+            assert torch.allclose(merged[image, index], mean, atol=1e-5)
+            assert merged_sizes[image, index] == weights.sum()
+        group_sizes = [int((indexes[image] == indexes[image, token]).sum()) for token in range(protected)]
+        assert group_sizes == [1] * protected
 
 
 def test_the_most_similar_tokens_are_merged() -> None:
@@ -45,10 +45,10 @@ def test_the_most_similar_tokens_are_merged() -> None:
 
 def test_pruning_keeps_important_and_protected_tokens_and_tracks_indexes() -> None:
     importance = torch.tensor([[0.0, 5.0, 1.0, 4.0, 3.0]])
-    kept = pruning.select_tokens(importance, 3, protected=1)
-    assert kept.active.tolist() == [[0, 1, 3]]
-    assert kept.pruned.tolist() == [[2, 4]]
-    assert pruning.remap_indexes(kept, 10).tolist() == [[0, 1, 10, 2, 11]]
+    selection = pruning.select_tokens(importance, 3, protected=1)
+    assert selection.active.tolist() == [[0, 1, 3]]
+    assert selection.pruned.tolist() == [[2, 4]]
+    assert pruning.remap_indexes(selection, 10).tolist() == [[0, 1, 10, 2, 11]]
 
 
 def test_importance_is_the_class_tokens_attention() -> None:
@@ -77,14 +77,14 @@ def test_downsampling_matches_antialiased_resize(smaller: int) -> None:
 def test_upsampled_grid_is_row_major() -> None:
     grid = torch.randn(1, 7, 4, 4)
     expected = F.interpolate(grid, (8, 8), mode="bilinear", align_corners=False)
-    made = TokenUpsampler(4, 8)(grid.flatten(2).transpose(1, 2))
-    assert torch.allclose(made.transpose(1, 2).reshape(1, 7, 8, 8), expected, atol=1e-5)
+    upsampled = TokenUpsampler(4, 8)(grid.flatten(2).transpose(1, 2))
+    assert torch.allclose(upsampled.transpose(1, 2).reshape(1, 7, 8, 8), expected, atol=1e-5)
 
 
 def test_detail_is_zero_for_flat_image_and_high_for_noise() -> None:
-    chance = np.random.default_rng(0)
-    wall, noise = np.ones((3, 32, 32), np.float32), chance.normal(size=(3, 32, 32)).astype(np.float32)
+    rng = np.random.default_rng(0)
+    flat, noise = np.ones((3, 32, 32), np.float32), rng.normal(size=(3, 32, 32)).astype(np.float32)
     slope = np.linspace(-2, 2, 32, dtype=np.float32)[None, :, None].repeat(3, 0).repeat(32, 2)
-    assert measure_detail_bits(wall) == 0
+    assert measure_detail_bits(flat) == 0
     assert measure_detail_bits(slope) < 1.2 < measure_detail_bits(noise)
-    assert measure_level_bits(slope) > 4  # why the levels alone will not do
+    assert measure_level_bits(slope) > 4  # This is why the entropy of the levels alone is not enough.

@@ -16,18 +16,18 @@ def tiff(
     order: str = "<",
     compression: int = PLAIN,
     photometric: int = 1,
-    **more: int,
+    **extra_tags: int,
 ) -> bytes:
-    """A TIFF file of one strip; `more` are tags by number, as t339=3."""
+    """Return a single-strip TIFF. `extra_tags` are given by number, such as t339=3."""
     data = pixels if compression == PLAIN else zlib.compress(pixels)
     depths = (bits,) if isinstance(bits, int) else bits
     tags: dict[int, tuple[int, ...]] = {
         256: (size[0],), 257: (size[1],), 258: depths, 259: (compression,), 262: (photometric,), 273: (8,),
         277: (len(depths),), 278: (size[1],), 279: (len(data),),
-    } | {int(name[1:]): (value,) for name, value in more.items()}  # fmt: skip
+    } | {int(name[1:]): (value,) for name, value in extra_tags.items()}  # fmt: skip
     data += bytes(len(data) % 2)
     start = 8 + len(data)
-    behind = start + 2 + 12 * len(tags) + 4
+    values_offset = start + 2 + 12 * len(tags) + 4
     directory, values = struct.pack(order + "H", len(tags)), b""
     for tag in sorted(tags):
         numbers = tags[tag]
@@ -35,7 +35,7 @@ def tiff(
         if len(numbers) == 1:
             directory += struct.pack(order + "I", numbers[0])
         else:
-            directory += struct.pack(order + "I", behind + len(values))
+            directory += struct.pack(order + "I", values_offset + len(values))
             values += struct.pack(f"{order}{len(numbers)}I", *numbers)
     head = (b"II*\0" if order == "<" else b"MM\0*") + struct.pack(order + "I", start)
     return head + data + directory + bytes(4) + values

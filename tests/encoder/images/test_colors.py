@@ -13,7 +13,7 @@ from .test_decoding import noise, pixels_of, saved
 
 
 def bmp(rgba: NDArray[np.uint8]) -> bytes:
-    """A BMP file whose header gives alpha a place, as programs write it that have filled only three of four bytes."""
+    """Return a BMP with an alpha mask. Some writers declare one but fill only three of the four bytes."""
     height, width, _ = rgba.shape
     pixels = rgba[::-1, :, [2, 1, 0, 3]].tobytes()
     masks = struct.pack("<4I", 0xFF0000, 0xFF00, 0xFF, 0xFF000000)
@@ -21,24 +21,24 @@ def bmp(rgba: NDArray[np.uint8]) -> bytes:
     return struct.pack("<2sIHHI", b"BM", 14 + len(header) + len(pixels), 0, 0, 14 + len(header)) + header + pixels
 
 
-def with_alpha(colours: NDArray[np.uint8], alpha: int) -> NDArray[np.uint8]:
-    return np.dstack([colours, np.full(colours.shape[:2], alpha, np.uint8)])
+def with_alpha(colors: NDArray[np.uint8], alpha: int) -> NDArray[np.uint8]:
+    return np.dstack([colors, np.full(colors.shape[:2], alpha, np.uint8)])
 
 
 def test_bmp_with_zero_alpha_is_opaque() -> None:
-    colours = noise(6, 5)
-    assert np.array_equal(pixels_of(bmp(with_alpha(colours, 0))), colours)
-    assert (pixels_of(bmp(np.zeros((6, 5, 4), np.uint8))) == 0).all()  # a dark room
-    half = with_alpha(colours, 0)
+    colors = noise(6, 5)
+    assert np.array_equal(pixels_of(bmp(with_alpha(colors, 0))), colors)
+    assert (pixels_of(bmp(np.zeros((6, 5, 4), np.uint8))) == 0).all()  # An all-black image stays black.
+    half = with_alpha(colors, 0)
     half[0, 0] = 255
     assert (pixels_of(bmp(half)) == 255).all()
 
 
 @pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
 def test_zero_alpha_is_ignored_if_colors_are_set(format: str) -> None:
-    colours = noise(6, 5)
-    hidden = Image.fromarray(with_alpha(colours, 0))
-    assert np.array_equal(pixels_of(saved(hidden, format, lossless=True, exact=True)), colours)
+    colors = noise(6, 5)
+    hidden = Image.fromarray(with_alpha(colors, 0))
+    assert np.array_equal(pixels_of(saved(hidden, format, lossless=True, exact=True)), colors)
 
 
 @pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])

@@ -21,9 +21,9 @@ from ..conftest import PHOTOS
 RED, BLUE, WHITE = (255, 0, 0), (0, 0, 255), (255, 255, 255)
 
 
-def saved(picture: Image.Image, format: str = "PNG", **options: Any) -> bytes:
+def saved(image: Image.Image, format: str = "PNG", **options: Any) -> bytes:
     file = io.BytesIO()
-    picture.save(file, format, **options)
+    image.save(file, format, **options)
     return file.getvalue()
 
 
@@ -32,13 +32,13 @@ def noise(height: int, width: int, channels: int = 3) -> NDArray[np.uint8]:
 
 
 def pixels_of(data: bytes) -> NDArray[np.uint8]:
-    picture = decode_image(data)
-    assert picture.mode == "RGB"
-    return np.asarray(picture)
+    image = decode_image(data)
+    assert image.mode == "RGB"
+    return np.asarray(image)
 
 
-def png_claiming(width: int, height: int) -> bytes:
-    """A PNG whose header promises that many pixels, and that holds next to none."""
+def png_with_declared_size(width: int, height: int) -> bytes:
+    """Return a PNG whose header declares the given size but that contains almost no data."""
 
     def chunk(kind: bytes, body: bytes) -> bytes:
         return struct.pack(">I", len(body)) + kind + body + struct.pack(">I", zlib.crc32(kind + body))
@@ -91,8 +91,8 @@ def test_invalid_exif_orientation_is_ignored() -> None:
 
 
 def test_grayscale_becomes_three_equal_channels() -> None:
-    grey = noise(3, 5, 1)[:, :, 0]
-    assert np.array_equal(pixels_of(saved(Image.fromarray(grey))), np.stack([grey] * 3, axis=2))
+    gray = noise(3, 5, 1)[:, :, 0]
+    assert np.array_equal(pixels_of(saved(Image.fromarray(gray))), np.stack([gray] * 3, axis=2))
 
 
 def test_black_and_white_becomes_0_and_255() -> None:
@@ -105,10 +105,10 @@ def test_16_bit_grayscale_is_scaled_without_clipping() -> None:
 
 
 def test_palette_is_converted_to_rgb() -> None:
-    picture = Image.new("P", (2, 1))
-    picture.putpalette([*RED, *BLUE])
-    picture.putpixel((1, 0), 1)
-    assert pixels_of(saved(picture)).tolist() == [[list(RED), list(BLUE)]]
+    image = Image.new("P", (2, 1))
+    image.putpalette([*RED, *BLUE])
+    image.putpixel((1, 0), 1)
+    assert pixels_of(saved(image)).tolist() == [[list(RED), list(BLUE)]]
 
 
 def test_cmyk_is_converted_to_rgb() -> None:
@@ -138,7 +138,7 @@ def test_transparent_grayscale_and_palette_become_white() -> None:
 
 @pytest.mark.parametrize("format", ["PNG", "WEBP", "GIF", "TIFF"])
 def test_first_frame_is_decoded(format: str) -> None:
-    frames = [Image.new("RGB", (4, 4), colour) for colour in (RED, BLUE)]
+    frames = [Image.new("RGB", (4, 4), color) for color in (RED, BLUE)]
     animation = saved(frames[0], format, save_all=True, append_images=frames[1:], lossless=True)
     assert (pixels_of(animation) == RED).all()
 
@@ -160,23 +160,23 @@ def test_garbage_is_undecodable(garbage: bytes) -> None:
 FORMATS = ["PNG", "JPEG", "WEBP", "BMP", "GIF", "TIFF", "AVIF"]
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of tags
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow warns about malformed tags.
 @pytest.mark.parametrize("format", FORMATS)
 def test_a_truncated_image_is_undecodable_wherever_it_ends(format: str) -> None:
-    whole = saved(Image.fromarray(noise(24, 24)), format)
-    for end in range(0, len(whole) * 3 // 4, 7):
+    original = saved(Image.fromarray(noise(24, 24)), format)
+    for end in range(0, len(original) * 3 // 4, 7):
         with pytest.raises(UndecodableImage):
-            decode_image(whole[:end])
+            decode_image(original[:end])
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("format", FORMATS)
 def test_corrupt_image_raises_only_image_errors(format: str) -> None:
-    chance = np.random.default_rng(2)
-    whole = np.frombuffer(saved(Image.fromarray(noise(24, 24)), format), np.uint8)
+    rng = np.random.default_rng(2)
+    original = np.frombuffer(saved(Image.fromarray(noise(24, 24)), format), np.uint8)
     for _ in range(200):
-        damaged = whole.copy()
-        damaged[chance.integers(0, len(whole), 3)] = chance.integers(0, 256, 3)
+        damaged = original.copy()
+        damaged[rng.integers(0, len(original), 3)] = rng.integers(0, 256, 3)
         with suppress(UndecodableImage, UnsupportedImage, ImageTooLarge):
             decode_image(damaged.tobytes())
 
@@ -184,14 +184,14 @@ def test_corrupt_image_raises_only_image_errors(format: str) -> None:
 @pytest.mark.parametrize(("width", "height"), [(50_000, 50_000), (PIXELS_MAX + 1, 1), (2**31 - 1, 2**31 - 1)])
 def test_decompression_bomb_is_rejected_from_header(width: int, height: int) -> None:
     with pytest.raises(ImageTooLarge, match=f"{width * height} pixels, at most {PIXELS_MAX}"):
-        decode_image(png_claiming(width, height))
+        decode_image(png_with_declared_size(width, height))
 
 
-@pytest.mark.parametrize("pieces", [1, 80])
-def test_text_chunk_bomb_is_rejected(pieces: int) -> None:
+@pytest.mark.parametrize("chunks", [1, 80])
+def test_text_chunk_bomb_is_rejected(chunks: int) -> None:
     text = PngImagePlugin.PngInfo()
-    for piece in range(pieces):
-        text.add_text(f"piece {piece}", "y" * (5_000_000 if pieces == 1 else 1_000_000), zip=True)
+    for chunk in range(chunks):
+        text.add_text(f"piece {chunk}", "y" * (5_000_000 if chunks == 1 else 1_000_000), zip=True)
     with pytest.raises(
         ImageTooLarge, match="its text metadata decompresses to more than 1048576 bytes per chunk or 67108864 in total"
     ):
@@ -205,7 +205,7 @@ def test_text_chunk_bomb_is_rejected(pieces: int) -> None:
         ((1024, 768), 32, (128, 96)),
         ((1024, 768), 33, (256, 192)),
         ((1024, 768), 300, (1024, 768)),
-        ((1020, 768), 32, (255, 192)),  # no eighth of 1020
+        ((1020, 768), 32, (255, 192)),  # 1020 is not divisible by 8.
         ((1023, 767), 32, (1023, 767)),
     ],
 )
@@ -215,19 +215,19 @@ def test_jpeg_reduction_respects_margin(size: tuple[int, int], side_min: int | N
 
 @pytest.mark.parametrize("photo", sorted(PHOTOS.glob("*.[jp][pn]g")), ids=lambda photo: photo.name)
 def test_decoding_stays_compatible_with_cached_features(photo: Path) -> None:
-    """Stored features answer for the same file for ever: a change here has to raise DECODING_REVISION."""
-    original = Image.open(photo).convert("RGB").crop((0, 0, 400, 296))  # both divisible by 8
+    """Cached features are served indefinitely, so any change in decoding must increment DECODING_REVISION."""
+    original = Image.open(photo).convert("RGB").crop((0, 0, 400, 296))  # Both sides are divisible by 8.
     exif = Image.Exif()
     exif[0x0112] = 8
     for format, options in (("JPEG", {"exif": exif}), ("PNG", {}), ("WEBP", {}), ("BMP", {})):
         file = saved(original, format, **options)
         expected = Image.open(io.BytesIO(file))
-        expected.draft(None, (50, 37))  # for JPEG alone, to an eighth
+        expected.draft(None, (50, 37))  # Reduces a JPEG to one eighth, and has no effect on other formats.
         assert decode_image(file, 12).tobytes() == ImageOps.exif_transpose(expected).convert("RGB").tobytes()
 
 
 def test_reduced_jpeg_approximates_full_decode() -> None:
     smooth = Image.fromarray(noise(6, 8)).resize((1600, 1200), Image.Resampling.BICUBIC)
     file = saved(smooth, "JPEG", quality=95)
-    whole, small = (np.asarray(decode_image(file, side).resize((40, 30))).astype(int) for side in (None, 32))
-    assert abs(whole - small).max() <= 3
+    full, small = (np.asarray(decode_image(file, side).resize((40, 30))).astype(int) for side in (None, 32))
+    assert abs(full - small).max() <= 3

@@ -30,8 +30,8 @@ def test_reduced_jpeg_is_not_cropped(size: tuple[int, int], orientation: int) ->
     small = decode_image(file, 32)
     assert max(small.size) == 200
     assert (small.width > small.height) == (orientation == 1)
-    whole = SMOOTH.crop((0, 0, *size)).rotate(-90 if orientation == 6 else 0, expand=True)
-    a, b = (np.asarray(picture.resize((40, 40), Image.Resampling.BICUBIC)).astype(int) for picture in (small, whole))
+    full = SMOOTH.crop((0, 0, *size)).rotate(-90 if orientation == 6 else 0, expand=True)
+    a, b = (np.asarray(image.resize((40, 40), Image.Resampling.BICUBIC)).astype(int) for image in (small, full))
     assert abs(a - b).max() <= 3
 
 
@@ -48,7 +48,7 @@ def test_jpeg_has_higher_pixel_limit() -> None:
 
 
 def test_progressive_jpeg_memory_is_limited() -> None:
-    assert decode_image(saved(SMOOTH, "JPEG", progressive=True), 32).size == (200, 150)  # colours halved: 5.8 MB
+    assert decode_image(saved(SMOOTH, "JPEG", progressive=True), 32).size == (200, 150)  # Chroma subsampled: 5.8 MB.
     assert decode_image(saved(SMOOTH, "JPEG", subsampling=0), 32).size == (200, 150)
     with pytest.raises(ImageTooLarge, match=r"it takes 11637894 bytes to decode, at most 10000000; jpegtran -copy all"):
         decode_image(saved(SMOOTH, "JPEG", progressive=True, subsampling=0), 32)
@@ -56,6 +56,6 @@ def test_progressive_jpeg_memory_is_limited() -> None:
 
 def test_multiscan_jpeg_memory_is_limited() -> None:
     frame = b"\xff\xc0\0\x11\x08" + bytes([0, 100, 0, 200]) + b"\x03\x01\x22\0\x02\x11\0\x03\x11\0"
-    together, apart = b"\xff\xda\0\x0c\x03", b"\xff\xda\0\x08\x01"
-    assert draft._estimate_coefficient_bytes(b"\xff\xd8" + frame + together + bytes(9)) == 0
-    assert draft._estimate_coefficient_bytes(b"\xff\xd8" + frame + apart + bytes(9)) == 2 * 200 * 100 * 3 // 2
+    interleaved, separate = b"\xff\xda\0\x0c\x03", b"\xff\xda\0\x08\x01"
+    assert draft._estimate_coefficient_bytes(b"\xff\xd8" + frame + interleaved + bytes(9)) == 0
+    assert draft._estimate_coefficient_bytes(b"\xff\xd8" + frame + separate + bytes(9)) == 2 * 200 * 100 * 3 // 2

@@ -15,14 +15,14 @@ from .test_decoding import saved
 KINDS = ["HEIF", "AVIF"]
 BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"mif1", b"msf1", b"miaf", b"avif", b"avis", b"MiHB")
 
-# Four colours that show every way to turn them.
+# Four colors that distinguish all eight orientations.
 CORNERS = Image.fromarray(
     np.kron(
         np.array([[[220, 20, 30], [20, 30, 220]], [[20, 200, 40], [128, 128, 128]]], np.uint8),
         np.ones((48, 64, 1), np.uint8),
     )
 )
-TURNED = {  # EXIF orientation: how a picture lies in the file that has it
+TRANSPOSES = {  # How the stored pixels are transposed for each EXIF orientation.
     1: None,
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -34,37 +34,39 @@ TURNED = {  # EXIF orientation: how a picture lies in the file that has it
 }
 
 
-def file_of(kind: str, picture: Image.Image = CORNERS, orientation: int = 1) -> bytes:
+def file_of(kind: str, image: Image.Image = CORNERS, orientation: int = 1) -> bytes:
     if kind == "HEIF":
         pytest.importorskip("pillow_heif").register_heif_opener()
     elif not features.check("avif"):
         pytest.skip("this Pillow was built without AVIF")
     exif = Image.Exif()
     exif[0x0112], exif[0x010F] = orientation, "a maker"
-    return saved(picture, kind, quality=90, exif=exif.tobytes())
+    return saved(image, kind, quality=90, exif=exif.tobytes())
 
 
-def shows_corners(picture: Image.Image) -> bool:
-    apart = np.abs(np.asarray(picture).astype(int) - np.asarray(CORNERS)) if picture.size == CORNERS.size else 255
-    return bool(np.mean(apart) < 3)
+def matches_corners(image: Image.Image) -> bool:
+    difference = np.abs(np.asarray(image).astype(int) - np.asarray(CORNERS)) if image.size == CORNERS.size else 255
+    return bool(np.mean(difference) < 3)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_decodes_regardless_of_brand(kind: str) -> None:
     file = file_of(kind)
-    names_end = int.from_bytes(file[:4], "big")
-    assert shows_corners(decode_image(file))
+    brands_end = int.from_bytes(file[:4], "big")
+    assert matches_corners(decode_image(file))
     for brand in BRANDS:
-        others = brand * ((names_end - 16) // 4)
-        assert shows_corners(decode_image(file[:8] + brand + file[12:])), brand
-        assert shows_corners(decode_image(file[:8] + brand + file[12:16] + others + file[names_end:])), brand
+        others = brand * ((brands_end - 16) // 4)
+        assert matches_corners(decode_image(file[:8] + brand + file[12:])), brand
+        assert matches_corners(decode_image(file[:8] + brand + file[12:16] + others + file[brands_end:])), brand
 
 
-@pytest.mark.parametrize("orientation", TURNED)
+@pytest.mark.parametrize("orientation", TRANSPOSES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_orientation_is_applied_once(kind: str, orientation: int) -> None:
-    turn = TURNED[orientation]
-    assert shows_corners(decode_image(file_of(kind, CORNERS if turn is None else CORNERS.transpose(turn), orientation)))
+    transpose = TRANSPOSES[orientation]
+    assert matches_corners(
+        decode_image(file_of(kind, CORNERS if transpose is None else CORNERS.transpose(transpose), orientation))
+    )
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -75,13 +77,13 @@ def test_truncated_file_is_undecodable(kind: str) -> None:
             decode_image(file[:end])
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of each broken tag
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow warns about each malformed tag.
 @pytest.mark.parametrize("kind", KINDS)
 def test_corrupt_metadata_is_ignored(kind: str) -> None:
     file = file_of(kind)
-    notes = file.rindex(b"MM\0*")
-    for place in range(notes, notes + 30):
-        assert shows_corners(decode_image(file[:place] + b"\x07" + file[place + 1 :])), place - notes
+    exif_offset = file.rindex(b"MM\0*")
+    for offset in range(exif_offset, exif_offset + 30):
+        assert matches_corners(decode_image(file[:offset] + b"\x07" + file[offset + 1 :])), offset - exif_offset
 
 
 @pytest.mark.parametrize("kind", KINDS)

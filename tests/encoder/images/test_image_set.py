@@ -13,7 +13,7 @@ from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
 
-def grey(level: int, format: str = "PNG") -> bytes:
+def gray_image(level: int, format: str = "PNG") -> bytes:
     file = io.BytesIO()
     Image.new("RGB", (40, 40), (level,) * 3).save(file, format)
     return file.getvalue()
@@ -25,7 +25,7 @@ def read(path: Path, count: int = 100) -> ImageSet:
 
 def test_files_in_one_folder_have_no_labels_and_broken_ones_are_counted(tmp_path: Path) -> None:
     for level in range(4):
-        (tmp_path / f"{level}.PNG").write_bytes(grey(level * 50))
+        (tmp_path / f"{level}.PNG").write_bytes(gray_image(level * 50))
     (tmp_path / "broken.jpg").write_bytes(b"garbage")
     (tmp_path / "notes.txt").write_bytes(b"no image")
     images = read(tmp_path)
@@ -38,14 +38,14 @@ def test_folders_are_classes(tmp_path: Path) -> None:
     for label, name in enumerate(("cats", "dogs")):
         (tmp_path / name).mkdir()
         for index in range(3):
-            (tmp_path / name / f"{index}.png").write_bytes(grey(label * 200))
+            (tmp_path / name / f"{index}.png").write_bytes(gray_image(label * 200))
     images = read(tmp_path)
     assert images.labels is not None
     assert images.labels.tolist() == [0, 0, 0, 1, 1, 1]
 
 
 def test_npz_is_sampled_evenly_and_split(tmp_path: Path) -> None:
-    files = [grey(level * 20, "JPEG") for level in range(10)]
+    files = [gray_image(level * 20, "JPEG") for level in range(10)]
     np.savez(
         tmp_path / "set.npz",
         test_jpeg=np.frombuffer(b"".join(files), np.uint8),

@@ -23,7 +23,7 @@ def levels(file: bytes) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("numbers", "expected"),
+    ("samples", "expected"),
     [
         (np.array([0, 257, 128 * 257, 65535], np.uint16), [0, 1, 128, 255]),
         (np.array([7300, 7750, 8200], np.uint16), [0, 128, 255]),  # a thermal camera's counts
@@ -41,8 +41,8 @@ def levels(file: bytes) -> list[int]:
         (np.array([7, 7], np.float32), [0, 0]),
     ],
 )
-def test_samples_use_conventional_range_or_min_max(numbers: Any, expected: list[int]) -> None:
-    assert levels(saved(Image.fromarray(numbers[None]), "TIFF")) == expected
+def test_samples_use_conventional_range_or_min_max(samples: Any, expected: list[int]) -> None:
+    assert levels(saved(Image.fromarray(samples[None]), "TIFF")) == expected
 
 
 def png_of_16_bits(row: list[list[int]]) -> bytes:
@@ -90,12 +90,12 @@ def test_dark_10_bit_heic_stays_dark() -> None:
 
 
 def test_strips_share_one_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    numbers = np.random.default_rng(0).normal(size=(37, 50)).astype(np.float32)
-    file = saved(Image.fromarray(numbers), "TIFF")
-    whole = pixels_of(file)
+    samples = np.random.default_rng(0).normal(size=(37, 50)).astype(np.float32)
+    file = saved(Image.fromarray(samples), "TIFF")
+    expected = pixels_of(file)
     monkeypatch.setattr("edgecache.encoder.images.levels._STRIP_PIXELS", 200)
-    assert np.array_equal(pixels_of(file), whole)
-    assert (whole.min(), whole.max()) == (0, 255)
+    assert np.array_equal(pixels_of(file), expected)
+    assert (expected.min(), expected.max()) == (0, 255)
 
 
 def test_a_12_bit_tiff_is_read_in_the_range_of_12_bits() -> None:
@@ -109,8 +109,8 @@ def test_a_12_bit_tiff_is_read_in_the_range_of_12_bits() -> None:
     ("kind", "bits", "sample_format"), [("f4", 32, 3), ("i4", 32, 2), ("i2", 16, 2), ("u2", 16, 1)]
 )
 def test_both_byte_orders_are_read(compression: int, order: str, kind: str, bits: int, sample_format: int) -> None:
-    numbers = np.array([1, 2, 3, 5], np.dtype(order + kind)).tobytes()
-    file = tiff((4, 1), numbers, bits, order=order, compression=compression, t339=sample_format)
+    samples = np.array([1, 2, 3, 5], np.dtype(order + kind)).tobytes()
+    file = tiff((4, 1), samples, bits, order=order, compression=compression, t339=sample_format)
     assert levels(file) == [0, 64, 128, 255]
 
 

@@ -9,7 +9,7 @@ from PIL import Image
 from .test_decoding import noise, pixels_of, saved
 
 UPRIGHT = noise(8, 16)
-LYING = Image.fromarray(np.ascontiguousarray(np.rot90(UPRIGHT, 1)))
+ROTATED = Image.fromarray(np.ascontiguousarray(np.rot90(UPRIGHT, 1)))
 
 
 @pytest.fixture
@@ -20,21 +20,21 @@ def exif() -> Image.Exif:
     return tags
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of each broken tag
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow warns about each malformed tag.
 @pytest.mark.parametrize("format", ["PNG", "WEBP", "JPEG"])
 def test_orientation_survives_corruption_of_other_exif_bytes(format: str, exif: Image.Exif) -> None:
     options = {"quality": 100} if format == "JPEG" else {"lossless": True}
-    whole = saved(LYING, format, exif=exif, **options)
-    expected = pixels_of(whole)
+    file = saved(ROTATED, format, exif=exif, **options)
+    expected = pixels_of(file)
     assert expected.shape == UPRIGHT.shape
-    start = whole.index(b"MM\0*")
+    start = file.index(b"MM\0*")
     entries = start + 10
-    for place in [*range(entries, entries + 24), *range(entries + 36, start + len(exif.tobytes()) - 6)]:
+    for offset in [*range(entries, entries + 24), *range(entries + 36, start + len(exif.tobytes()) - 6)]:
         for value in (0, 1, 127, 255):
-            assert np.array_equal(pixels_of(whole[:place] + bytes([value]) + whole[place + 1 :]), expected), place
+            assert np.array_equal(pixels_of(file[:offset] + bytes([value]) + file[offset + 1 :]), expected), offset
 
 
 def test_a_png_with_a_broken_metadata_chunk_is_read() -> None:
-    whole = saved(Image.fromarray(UPRIGHT), dpi=(72, 72))
-    at = whole.index(b"pHYs") + 5
-    assert np.array_equal(pixels_of(whole[:at] + b"\xff" + whole[at + 1 :]), UPRIGHT)
+    file = saved(Image.fromarray(UPRIGHT), dpi=(72, 72))
+    at = file.index(b"pHYs") + 5
+    assert np.array_equal(pixels_of(file[:at] + b"\xff" + file[at + 1 :]), UPRIGHT)

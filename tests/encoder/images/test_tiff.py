@@ -11,16 +11,16 @@ from PIL import Image, ImageCms
 from ..tiffs import tiff
 from .test_decoding import noise, pixels_of, saved
 
-COLOURS = Image.fromarray(noise(3, 4)).resize((64, 48), Image.Resampling.BICUBIC)
+COLORS = Image.fromarray(noise(3, 4)).resize((64, 48), Image.Resampling.BICUBIC)
 
 
-def of_mode(mode: str) -> Image.Image:
+def image_in_mode(mode: str) -> Image.Image:
     if mode == "LAB":
         srgb, lab = ImageCms.createProfile("sRGB"), ImageCms.createProfile("LAB")
-        converted = ImageCms.profileToProfile(COLOURS, srgb, lab, outputMode="LAB")
+        converted = ImageCms.profileToProfile(COLORS, srgb, lab, outputMode="LAB")
         assert converted is not None
         return converted
-    return COLOURS.convert(mode)
+    return COLORS.convert(mode)
 
 
 @pytest.mark.parametrize("compression", [None, "tiff_lzw", "tiff_adobe_deflate", "jpeg"])
@@ -29,30 +29,30 @@ def test_color_modes_and_compressions_decode_identically(mode: str, compression:
     options = {} if compression is None else {"compression": compression}
     if (mode, compression) == ("YCbCr", None) and int(PIL.__version__.partition(".")[0]) < 13:
         with pytest.raises(UnsupportedImage, match="needs Pillow 13"):
-            pixels_of(saved(of_mode(mode), "TIFF"))
+            pixels_of(saved(image_in_mode(mode), "TIFF"))
         return
-    seen = pixels_of(saved(of_mode(mode), "TIFF", **options)).astype(int)
-    assert np.abs(seen - np.asarray(COLOURS)).mean() < (12 if compression == "jpeg" else 3)
+    decoded = pixels_of(saved(image_in_mode(mode), "TIFF", **options)).astype(int)
+    assert np.abs(decoded - np.asarray(COLORS)).mean() < (12 if compression == "jpeg" else 3)
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "LA", "P", "PA"])
 def test_grayscale_and_palette_decode(mode: str) -> None:
-    picture = COLOURS.convert("P").convert("PA") if mode == "PA" else COLOURS.convert(mode)
-    assert np.array_equal(pixels_of(saved(picture, "TIFF")), np.asarray(picture.convert("RGB")))
+    image = COLORS.convert("P").convert("PA") if mode == "PA" else COLORS.convert(mode)
+    assert np.array_equal(pixels_of(saved(image, "TIFF")), np.asarray(image.convert("RGB")))
 
 
 @pytest.mark.parametrize("compression", [None, "tiff_lzw"])
 def test_orientation_is_applied_once(compression: str | None) -> None:
     exif = Image.Exif()
     exif[0x0112] = 6
-    lying = COLOURS.transpose(Image.Transpose.ROTATE_90)
+    rotated = COLORS.transpose(Image.Transpose.ROTATE_90)
     options = {} if compression is None else {"compression": compression}
-    assert np.array_equal(pixels_of(saved(lying, "TIFF", exif=exif, **options)), np.asarray(COLOURS))
+    assert np.array_equal(pixels_of(saved(rotated, "TIFF", exif=exif, **options)), np.asarray(COLORS))
 
 
 def test_raw_file_thumbnail_is_rejected() -> None:
     small = tiff((1, 1), bytes(3), (8, 8, 8), photometric=2, t254=1)
-    assert pixels_of(small).shape == (1, 1, 3)  # a copy of nothing that is there
+    assert pixels_of(small).shape == (1, 1, 3)  # A thumbnail without a full-size image is accepted.
     for raw in (
         tiff((1, 1), bytes(3), (8, 8, 8), photometric=2, t254=1, t330=8),
         tiff((1, 1), bytes(3), (8, 8, 8), photometric=2, t50706=1),

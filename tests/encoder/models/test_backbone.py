@@ -79,9 +79,9 @@ def test_extreme_aspect_ratio_fails_only_that_image(tmp_path):
     files = [io.BytesIO(), io.BytesIO()]
     for file, width in zip(files, (100, 101), strict=True):
         Image.new("RGB", (width, 1)).save(file, "PNG")
-    accepted, refused = load(save(tmp_path, "ResNet", **RESNET)).encode_batch([file.getvalue() for file in files])
+    accepted, rejected = load(save(tmp_path, "ResNet", **RESNET)).encode_batch([file.getvalue() for file in files])
     assert isinstance(accepted, np.ndarray)
-    assert isinstance(refused, ImageTooLarge)
+    assert isinstance(rejected, ImageTooLarge)
 
 
 def test_random_masking_is_refused(tmp_path):

@@ -56,21 +56,21 @@ def saved(kind: str, directory: Path) -> Any:
 
 @pytest.mark.parametrize("kind", MODELS)
 def test_tokens_match_transformers(kind: str, tmp_path: Path) -> None:
-    theirs, ours = saved(kind, tmp_path), checkpoint.load(tmp_path)
+    reference, model = saved(kind, tmp_path), checkpoint.load(tmp_path)
     pixels = torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
-        expected, made = theirs(pixel_values=pixels).last_hidden_state, ours(pixels)
-    assert made.shape == expected.shape
-    assert torch.allclose(made, expected, atol=2e-5 * float(expected.abs().max()))
+        expected, actual = reference(pixel_values=pixels).last_hidden_state, model(pixels)
+    assert actual.shape == expected.shape
+    assert torch.allclose(actual, expected, atol=2e-5 * float(expected.abs().max()))
 
 
 @pytest.mark.parametrize("kind", ["dinov2", "dinov2 with registers"])
 def test_position_interpolation_matches_transformers(kind: str, tmp_path: Path) -> None:
-    theirs, ours = saved(kind, tmp_path), checkpoint.load(tmp_path)
+    reference, model = saved(kind, tmp_path), checkpoint.load(tmp_path)
     pixels = torch.randn(1, 3, 56, 56)
     with torch.inference_mode():
-        expected, made = theirs(pixel_values=pixels).last_hidden_state, ours(pixels)
-    assert torch.allclose(made, expected, atol=2e-5 * float(expected.abs().max()))
+        expected, actual = reference(pixel_values=pixels).last_hidden_state, model(pixels)
+    assert torch.allclose(actual, expected, atol=2e-5 * float(expected.abs().max()))
 
 
 CONFIGS: dict[str, Any] = {
@@ -88,9 +88,9 @@ CONFIGS: dict[str, Any] = {
 def test_config_defaults_match_transformers() -> None:
     assert DEFAULTS.keys() == CONFIGS.keys()
     for family, defaults in DEFAULTS.items():
-        theirs = CONFIGS[family]().to_dict()
-        assert {name: theirs[name] for name in defaults if name in theirs} == {
-            name: value for name, value in defaults.items() if name in theirs
+        reference = CONFIGS[family]().to_dict()
+        assert {name: reference[name] for name in defaults if name in reference} == {
+            name: value for name, value in defaults.items() if name in reference
         }
 
 
@@ -100,38 +100,38 @@ def test_minimal_config_loads(kind: str, tmp_path: Path) -> None:
     config = json.loads((tmp_path / "config.json").read_text())
     expected = parse_shape(config)
     vision = config.get("vision_config", config)
-    usual = CONFIGS[config["model_type"]]().to_dict()
-    for name in [name for name, value in vision.items() if name != "model_type" and usual.get(name) == value]:
+    defaults = CONFIGS[config["model_type"]]().to_dict()
+    for name in [name for name, value in vision.items() if name != "model_type" and defaults.get(name) == value]:
         del vision[name]
     assert "initializer_range" not in vision
     assert parse_shape(config) == expected
-    if "vision_config" in config:  # as CLIP's were written in 2022
-        older = {"model_type": config["model_type"], "vision_config": None, "vision_config_dict": vision}
-        assert parse_shape(older) == expected
+    if "vision_config" in config:  # The format of CLIP configs in 2022.
+        legacy = {"model_type": config["model_type"], "vision_config": None, "vision_config_dict": vision}
+        assert parse_shape(legacy) == expected
         with pytest.raises(InvalidValue, match="differ in patch_size: remove"):
-            parse_shape(older | {"vision_config": vision | {"patch_size": 4}})
+            parse_shape(legacy | {"vision_config": vision | {"patch_size": 4}})
 
 
 def test_weights_under_another_librarys_names_are_ignored(tmp_path: Path) -> None:
     saved("clip", tmp_path)
-    own = find_weight_files(tmp_path)
+    files = find_weight_files(tmp_path)
     others = tmp_path / "open_clip_model.safetensors"
     safetensors.torch.save_file({"visual.conv1.weight": torch.ones(1)}, others)
-    assert find_weight_files(tmp_path) == own == [tmp_path / "model.safetensors"]
+    assert find_weight_files(tmp_path) == files == [tmp_path / "model.safetensors"]
     checkpoint.load(tmp_path)
-    others.rename(tmp_path / "adapter_model.safetensors")  # that would change the features
+    others.rename(tmp_path / "adapter_model.safetensors")  # An adapter would change the features.
     with pytest.raises(InvalidValue, match=r"unexpected tensors for clip: visual\.conv1\.weight"):
         checkpoint.load(tmp_path)
 
 
-def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], object]) -> None:
+def modify_weights(directory: Path, change: Callable[[dict[str, torch.Tensor]], object]) -> None:
     weights = safetensors.torch.load_file(directory / "model.safetensors")
     change(weights)
     safetensors.torch.save_file(weights, directory / "model.safetensors", metadata={"format": "pt"})
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         (lambda w: w.pop("encoder.layer.1.output.dense.weight"), r"lack blocks\.1\.mlp\.2\.weight"),
         (lambda w: w.pop("encoder.layer.0.attention.attention.key.bias"), r"lack blocks\.0\.k\.bias"),
@@ -156,16 +156,16 @@ def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], objec
     ],
 )
 def test_error_names_checkpoint_mismatch(
-    change: Callable[[dict[str, torch.Tensor]], object], says: str, tmp_path: Path
+    change: Callable[[dict[str, torch.Tensor]], object], message: str, tmp_path: Path
 ):  # type: ignore[no-untyped-def]
     saved("vit", tmp_path)
-    respoiled(tmp_path, change)
-    with pytest.raises(InvalidValue, match=says):
+    modify_weights(tmp_path, change)
+    with pytest.raises(InvalidValue, match=message):
         checkpoint.load(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "message"),
     [
         ({"model_type": "swin"}, "type 'swin', expected one of vit, deit"),
         ({"hidden_act": "relu6"}, "activation 'relu6'"),
@@ -176,9 +176,9 @@ def test_error_names_checkpoint_mismatch(
         ({"intermediate_size": 10**9}, "MLP width 1000000000"),
     ],
 )
-def test_unsupported_architecture_is_rejected(changes: dict[str, object], says: str, tmp_path: Path) -> None:
+def test_unsupported_architecture_is_rejected(changes: dict[str, object], message: str, tmp_path: Path) -> None:
     saved("vit", tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(config | changes))
-    with pytest.raises(InvalidValue, match=says):
+    with pytest.raises(InvalidValue, match=message):
         checkpoint.load(tmp_path)

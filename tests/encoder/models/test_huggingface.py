@@ -30,7 +30,7 @@ SQUARE = {"height": 32, "width": 32}
 
 
 def saved(kind: str, directory: Path) -> Path:
-    """A model of that kind with random weights, and its image processor, in `directory`."""
+    """Save a model of the given kind with random weights, and its image processor, in `directory`."""
     torch.manual_seed(0)
     t: Any = transformers
     model, processor = {
@@ -71,19 +71,19 @@ def clip(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def own_clip(clip: Path, tmp_path: Path) -> Path:
-    """A copy that a test may spoil."""
+def clip_copy(clip: Path, tmp_path: Path) -> Path:
+    """A copy that a test may modify."""
     return Path(shutil.copytree(clip, tmp_path / "clip"))
 
 
 def photograph() -> tuple[Image.Image, bytes]:
     coarse = np.random.default_rng(0).integers(0, 256, (5, 8, 3), dtype=np.uint8)
-    picture, file = Image.fromarray(coarse).resize((80, 50), Image.Resampling.BICUBIC), io.BytesIO()
-    picture.save(file, "PNG")
-    return picture, file.getvalue()
+    pil_image, file = Image.fromarray(coarse).resize((80, 50), Image.Resampling.BICUBIC), io.BytesIO()
+    pil_image.save(file, "PNG")
+    return pil_image, file.getvalue()
 
 
-def encoded(directory: Path, image: bytes) -> NDArray[np.float32]:
+def encode_image(directory: Path, image: bytes) -> NDArray[np.float32]:
     (features,) = huggingface.load(str(directory)).encode_batch([image])
     assert isinstance(features, np.ndarray)
     return features
@@ -102,23 +102,23 @@ def encoded(directory: Path, image: bytes) -> NDArray[np.float32]:
 )
 def test_features_match_transformers(kind: str, tower: str, tokens: int, tmp_path: Path) -> None:
     directory = saved(kind, tmp_path / kind)
-    picture, image = photograph()
+    pil_image, image = photograph()
     encoder = huggingface.load(str(directory))
     assert encoder.shape == (tokens, 32)
-    features = encoded(directory, image)
+    features = encode_image(directory, image)
 
     processor = transformers.AutoImageProcessor.from_pretrained(directory)
     model = getattr(transformers, tower).from_pretrained(directory)
     with torch.inference_mode():
-        expected = model(**processor(images=picture, return_tensors="pt")).last_hidden_state[0].numpy()
+        expected = model(**processor(images=pil_image, return_tensors="pt")).last_hidden_state[0].numpy()
     assert features.dtype == np.float32
-    assert np.abs(features - expected).max() < 0.05 * np.abs(expected).max()  # pixels may round another way
+    assert np.abs(features - expected).max() < 0.05 * np.abs(expected).max()  # Pixels may be rounded differently.
     cosine = (features * expected).sum() / np.linalg.norm(features) / np.linalg.norm(expected)
     assert cosine > 0.9999
 
 
 # A processor's configuration as different versions wrote it, all with the same effect on pixels.
-OF_2022 = {
+LEGACY_2022 = {
     "crop_size": 32,
     "do_center_crop": True,
     "do_normalize": True,
@@ -130,7 +130,7 @@ OF_2022 = {
     "size": 32,
 }
 FAST = {
-    **OF_2022,
+    **LEGACY_2022,
     "crop_size": SQUARE,
     "data_format": "channels_first",
     "do_pad": None,
@@ -139,20 +139,18 @@ FAST = {
 }
 
 
-@pytest.mark.parametrize("config", [OF_2022, FAST, {}])
-def test_legacy_processor_configs_give_same_encoder(config: dict[str, object], own_clip: Path) -> None:
-    expected = huggingface.load(str(own_clip)).identity
-    written = own_clip / "preprocessor_config.json"
-    config = config or {"image_processor": json.loads(written.read_text())}
-    written.unlink()
-    (own_clip / ("processor_config.json" if "image_processor" in config else written.name)).write_text(
-        json.dumps(config)
-    )
-    assert huggingface.load(str(own_clip)).identity == expected
+@pytest.mark.parametrize("config", [LEGACY_2022, FAST, {}])
+def test_legacy_processor_configs_give_same_encoder(config: dict[str, object], clip_copy: Path) -> None:
+    expected = huggingface.load(str(clip_copy)).identity
+    path = clip_copy / "preprocessor_config.json"
+    config = config or {"image_processor": json.loads(path.read_text())}
+    path.unlink()
+    (clip_copy / ("processor_config.json" if "image_processor" in config else path.name)).write_text(json.dumps(config))
+    assert huggingface.load(str(clip_copy)).identity == expected
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "message"),
     [
         ({"do_resize": False}, r"do_resize: false.*set do_resize to true"),
         ({"do_flip_channel_order": True}, "has do_flip_channel_order, which edgecache does not support"),
@@ -164,24 +162,24 @@ def test_legacy_processor_configs_give_same_encoder(config: dict[str, object], o
         ({"image_processor_type": "TheirOwnProcessor"}, "its image processor cannot be read"),
     ],
 )
-def test_unsupported_processor_is_rejected(changes: dict[str, Any], says: str, own_clip: Path) -> None:
-    changed_config(own_clip, "preprocessor_config.json", **changes)
-    with pytest.raises(InvalidValue, match=says):
-        huggingface.load(str(own_clip))
+def test_unsupported_processor_is_rejected(changes: dict[str, Any], message: str, clip_copy: Path) -> None:
+    update_config(clip_copy, "preprocessor_config.json", **changes)
+    with pytest.raises(InvalidValue, match=message):
+        huggingface.load(str(clip_copy))
 
 
 def test_broken_torchvision_is_reported(clip: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def imported(*_: object, **__: object) -> None:
+    def fail_import(*_: object, **__: object) -> None:
         raise ModuleNotFoundError("no AutoImageProcessor") from RuntimeError("operator torchvision::nms does not exist")
 
-    monkeypatch.setattr(transformers.AutoImageProcessor, "from_pretrained", imported)
+    monkeypatch.setattr(transformers.AutoImageProcessor, "from_pretrained", fail_import)
     with pytest.raises(InvalidValue, match="operator torchvision::nms does not exist"):
         huggingface.load(str(clip))
 
 
-def test_model_adapts_to_processor_size(own_clip: Path) -> None:
-    changed_config(own_clip, "preprocessor_config.json", crop_size={"height": 24, "width": 24})
-    encoder = huggingface.load(str(own_clip))
+def test_model_adapts_to_processor_size(clip_copy: Path) -> None:
+    update_config(clip_copy, "preprocessor_config.json", crop_size={"height": 24, "width": 24})
+    encoder = huggingface.load(str(clip_copy))
     assert encoder.model.shape.image_side == 24
     assert encoder.shape == (1 + 9, 32)
 
@@ -198,50 +196,50 @@ def test_invalid_image_does_not_fail_batch(clip: Path) -> None:
     assert np.array_equal(np.asarray(good), np.asarray(same))
 
 
-def test_the_identity_changes_only_with_weights_and_preprocessing(own_clip: Path) -> None:
-    first = huggingface.load(str(own_clip)).identity
-    assert huggingface.load(str(own_clip)).identity == first
+def test_the_identity_changes_only_with_weights_and_preprocessing(clip_copy: Path) -> None:
+    first = huggingface.load(str(clip_copy)).identity
+    assert huggingface.load(str(clip_copy)).identity == first
 
-    changed_config(own_clip, "preprocessor_config.json", image_mean=[0.5, 0.5, 0.5])
-    second = huggingface.load(str(own_clip)).identity
-    weights = safetensors.torch.load_file(own_clip / "model.safetensors")
+    update_config(clip_copy, "preprocessor_config.json", image_mean=[0.5, 0.5, 0.5])
+    second = huggingface.load(str(clip_copy)).identity
+    weights = safetensors.torch.load_file(clip_copy / "model.safetensors")
     weights["vision_model.post_layernorm.bias"] += 1
-    safetensors.torch.save_file(weights, own_clip / "model.safetensors", metadata={"format": "pt"})
-    third = huggingface.load(str(own_clip)).identity
+    safetensors.torch.save_file(weights, clip_copy / "model.safetensors", metadata={"format": "pt"})
+    third = huggingface.load(str(clip_copy)).identity
     assert len({first.digest, second.digest, third.digest}) == 3
 
 
-def changed_config(directory: Path, file: str, **changes: object) -> None:
+def update_config(directory: Path, file: str, **changes: object) -> None:
     config = json.loads((directory / file).read_text())
     (directory / file).write_text(json.dumps(config | changes))
 
 
-def test_pickled_weights_are_refused_and_never_opened(own_clip: Path, tmp_path: Path) -> None:
+def test_pickled_weights_are_refused_and_never_opened(clip_copy: Path, tmp_path: Path) -> None:
     class Trap:
         def __reduce__(self) -> tuple[object, tuple[Path]]:
             return Path.touch, (tmp_path / "sprung",)
 
-    (own_clip / "model.safetensors").unlink()
-    (own_clip / "pytorch_model.bin").write_bytes(pickle.dumps(Trap()))
+    (clip_copy / "model.safetensors").unlink()
+    (clip_copy / "pytorch_model.bin").write_bytes(pickle.dumps(Trap()))
     with pytest.raises(InvalidValue, match=r"pytorch_model\.bin, expected safetensors"):
-        huggingface.load(str(own_clip))
+        huggingface.load(str(clip_copy))
     assert not (tmp_path / "sprung").exists()
 
 
-def test_nan_weights_are_refused_by_name(own_clip: Path) -> None:
-    weights = safetensors.torch.load_file(own_clip / "model.safetensors")
+def test_nan_weights_are_refused_by_name(clip_copy: Path) -> None:
+    weights = safetensors.torch.load_file(clip_copy / "model.safetensors")
     weights["vision_model.pre_layrnorm.bias"][0] = torch.nan
-    safetensors.torch.save_file(weights, own_clip / "model.safetensors", metadata={"format": "pt"})
+    safetensors.torch.save_file(weights, clip_copy / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(InvalidValue, match=r"1 of 32 weights in first_norm\.bias are not finite"):
-        huggingface.load(str(own_clip))
+        huggingface.load(str(clip_copy))
 
 
-def test_missing_weights_are_rejected(own_clip: Path) -> None:
-    weights = safetensors.torch.load_file(own_clip / "model.safetensors")
+def test_missing_weights_are_rejected(clip_copy: Path) -> None:
+    weights = safetensors.torch.load_file(clip_copy / "model.safetensors")
     del weights["vision_model.encoder.layers.1.layer_norm2.bias"]
-    safetensors.torch.save_file(weights, own_clip / "model.safetensors", metadata={"format": "pt"})
+    safetensors.torch.save_file(weights, clip_copy / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(InvalidValue, match=r"lack blocks\.1\.mlp_norm\.bias"):
-        huggingface.load(str(own_clip))
+        huggingface.load(str(clip_copy))
 
 
 @pytest.mark.parametrize(
@@ -254,11 +252,11 @@ def test_missing_weights_are_rejected(own_clip: Path) -> None:
         ("preprocessor_config.json", "{"),
     ],
 )
-def test_a_damaged_directory_is_refused(own_clip: Path, file: str, content: str) -> None:
-    assert (own_clip / file).exists()
-    (own_clip / file).write_text(content)
+def test_a_damaged_directory_is_refused(clip_copy: Path, file: str, content: str) -> None:
+    assert (clip_copy / file).exists()
+    (clip_copy / file).write_text(content)
     with pytest.raises(InvalidValue):
-        huggingface.load(str(own_clip))
+        huggingface.load(str(clip_copy))
 
 
 def test_a_source_that_is_neither_directory_nor_id_is_refused() -> None:
@@ -299,13 +297,13 @@ def test_cached_model_loads_without_hub_request(clip: Path, monkeypatch: pytest.
     ],
 )
 def test_preprocessing_matches_transformers(processor: str, options: dict[str, Any]) -> None:
-    own = getattr(transformers, processor)(**options)
-    picture, _ = photograph()
-    expected = own(images=picture, return_tensors="np")["pixel_values"][0]
-    made = preprocess_image(picture, parse_preprocessing(own.to_dict()))
-    assert made.shape == expected.shape
-    levels = np.abs(made - expected) * 255 * min(own.image_std)
-    assert levels.max() < 2.5  # of 255, where a value half-way between two rounds another way
+    reference = getattr(transformers, processor)(**options)
+    pil_image, _ = photograph()
+    expected = reference(images=pil_image, return_tensors="np")["pixel_values"][0]
+    pixels = preprocess_image(pil_image, parse_preprocessing(reference.to_dict()))
+    assert pixels.shape == expected.shape
+    levels = np.abs(pixels - expected) * 255 * min(reference.image_std)
+    assert levels.max() < 2.5  # Out of 255. Ties may be rounded differently.
     assert levels.mean() < 0.02
 
 

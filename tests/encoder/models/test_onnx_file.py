@@ -41,7 +41,7 @@ def tiny_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class Pooled(nn.Module):
-    """The mean colour, with a factor."""
+    """Returns the mean color times a factor."""
 
     def __init__(self, factor: float = 1.0) -> None:
         super().__init__()
@@ -51,7 +51,7 @@ class Pooled(nn.Module):
         return self.factor * pixels.mean(dim=(2, 3))
 
 
-def picture() -> bytes:
+def make_png() -> bytes:
     file = io.BytesIO()
     coarse = np.random.default_rng(0).integers(0, 256, (6, 6, 3), dtype=np.uint8)
     Image.fromarray(coarse).resize((60, 40), Image.Resampling.BICUBIC).save(file, "PNG")
@@ -61,12 +61,12 @@ def picture() -> bytes:
 def test_features_match_original_model(tiny_file: Path) -> None:
     encoder = load(f"onnx:{tiny_file}")
     assert encoder.shape == (64, 192)
-    made, wrong = encoder.encode_batch([picture(), b"garbage"])
-    (expected,) = tiny.load().encode_batch([picture()])
-    assert isinstance(made, np.ndarray)
+    features, error = encoder.encode_batch([make_png(), b"garbage"])
+    (expected,) = tiny.load().encode_batch([make_png()])
+    assert isinstance(features, np.ndarray)
     assert isinstance(expected, np.ndarray)
-    assert isinstance(wrong, UndecodableImage)
-    assert np.abs(made - expected).max() < 1e-4
+    assert isinstance(error, UndecodableImage)
+    assert np.abs(features - expected).max() < 1e-4
 
 
 def test_unsealed_export_keeps_its_own_identity(tiny_file: Path) -> None:
@@ -78,18 +78,18 @@ def test_unsealed_export_keeps_its_own_identity(tiny_file: Path) -> None:
 async def test_runs_on_node_without_torch(tiny_file: Path) -> None:
     worker = EncoderWorker(f"onnx:{tiny_file}", threads=1)
     try:
-        assert (await worker.encode(picture())).shape == (64, 192)
+        assert (await worker.encode(make_png())).shape == (64, 192)
     finally:
         await worker.close()
 
 
 def test_inference_imports_neither_torch_nor_onnx(tiny_file: Path) -> None:
-    program = (
+    script = (
         "import sys; sys.modules['torch'] = None; from edgecache.encoder.load import load;"
         f"encoder = load('onnx:{tiny_file}'); print(encoder.shape, 'onnx' in sys.modules)"
     )
-    answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert answer.stdout == "(64, 192) False\n"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout == "(64, 192) False\n"
 
 
 def test_file_without_metadata_uses_adjacent_config(tmp_path: Path) -> None:
@@ -115,24 +115,24 @@ def test_convolutional_feature_map_becomes_tokens(tmp_path: Path) -> None:
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | {"size": {"height": 16, "width": 32}}))
     encoder = onnx_file.load(str(tmp_path / "m.onnx"), 1)
     assert encoder.shape == (2 * 4, 5)
-    [features] = encoder.encode_batch([picture()])
-    pixels = preprocess_image(decode_image(picture()), encoder.preprocessing)
+    [features] = encoder.encode_batch([make_png()])
+    pixels = preprocess_image(decode_image(make_png()), encoder.preprocessing)
     with torch.inference_mode():
         grid = model(torch.from_numpy(pixels)).numpy()  # (5, 2, 4)
     assert np.abs(features[5] - grid[:, 1, 1]).max() < 1e-5
 
 
 def test_weights_and_preprocessing_change_identity(tmp_path: Path) -> None:
-    made = []
+    digests = []
     for factor, mean in ((1.0, 0.5), (2.0, 0.5), (1.0, 0.4)):
         (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(factor), [torch.zeros(1, 3, 16, 16)], ["features"]))
         (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | {"image_mean": [mean] * 3}))
-        made.append(onnx_file.load(str(tmp_path / "m.onnx"), 1).identity.digest)
-    assert len(set(made)) == 3
+        digests.append(onnx_file.load(str(tmp_path / "m.onnx"), 1).identity.digest)
+    assert len(set(digests)) == 3
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({"size": {"height": 8, "width": 8}}, r"shape \[1, 3, 16, 16\], expected \[1, 3, 8, 8\]"),
         ({"image_mean": None}, "image_mean|NoneType"),
@@ -141,11 +141,11 @@ def test_weights_and_preprocessing_change_identity(tmp_path: Path) -> None:
         ({"resample": None}, "int"),
     ],
 )
-def test_incompatible_config_is_rejected(config: dict[str, object], says: str, tmp_path: Path) -> None:
+def test_incompatible_config_is_rejected(config: dict[str, object], message: str, tmp_path: Path) -> None:
     (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(), [torch.zeros(1, 3, 16, 16)], ["features"]))
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | config))
-    if says:
-        with pytest.raises(InvalidValue, match=says):
+    if message:
+        with pytest.raises(InvalidValue, match=message):
             onnx_file.load(str(tmp_path / "m.onnx"), 1)
     else:
         assert onnx_file.load(str(tmp_path / "m.onnx"), 1).shape == (1, 3)

@@ -11,7 +11,7 @@ from edgecache.encoder.presets import PRESETS, PresetFile
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 from huggingface_hub import constants
 
-from tests.encoder.small_hub import reach, serving
+from tests.encoder.small_hub import serving, use_hub
 
 WEIGHTS = bytes(range(256)) * 8
 FILE = PresetFile("model.safetensors", len(WEIGHTS), sha256(WEIGHTS).hexdigest())
@@ -27,7 +27,7 @@ def served_file(tmp_path, monkeypatch):
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 512)
     with serving(tmp_path / "hub") as url:
-        reach(url, monkeypatch)
+        use_hub(url, monkeypatch)
         yield path
 
 

@@ -12,7 +12,7 @@ from edgecache.encoder.models.model_files import get_cache_directory
 from edgecache.encoder.models.runtime_trial import run_trial
 from edgecache.encoder.native import kernels
 
-from tests.encoder.models.test_huggingface import changed_config, photograph, saved
+from tests.encoder.models.test_huggingface import photograph, saved, update_config
 
 
 class Trials:
@@ -47,7 +47,7 @@ def spec(tmp_path):
 @pytest.mark.parametrize("kind", ["clip", "siglip", "dinov2", "dinov2 with registers", "vit", "deit"])
 def test_native_runtime_keeps_identity_and_features(kind, tmp_path, trials):
     directory = saved(kind, tmp_path / "model")
-    changed_config(directory, "preprocessor_config.json", image_std=[1, 1, 1])  # Integers, not floats.
+    update_config(directory, "preprocessor_config.json", image_std=[1, 1, 1])  # Integers, not floats.
     reference, files = load_reference(f"hf:{directory}"), [photograph()[1]]
     for encoder in (load(f"hf:{directory}"), load(f"hf:{directory}")):
         assert encoder.runtime.startswith("native")
@@ -58,8 +58,8 @@ def test_native_runtime_keeps_identity_and_features(kind, tmp_path, trials):
 
 def test_later_loads_do_not_import_torch(spec, trials):
     load(spec)
-    program = f"import sys; from edgecache.encoder.load import load; load({spec!r}); assert 'torch' not in sys.modules"
-    subprocess.run([sys.executable, "-c", program], check=True)
+    script = f"import sys; from edgecache.encoder.load import load; load({spec!r}); assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", script], check=True)
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_damaged_or_outdated_trial_is_repeated(spec, trials, tmp_path):
     (path,) = get_cache_directory().glob("*.trial")
     path.write_bytes(path.read_bytes().replace(b"0.5", b"0.4"))
     assert load(spec).identity == identity
-    changed_config(tmp_path / "vit", "preprocessor_config.json", resample=3)
+    update_config(tmp_path / "vit", "preprocessor_config.json", resample=3)
     assert load(spec).identity == load_reference(spec).identity != identity
     assert trials.count == 3
 

@@ -26,7 +26,7 @@ def encoder() -> TorchEncoder:
 
 
 def image(seed: int, side: int = 48) -> bytes:
-    """A blurred random picture as a PNG."""
+    """Return a blurred random image as a PNG."""
     coarse = np.random.default_rng(seed).integers(0, 256, (6, 6, 3), dtype=np.uint8)
     file = io.BytesIO()
     Image.fromarray(coarse).resize((side, side), Image.Resampling.BICUBIC).save(file, "PNG")
@@ -34,17 +34,17 @@ def image(seed: int, side: int = 48) -> bytes:
 
 
 def features_of(encoder: TorchEncoder, images: list[bytes]) -> list[NDArray[np.float32]]:
-    made = [features for features in encoder.encode_batch(images) if isinstance(features, np.ndarray)]
-    assert len(made) == len(images)
-    return made
+    results = [features for features in encoder.encode_batch(images) if isinstance(features, np.ndarray)]
+    assert len(results) == len(images)
+    return results
 
 
 def test_encoder_matches_description(encoder: TorchEncoder) -> None:
-    known = describe_encoder("edgecache/tiny")
-    assert known is not None
-    assert (encoder.identity, encoder.shape) == (known.identity, known.shape)
+    description = describe_encoder("edgecache/tiny")
+    assert description is not None
+    assert (encoder.identity, encoder.shape) == (description.identity, description.shape)
     (features,) = features_of(encoder, [image(0)])
-    assert features.shape == known.shape
+    assert features.shape == description.shape
     assert features.dtype == np.float32
     assert np.isfinite(features).all()
 
@@ -58,8 +58,8 @@ def test_features_are_independent_of_batch(encoder: TorchEncoder) -> None:
 
 
 def test_invalid_image_does_not_fail_batch(encoder: TorchEncoder) -> None:
-    before, wrong, after = encoder.encode_batch([image(1), b"garbage", image(2)])
-    assert isinstance(wrong, UndecodableImage)
+    before, error, after = encoder.encode_batch([image(1), b"garbage", image(2)])
+    assert isinstance(error, UndecodableImage)
     assert isinstance(before, np.ndarray)
     assert isinstance(after, np.ndarray)
     assert np.array_equal(np.stack([before, after]), features_of(encoder, [image(1), image(2)]))
@@ -71,21 +71,21 @@ def test_different_images_have_different_features(encoder: TorchEncoder) -> None
 
 
 def test_reduced_jpeg_decode_preserves_features(encoder: TorchEncoder) -> None:
-    picture, file = Image.open(io.BytesIO(image(5, side=1024))), io.BytesIO()
-    picture.save(file, "JPEG", quality=95)
-    small, whole = (made.ravel() for made in features_of(encoder, [file.getvalue(), image(5, side=1024)]))
-    assert small @ whole / np.linalg.norm(small) / np.linalg.norm(whole) > 0.99
+    pil_image, file = Image.open(io.BytesIO(image(5, side=1024))), io.BytesIO()
+    pil_image.save(file, "JPEG", quality=95)
+    small, full = (features.ravel() for features in features_of(encoder, [file.getvalue(), image(5, side=1024)]))
+    assert small @ full / np.linalg.norm(small) / np.linalg.norm(full) > 0.99
 
 
 def test_saved_weights_can_be_loaded(tmp_path: Path) -> None:
     torch.manual_seed(0)
     model = VisionTransformer(VitShape(stem=(4, 6, 8), dim=24, depth=1)).eval()
     vit_file.save(model, tmp_path / "w.safetensors")
-    again = vit_file.deserialize_model((tmp_path / "w.safetensors").read_bytes())
-    assert again.shape == model.shape
+    loaded = vit_file.deserialize_model((tmp_path / "w.safetensors").read_bytes())
+    assert loaded.shape == model.shape
     pixels = torch.rand(1, 3, 32, 32)
     with torch.inference_mode():
-        assert torch.allclose(again(pixels), model(pixels), atol=5e-3)  # float16 lies between
+        assert torch.allclose(loaded(pixels), model(pixels), atol=5e-3)  # The weights are stored as float16.
 
 
 def test_the_weights_in_the_package_are_float16_and_at_most_8_mb() -> None:

@@ -14,9 +14,9 @@ PLAIN = VitShape(stem=(), dim=24, depth=2)
 @pytest.mark.parametrize(("height", "width", "tokens"), [(32, 32, 64), (24, 24, 36), (16, 48, 48)])
 def test_pixels_become_a_token_per_patch(shape: VitShape, height: int, width: int, tokens: int) -> None:
     model = VisionTransformer(shape).eval()
-    made = model(torch.zeros(3, 3, height, width))
-    assert made.shape == (3, tokens, shape.dim)
-    assert model.classify(made).shape == (3, shape.classes)
+    features = model(torch.zeros(3, 3, height, width))
+    assert features.shape == (3, tokens, shape.dim)
+    assert model.classify(features).shape == (3, shape.classes)
 
 
 @pytest.mark.parametrize("shape", [SMALL, PLAIN])
@@ -32,7 +32,9 @@ def test_set_side_preserves_features(shape: VitShape) -> None:
 
 def test_tokens_are_in_row_major_order() -> None:
     torch.manual_seed(0)
-    model = VisionTransformer(VitShape(stem=(), dim=24, depth=0)).eval()  # no attention: a patch moves its own token
+    model = VisionTransformer(
+        VitShape(stem=(), dim=24, depth=0)
+    ).eval()  # Without attention, each patch affects only its own token.
     blank, marked = torch.zeros(1, 3, 32, 32), torch.zeros(1, 3, 32, 32)
     marked[:, :, 4:8, 12:16] = 1.0  # second row, fourth column of patches
     changed = (model(blank) != model(marked)).any(dim=2)[0]

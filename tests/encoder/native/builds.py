@@ -15,8 +15,8 @@ SERVER = Path(__file__).with_name("serve_kernel.c")
 FLAGS = ["-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", "-fno-strict-aliasing", "-pthread"]
 
 
-def require(program: str) -> str:
-    return shutil.which(program) or pytest.skip(f"{program} is not installed")
+def require(executable: str) -> str:
+    return shutil.which(executable) or pytest.skip(f"{executable} is not installed")
 
 
 def find_library(compiler: str, name: str) -> str:

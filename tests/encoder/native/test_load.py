@@ -115,7 +115,7 @@ def test_unsupported_size_is_rejected(open_tower, size, message):
 
 
 def test_loads_without_the_extension_or_torch(open_tower, tmp_path):
-    program = f"""
+    script = f"""
 import sys, pathlib, numpy
 sys.modules["torch"] = sys.modules["edgecache.encoder.native._vit"] = None
 from edgecache.encoder.native import load, recipes
@@ -125,4 +125,4 @@ assert "numpy" in tower.runtime
 sys.stdout.buffer.write(tower(numpy.ones({PIXELS.shape}, "f")).tobytes())
 """
     expected = open_tower(recipes.DINOV2_SMALL)(np.ones_like(PIXELS))
-    assert subprocess.check_output([sys.executable, "-c", program, tmp_path]) == expected.tobytes()
+    assert subprocess.check_output([sys.executable, "-c", script, tmp_path]) == expected.tobytes()

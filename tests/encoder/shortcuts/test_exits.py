@@ -28,41 +28,41 @@ EXITS = Options(exits=(1, 2), shortcuts=Shortcuts(merge=4, is_bridged=True))
 
 @pytest.fixture(scope="module")
 def fitted(tiny_model: VisionTransformer, pictures: Array) -> BuildResult:
-    """Its bridges take seconds to fit."""
+    """A shared build, because fitting its bridges takes seconds."""
     return build(tiny_model, EXITS, pictures, required=FidelityTarget(0.9))
 
 
-def exiting(built: object) -> EarlyExitTower:
-    """The tower, which counts from 0."""
-    assert isinstance(built, EarlyExitTower)
-    built.exit_counts = [0] * len(built.exit_counts)
-    return built
+def reset_exit_counts(tower: object) -> EarlyExitTower:
+    """Zero the tower's exit counts and return it."""
+    assert isinstance(tower, EarlyExitTower)
+    tower.exit_counts = [0] * len(tower.exit_counts)
+    return tower
 
 
-@pytest.mark.parametrize("sureness", [(2.0, 2.0), (0.0, 0.0), (2.0, 0.0)])
+@pytest.mark.parametrize("thresholds", [(2.0, 2.0), (0.0, 0.0), (2.0, 0.0)])
 def test_image_takes_first_confident_exit(
-    sureness: tuple[float, ...], tiny_model: VisionTransformer, pictures: Array
+    thresholds: tuple[float, ...], tiny_model: VisionTransformer, pictures: Array
 ) -> None:
-    options = Options(exits=(1, 2), exit_sureness=sureness, shortcuts=Shortcuts(merge=4))
-    tower = exiting(build(tiny_model, options, pictures).tower)
+    options = Options(exits=(1, 2), exit_sureness=thresholds, shortcuts=Shortcuts(merge=4))
+    tower = reset_exit_counts(build(tiny_model, options, pictures).tower)
     features = tower(pictures)
     assert features.shape == (24, 64, 192)
-    first = sureness.index(0.0) if 0.0 in sureness else 2
+    first = thresholds.index(0.0) if 0.0 in thresholds else 2
     assert tower.exit_counts == [24 if stage == first else 0 for stage in range(3)]
 
 
 def test_last_stage_matches_baseline_without_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
     options = Options(exits=(1, 3), exit_sureness=(2.0, 2.0), shortcuts=Shortcuts(is_bridged=True))
-    made = build(tiny_model, options, pictures).tower(pictures[:5])
-    assert np.abs(made - run_batched(tiny_model, torch.from_numpy(pictures[:5])).numpy()).max() < 1e-5
+    features = build(tiny_model, options, pictures).tower(pictures[:5])
+    assert np.abs(features - run_batched(tiny_model, torch.from_numpy(pictures[:5])).numpy()).max() < 1e-5
 
 
 def test_features_are_independent_of_batch(fitted: BuildResult, pictures: Array) -> None:
-    tower = exiting(fitted.tower)
-    together = tower(pictures)
-    assert sum(left > 0 for left in tower.exit_counts) > 1  # some leave early and some late
-    alone = np.concatenate([tower(picture[None]) for picture in pictures])
-    assert np.abs(together - alone).max() < 1e-4
+    tower = reset_exit_counts(fitted.tower)
+    batched = tower(pictures)
+    assert sum(count > 0 for count in tower.exit_counts) > 1  # The images take different exits.
+    alone = np.concatenate([tower(image[None]) for image in pictures])
+    assert np.abs(batched - alone).max() < 1e-4
 
 
 def test_thresholds_recalibrate_without_refitting(
@@ -98,34 +98,38 @@ def test_headless_model_uses_block_similarity_as_confidence() -> None:
 
 
 def test_threshold_maximizes_exits_within_fidelity_target() -> None:
-    sure = [np.array([0.9, 0.8, 0.7, 0.6], np.float32), np.array([0.5, 0.9, 0.8, 0.7], np.float32)]
+    confidences = [np.array([0.9, 0.8, 0.7, 0.6], np.float32), np.array([0.5, 0.9, 0.8, 0.7], np.float32)]
     cosines = [np.array([1.0, 0.9, 0.5, 0.5], np.float32), np.array([1.0, 0.0, 0.99, 0.99], np.float32)]
     same = [np.array([1, 0, 1, 1], np.float32), np.array([1, 1, 1, 0], np.float32)]
-    worths = [FidelityScores(*values) for values in zip(cosines, same, strict=True)]
-    first, second = calibrate_thresholds(sure, worths, FidelityTarget(0.949))
-    assert first == pytest.approx(0.8)  # two leave with 0.95; the other two are all that the second exit sees
+    scores = [FidelityScores(*values) for values in zip(cosines, same, strict=True)]
+    first, second = calibrate_thresholds(confidences, scores, FidelityTarget(0.949))
+    assert first == pytest.approx(
+        0.8
+    )  # Two images exit with a mean of 0.95, so only the other two reach the second exit.
     assert second == pytest.approx(0.7)
-    first, second = calibrate_thresholds(sure, worths, FidelityTarget(0.0, agreement=0.75))
-    assert first == pytest.approx(0.6)  # three of the four have the plain model's class
-    assert second == 2.0  # nobody is there any more
-    assert calibrate_thresholds(sure[:1], worths[:1], FidelityTarget(0.949, agreement=0.75)) == [pytest.approx(0.9)]
-    assert calibrate_thresholds(sure[:1], worths[:1], FidelityTarget(1.01)) == [2.0]
+    first, second = calibrate_thresholds(confidences, scores, FidelityTarget(0.0, agreement=0.75))
+    assert first == pytest.approx(0.6)  # Three of the four agree with the baseline's class.
+    assert second == 2.0  # No image reaches the second exit.
+    assert calibrate_thresholds(confidences[:1], scores[:1], FidelityTarget(0.949, agreement=0.75)) == [
+        pytest.approx(0.9)
+    ]
+    assert calibrate_thresholds(confidences[:1], scores[:1], FidelityTarget(1.01)) == [2.0]
 
 
 def test_threshold_generalizes_to_unseen_images(tiny_model: VisionTransformer) -> None:
-    """On pictures that a bridge was fitted on, early features look truer than on others."""
-    chance = np.random.default_rng(1)
-    sides = chance.choice((2, 4, 8), 240)
-    coarse = [torch.from_numpy(chance.normal(size=(1, 3, side, side)).astype(np.float32)) for side in sides]
-    pictures = torch.cat([F.interpolate(picture, (32, 32), mode="bicubic") for picture in coarse]).numpy()
+    """Early features look more accurate on the images that a bridge was fitted on than on unseen ones."""
+    rng = np.random.default_rng(1)
+    sides = rng.choice((2, 4, 8), 240)
+    coarse = [torch.from_numpy(rng.normal(size=(1, 3, side, side)).astype(np.float32)) for side in sides]
+    images = torch.cat([F.interpolate(image, (32, 32), mode="bicubic") for image in coarse]).numpy()
     options = Options(exits=(2,), shortcuts=Shortcuts(is_bridged=True))
-    built = build(tiny_model, options, pictures[:40], required=FidelityTarget(0.9))
-    tower = exiting(built.tower)
-    made, plain = (torch.from_numpy(tower(pictures[40:])), run_batched(tiny_model, torch.from_numpy(pictures[40:])))
-    near = compute_cosines(made, plain)
-    left = near[near < 0.9999]
-    assert len(left) == tower.exit_counts[0] > 20
-    assert left.mean() > 0.89
+    built = build(tiny_model, options, images[:40], required=FidelityTarget(0.9))
+    tower = reset_exit_counts(built.tower)
+    features, baseline = (torch.from_numpy(tower(images[40:])), run_batched(tiny_model, torch.from_numpy(images[40:])))
+    cosines = compute_cosines(features, baseline)
+    exited = cosines[cosines < 0.9999]
+    assert len(exited) == tower.exit_counts[0] > 20
+    assert exited.mean() > 0.89
 
 
 def test_invalid_exits_are_rejected(tiny_model: VisionTransformer, pictures: Array) -> None:

@@ -22,14 +22,14 @@ SHAPES = [
 ]
 
 
-def layer(shape: VitShape, gating: Gating) -> HybridAttention:
+def make_layer(shape: VitShape, gating: Gating) -> HybridAttention:
     torch.manual_seed(0)
-    made = HybridAttention(Attention(shape.dim, shape.heads), shape.grid_side, shape.extra_tokens).eval()
+    layer = HybridAttention(Attention(shape.dim, shape.heads), shape.grid_side, shape.extra_tokens).eval()
     with torch.no_grad():
-        made.kernel.normal_()
-        made.router.weight.mul_(30)
-    made.gating = gating
-    return made
+        layer.kernel.normal_()
+        layer.router.weight.mul_(30)
+    layer.gating = gating
+    return layer
 
 
 def tokens_of(shape: VitShape, images: int = 6) -> Tensor:
@@ -39,20 +39,20 @@ def tokens_of(shape: VitShape, images: int = 6) -> Tensor:
 @pytest.mark.parametrize("shape", SHAPES)
 def test_new_layer_matches_original_attention(shape: VitShape) -> None:
     attention, tokens = Attention(shape.dim, shape.heads), tokens_of(shape)
-    made = HybridAttention(attention, shape.grid_side, shape.extra_tokens)
-    assert torch.equal(made(tokens), attention(tokens))
-    assert (made.activation_rate, made.saved_flops) == (1.0, 0)
+    layer = HybridAttention(attention, shape.grid_side, shape.extra_tokens)
+    assert torch.equal(layer(tokens), attention(tokens))
+    assert (layer.activation_rate, layer.saved_flops) == (1.0, 0)
 
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_kernel_convolves_neighboring_values(shape: VitShape) -> None:
-    made, tokens = layer(shape, Gating.CONVOLUTION), tokens_of(shape, 1)
+    layer, tokens = make_layer(shape, Gating.CONVOLUTION), tokens_of(shape, 1)
     with torch.no_grad():
-        made.mean_scale.zero_()  # the mean is the one thing that all share
-        made.extra_scale.zero_()
-        before = made(tokens)
+        layer.mean_scale.zero_()  # The mean would affect every token.
+        layer.extra_scale.zero_()
+        before = layer(tokens)
         tokens[0, shape.extra_tokens + 8 * 3 + 4] += 1  # row 3, column 4 of the 8 × 8 grid
-        changed = (made(tokens) != before).any(dim=2)[0, shape.extra_tokens :]
+        changed = (layer(tokens) != before).any(dim=2)[0, shape.extra_tokens :]
     rows = changed.view(8, 8).nonzero()
     assert rows.amin(dim=0).tolist() == [2, 3]
     assert rows.amax(dim=0).tolist() == [4, 5]
@@ -60,58 +60,58 @@ def test_kernel_convolves_neighboring_values(shape: VitShape) -> None:
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_hard_gating_is_independent_of_batch(shape: VitShape) -> None:
-    made, tokens = layer(shape, Gating.HARD), tokens_of(shape)
+    layer, tokens = make_layer(shape, Gating.HARD), tokens_of(shape)
     with torch.no_grad():
-        attends = made.gate(tokens) > 0.5
+        attends = layer.gate(tokens) > 0.5
         assert 0 < int(attends.sum()) < len(tokens)
-        together = made(tokens)
-        for image, needs in enumerate(attends):
+        batched = layer(tokens)
+        for image, uses_attention in enumerate(attends):
             alone = tokens[image : image + 1]
-            expected = Attention.compute(made, alone).tokens if needs else made.convolve(alone)
-            assert torch.allclose(together[image : image + 1], expected, atol=1e-5)
-    assert made.activation_rate == float(attends.float().mean())
-    attention, convolution, router = made.count_flops()
-    assert made.saved_flops == int((~attends).sum()) * (attention - convolution) - len(tokens) * router
+            expected = Attention.compute(layer, alone).tokens if uses_attention else layer.convolve(alone)
+            assert torch.allclose(batched[image : image + 1], expected, atol=1e-5)
+    assert layer.activation_rate == float(attends.float().mean())
+    attention, convolution, router = layer.count_flops()
+    assert layer.saved_flops == int((~attends).sum()) * (attention - convolution) - len(tokens) * router
 
 
 def test_soft_gates_mix_and_save_nothing() -> None:
-    made, tokens = layer(SHAPES[0], Gating.SOFT), tokens_of(SHAPES[0])
+    layer, tokens = make_layer(SHAPES[0], Gating.SOFT), tokens_of(SHAPES[0])
     with torch.no_grad():
-        share = made.gate(tokens)[:, None, None]
-        expected = share * Attention.compute(made, tokens).tokens + (1 - share) * made.convolve(tokens)
-        assert torch.allclose(made(tokens), expected, atol=1e-6)
-    assert made.saved_flops < 0
+        share = layer.gate(tokens)[:, None, None]
+        expected = share * Attention.compute(layer, tokens).tokens + (1 - share) * layer.convolve(tokens)
+        assert torch.allclose(layer(tokens), expected, atol=1e-6)
+    assert layer.saved_flops < 0
 
 
 def test_a_hard_gate_in_training_has_the_soft_gates_gradient() -> None:
-    made, tokens = layer(SHAPES[0], Gating.HARD).train(), tokens_of(SHAPES[0])
-    out = made(tokens)
-    made.eval()
+    layer, tokens = make_layer(SHAPES[0], Gating.HARD).train(), tokens_of(SHAPES[0])
+    out = layer(tokens)
+    layer.eval()
     with torch.no_grad():
-        assert torch.allclose(out, made(tokens), atol=1e-5)
+        assert torch.allclose(out, layer(tokens), atol=1e-5)
     torch.autograd.backward(out.square().mean())
-    assert made.router.weight.grad is not None
-    assert float(made.router.weight.grad.abs().sum()) > 0
+    assert layer.router.weight.grad is not None
+    assert float(layer.router.weight.grad.abs().sum()) > 0
 
 
 def test_fitting_reduces_error_and_router_pruning_meets_target(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)[:24]
     with torch.no_grad():
-        wanted = tiny_model(pixels)
-        routed = convert_to_hybrid(tiny_model, pixels, error_max=1e9)  # never attention
-        blind = convert_to_hybrid(tiny_model, pixels, error_max=1e9)
-        for one in iter_hybrid_layers(blind):
-            one.kernel.zero_()
+        expected = tiny_model(pixels)
+        routed = convert_to_hybrid(tiny_model, pixels, error_max=1e9)  # No layer uses attention.
+        zero_kernel = convert_to_hybrid(tiny_model, pixels, error_max=1e9)
+        for layer in iter_hybrid_layers(zero_kernel):
+            layer.kernel.zero_()
 
         def cosine(model: VisionTransformer) -> float:
-            return float(torch.nn.functional.cosine_similarity(model(pixels).flatten(1), wanted.flatten(1)).mean())
+            return float(torch.nn.functional.cosine_similarity(model(pixels).flatten(1), expected.flatten(1)).mean())
 
-        assert cosine(blind) < cosine(routed) < 0.999
-        assert all(one.activation_rate == 0 for one in iter_hybrid_layers(routed))
-        assert prune_routers(routed, pixels, wanted, 0.999) >= 0.999
-    gates = [one.gating for one in iter_hybrid_layers(routed)]
-    assert gates[0] is Gating.ATTENTION  # the first gave way first
-    assert Gating.HARD not in gates  # and a layer that never attends has no router
+        assert cosine(zero_kernel) < cosine(routed) < 0.999
+        assert all(layer.activation_rate == 0 for layer in iter_hybrid_layers(routed))
+        assert prune_routers(routed, pixels, expected, 0.999) >= 0.999
+    gates = [layer.gating for layer in iter_hybrid_layers(routed)]
+    assert gates[0] is Gating.ATTENTION  # The first layer falls back to attention first.
+    assert Gating.HARD not in gates  # A layer that never uses attention has no router.
 
 
 def test_an_image_that_the_kernel_cannot_approximate_gets_attention(
@@ -121,7 +121,7 @@ def test_an_image_that_the_kernel_cannot_approximate_gets_attention(
     always = convert_to_hybrid(tiny_model, pixels, error_max=1e-9)
     with torch.no_grad():
         assert torch.allclose(always(pixels), tiny_model(pixels), atol=1e-5)
-    assert all(one.activation_rate == 1 for one in iter_hybrid_layers(always))
+    assert all(layer.activation_rate == 1 for layer in iter_hybrid_layers(always))
 
 
 @pytest.mark.parametrize(

@@ -24,62 +24,62 @@ from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
-PLAIN = tiny.load()
-ORIGIN = Origin("edgecache/tiny", "edgecache/tiny", "1", PLAIN.identity.fingerprint.hex())
-EXITING = Options(
+BASELINE = tiny.load()
+ORIGIN = Origin("edgecache/tiny", "edgecache/tiny", "1", BASELINE.identity.fingerprint.hex())
+EXIT_OPTIONS = Options(
     Runtime.ONNX, Precision.INT8, Shortcuts(merge=4, is_bridged=True), exits=(2,), exit_sureness=(0.1234567890123,)
 )
 
 
-def written(directory: Path, model: VisionTransformer, options: Options, pictures: Array) -> Path:
-    built = build(model, options, pictures)
+def write_profile(directory: Path, model: VisionTransformer, options: Options, images: Array) -> Path:
+    built = build(model, options, images)
     profile = Profile(profiles.FORMAT, ORIGIN, (64, 192), TINY_PREPROCESSING, built.options, measured={"ms": 1.5})
     profiles.write(directory / "fast.toml", profile, built.files)
     return directory / "fast.toml"
 
 
-def picture() -> bytes:
+def make_png() -> bytes:
     file = io.BytesIO()
     Image.fromarray(np.random.default_rng(0).integers(0, 256, (40, 60, 3), dtype=np.uint8)).save(file, "PNG")
     return file.getvalue()
 
 
 @pytest.fixture(scope="module")
-def exiting(tmp_path_factory: pytest.TempPathFactory, tiny_model: VisionTransformer, pictures: Array) -> Path:
-    return written(tmp_path_factory.mktemp("profile"), tiny_model, EXITING, pictures)
+def exit_profile(tmp_path_factory: pytest.TempPathFactory, tiny_model: VisionTransformer, pictures: Array) -> Path:
+    return write_profile(tmp_path_factory.mktemp("profile"), tiny_model, EXIT_OPTIONS, pictures)
 
 
-def test_profile_round_trip(exiting: Path) -> None:
-    profile = profiles.read(exiting)
-    assert profile.options == EXITING
+def test_profile_round_trip(exit_profile: Path) -> None:
+    profile = profiles.read(exit_profile)
+    assert profile.options == EXIT_OPTIONS
     assert profile.preprocessing == TINY_PREPROCESSING
     assert profile.measured == {"ms": 1.5}
-    assert set(profiles.read_graphs(profile, exiting)) == {"stage0", "leave0", "stage1"}
+    assert set(profiles.read_graphs(profile, exit_profile)) == {"stage0", "leave0", "stage1"}
 
 
-async def test_worker_runs_profile_with_distinct_identity(exiting: Path) -> None:
-    worker = EncoderWorker(str(exiting), threads=1)
-    known = worker.known  # before anything is loaded
+async def test_worker_runs_profile_with_distinct_identity(exit_profile: Path) -> None:
+    worker = EncoderWorker(str(exit_profile), threads=1)
+    description = worker.known  # Available before the model is loaded.
     try:
-        features = await worker.encode(picture())
+        features = await worker.encode(make_png())
     finally:
         await worker.close()
     assert features.shape == (64, 192)
-    assert known is not None
-    assert known == describe_encoder(str(exiting))
-    assert known.identity.name == "edgecache/tiny"
-    assert known.identity.version.startswith("1+")
-    assert known.identity.digest != PLAIN.identity.digest
+    assert description is not None
+    assert description == describe_encoder(str(exit_profile))
+    assert description.identity.name == "edgecache/tiny"
+    assert description.identity.version.startswith("1+")
+    assert description.identity.digest != BASELINE.identity.digest
 
 
-def test_every_option_and_every_graph_is_in_the_identity(exiting: Path) -> None:
-    profile = profiles.read(exiting)
+def test_every_option_and_every_graph_is_in_the_identity(exit_profile: Path) -> None:
+    profile = profiles.read(exit_profile)
     change = msgspec.structs.replace
     others = [
         profile,
-        change(profile, options=replace(EXITING, exit_sureness=(0.2,))),
-        change(profile, options=replace(EXITING, runtime=Runtime.ONNX, precision=Precision.INT8_STATIC)),
-        change(profile, options=replace(EXITING, shortcuts=Shortcuts(merge=5, is_bridged=True))),
+        change(profile, options=replace(EXIT_OPTIONS, exit_sureness=(0.2,))),
+        change(profile, options=replace(EXIT_OPTIONS, runtime=Runtime.ONNX, precision=Precision.INT8_STATIC)),
+        change(profile, options=replace(EXIT_OPTIONS, shortcuts=Shortcuts(merge=5, is_bridged=True))),
         change(profile, graphs=(change(profile.graphs[0], sha256="0" * 64), profile.graphs[1])),
         change(profile, encoder=change(ORIGIN, fingerprint="0" * 64)),
         change(profile, preprocessing=replace(TINY_PREPROCESSING, shorter_side=36)),
@@ -87,16 +87,16 @@ def test_every_option_and_every_graph_is_in_the_identity(exiting: Path) -> None:
     assert len({other.description.identity.digest for other in others}) == len(others)
     assert len({other.description.identity.version for other in others}) == len(others)
     measured = change(profile, measured={"ms": 9.9})
-    assert measured.description == profile.description  # measured again, still the same features
+    assert measured.description == profile.description  # New measurements do not change the features.
 
 
 def test_torch_profile_uses_baseline_weights(tmp_path: Path, tiny_model: VisionTransformer, pictures: Array) -> None:
-    path = written(tmp_path, tiny_model, Options(shortcuts=Shortcuts(merge=4)), pictures)
-    (made,) = load(str(path)).encode_batch([picture()])
-    (plain,) = PLAIN.encode_batch([picture()])
-    assert isinstance(made, np.ndarray)
-    assert isinstance(plain, np.ndarray)
-    assert 1e-3 < np.abs(made - plain).max() < 5
+    path = write_profile(tmp_path, tiny_model, Options(shortcuts=Shortcuts(merge=4)), pictures)
+    (features,) = load(str(path)).encode_batch([make_png()])
+    (baseline,) = BASELINE.encode_batch([make_png()])
+    assert isinstance(features, np.ndarray)
+    assert isinstance(baseline, np.ndarray)
+    assert 1e-3 < np.abs(features - baseline).max() < 5
     text = path.read_text().replace(ORIGIN.fingerprint, "0" * 64)
     path.write_text(text)
     with pytest.raises(InvalidValue, match="with different weights than edgecache/tiny has here"):
@@ -106,12 +106,12 @@ def test_torch_profile_uses_baseline_weights(tmp_path: Path, tiny_model: VisionT
 def test_a_torch_profile_cannot_hold_fitted_weights(
     tmp_path: Path, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
-    path = written(tmp_path, tiny_model, Options(shortcuts=Shortcuts(is_bridged=True)), pictures)
+    path = write_profile(tmp_path, tiny_model, Options(shortcuts=Shortcuts(is_bridged=True)), pictures)
     with pytest.raises(InvalidValue, match="cannot store fitted weights"):
         load(str(path))
 
 
-def respoilt(path: Path, directory: Path, before: str, after: str) -> Path:
+def copy_with_edit(path: Path, directory: Path, before: str, after: str) -> Path:
     for graph in path.parent.glob("*.onnx"):
         (directory / graph.name).write_bytes(graph.read_bytes())
     text = path.read_text()
@@ -121,7 +121,7 @@ def respoilt(path: Path, directory: Path, before: str, after: str) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "says"),
+    ("before", "after", "message"),
     [
         ("format = 1", "format = 2", "has format 2, this edgecache reads 1"),
         ("fast.stage0.onnx", "../fast.stage0.onnx", "expected a file beside it"),
@@ -132,16 +132,16 @@ def respoilt(path: Path, directory: Path, before: str, after: str) -> Path:
         (ORIGIN.fingerprint, "xyz", "fingerprint is invalid"),
         ("merge = 4", 'merge = "many"', "merge"),
         ('name = "stage1"', 'name = "stage7"', "need a graph 'stage1'"),
-        ('name = "leave0"', 'name = "former"', "need a graph 'leave0'"),  # one made when stages made the features
+        ('name = "leave0"', 'name = "former"', "need a graph 'leave0'"),  # The layout of older profiles.
     ],
 )
-def test_invalid_profile_is_rejected(before: str, after: str, says: str, exiting: Path, tmp_path: Path) -> None:
-    with pytest.raises(InvalidValue, match=says):
-        load(str(respoilt(exiting, tmp_path, before, after)))
+def test_invalid_profile_is_rejected(before: str, after: str, message: str, exit_profile: Path, tmp_path: Path) -> None:
+    with pytest.raises(InvalidValue, match=message):
+        load(str(copy_with_edit(exit_profile, tmp_path, before, after)))
 
 
-def test_a_graph_that_was_replaced_is_refused(exiting: Path, tmp_path: Path) -> None:
-    path = respoilt(exiting, tmp_path, "format = 1", "format = 1")
+def test_a_graph_that_was_replaced_is_refused(exit_profile: Path, tmp_path: Path) -> None:
+    path = copy_with_edit(exit_profile, tmp_path, "format = 1", "format = 1")
     (tmp_path / "fast.stage0.onnx").write_bytes(b"another")
     with pytest.raises(InvalidValue, match=r"graph fast\.stage0\.onnx has SHA-256"):
         load(str(path))
@@ -160,11 +160,11 @@ def test_only_a_verified_unedited_profile_has_the_baseline_identity(tmp_path: Pa
     path, older = tmp_path / "fast.toml", Profile(profiles.FORMAT, ORIGIN, (64, 192), TINY_PREPROCESSING, Options())
     assert older.description.identity.version == "1+9d21ac6e"  # As in earlier releases.
     profiles.write(path, older, {}, is_lossless=True)
-    assert load(str(path)).identity == PLAIN.identity
+    assert load(str(path)).identity == BASELINE.identity
     text = path.read_text()
     for before, after in (("merge = 0", "merge = 2"), ("shorter_side = 32", "shorter_side = 36")):
         path.write_text(text.replace(before, after))
-        assert load(str(path)).identity != PLAIN.identity
+        assert load(str(path)).identity != BASELINE.identity
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ SHORTCUTS = [
 ]
 
 
-def made(shape: VitShape) -> VisionTransformer:
+def make_model(shape: VitShape) -> VisionTransformer:
     torch.manual_seed(0)
     model = VisionTransformer(shape).eval()
     with torch.no_grad():
@@ -39,28 +39,28 @@ def made(shape: VitShape) -> VisionTransformer:
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_default_shortcuts_match_baseline(shape: VitShape) -> None:
-    model, pixels = made(shape), torch.randn(2, 3, 32, 32)
+    model, pixels = make_model(shape), torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
-        for nothing in (Shortcuts(), Shortcuts(side=32, depth=4), Shortcuts(prune=(1.0,))):
-            assert torch.equal(ReducedVit(model, nothing)(pixels), model(pixels))
+        for no_op in (Shortcuts(), Shortcuts(side=32, depth=4), Shortcuts(prune=(1.0,))):
+            assert torch.equal(ReducedVit(model, no_op)(pixels), model(pixels))
 
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("shortcuts", SHORTCUTS, ids=str)
 def test_features_keep_their_shape_and_export(shape: VitShape, shortcuts: Shortcuts) -> None:
-    model, pixels = made(shape), torch.randn(2, 3, 32, 32)
+    model, pixels = make_model(shape), torch.randn(2, 3, 32, 32)
     reduced = ReducedVit(model, shortcuts).eval()
     reduced.bridge = torch.nn.Linear(24, 24)
     with torch.inference_mode():
         both, one = reduced(pixels), reduced(pixels[1:])
     assert both.shape == (2, 64 + shape.extra_tokens, 24)
-    assert torch.allclose(both[1:], one, atol=1e-5)  # what one image leaves out does not depend on its neighbour
+    assert torch.allclose(both[1:], one, atol=1e-5)  # An image's features do not depend on the rest of the batch.
     graph = open_graph(Runtime.ONNX, export_onnx(reduced, [pixels[:1]], ["features"]), 1)
     verify_export(reduced, graph, [pixels[1:].numpy()])
 
 
 def test_equal_tokens_are_merged_without_loss() -> None:
-    model = made(replace(PLAIN, registers=0))
+    model = make_model(replace(PLAIN, registers=0))
     with torch.no_grad():
         model.position.zero_()
     pixels = torch.ones(1, 3, 32, 32)  # every patch is the same
@@ -69,17 +69,17 @@ def test_equal_tokens_are_merged_without_loss() -> None:
 
 
 def test_pruned_tokens_keep_their_values() -> None:
-    model, pixels = made(PLAIN), torch.randn(1, 3, 32, 32)
+    model, pixels = make_model(PLAIN), torch.randn(1, 3, 32, 32)
     with torch.inference_mode():
         after_one = ReducedVit(model, Shortcuts(depth=1))(pixels)
         pruned = ReducedVit(model, Shortcuts(prune=(0.5,)))(pixels)
     same = (pruned - after_one).abs().amax(dim=2)[0] < 1e-6
     assert int(same.sum()) == 32
-    assert not same[:3].any()  # class tokens and registers go on
+    assert not same[:3].any()  # Class tokens and registers are never pruned.
 
 
 @pytest.mark.parametrize(
-    ("shortcuts", "says"),
+    ("shortcuts", "message"),
     [
         (Shortcuts(side=30), "side 30: expected a multiple of 4, at most 32"),
         (Shortcuts(side=36), "side 36"),
@@ -91,6 +91,6 @@ def test_pruned_tokens_keep_their_values() -> None:
         (Shortcuts(prune=(0.5,), merge=1), "choose one"),
     ],
 )
-def test_invalid_shortcuts_are_rejected(shortcuts: Shortcuts, says: str) -> None:
-    with pytest.raises(InvalidValue, match=says):
-        ReducedVit(made(PLAIN), shortcuts)
+def test_invalid_shortcuts_are_rejected(shortcuts: Shortcuts, message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
+        ReducedVit(make_model(PLAIN), shortcuts)

@@ -10,7 +10,7 @@ from edgecache.encoder.workbench import cli
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         (["bench", "--threads", "0"], "--threads: '0': expected a whole number, at least 1"),
         (["bench", "--batch", "many"], "--batch: 'many': expected a whole number, at least 1"),
@@ -23,12 +23,12 @@ from edgecache.encoder.workbench import cli
         (["fly"], "'fly' is not one of download"),
     ],
 )
-def test_usage_error_prints_one_line(arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
+def test_usage_error_prints_one_line(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(arguments)
-    assert ended.value.code == USAGE_ERROR
+    assert exit_info.value.code == USAGE_ERROR
     (line,) = capsys.readouterr().err.splitlines()
-    assert says in line
+    assert message in line
 
 
 @pytest.mark.parametrize("option", ["--out", "--json", "--plot"])
@@ -36,22 +36,22 @@ def test_usage_error_prints_one_line(arguments: list[str], says: str, capsys: py
 def test_output_that_cannot_be_written_is_refused_before_measuring(
     command: str, option: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    there = str(tmp_path / "nowhere" / "file")
-    given = ["--encoder", "edgecache/tiny", "--images", str(tmp_path), option, there]
+    path = str(tmp_path / "nowhere" / "file")
+    arguments = ["--encoder", "edgecache/tiny", "--images", str(tmp_path), option, path]
     if option != "--out":
-        given += ["--out", str(tmp_path / "out")]
-    assert cli.main([command, *given]) == cli.FAILED
+        arguments += ["--out", str(tmp_path / "out")]
+    assert cli.main([command, *arguments]) == cli.FAILED
     (line,) = capsys.readouterr().err.splitlines()
-    assert line == f"edgecache-encoder: {there}: there is no directory {tmp_path / 'nowhere'}"
+    assert line == f"edgecache-encoder: {path}: there is no directory {tmp_path / 'nowhere'}"
     assert not list(tmp_path.iterdir())
 
 
 def test_an_interrupt_ends_with_exit_status_130(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def interrupted(options: object) -> None:
+    def interrupt(options: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setitem(cli._COMMANDS, "bench", interrupted)
+    monkeypatch.setitem(cli._COMMANDS, "bench", interrupt)
     assert cli.main(["bench"]) == cli.INTERRUPTED
     assert capsys.readouterr().err == "edgecache-encoder: interrupted\n"

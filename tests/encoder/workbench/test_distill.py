@@ -42,21 +42,21 @@ def teacher() -> VisionTransformer:
     return model
 
 
-def taught(recipe: Recipe, student: VisionTransformer, steps: int = 40) -> tuple[VisionTransformer, list[float]]:
-    lessons = Distiller(teacher(), student, recipe)
+def train_student(recipe: Recipe, student: VisionTransformer, steps: int = 40) -> tuple[VisionTransformer, list[float]]:
+    distiller = Distiller(teacher(), student, recipe)
     pixels = torch.randn(64, 3, 32, 32, generator=torch.Generator().manual_seed(0))
-    sums = [
-        sum(lessons.step(pixels[torch.arange(step * 8, step * 8 + 8) % 64], step / steps).values())
+    losses = [
+        sum(distiller.step(pixels[torch.arange(step * 8, step * 8 + 8) % 64], step / steps).values())
         for step in range(steps)
     ]
-    return lessons.finish(), sums
+    return distiller.finish(), losses
 
 
 def test_a_student_equal_to_its_teacher_has_no_loss() -> None:
     model, pixels = teacher(), torch.randn(2, 3, 32, 32)
-    lessons = Distiller(model, create_student(model, 4), Recipe())
+    distiller = Distiller(model, create_student(model, 4), Recipe())
     with torch.no_grad():
-        losses = lessons.compute_losses(compute_outputs(lessons.student, pixels), compute_outputs(model, pixels))
+        losses = distiller.compute_losses(compute_outputs(distiller.student, pixels), compute_outputs(model, pixels))
         assert torch.allclose(compute_outputs(model, pixels).tokens, model(pixels), atol=1e-6)
     assert sorted(losses) == ["attention", "features", "logits"]
     assert all(abs(float(loss)) < 1e-5 for loss in losses.values())
@@ -64,23 +64,23 @@ def test_a_student_equal_to_its_teacher_has_no_loss() -> None:
 
 @pytest.mark.parametrize("size", [{"depth": 2}, {"depth": 3, "dim": 16, "heads": 2}])
 def test_training_improves_student(size: dict[str, int]) -> None:
-    _, sums = taught(Recipe(learning_rate=2e-3), create_student(teacher(), **size))
-    assert np.mean(sums[-8:]) < 0.8 * np.mean(sums[:8])
+    _, losses = train_student(Recipe(learning_rate=2e-3), create_student(teacher(), **size))
+    assert np.mean(losses[-8:]) < 0.8 * np.mean(losses[:8])
 
 
 def test_same_width_student_inherits_evenly_spaced_blocks() -> None:
     model = teacher()
     student = create_student(model, 2)
-    for made, index in zip(student.blocks, (0, 2), strict=True):
-        mine, theirs = made.state_dict(), model.blocks[index].state_dict()
-        assert all(torch.equal(weight, theirs[name]) for name, weight in mine.items())
+    for block, index in zip(student.blocks, (0, 2), strict=True):
+        student_weights, teacher_weights = block.state_dict(), model.blocks[index].state_dict()
+        assert all(torch.equal(weight, teacher_weights[name]) for name, weight in student_weights.items())
     assert torch.equal(student.position, model.position)
 
 
 def test_pruned_weights_stay_zero() -> None:
-    student, sums = taught(Recipe(sparsity=0.5, learning_rate=2e-3), create_student(teacher(), 2))
+    student, losses = train_student(Recipe(sparsity=0.5, learning_rate=2e-3), create_student(teacher(), 2))
     assert measure_sparsity(student) == pytest.approx(0.5, abs=0.02)
-    assert sums[-1] < max(sums)
+    assert losses[-1] < max(losses)
 
 
 @pytest.mark.parametrize(("progress", "share"), [(0.0, 0.0), (0.1, 0.0), (0.35, 0.7), (0.6, 0.8), (1.0, 0.8)])
@@ -101,27 +101,29 @@ def test_student_learns_with_fake_quantization_in_last_third() -> None:
     levels = weight / (weight.abs().amax(dim=1, keepdim=True) / 127)
     assert torch.allclose(levels, levels.round(), atol=1e-3)
     assert 1e-5 < float((rounded - before).abs().max()) < 0.5
-    kept, sums = taught(Recipe(is_quantization_aware=True, learning_rate=2e-3), create_student(teacher(), 2))
-    assert np.mean(sums[-5:]) < np.mean(sums[:5])
-    assert "parametrizations" not in " ".join(kept.state_dict())
+    trained, losses = train_student(
+        Recipe(is_quantization_aware=True, learning_rate=2e-3), create_student(teacher(), 2)
+    )
+    assert np.mean(losses[-5:]) < np.mean(losses[:5])
+    assert "parametrizations" not in " ".join(trained.state_dict())
 
 
 def test_temperature_preserves_gradient_scale() -> None:
-    logits, wanted = torch.tensor([[1.0, 0.0]], requires_grad=True), torch.tensor([[0.0, 1.0]])
+    logits, target = torch.tensor([[1.0, 0.0]], requires_grad=True), torch.tensor([[0.0, 1.0]])
     sizes = []
     for temperature in (4.0, 8.0):
-        (gradient,) = torch.autograd.grad(compute_soft_target_loss(logits, wanted, temperature), logits)
+        (gradient,) = torch.autograd.grad(compute_soft_target_loss(logits, target, temperature), logits)
         sizes.append(float(gradient.abs().sum()))
     assert sizes[0] == pytest.approx(sizes[1], rel=0.05)
-    assert float(compute_soft_target_loss(wanted, wanted, 3.0)) == pytest.approx(0.0, abs=1e-6)
+    assert float(compute_soft_target_loss(target, target, 3.0)) == pytest.approx(0.0, abs=1e-6)
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"temperature": 0.0}, {"sparsity": 1.0}, {"features": -1.0}, {"batch": 0}, {"learning_rate": 0.0}]
+    "overrides", [{"temperature": 0.0}, {"sparsity": 1.0}, {"features": -1.0}, {"batch": 0}, {"learning_rate": 0.0}]
 )
-def test_invalid_recipe_is_rejected(wrong: dict[str, float]) -> None:
+def test_invalid_recipe_is_rejected(overrides: dict[str, float]) -> None:
     with pytest.raises(InvalidValue, match="expected"):
-        Recipe(**wrong)  # type: ignore[arg-type]
+        Recipe(**overrides)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("size", [{"depth": 0}, {"depth": 5}, {"depth": 2, "dim": 16, "heads": 3}])
@@ -132,16 +134,16 @@ def test_invalid_student_size_is_rejected(size: dict[str, int]) -> None:
 
 def test_logit_only_loss_requires_head() -> None:
     model = VisionTransformer(replace(TEACHER, classes=0)).eval()
-    lessons = Distiller(model, create_student(model, 2), Recipe(features=0, attention=0))
+    distiller = Distiller(model, create_student(model, 2), Recipe(features=0, attention=0))
     with pytest.raises(InvalidValue, match="the teacher has no head"):
-        lessons.step(torch.zeros(1, 3, 32, 32), 0.0)
+        distiller.step(torch.zeros(1, 3, 32, 32), 0.0)
 
 
 def test_the_command_makes_an_encoder_that_a_node_can_load(
     tmp_path: Path, pictures: Array, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for index, picture in enumerate(pictures[:12]):
-        levels = ((picture.transpose(1, 2, 0) + 2) * 64).clip(0, 255).astype(np.uint8)
+    for index, image in enumerate(pictures[:12]):
+        levels = ((image.transpose(1, 2, 0) + 2) * 64).clip(0, 255).astype(np.uint8)
         Image.fromarray(levels).save(tmp_path / f"{index}.png")
     out = tmp_path / "student.safetensors"
     command = ["train", "--encoder", "edgecache/tiny", "--images", str(tmp_path), "--out", str(out)]
@@ -152,10 +154,10 @@ def test_the_command_makes_an_encoder_that_a_node_can_load(
     assert (teacher["name"], student["name"]) == ("teacher", "student")
     assert student["megabytes"] < teacher["megabytes"]
     assert 0 < student["cosine_mean"] < 1
-    made = load(f"vit:{out}")
-    assert isinstance(made, TorchEncoder)
-    assert (str(made.identity), made.shape) == ("vit:student@local", (64, 192))
-    (features,) = made.encode_batch([(tmp_path / "0.png").read_bytes()])
+    encoder = load(f"vit:{out}")
+    assert isinstance(encoder, TorchEncoder)
+    assert (str(encoder.identity), encoder.shape) == ("vit:student@local", (64, 192))
+    (features,) = encoder.encode_batch([(tmp_path / "0.png").read_bytes()])
     assert np.isfinite(np.asarray(features)).all()
     assert cli.main([*command[:-1], str(tmp_path / "student.bin")]) == 1
     assert "ends in .safetensors" in capsys.readouterr().err

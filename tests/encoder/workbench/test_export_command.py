@@ -17,17 +17,17 @@ PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
 def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "tiny.onnx"
     rows = tmp_path / "rows.json"
-    given = ["--precision", precision, "--images", str(PHOTOS), "--json", str(rows)]
-    assert cli.main(["export", "--out", str(out), *given]) == 0
-    said = capsys.readouterr().out
+    arguments = ["--precision", precision, "--images", str(PHOTOS), "--json", str(rows)]
+    assert cli.main(["export", "--out", str(out), *arguments]) == 0
+    output = capsys.readouterr().out
     version = "1" if precision == "float32" else f"1+{precision}"
-    assert f"edgecache/tiny@{version}, differs by" in said
+    assert f"edgecache/tiny@{version}, differs by" in output
     encoder = load(f"onnx:{out}")
     assert (str(encoder.identity), encoder.shape) == (f"edgecache/tiny@{version}", (64, 192))
     is_shared = encoder.identity == load("edgecache/tiny").identity
-    assert is_shared == ("lossless" in said) == (precision == "float32")
-    plain, file = json.loads(rows.read_bytes())["results"]
-    assert (plain["name"], plain["speedup"], plain["cosine_min"]) == ("torch float32", 1.0, 1.0)
+    assert is_shared == ("lossless" in output) == (precision == "float32")
+    baseline, file = json.loads(rows.read_bytes())["results"]
+    assert (baseline["name"], baseline["speedup"], baseline["cosine_min"]) == ("torch float32", 1.0, 1.0)
     assert file["name"] == f"onnx {precision}"
     assert file["cosine_mean"] > 0.99
     assert file["cosine_token_min"] > 0.98
@@ -35,7 +35,7 @@ def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         (["--encoder", "tensorrt:x"], "edgecache/tiny, hf:"),
         (["--encoder", "module:tests.encoder.workbench.test_library:FakeEncoder"], "which torch runs"),
@@ -45,22 +45,22 @@ def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: 
     ],
 )
 def test_export_error_prints_one_line(
-    arguments: list[str], says: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.main(["export", "--out", str(tmp_path / "m.onnx"), *arguments]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("edgecache-encoder: ")
-    assert says in line
+    assert message in line
     assert not (tmp_path / "m.onnx").exists()
 
 
 def test_lossless_export_keeps_identity_when_renamed_but_not_when_edited(tmp_path: Path) -> None:
-    plain = load("edgecache/tiny").identity
+    baseline = load("edgecache/tiny").identity
     assert cli.main(["export", "--out", str(tmp_path / "tiny.onnx")]) == 0
     out = (tmp_path / "tiny.onnx").rename(tmp_path / "renamed.onnx")
-    assert load(f"onnx:{out}").identity == plain
+    assert load(f"onnx:{out}").identity == baseline
     model = onnx.load(out)
     weight = model.graph.initializer[0]
     weight.raw_data = bytes(len(weight.raw_data))
     onnx.save(model, out)
-    assert load(f"onnx:{out}").identity != plain
+    assert load(f"onnx:{out}").identity != baseline

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
 IMAGES = [b"image %d" % number for number in range(60)]
-TURN = np.linalg.qr(np.random.default_rng(1).normal(size=(8, 8)))[0]
+ROTATION = np.linalg.qr(np.random.default_rng(1).normal(size=(8, 8)))[0]
 
 
 class _Encoder:
@@ -33,37 +33,42 @@ class _Encoder:
     def _encoded(self, image: bytes) -> NDArray[np.float32] | ImageError:
         if image == b"broken":
             return UndecodableImage("broken")
-        seen = np.random.default_rng(list(image)).normal(size=self.shape)
-        return self._change(seen).astype(np.float32)
+        features = np.random.default_rng(list(image)).normal(size=self.shape)
+        return self._change(features).astype(np.float32)
 
 
 def test_a_rotation_and_a_shift_are_fitted_exactly() -> None:
-    old, new = _Encoder("1", lambda seen: seen), _Encoder("2", lambda seen: seen @ TURN + 3)
-    made = fit(old, new, [b"broken", *IMAGES], 0.99)
-    assert (made.source, made.target, made.pairs) == (old.identity, new.identity, 12)
-    assert made.fidelity > 0.9999
-    (tokens,), (wanted,) = old.encode_batch([b"another"]), new.encode_batch([b"another"])
+    old, new = _Encoder("1", lambda features: features), _Encoder("2", lambda features: features @ ROTATION + 3)
+    fitted = fit(old, new, [b"broken", *IMAGES], 0.99)
+    assert (fitted.source, fitted.target, fitted.pairs) == (old.identity, new.identity, 12)
+    assert fitted.fidelity > 0.9999
+    (tokens,), (expected,) = old.encode_batch([b"another"]), new.encode_batch([b"another"])
     assert isinstance(tokens, np.ndarray)
-    assert isinstance(wanted, np.ndarray)
-    assert np.allclose(made.apply(tokens), wanted, atol=0.05)
+    assert isinstance(expected, np.ndarray)
+    assert np.allclose(fitted.apply(tokens), expected, atol=0.05)
 
 
 def test_a_map_that_is_wrong_for_unseen_images_is_refused() -> None:
     with pytest.raises(InvalidValue, match=r"cosine of -?0\.\d+ on a held-out image"):
-        fit(_Encoder("1", lambda seen: seen), _Encoder("2", lambda seen: np.sin(40 * seen)), IMAGES, 0.95)
+        fit(
+            _Encoder("1", lambda features: features),
+            _Encoder("2", lambda features: np.sin(40 * features)),
+            IMAGES,
+            0.95,
+        )
 
 
 def test_a_constant_column_does_not_break_the_fit() -> None:
-    flat = _Encoder("1", lambda seen: seen * [1, 1, 1, 1, 1, 1, 1, 0])
-    assert fit(flat, _Encoder("2", lambda seen: seen * [1, 1, 1, 1, 1, 1, 0, 0]), IMAGES, 0.99).fidelity > 0.999
+    flat = _Encoder("1", lambda features: features * [1, 1, 1, 1, 1, 1, 1, 0])
+    assert fit(flat, _Encoder("2", lambda features: features * [1, 1, 1, 1, 1, 1, 0, 0]), IMAGES, 0.99).fidelity > 0.999
 
 
 def test_token_mismatch_and_too_few_images_are_rejected() -> None:
-    old = _Encoder("1", lambda seen: seen)
+    old = _Encoder("1", lambda features: features)
     with pytest.raises(InvalidValue, match="produces 4 tokens but camera@2 produces 5"):
-        fit(old, _Encoder("2", lambda seen: seen, tokens=5), IMAGES, 0.9)
+        fit(old, _Encoder("2", lambda features: features, tokens=5), IMAGES, 0.9)
     with pytest.raises(InvalidValue, match="39 readable images, at least 40"):
-        fit(old, _Encoder("2", lambda seen: seen), [*IMAGES[:39], b"broken"], 0.9)
+        fit(old, _Encoder("2", lambda features: features), [*IMAGES[:39], b"broken"], 0.9)
 
 
 def test_the_command_line_fits_a_map_and_writes_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -85,8 +90,8 @@ def test_the_command_line_fits_a_map_and_writes_it(tmp_path: Path, capsys: pytes
 
 
 def old() -> _Encoder:
-    return _Encoder("1", lambda seen: seen)
+    return _Encoder("1", lambda features: features)
 
 
 def new() -> _Encoder:
-    return _Encoder("2", lambda seen: seen @ TURN)
+    return _Encoder("2", lambda features: features @ ROTATION)

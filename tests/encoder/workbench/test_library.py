@@ -40,7 +40,7 @@ IDENTITY = EncoderIdentity("fake", "1", digest_of(b"weights"))
 
 
 class FakeEncoder:
-    """Makes (2, 16) features from the image's bytes; counts its images, and cannot decode `broken` ones."""
+    """Derives (2, 16) features from an image's bytes and records each image. Images named `broken` fail to decode."""
 
     encoded: list[bytes] = []  # noqa: RUF012
     identity = IDENTITY
@@ -48,9 +48,9 @@ class FakeEncoder:
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
         self.encoded.extend(images)
-        return [self._one(image) for image in images]
+        return [self._encode_one(image) for image in images]
 
-    def _one(self, image: bytes) -> NDArray[np.float32] | ImageError:
+    def _encode_one(self, image: bytes) -> NDArray[np.float32] | ImageError:
         if image.startswith(b"broken"):
             return UndecodableImage("it is broken")
         seed = int.from_bytes(digest_of(image)[:8], "little")
@@ -72,8 +72,8 @@ def objects() -> FaultyObjects:
 
 @pytest.fixture
 def executor() -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(2) as made:
-        yield made
+    with ThreadPoolExecutor(2) as pool:
+        yield pool
 
 
 def images(directory: Path, *contents: str) -> list[Path]:
@@ -84,7 +84,7 @@ def images(directory: Path, *contents: str) -> list[Path]:
 
 
 async def build(objects: FaultyObjects, executor: Executor, paths: Sequence[Path]) -> BuildStats:
-    return await LibraryBuilder(SPEC, objects, WorkerPool(executor, 3), lambda built: None).build(paths)
+    return await LibraryBuilder(SPEC, objects, WorkerPool(executor, 3), lambda stats: None).build(paths)
 
 
 def packs(objects: FaultyObjects) -> list[str]:
@@ -107,8 +107,8 @@ async def test_every_image_is_found_in_the_packs_with_its_features(
     objects: FaultyObjects, executor: Executor, tmp_path: Path
 ) -> None:
     contents = [f"image {number}" for number in range(100)]
-    built = await build(objects, executor, images(tmp_path, *contents))
-    assert (built.encoded, built.there, built.failed, built.packs) == (100, 0, 0, 1)
+    stats = await build(objects, executor, images(tmp_path, *contents))
+    assert (stats.encoded, stats.there, stats.failed, stats.packs) == (100, 0, 0, 1)
     assert (await features_in(objects)).keys() == {digest_of(content.encode()) for content in contents}
     assert objects.held[names.descriptor_name(IDENTITY.digest)] == names.serialize_identity(IDENTITY)
 
@@ -118,8 +118,8 @@ async def test_second_run_encodes_only_missing_images(
 ) -> None:
     await build(objects, executor, images(tmp_path, "a", "b"))
     FakeEncoder.encoded.clear()
-    built = await build(objects, executor, images(tmp_path, "a", "b", "c", "c"))
-    assert (built.encoded, built.there, built.packs) == (1, 3, 1)
+    stats = await build(objects, executor, images(tmp_path, "a", "b", "c", "c"))
+    assert (stats.encoded, stats.there, stats.packs) == (1, 3, 1)
     assert FakeEncoder.encoded == [b"c"]
     again = await build(objects, executor, images(tmp_path, "a", "b", "c"))
     assert (again.encoded, again.there, again.packs, len(packs(objects))) == (0, 3, 0, 2)
@@ -129,8 +129,8 @@ async def test_full_pack_is_uploaded_and_rotated(
     objects: FaultyObjects, executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pack, "ENTRIES_MAX", 10)
-    built = await build(objects, executor, images(tmp_path, *(f"image {number}" for number in range(45))))
-    assert built.packs == len(packs(objects)) == 5
+    stats = await build(objects, executor, images(tmp_path, *(f"image {number}" for number in range(45))))
+    assert stats.packs == len(packs(objects)) == 5
     assert len(await features_in(objects)) == 45
 
 
@@ -140,11 +140,11 @@ async def test_failed_images_are_reported_and_others_encoded(
     monkeypatch.setattr(library, "IMAGE_BYTES_MAX", 100)
     paths = images(tmp_path, "good", "broken", "x" * 200)
     paths.append(tmp_path / "gone.jpg")
-    built = await build(objects, executor, paths)
-    assert (built.images, built.encoded, built.failed) == (4, 1, 3)
-    assert any(failure.endswith("1.jpg: it is broken") for failure in built.failures)
-    assert any(failure.endswith("2.jpg: 200 bytes, at most 100") for failure in built.failures)
-    assert any(failure.endswith("gone.jpg: No such file or directory") for failure in built.failures)
+    stats = await build(objects, executor, paths)
+    assert (stats.images, stats.encoded, stats.failed) == (4, 1, 3)
+    assert any(failure.endswith("1.jpg: it is broken") for failure in stats.failures)
+    assert any(failure.endswith("2.jpg: 200 bytes, at most 100") for failure in stats.failures)
+    assert any(failure.endswith("gone.jpg: No such file or directory") for failure in stats.failures)
 
 
 async def test_interrupted_run_keeps_finished_work(
@@ -153,17 +153,17 @@ async def test_interrupted_run_keeps_finished_work(
     paths = images(tmp_path, *(f"image {number}" for number in range(80)))
     run: asyncio.Task[BuildStats]
 
-    def progress(built: BuildStats) -> None:
-        if built.encoded >= 24:
+    def progress(stats: BuildStats) -> None:
+        if stats.encoded >= 24:
             run.cancel()
 
     run = asyncio.ensure_future(LibraryBuilder(SPEC, objects, WorkerPool(executor, 3), progress).build(paths))
     with pytest.raises(asyncio.CancelledError):
         await run
-    made = len(await features_in(objects))
-    assert 24 <= made < 80
+    stored = len(await features_in(objects))
+    assert 24 <= stored < 80
     again = await build(objects, executor, paths)
-    assert (again.encoded, again.there) == (80 - made, made)
+    assert (again.encoded, again.there) == (80 - stored, stored)
 
 
 async def test_transient_store_errors_are_retried_and_outage_aborts(
@@ -192,11 +192,11 @@ async def test_corrupt_pack_is_rebuilt(objects: FaultyObjects, executor: Executo
 
 
 async def test_worker_crash_is_reported(objects: FaultyObjects, tmp_path: Path) -> None:
-    class Dying(ThreadPoolExecutor):
-        def submit(self, *arguments: Any, **named: Any) -> Any:
+    class BrokenExecutor(ThreadPoolExecutor):
+        def submit(self, *arguments: Any, **kwargs: Any) -> Any:
             raise BrokenProcessPool("killed")
 
-    with Dying(1) as executor, pytest.raises(EdgeCacheError, match="fewer --processes"):
+    with BrokenExecutor(1) as executor, pytest.raises(EdgeCacheError, match="fewer --processes"):
         await build(objects, executor, images(tmp_path, "a"))
 
 
@@ -228,8 +228,8 @@ BUILD = "import sys; from edgecache.encoder.workbench.cli import main; sys.exit(
 
 
 def command(*arguments: object) -> subprocess.CompletedProcess[str]:
-    words = [sys.executable, "-c", BUILD, "library", "build", *map(str, arguments)]
-    return subprocess.run(words, capture_output=True, text=True, timeout=100, check=False)
+    argv = [sys.executable, "-c", BUILD, "library", "build", *map(str, arguments)]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False)
 
 
 def photos(directory: Path, count: int) -> Path:
@@ -245,16 +245,16 @@ def test_the_command_builds_a_library_that_a_node_finds(tmp_path: Path) -> None:
     from tests.system.nodes import Nodes
 
     directory, url = photos(tmp_path / "photos", 12), f"file://{tmp_path}/bucket"
-    done = command(directory, "--to", url, "--processes", 2, "--json")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert json.loads(done.stdout)["encoded"] == 12
+    result = command(directory, "--to", url, "--processes", 2, "--json")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert json.loads(result.stdout)["encoded"] == 12
     (tmp_path / "node").mkdir()
     nodes = Nodes(tmp_path / "node")
     try:
         node = nodes.start("--cloud", url, "--no-mdns")
         for path in directory.iterdir():
-            answer = node.get(f"/v1/features/{digest_of(path.read_bytes()).hex()}")
-            assert (answer.status, answer.headers["edgecache-source"]) == (200, "cloud")
+            response = node.get(f"/v1/features/{digest_of(path.read_bytes()).hex()}")
+            assert (response.status, response.headers["edgecache-source"]) == (200, "cloud")
         assert node.get("/v1/stats").json()["encodes"] == 0
     finally:
         nodes.kill_all()
@@ -262,31 +262,33 @@ def test_the_command_builds_a_library_that_a_node_finds(tmp_path: Path) -> None:
 
 def test_ctrl_c_exits_and_keeps_finished_work(tmp_path: Path) -> None:
     directory, bucket = photos(tmp_path / "photos", 3000), tmp_path / "bucket"
-    words = [sys.executable, "-c", BUILD, "library", "build", directory, "--to", f"file://{bucket}", "--processes", "1"]
-    process = subprocess.Popen([str(word) for word in words], stderr=subprocess.PIPE, text=True, start_new_session=True)
+    argv = [sys.executable, "-c", BUILD, "library", "build", directory, "--to", f"file://{bucket}", "--processes", "1"]
+    process = subprocess.Popen([str(word) for word in argv], stderr=subprocess.PIPE, text=True, start_new_session=True)
     deadline = time.monotonic() + 60
-    while not (bucket / "encoders").exists() and time.monotonic() < deadline:  # then it begins to encode
+    while not (bucket / "encoders").exists() and time.monotonic() < deadline:  # Wait for encoding to start.
         time.sleep(0.05)
     time.sleep(2.0)
-    os.killpg(process.pid, signal.SIGINT)  # as a terminal does
+    os.killpg(process.pid, signal.SIGINT)  # Signal the process group, as a terminal does.
     _, errors = process.communicate(timeout=30)
     assert process.returncode == cli.INTERRUPTED
     assert "Traceback" not in errors
-    (made,) = [path for path in (bucket / "packs").rglob("*") if path.is_file()]
-    footer = Footer.parse(made.read_bytes()[-FOOTER_BYTES:], made.stat().st_size, bytes.fromhex(made.parent.name))
+    (pack_file,) = [path for path in (bucket / "packs").rglob("*") if path.is_file()]
+    footer = Footer.parse(
+        pack_file.read_bytes()[-FOOTER_BYTES:], pack_file.stat().st_size, bytes.fromhex(pack_file.parent.name)
+    )
     assert 0 < footer.entries < 3000
 
 
 def test_usage_error_prints_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "a.jpg").write_text("a")
-    for arguments, complaint in (
+    for arguments, message in (
         ([str(tmp_path), "--to", "ftp://host"], "expected s3://"),
         ([str(tmp_path), "--to", "memory://", "--encoder", "what"], "edgecache/tiny, hf:"),
         (["nowhere", "--to", "memory://"], "nowhere: no such file"),
     ):
         assert cli.main(["library", "build", *arguments]) == 1
         errors = capsys.readouterr().err
-        assert complaint in errors
+        assert message in errors
         assert errors.count("\n") == 1
 
 

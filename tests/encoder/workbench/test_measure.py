@@ -14,8 +14,8 @@ from edgecache.encoder.workbench import candidates, measure, plot
 from edgecache.encoder.workbench.measure import Measurement
 
 
-class Clock:
-    """Moves when a tower works, and no other time."""
+class FakeClock:
+    """Advances only while a tower runs."""
 
     now = 0.0
 
@@ -23,24 +23,24 @@ class Clock:
         return self.now
 
 
-class Slow:
-    """Takes a given time, and the first of its rounds twice that."""
+class SlowTower:
+    """Takes a fixed time per image, and twice as long in the first round."""
 
-    def __init__(self, clock: Clock, seconds: float, order: list[str], name: str) -> None:
+    def __init__(self, clock: FakeClock, seconds: float, order: list[str], name: str) -> None:
         self.clock, self.seconds, self.order, self.name = clock, seconds, order, name
 
     def __call__(self, pixels: Array) -> Array:
         self.order.append(self.name)
-        is_late = self.order.count(self.name) <= 1 + 8 // len(pixels)  # the warm-up, and a round over eight images
-        self.clock.now += self.seconds * len(pixels) * (1 + is_late)
+        is_cold = self.order.count(self.name) <= 1 + 8 // len(pixels)  # The warm-up and one round of 8 images.
+        self.clock.now += self.seconds * len(pixels) * (1 + is_cold)
         return pixels
 
 
 @pytest.mark.parametrize("batch", [1, 4])
 def test_timing_interleaves_towers_and_uses_fastest_round(batch: int) -> None:
-    clock = Clock()
+    clock = FakeClock()
     order: list[str] = []
-    towers = {name: Slow(clock, seconds, order, name) for name, seconds in (("fast", 0.001), ("slow", 0.003))}
+    towers = {name: SlowTower(clock, seconds, order, name) for name, seconds in (("fast", 0.001), ("slow", 0.003))}
     times = measure.time_towers(towers, np.zeros((8, 1), np.float32), batch=batch, rounds=2, clock=clock)
     assert times == {"fast": pytest.approx(1), "slow": pytest.approx(3)}
     assert order == ["fast", "slow"] * (1 + 2 * 8 // batch)
@@ -52,16 +52,16 @@ def test_partial_last_batch_is_included() -> None:
 
 
 def test_fidelity_is_relative_to_baseline() -> None:
-    chance = np.random.default_rng(0)
-    plain = chance.normal(size=(10, 4, 8)).astype(np.float32)
-    exact = measure.add_fidelity(Measurement("", 1.0), plain, plain, None, None)
+    rng = np.random.default_rng(0)
+    baseline = rng.normal(size=(10, 4, 8)).astype(np.float32)
+    exact = measure.add_fidelity(Measurement("", 1.0), baseline, baseline, None, None)
     assert exact.cosine_min == pytest.approx(1)
     assert exact.top1 is None
-    wrong = plain.copy()
+    wrong = baseline.copy()
     wrong[3] *= -1
-    labels = (plain.mean(axis=(1, 2)) > 0).astype(np.int64)
+    labels = (baseline.mean(axis=(1, 2)) > 0).astype(np.int64)
     row = measure.add_fidelity(
-        Measurement("", 1.0), wrong, plain, labels, lambda pooled: (pooled.mean(dim=1) > 0).long()
+        Measurement("", 1.0), wrong, baseline, labels, lambda pooled: (pooled.mean(dim=1) > 0).long()
     )
     assert row.cosine_mean == pytest.approx(0.8)
     assert row.cosine_min == pytest.approx(-1)
@@ -124,9 +124,9 @@ def test_plot_categorizes_every_shortcut(name: str, kind: str) -> None:
 @pytest.mark.parametrize("shape", [VitShape(), VitShape(image_side=224, patch_side=16, stem=(), depth=12)])
 def test_every_candidate_is_valid_for_its_model(shape: VitShape) -> None:
     needed = list(range(shape.depth))
-    made = [*candidates.list_single_shortcuts(shape, needed), *candidates.list_combinations(shape)]
-    assert len(set(map(str, made))) == len(made)
-    for options in made:
+    all_options = [*candidates.list_single_shortcuts(shape, needed), *candidates.list_combinations(shape)]
+    assert len(set(map(str, all_options))) == len(all_options)
+    for options in all_options:
         options.shortcuts.check(shape.image_side, shape.patch_side, shape.depth)
         for side in (options.small_side,) if options.small_side else ():
             replace(options.shortcuts, side=side).check(shape.image_side, shape.patch_side, shape.depth)

@@ -31,7 +31,7 @@ def test_levels_are_resampled_block_outputs() -> None:
             if number == 2:
                 assert torch.allclose(level, grid, atol=1e-6)
             else:
-                assert torch.allclose(level.mean(), grid.mean(), atol=0.05)  # the same picture, at another scale
+                assert torch.allclose(level.mean(), grid.mean(), atol=0.05)  # The same image at another scale.
         flat = pyramid(pixels)
         assert flat.shape == (2, 256 + 64 + 16 + 4, 24)
         for level, part in zip(levels, split(flat, pyramid.sides), strict=True):

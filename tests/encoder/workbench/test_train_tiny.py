@@ -22,13 +22,13 @@ SMALL = VitShape(stem=(4, 6, 8), dim=24, depth=1)
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """Ten plain colours with some noise, as an npz of JPEG files."""
-    chance = np.random.default_rng(0)
+    """Ten solid colors with noise, as an npz of JPEG files."""
+    rng = np.random.default_rng(0)
     parts: dict[str, Any] = {}
     for part, count in (("train", 64), ("test", 32)):
-        labels, files = chance.integers(0, 10, count), []
+        labels, files = rng.integers(0, 10, count), []
         for label in labels:
-            pixels = chance.normal(label * 25, 10, (32, 32, 3)).clip(0, 255).astype(np.uint8)
+            pixels = rng.normal(label * 25, 10, (32, 32, 3)).clip(0, 255).astype(np.uint8)
             file = io.BytesIO()
             Image.fromarray(pixels).save(file, "JPEG")
             files.append(file.getvalue())
@@ -48,10 +48,10 @@ def test_training_preprocessing_matches_node(data: Path) -> None:
 
 def test_augmentation_only_shifts_and_flips() -> None:
     columns = torch.arange(32.0).expand(200, 3, 32, 32).contiguous()
-    varied = train_tiny._augment(columns, torch.Generator().manual_seed(0))
-    steps = varied[:, 0, 16, 16] - varied[:, 0, 16, 15]
+    augmented = train_tiny._augment(columns, torch.Generator().manual_seed(0))
+    steps = augmented[:, 0, 16, 16] - augmented[:, 0, 16, 15]
     assert set(steps.tolist()) == {-1.0, 1.0}
-    assert len(set(varied[:, 0, 16, 16].tolist())) > 6
+    assert len(set(augmented[:, 0, 16, 16].tolist())) > 6
 
 
 def test_a_short_run_lowers_the_loss_and_leaves_weights_that_load(
@@ -73,8 +73,8 @@ def test_interrupted_run_resumes_from_checkpoint(data: Path, tmp_path: Path, mon
     train = LabeledImages.read(data, "train")
     first = Trainer(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
     first.run(train)
-    again = Trainer(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
-    again.resume()
-    assert again.steps == first.steps
+    resumed = Trainer(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
+    resumed.resume()
+    assert resumed.steps == first.steps
     for name, weight in first.model.state_dict().items():
-        assert torch.equal(again.model.state_dict()[name], weight), name
+        assert torch.equal(resumed.model.state_dict()[name], weight), name

@@ -20,7 +20,7 @@ from ..conftest import PHOTOS
 
 
 @pytest.fixture(autouse=True)
-def _few(monkeypatch: pytest.MonkeyPatch) -> None:
+def _few_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fewer configurations, so that a test takes seconds."""
     monkeypatch.setattr(trials, "TIMED_IMAGES", 2)
     monkeypatch.setattr(candidates, "list_runtime_options", lambda _installed: [Options(), Options(Runtime.ONNX)])
@@ -33,11 +33,11 @@ async def test_tune_writes_loadable_profile(tmp_path: Path, capsys: pytest.Captu
     out = tmp_path / "fast.toml"
     arguments = ["--images", str(PHOTOS), "--out", str(out), "--min-cosine", "0.98", "--runtime", "onnx"]
     assert cli.main(["tune", *arguments, "--json", str(tmp_path / "rows.json")]) == 0
-    said = capsys.readouterr()
-    assert f"edgecache-node --encoder {out}" in said.out
-    found = profile.read(out)
-    assert found.options.runtime is Runtime.ONNX
-    assert found.measured["cosine_mean"] >= 0.98
+    captured = capsys.readouterr()
+    assert f"edgecache-node --encoder {out}" in captured.out
+    tuned = profile.read(out)
+    assert tuned.options.runtime is Runtime.ONNX
+    assert tuned.measured["cosine_mean"] >= 0.98
     assert (tmp_path / "rows.json").exists()
     worker = EncoderWorker(str(out), threads=1)
     try:
@@ -49,13 +49,13 @@ async def test_tune_writes_loadable_profile(tmp_path: Path, capsys: pytest.Captu
 def test_unreachable_target_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = str(tmp_path / "fast.toml")
     common = ["tune", "--images", str(PHOTOS), "--runtime", "onnx", "--out"]
-    for more, says in (
+    for arguments, message in (
         ([out, "--max-ms", "0.0001"], "ms, above --max-ms 0.0001"),
         ([out, "--min-cosine", "1.5"], "--min-cosine 1.5: expected above 0, at most 1"),
         ([str(tmp_path / "fast.json")], "name that ends in .toml"),
     ):
-        assert cli.main([*common, *more]) == 1
-        assert says in capsys.readouterr().err.splitlines()[-1]
+        assert cli.main([*common, *arguments]) == 1
+        assert message in capsys.readouterr().err.splitlines()[-1]
     assert not Path(out).exists()
     assert cli.main(["tune", "--out", out]) == 1
     assert "--images" in capsys.readouterr().err
@@ -72,12 +72,12 @@ def test_a_bench_prints_every_column_of_every_row(capsys: pytest.CaptureFixture[
 def test_ctrl_c_keeps_the_rows_that_were_measured(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    whole = workload.Workload.build
+    original_build = workload.Workload.build
 
     def interrupted(self: workload.Workload, options: Options, cosine_min: float) -> BuildResult:
         if not options.is_full_model:
             raise KeyboardInterrupt
-        return whole(self, options, cosine_min)
+        return original_build(self, options, cosine_min)
 
     monkeypatch.setattr(workload.Workload, "build", interrupted)
     out, rows = tmp_path / "fast.toml", tmp_path / "rows.json"
@@ -91,17 +91,22 @@ def test_ctrl_c_keeps_the_rows_that_were_measured(
 def test_time_limit_writes_fastest_so_far(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "fast.toml"
     assert cli.main(["tune", "--images", str(PHOTOS), "--out", str(out), "--minutes", "0.0001"]) == 0
-    assert profile.read(out).options == Options()  # the plain encoder is always measured
+    assert profile.read(out).options == Options()  # The baseline is always measured.
     assert "1.00 × plain" in capsys.readouterr().out
 
 
 def test_promising_shortcuts_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    made = candidates.list_shortcuts(VitShape(), [0, 1, 2, 3])
-    assert made[0].shortcuts.merge == candidates.list_merge_counts(VitShape())[0]
-    assert made[0].shortcuts.is_bridged
-    assert made[-1].shortcuts.attention or made[-1].slim.kernels or made[-1].slim.rank != 1 or made[-1].slim.heads != 1
-    assert sorted(map(str, made)) == sorted(
+    configs = candidates.list_shortcuts(VitShape(), [0, 1, 2, 3])
+    assert configs[0].shortcuts.merge == candidates.list_merge_counts(VitShape())[0]
+    assert configs[0].shortcuts.is_bridged
+    assert (
+        configs[-1].shortcuts.attention
+        or configs[-1].slim.kernels
+        or configs[-1].slim.rank != 1
+        or configs[-1].slim.heads != 1
+    )
+    assert sorted(map(str, configs)) == sorted(
         str(options)
         for options in [
             *candidates.list_single_shortcuts(VitShape(), [0, 1, 2, 3]),
@@ -112,10 +117,10 @@ def test_promising_shortcuts_come_first(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_the_bundled_model_has_candidates_of_every_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    made = candidates.list_single_shortcuts(VitShape(), [0, 1, 2, 3])
-    assert any(options.exits for options in made)
-    assert any(options.small_side for options in made)
-    assert {bool(o.shortcuts.merge) + 2 * bool(o.shortcuts.prune) + 4 * bool(o.shortcuts.skip) for o in made} >= {
+    configs = candidates.list_single_shortcuts(VitShape(), [0, 1, 2, 3])
+    assert any(options.exits for options in configs)
+    assert any(options.small_side for options in configs)
+    assert {bool(o.shortcuts.merge) + 2 * bool(o.shortcuts.prune) + 4 * bool(o.shortcuts.skip) for o in configs} >= {
         1,
         2,
         4,

@@ -15,7 +15,7 @@ MESSAGES: list[tuple[wire.Message, bytes]] = [
 ]
 
 
-def written(message: wire.Message, body: bytes) -> bytes:
+def serialize(message: wire.Message, body: bytes) -> bytes:
     stream = io.BytesIO()
     wire.write(stream, message, [body[:2], memoryview(body)[2:]])
     return stream.getvalue()
@@ -23,15 +23,15 @@ def written(message: wire.Message, body: bytes) -> bytes:
 
 @pytest.mark.parametrize(("message", "body"), MESSAGES)
 def test_frame_round_trip(message: wire.Message, body: bytes) -> None:
-    stream = io.BytesIO(written(message, body) * 2)
+    stream = io.BytesIO(serialize(message, body) * 2)
     assert wire.read(stream) == (message, body)
     assert wire.read(stream) == (message, body)
     assert wire.read(stream) is None
 
 
-@pytest.mark.parametrize("cut", range(len(written(*MESSAGES[2]))))
+@pytest.mark.parametrize("cut", range(len(serialize(*MESSAGES[2]))))
 def test_truncated_frame_is_end_of_stream(cut: int) -> None:
-    assert wire.read(io.BytesIO(written(*MESSAGES[2])[:cut])) is None
+    assert wire.read(io.BytesIO(serialize(*MESSAGES[2])[:cut])) is None
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Tests for request handling and crash recovery in `EncoderWorker`.
 
-Most tests use an encoder of their own without torch, whose images are orders: it starts in a fifth of a second and
-fails on demand.
+Most tests use a scripted encoder that treats each image as a command. It needs no torch, starts in 0.2 s and fails on
+demand.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue, UndecodableImage
 from PIL import Image
 
-OBEDIENT = """
+SCRIPTED_ENCODER = """
 import os, pathlib, signal, time
 import numpy as np
 from edgecache.protocol.errors import UndecodableImage
 from edgecache.protocol.keys import EncoderIdentity
 
-def hears(how):
+def mask_cancel_signal(how):
     signal.pthread_sigmask(how, [signal.SIGUSR1])
 
 class Encoder:
-    identity = EncoderIdentity.declared("obedient", "1")
+    identity = EncoderIdentity.declared("scripted", "1")
     shape = (2, 3)
 
     def encode_batch(self, images):
         pathlib.Path("batches").open("a").write(f"{len(images)}\\n")
         return [self.encode(image.decode()) for image in images]
 
-    def encode(self, order):
-        match order.split():
+    def encode(self, command):
+        match command.split():
             case ["pid"]: return np.full(self.shape, os.getpid(), np.float32)
             case ["threads"]: return np.full(self.shape, int(os.environ["OMP_NUM_THREADS"]), np.float32)
             case ["passive"]: return np.full(self.shape, os.environ["OMP_WAIT_POLICY"] == "PASSIVE", np.float32)
             case ["sleep", seconds]: time.sleep(float(seconds))
-            case ["deaf", seconds]: hears(signal.SIG_BLOCK); time.sleep(float(seconds))
-            case ["hear"]: hears(signal.SIG_UNBLOCK)
+            case ["deaf", seconds]: mask_cancel_signal(signal.SIG_BLOCK); time.sleep(float(seconds))
+            case ["hear"]: mask_cancel_signal(signal.SIG_UNBLOCK)
             case ["bad"]: return UndecodableImage("bad, as ordered")
             case ["print"]: print("to standard output"); os.write(1, b"and to its descriptor")
             case ["raise"]: raise RuntimeError("raised,\\nas ordered")
@@ -62,25 +62,25 @@ class Encoder:
             case ["nan"]: return np.full(self.shape, np.nan, np.float32)
             case ["shape"]: return np.zeros((3, 2), np.float32)
             case ["double"]: return np.zeros(self.shape, np.float64)
-        return np.full(self.shape, len(order), np.float32)
+        return np.full(self.shape, len(command), np.float32)
 
 def make_after_failing():
     count = pathlib.Path("failures")
     count.open("a").write(".")
-    raise RuntimeError("cannot be made")
+    raise RuntimeError("factory failed")
 """
 
 
 @pytest.fixture(autouse=True)
 def _module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "obedient.py").write_text(OBEDIENT)
+    (tmp_path / "scripted.py").write_text(SCRIPTED_ENCODER)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 
 
 @pytest_asyncio.fixture
-async def obedient() -> AsyncIterator[EncoderWorker]:
-    encoder = EncoderWorker("module:obedient:Encoder")
+async def scripted() -> AsyncIterator[EncoderWorker]:
+    encoder = EncoderWorker("module:scripted:Encoder")
     yield encoder
     await encoder.close()
 
@@ -89,8 +89,8 @@ async def pid_of(encoder: EncoderWorker) -> int:
     return int((await encoder.encode(b"pid"))[0, 0])
 
 
-def batches() -> list[int]:
-    """How many images each call of the encoder had."""
+def batch_sizes() -> list[int]:
+    """Return the size of each batch that the encoder received."""
     return [int(line) for line in Path("batches").read_text().split()]
 
 
@@ -110,7 +110,7 @@ async def test_bundled_encoder_encodes_photograph() -> None:
         before = time.perf_counter()
         await encoder.start()
         assert time.perf_counter() - before < 0.1
-        first, wrong, second = await asyncio.gather(
+        first, error, second = await asyncio.gather(
             encoder.encode(file.getvalue()),
             encoder.encode(b"junk"),
             encoder.encode(file.getvalue()),
@@ -119,132 +119,132 @@ async def test_bundled_encoder_encodes_photograph() -> None:
         assert isinstance(first, np.ndarray)
         assert (first.shape, first.dtype.name, first.flags.writeable) == ((64, 192), "float32", False)
         assert np.array_equal(first, np.asarray(second))
-        assert isinstance(wrong, UndecodableImage)
+        assert isinstance(error, UndecodableImage)
     finally:
         await encoder.close()
 
 
-async def test_custom_encoder_is_described_after_loading(obedient: EncoderWorker) -> None:
-    assert obedient.known is None
-    described = await obedient.describe()
-    assert (str(described.identity), described.shape) == ("obedient@1", (2, 3))
-    assert obedient.known == described
-    assert (await obedient.encode(b"image")).tolist() == [[5.0] * 3] * 2
+async def test_custom_encoder_is_described_after_loading(scripted: EncoderWorker) -> None:
+    assert scripted.known is None
+    description = await scripted.describe()
+    assert (str(description.identity), description.shape) == ("scripted@1", (2, 3))
+    assert scripted.known == description
+    assert (await scripted.encode(b"image")).tolist() == [[5.0] * 3] * 2
 
 
-async def test_queued_images_are_batched_in_order(obedient: EncoderWorker) -> None:
-    await obedient.encode(b"warm up")
-    busy = asyncio.create_task(obedient.encode(b"sleep 0.5"))
+async def test_queued_images_are_batched_in_order(scripted: EncoderWorker) -> None:
+    await scripted.encode(b"warm up")
+    busy = asyncio.create_task(scripted.encode(b"sleep 0.5"))
     await asyncio.sleep(0.05)
-    answers = await asyncio.gather(*(obedient.encode(b"x" * length) for length in range(1, 20)))
+    results = await asyncio.gather(*(scripted.encode(b"x" * length) for length in range(1, 20)))
     await busy
-    assert [int(answer[0, 0]) for answer in answers] == list(range(1, 20))
-    assert batches() == [1, 1, 4, 8, 7]  # half as many after a call that took twice the target, or more
+    assert [int(result[0, 0]) for result in results] == list(range(1, 20))
+    assert batch_sizes() == [1, 1, 4, 8, 7]  # The batch size halves after a call that takes at least twice the target.
 
 
-async def test_invalid_image_fails_only_its_request(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
+async def test_invalid_image_fails_only_its_request(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
     with pytest.raises(UndecodableImage, match="bad, as ordered"):
-        await obedient.encode(b"bad")
-    assert await pid_of(obedient) == pid
+        await scripted.encode(b"bad")
+    assert await pid_of(scripted) == pid
 
 
-async def test_requests_survive_worker_kill(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
-    encoding = asyncio.create_task(obedient.encode(b"sleep 0.5"))
+async def test_requests_survive_worker_kill(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
+    encoding = asyncio.create_task(scripted.encode(b"sleep 0.5"))
     await asyncio.sleep(0.1)
-    waiting = asyncio.create_task(obedient.encode(b"waits"))
+    waiting = asyncio.create_task(scripted.encode(b"waits"))
     await asyncio.sleep(0.1)
     os.kill(pid, signal.SIGKILL)
     assert (await waiting)[0, 0] == 5
     assert (await encoding)[0, 0] == 9
-    assert await pid_of(obedient) != pid
+    assert await pid_of(scripted) != pid
     assert not is_running(pid)
 
 
 async def test_only_crashing_image_is_rejected(
-    obedient: EncoderWorker,
+    scripted: EncoderWorker,
 ) -> None:
-    await obedient.encode(b"warm up")
-    busy = asyncio.create_task(obedient.encode(b"sleep 0.2"))
+    await scripted.encode(b"warm up")
+    busy = asyncio.create_task(scripted.encode(b"sleep 0.2"))
     await asyncio.sleep(0.05)
-    orders = [b"one", b"abort", b"three", b"four and", b"five", b"sixth"]
-    answers = await asyncio.gather(*map(obedient.encode, orders), return_exceptions=True)  # in one call
+    commands = [b"one", b"abort", b"three", b"four and", b"five", b"sixth"]
+    results = await asyncio.gather(*map(scripted.encode, commands), return_exceptions=True)  # One batch.
     await busy
-    assert isinstance(answers.pop(1), DeadlyImage)
-    assert [int(answer[0, 0]) for answer in answers if isinstance(answer, np.ndarray)] == [3, 5, 8, 4, 5]
+    assert isinstance(results.pop(1), DeadlyImage)
+    assert [int(result[0, 0]) for result in results if isinstance(result, np.ndarray)] == [3, 5, 8, 4, 5]
 
-    pid = await pid_of(obedient)
+    pid = await pid_of(scripted)
     for _ in range(20):
         with pytest.raises(
             DeadlyImage, match=r"image of 5 bytes crashes the encoder worker.*, so it is refused for 10 min"
         ):
-            await obedient.encode(b"abort")
-    assert await pid_of(obedient) == pid
+            await scripted.encode(b"abort")
+    assert await pid_of(scripted) == pid
 
 
-async def test_unrelated_crash_rejects_no_image(obedient: EncoderWorker) -> None:
-    assert (await obedient.encode(b"once killed"))[0, 0] == 11
-    assert (await obedient.encode(b"once killed"))[0, 0] == 11
+async def test_unrelated_crash_rejects_no_image(scripted: EncoderWorker) -> None:
+    assert (await scripted.encode(b"once killed"))[0, 0] == 11
+    assert (await scripted.encode(b"once killed"))[0, 0] == 11
 
 
-async def test_always_crashing_encoder_is_unavailable(obedient: EncoderWorker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_always_crashing_encoder_is_unavailable(scripted: EncoderWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restart_limiter, "LOAD_BURST", 100)
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.1)
     errors: list[type] = []
     for number in range(4):
         try:
-            await obedient.encode(b"abort %d" % number)
+            await scripted.encode(b"abort %d" % number)
         except (DeadlyImage, EncoderUnavailable) as error:
             errors.append(type(error))
     assert errors == [DeadlyImage, DeadlyImage, EncoderUnavailable, EncoderUnavailable]
-    assert (await obedient.encode(b"at last"))[0, 0] == 7
+    assert (await scripted.encode(b"at last"))[0, 0] == 7
     with pytest.raises(DeadlyImage):
-        await obedient.encode(b"abort 3")
+        await scripted.encode(b"abort 3")
 
 
-async def test_a_process_killed_while_idle_is_replaced_unnoticed(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
+async def test_a_process_killed_while_idle_is_replaced_unnoticed(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
     os.kill(pid, signal.SIGKILL)
     await asyncio.sleep(0.2)
-    assert await pid_of(obedient) != pid
+    assert await pid_of(scripted) != pid
 
 
 @pytest.mark.parametrize(
-    ("order", "reason"),
+    ("command", "reason"),
     [(b"raise", r"raised,\\nas ordered"), (b"memory", "MemoryError"), (b"exit", "exit status 7")],
 )
-async def test_failed_worker_reports_reason_and_restarts(obedient: EncoderWorker, order: bytes, reason: str) -> None:
-    pid = await pid_of(obedient)
+async def test_failed_worker_reports_reason_and_restarts(scripted: EncoderWorker, command: bytes, reason: str) -> None:
+    pid = await pid_of(scripted)
     with pytest.raises(DeadlyImage, match=reason):
-        await obedient.encode(order)
-    assert await pid_of(obedient) != pid
+        await scripted.encode(command)
+    assert await pid_of(scripted) != pid
 
 
-async def test_features_that_are_not_finite_are_never_returned(obedient: EncoderWorker) -> None:
+async def test_features_that_are_not_finite_are_never_returned(scripted: EncoderWorker) -> None:
     with pytest.raises(EncoderUnavailable, match="not finite"):
-        await obedient.encode(b"nan")
-    assert (await obedient.encode(b"fine"))[0, 0] == 4
+        await scripted.encode(b"nan")
+    assert (await scripted.encode(b"fine"))[0, 0] == 4
 
 
-@pytest.mark.parametrize("order", [b"shape", b"double"])
-async def test_wrong_feature_shape_is_a_permanent_failure(obedient: EncoderWorker, order: bytes) -> None:
+@pytest.mark.parametrize("command", [b"shape", b"double"])
+async def test_wrong_feature_shape_is_a_permanent_failure(scripted: EncoderWorker, command: bytes) -> None:
     with pytest.raises(EncoderUnavailable, match=r"expected \(2, 3\) and float32"):
-        await obedient.encode(order)
+        await scripted.encode(command)
     with pytest.raises(EncoderUnavailable, match=r"expected \(2, 3\) and float32"):
-        await obedient.encode(b"fine")
+        await scripted.encode(b"fine")
 
 
 async def test_repeated_failures_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.6)
-    encoder = EncoderWorker("module:obedient:make_after_failing")
+    encoder = EncoderWorker("module:scripted:make_after_failing")
     try:
-        with pytest.raises(EncoderUnavailable, match="cannot be made"):
+        with pytest.raises(EncoderUnavailable, match="factory failed"):
             await encoder.encode(b"image")
-        with pytest.raises(EncoderUnavailable, match="cannot be made"):
+        with pytest.raises(EncoderUnavailable, match="factory failed"):
             await encoder.describe()
         before = time.perf_counter()
-        with pytest.raises(EncoderUnavailable, match="cannot be made") as failed:
+        with pytest.raises(EncoderUnavailable, match="factory failed") as failed:
             await encoder.encode(b"image")
         assert time.perf_counter() - before < 0.1
         assert failed.value.retry_after_s >= 0.6
@@ -271,7 +271,7 @@ def test_invalid_spec_and_thread_count_fail_immediately() -> None:
 
 
 async def test_changed_weights_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    encoder = EncoderWorker("module:obedient:Encoder")
+    encoder = EncoderWorker("module:scripted:Encoder")
     encoder.known = EncoderWorker("edgecache/tiny").known
     try:
         with pytest.raises(EncoderUnavailable, match="weights have changed"):
@@ -280,100 +280,100 @@ async def test_changed_weights_are_rejected(monkeypatch: pytest.MonkeyPatch) -> 
         await encoder.close()
 
 
-async def test_a_worker_that_hangs_is_killed(monkeypatch: pytest.MonkeyPatch, obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
+async def test_a_worker_that_hangs_is_killed(monkeypatch: pytest.MonkeyPatch, scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
     monkeypatch.setattr(process, "ENCODE_TIMEOUT_S", 0.2)
     with pytest.raises(DeadlyImage, match=r"did not respond within 0\.2 s"):
-        await obedient.encode(b"sleep 60")
+        await scripted.encode(b"sleep 60")
     assert not is_running(pid)
 
 
-async def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch, obedient: EncoderWorker) -> None:
+async def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch, scripted: EncoderWorker) -> None:
     monkeypatch.setattr(worker, "WAITING_IMAGES_MAX", 3)
     monkeypatch.setattr(worker, "WAITING_BYTES_MAX", 100)
-    await obedient.start()  # nothing is taken from the queue before it is loaded
-    callers = [asyncio.create_task(obedient.encode(b"x" * 30)) for _ in range(2)]
+    await scripted.start()  # The queue is not drained until the encoder has loaded.
+    callers = [asyncio.create_task(scripted.encode(b"x" * 30)) for _ in range(2)]
     await asyncio.sleep(0)
     with pytest.raises(
         EncoderUnavailable, match="2 images of 60 bytes are queued for the encoder; the limit is 3 images or 100"
     ):
-        await obedient.encode(b"x" * 50)
-    callers.append(asyncio.create_task(obedient.encode(b"x")))
+        await scripted.encode(b"x" * 50)
+    callers.append(asyncio.create_task(scripted.encode(b"x")))
     await asyncio.sleep(0)
     with pytest.raises(EncoderUnavailable, match="3 images of 61 bytes"):
-        await obedient.encode(b"x")
+        await scripted.encode(b"x")
     with pytest.raises(ImageTooLarge, match="image of 101 bytes, at most 100"):
-        await obedient.encode(b"x" * 101)
+        await scripted.encode(b"x" * 101)
     assert [int((await caller)[0, 0]) for caller in callers] == [30, 30, 1]
 
 
-async def test_canceled_requests_leave_queue(obedient: EncoderWorker) -> None:
-    await obedient.encode(b"warm up")
-    busy = asyncio.create_task(obedient.encode(b"sleep 0.5"))
+async def test_canceled_requests_leave_queue(scripted: EncoderWorker) -> None:
+    await scripted.encode(b"warm up")
+    busy = asyncio.create_task(scripted.encode(b"sleep 0.5"))
     await asyncio.sleep(0.05)
-    leaving = [asyncio.create_task(obedient.encode(b"leaves")) for _ in range(worker.WAITING_IMAGES_MAX)]
+    abandoned = [asyncio.create_task(scripted.encode(b"leaves")) for _ in range(worker.WAITING_IMAGES_MAX)]
     await asyncio.sleep(0.01)
-    for caller in leaving:
+    for caller in abandoned:
         caller.cancel()
     await asyncio.sleep(0)
-    assert (await obedient.encode(b"stays"))[0, 0] == 5
+    assert (await scripted.encode(b"stays"))[0, 0] == 5
     await busy
-    assert batches() == [1, 1, 1]
+    assert batch_sizes() == [1, 1, 1]
 
 
-async def test_cancellation_does_not_affect_other_requests(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
+async def test_cancellation_does_not_affect_other_requests(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
     with pytest.raises(TimeoutError):
         async with aio.timeout(0.1):
-            await obedient.encode(b"sleep 0.5")
-    assert await pid_of(obedient) == pid
+            await scripted.encode(b"sleep 0.5")
+    assert await pid_of(scripted) == pid
 
 
-async def test_abandoned_batch_is_canceled_promptly(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
-    await obedient.encode(b"sleep 0.5")
-    for order in (b"sleep 60", b"sleep 50"):
+async def test_abandoned_batch_is_canceled_promptly(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
+    await scripted.encode(b"sleep 0.5")
+    for command in (b"sleep 60", b"sleep 50"):
         with pytest.raises(TimeoutError):
             async with aio.timeout(0.1):
-                await obedient.encode(order)
-        assert not obedient.is_finishing
+                await scripted.encode(command)
+        assert not scripted.is_finishing
         async with aio.timeout(5):
-            await obedient.encode(b"sleep 0.5")
-    assert await pid_of(obedient) == pid
+            await scripted.encode(b"sleep 0.5")
+    assert await pid_of(scripted) == pid
 
 
-async def test_batch_continues_while_any_caller_waits(obedient: EncoderWorker) -> None:
-    await obedient.encode(b"warm up")
-    busy = asyncio.create_task(obedient.encode(b"sleep 0.2"))
+async def test_batch_continues_while_any_caller_waits(scripted: EncoderWorker) -> None:
+    await scripted.encode(b"warm up")
+    busy = asyncio.create_task(scripted.encode(b"sleep 0.2"))
     await asyncio.sleep(0.05)
-    leaves, stays = (asyncio.create_task(obedient.encode(b"sleep 0.2")) for _ in range(2))  # in one call
+    cancelled, remaining = (asyncio.create_task(scripted.encode(b"sleep 0.2")) for _ in range(2))  # One batch.
     await busy
     await asyncio.sleep(0.05)
-    leaves.cancel()
-    assert (await stays)[0, 0] == 9
-    assert batches() == [1, 1, 2]
+    cancelled.cancel()
+    assert (await remaining)[0, 0] == 9
+    assert batch_sizes() == [1, 1, 2]
 
 
-async def test_slow_cancellation_is_detected(obedient: EncoderWorker) -> None:
-    await obedient.encode(b"warm up")
+async def test_slow_cancellation_is_detected(scripted: EncoderWorker) -> None:
+    await scripted.encode(b"warm up")
     for _ in range(2):
-        leaving = asyncio.create_task(obedient.encode(b"deaf 0.3"))
+        abandoned = asyncio.create_task(scripted.encode(b"deaf 0.3"))
         await asyncio.sleep(0.1)
-        leaving.cancel()
+        abandoned.cancel()
         await asyncio.sleep(0.05)
-        is_finishing = obedient.is_finishing
-        assert (await obedient.encode(b"hear"))[0, 0] == 4  # stopped by the late signal, and repeated
-        assert not obedient.is_finishing
+        is_finishing = scripted.is_finishing
+        assert (await scripted.encode(b"hear"))[0, 0] == 4  # The late signal interrupts this call, so it is retried.
+        assert not scripted.is_finishing
     assert is_finishing
 
 
-async def test_encoder_stdout_does_not_corrupt_frames(obedient: EncoderWorker) -> None:
-    assert (await obedient.encode(b"print"))[0, 0] == 5
-    assert (await obedient.encode(b"fine"))[0, 0] == 4
+async def test_encoder_stdout_does_not_corrupt_frames(scripted: EncoderWorker) -> None:
+    assert (await scripted.encode(b"print"))[0, 0] == 5
+    assert (await scripted.encode(b"fine"))[0, 0] == 4
 
 
 async def test_threads_are_bounded_and_do_not_spin() -> None:
-    encoder = EncoderWorker("module:obedient:Encoder", threads=3)
+    encoder = EncoderWorker("module:scripted:Encoder", threads=3)
     try:
         assert (await encoder.encode(b"threads"))[0, 0] == 3
         assert (await encoder.encode(b"passive"))[0, 0] == 1
@@ -381,22 +381,22 @@ async def test_threads_are_bounded_and_do_not_spin() -> None:
         await encoder.close()
 
 
-async def test_close_stops_worker_and_fails_pending_requests(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
-    callers = [asyncio.create_task(obedient.encode(order)) for order in (b"sleep 60", b"waits")]
+async def test_close_stops_worker_and_fails_pending_requests(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
+    callers = [asyncio.create_task(scripted.encode(command)) for command in (b"sleep 60", b"waits")]
     await asyncio.sleep(0.1)
-    await obedient.close()
-    await obedient.close()
+    await scripted.close()
+    await scripted.close()
     for caller in callers:
         with pytest.raises(EncoderUnavailable, match="closed"):
             await caller
     with pytest.raises(EncoderUnavailable, match="closed"):
-        await obedient.encode(b"late")
+        await scripted.encode(b"late")
     assert not is_running(pid)
 
 
 async def test_close_during_load() -> None:
-    encoder = EncoderWorker("module:obedient:Encoder")
+    encoder = EncoderWorker("module:scripted:Encoder")
     caller = asyncio.create_task(encoder.encode(b"image"))
     await asyncio.sleep(0)
     await encoder.close()
@@ -408,20 +408,20 @@ async def test_starts_without_working_directory(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
-    started = await process.WorkerProcess.spawn("module:obedient:Encoder", 1)
+    started = await process.WorkerProcess.spawn("module:scripted:Encoder", 1)
     try:
         assert (await started.load()).shape == (2, 3)
     finally:
         await started.kill()
 
 
-async def test_ctrl_c_does_not_reach_worker(obedient: EncoderWorker) -> None:
-    pid = await pid_of(obedient)
+async def test_ctrl_c_does_not_reach_worker(scripted: EncoderWorker) -> None:
+    pid = await pid_of(scripted)
     assert os.getpgid(pid) != os.getpgid(0)
 
 
 async def test_idle_worker_exits_and_the_next_request_reloads_it() -> None:
-    encoder = EncoderWorker("module:obedient:Encoder", idle_s=0.01)
+    encoder = EncoderWorker("module:scripted:Encoder", idle_s=0.01)
     try:
         await encoder.encode(b"sleep 0.05")  # A busy worker is not idle.
         for _ in range(2):
@@ -436,7 +436,7 @@ async def test_idle_worker_exits_and_the_next_request_reloads_it() -> None:
 
 
 async def test_request_that_arrives_during_unloading_is_served() -> None:
-    encoder = EncoderWorker("module:obedient:Encoder", idle_s=0)
+    encoder = EncoderWorker("module:scripted:Encoder", idle_s=0)
     try:
         first = await pid_of(encoder)
         while encoder.process_id is not None:  # noqa: ASYNC110

@@ -32,21 +32,21 @@ def _module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 
 
-def worker(spec: str) -> subprocess.Popen[bytes]:
+def start_worker(spec: str) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "edgecache.encoder.worker.worker_main", spec]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
 
 def test_worker_sends_ready_responds_and_exits_on_eof() -> None:
-    with worker("module:plain:Encoder") as process:
+    with start_worker("module:plain:Encoder") as process:
         assert process.stdin is not None
         assert process.stdout is not None
         ready, _ = wire.read(process.stdout) or (None, b"")  # type: ignore[arg-type]
         assert isinstance(ready, wire.Ready)
         assert (ready.name, ready.tokens, ready.dim) == ("plain", 1, 1)
         wire.write(process.stdin, wire.Encode([3, 2]), [b"abc", b"de"])  # type: ignore[arg-type]
-        answer = wire.read(process.stdout)  # type: ignore[arg-type]
-        assert answer == (wire.Encoded([None, None]), b"\0\0\x40\x40" + b"\0\0\0\x40")
+        response = wire.read(process.stdout)  # type: ignore[arg-type]
+        assert response == (wire.Encoded([None, None]), b"\0\0\x40\x40" + b"\0\0\0\x40")
         process.stdin.close()
         assert process.wait(10) == 0
 
@@ -65,26 +65,28 @@ def test_module_loads_from_working_directory(tmp_path: Path, monkeypatch: pytest
 def test_invalid_model_file_prints_no_traceback(tmp_path: Path) -> None:
     (tmp_path / "text.onnx").write_text("no model")
     command = [sys.executable, "-m", "edgecache.encoder.worker.worker_main", f"onnx:{tmp_path / 'text.onnx'}"]
-    ended = subprocess.run(command, capture_output=True, check=False, stdin=subprocess.DEVNULL)
-    assert (ended.returncode, ended.stderr) == (1, b"")
-    assert b"not a self-contained ONNX model" in ended.stdout
+    result = subprocess.run(command, capture_output=True, check=False, stdin=subprocess.DEVNULL)
+    assert (result.returncode, result.stderr) == (1, b"")
+    assert b"not a self-contained ONNX model" in result.stdout
 
 
 def test_startup_failure_is_reported() -> None:
-    with worker("module:plain:missing") as process:
+    with start_worker("module:plain:missing") as process:
         assert process.stdout is not None
         failed, _ = wire.read(process.stdout) or (None, b"")  # type: ignore[arg-type]
         assert failed == wire.Failed("module 'plain' has no attribute 'missing'", is_final=True)
         assert process.wait(10) == 1
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux says whom it ends first")
+@pytest.mark.skipif(sys.platform != "linux", reason="oom_score_adj is specific to Linux")
 def test_oom_killer_prefers_worker() -> None:
-    with worker("module:plain:Encoder") as process:
+    with start_worker("module:plain:Encoder") as process:
         assert process.stdout is not None
         wire.read(process.stdout)  # type: ignore[arg-type]
-        own, its = (int(Path(f"/proc/{process_id}/oom_score_adj").read_text()) for process_id in ("self", process.pid))
-        assert its == min(1000, own + 500)
+        parent_score, worker_score = (
+            int(Path(f"/proc/{process_id}/oom_score_adj").read_text()) for process_id in ("self", process.pid)
+        )
+        assert worker_score == min(1000, parent_score + 500)
         process.communicate()
 
 
