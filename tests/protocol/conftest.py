@@ -10,9 +10,9 @@ from edgecache.protocol import native
 
 @pytest.fixture(scope="module", params=["in C", "by numpy"])
 def either_way(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Each test once with the part in C, if it was built, and once without."""
+    """Run each test once with the C extension, if it is built, and once without."""
     if request.param == "in C" and not native.is_built:
-        pytest.skip("the part in C was not built here, or is left out")
+        pytest.skip("the C extension is not built or is disabled")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(native, "is_built", request.param == "in C")
         yield

@@ -16,9 +16,9 @@ KEY = bytes(64)
 SIZES = st.sampled_from([0, 1, 100, 8192, 8193, CHUNK_BYTES, CHUNK_BYTES + 1, 200_000, 600_000])
 
 
-def by_complaint(value: object) -> str:
-    """The name of a case in the list of tests: the complaint that it causes."""
-    return value if isinstance(value, str) else "said"
+def error_id(value: object) -> str:
+    """Use the expected error message as the ID of a test case."""
+    return value if isinstance(value, str) else "data"
 
 
 def hello_of(name: str, *, cluster: str = "home", protocol: int = PROTOCOL_VERSION) -> Hello:
@@ -26,12 +26,12 @@ def hello_of(name: str, *, cluster: str = "home", protocol: int = PROTOCOL_VERSI
 
 
 def abled(name: str, capabilities: int) -> Hello:
-    """The Hello of a node that knows so much of the protocol."""
+    """Return the Hello of a node with the given capabilities."""
     return msgspec.structs.replace(hello_of(name), capabilities=capabilities)
 
 
 def blob_of(seed: int, size: int) -> bytes:
-    """Bytes in which a missing, repeated or foreign piece is noticed."""
+    """Return bytes in which a missing, repeated or foreign chunk is detectable."""
     return ((np.arange(size) * 31 + seed * 7) % 251).astype(np.uint8).tobytes()
 
 
@@ -54,7 +54,7 @@ def taken(connection: Connection, bytes_wanted: int = 2**40) -> bytes:
 def framed(
     message: Message | int, stream: int = 0, blob_bytes: int = 0, piece: bytes = b"", head: bytes | None = None
 ) -> bytes:
-    """A frame as a peer may forge it."""
+    """Build a raw frame, which need not be valid."""
     kind = message if isinstance(message, int) else message.kind
     if head is None:
         head = b"" if isinstance(message, int) else encode(message)
@@ -62,7 +62,7 @@ def framed(
 
 
 class Pair:
-    """A dialer and the node it dialled, with nothing between them that loses a byte."""
+    """The dialing and listening ends of a lossless in-memory connection."""
 
     def __init__(
         self,

@@ -15,13 +15,13 @@ OLD = msgspec.structs.replace(NEW, capabilities=0)
 
 def test_unnamed_features_are_withheld_from_older_nodes() -> None:
     array = np.ones((2, 8), np.float32)
-    named, nameless = (
+    named, unnamed = (
         encode(array, FeatureKey(bytes(32), EncoderIdentity.declared(name, "1"))) for name in ("mine", UNNAMED)
     )
-    assert (adapt_payload(named, OLD), adapt_payload(nameless, OLD), adapt_payload(nameless, NEW)) == (
+    assert (adapt_payload(named, OLD), adapt_payload(unnamed, OLD), adapt_payload(unnamed, NEW)) == (
         named,
         None,
-        nameless,
+        unnamed,
     )
     encoders = [Encoder(name, "1", bytes(32)) for name in ("mine", UNNAMED)]
     state = State([], encoders, [])

@@ -10,15 +10,15 @@ from edgecache.protocol.messages import ZSTD, Done, Found, Pace, Put
 
 from tests.protocol.pairs import Pair, abled, feed, framed, taken
 
-# -- coding --------------------------------------------------------------------------------------------------------
+# -- compression ---------------------------------------------------------------------------------------------------
 
 
-def _arrive_slowly(connection: Connection, wire: bytes, bytes_per_s: float, began: float) -> list[Event]:
+def _feed_slowly(connection: Connection, wire: bytes, bytes_per_s: float, started: float) -> list[Event]:
     events, at = [], 0
     while at < len(wire):
         piece = wire[at : at + 4096]
         at += len(piece)
-        events += feed(connection, piece, began + at / bytes_per_s)
+        events += feed(connection, piece, started + at / bytes_per_s)
     return events
 
 
@@ -32,22 +32,24 @@ def test_slow_link_is_compressed_in_both_directions(capabilities: int) -> None:
     for now in range(4):
         stream = pair.ask(Put(0), deadline=99.0, blob=payload)
         wire = taken(pair.dialer)
-        assert _arrive_slowly(pair.dialled, wire, 1e6, now) == [RequestReceived(stream, Put(0), memoryview(payload))]
+        assert _feed_slowly(pair.dialled, wire, 1e6, now) == [RequestReceived(stream, Put(0), memoryview(payload))]
         pair.dialled.send_response(stream, Found(), (payload,), len(payload))
-        answer = taken(pair.dialled)
-        assert _arrive_slowly(pair.dialer, answer, 1e6, now + 0.5) == [
+        response = taken(pair.dialled)
+        assert _feed_slowly(pair.dialer, response, 1e6, now + 0.5) == [
             ResponseReceived(stream, Found(), memoryview(payload))
         ]
-        sizes.append((len(wire), len(answer)))
+        sizes.append((len(wire), len(response)))
     assert sizes[0][0] > len(payload)
     assert all(size < 0.7 * len(payload) for size in sizes[-1])
 
 
-@pytest.mark.parametrize(("mine", "theirs"), [(ZSTD, 0), (0, ZSTD), (ZSTD, 64), (0, 0)])
-def test_peer_without_zstd_gets_no_compressed_frames_or_bandwidth_reports(mine: int, theirs: int) -> None:
+@pytest.mark.parametrize(("dialer_capabilities", "listener_capabilities"), [(ZSTD, 0), (0, ZSTD), (ZSTD, 64), (0, 0)])
+def test_peer_without_zstd_gets_no_compressed_frames_or_bandwidth_reports(
+    dialer_capabilities: int, listener_capabilities: int
+) -> None:
     pair = Pair(are_open=False)
-    pair.dialer = Connection(abled("dialer", mine), 0.0, is_dialer=True)
-    pair.dialled = Connection(abled("dialled", theirs), 0.0, is_dialer=False)
+    pair.dialer = Connection(abled("dialer", dialer_capabilities), 0.0, is_dialer=True)
+    pair.dialled = Connection(abled("dialled", listener_capabilities), 0.0, is_dialer=False)
     pair.up()
     pair.down()
     payload = bytes(300_000)
@@ -55,7 +57,7 @@ def test_peer_without_zstd_gets_no_compressed_frames_or_bandwidth_reports(mine: 
         stream = pair.ask(Put(0), deadline=99.0, blob=payload)
         wire = taken(pair.dialer)
         assert len(wire) > len(payload)
-        _arrive_slowly(pair.dialled, wire, 1e6, now)
+        _feed_slowly(pair.dialled, wire, 1e6, now)
         assert pair.dialled.pending_bytes == 0
         pair.dialled.send_response(stream, Done(1))
         pair.down(now + 0.5)

@@ -35,14 +35,14 @@ from edgecache.protocol.messages import (
     State,
 )
 
-from tests.protocol.pairs import KEY, Pair, blob_of, by_complaint, feed, framed, hello_of
+from tests.protocol.pairs import KEY, Pair, blob_of, error_id, feed, framed, hello_of
 
 # -- the handshake -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_dialer", [True, False])
 @pytest.mark.parametrize(
-    ("said", "complaint"),
+    ("data", "reason"),
     [
         (framed(hello_of("x", cluster="office")), "cluster 'office': this node is in 'home'"),
         (framed(hello_of("x", protocol=2)), "protocol 2: this node speaks 1"),
@@ -59,12 +59,12 @@ from tests.protocol.pairs import KEY, Pair, blob_of, by_complaint, feed, framed,
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(40), "frame of"),  # TLS
         (b"\xff" * 64, "frame of 4294967295 bytes"),
     ],
-    ids=by_complaint,
+    ids=error_id,
 )
-def test_a_peer_without_a_proper_hello_is_refused(is_dialer: bool, said: bytes, complaint: str) -> None:
+def test_a_peer_without_a_proper_hello_is_refused(is_dialer: bool, data: bytes, reason: str) -> None:
     connection = Connection(hello_of("me"), 0.0, is_dialer=is_dialer)
-    with pytest.raises(RemoteProtocolError, match=complaint):
-        feed(connection, said)
+    with pytest.raises(RemoteProtocolError, match=reason):
+        feed(connection, data)
 
 
 def test_a_peer_that_sends_no_hello_in_time_is_refused() -> None:
@@ -72,7 +72,7 @@ def test_a_peer_that_sends_no_hello_in_time_is_refused() -> None:
     assert connection.deadline() == 100.0 + HANDSHAKE_TIMEOUT_S
     assert connection.tick(100.0 + HANDSHAKE_TIMEOUT_S - 0.01) == []
     for byte in framed(hello_of("x"))[:-1]:
-        feed(connection, bytes([byte]), 104.9)  # a trickle does not help
+        feed(connection, bytes([byte]), 104.9)  # Trickled bytes do not extend the deadline.
     with pytest.raises(RemoteProtocolError, match=f"no Hello within {HANDSHAKE_TIMEOUT_S} s"):
         connection.tick(100.0 + HANDSHAKE_TIMEOUT_S)
 
@@ -80,15 +80,15 @@ def test_a_peer_that_sends_no_hello_in_time_is_refused() -> None:
 def test_refusal_reason_is_truncated() -> None:
     pair = Pair()
     pair.dialled.refuse("because " * 20_000)
-    with pytest.raises(RemoteProtocolError) as refused:
+    with pytest.raises(RemoteProtocolError) as exc_info:
         pair.down()
-    assert len(str(refused.value)) < 300
+    assert len(str(exc_info.value)) < 300
 
 
-# -- the dialer's offences -----------------------------------------------------------------------------------------
+# -- violations by the dialer --------------------------------------------------------------------------------------
 
 
-def _a_node_that_was_dialled() -> Connection:
+def _listener() -> Connection:
     return Pair().dialled
 
 
@@ -97,7 +97,7 @@ def _put(stream: int, blob_bytes: int, piece: bytes = b"") -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("said", "complaint"),
+    ("data", "reason"),
     [
         (framed(Get(KEY), 0), "request on stream 0, which is in use"),
         (framed(Get(KEY), 1) * 2, "request on stream 1, which is in use"),
@@ -125,65 +125,65 @@ def _put(stream: int, blob_bytes: int, piece: bytes = b"") -> bytes:
         (framed(99, 1), "message of kind 99"),
         (framed(Get.kind, 1, head=b"\x91\xc0"), "Get cannot be decoded"),
         (framed(Get.kind, 1, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get cannot be decoded"),
-        # Large frames, before they end:
+        # Large frames are rejected before they are complete:
         (framed(Put(0), 1, 9000, bytes(20_000))[:100], "Put with 20000 bytes of a blob of 9000"),
         (framed(Get(KEY), 1, 20_000, bytes(20_000))[:200], "Get with 20000 bytes of a blob of 20000"),
         (_put(1, 9000, b"1") + framed(DATA, 1, piece=bytes(20_000))[:100], "20001 bytes of a blob of 9000"),
         (framed(DATA, 1, piece=bytes(20_000))[:16], "DATA on stream 1, where no blob is arriving"),
         (framed(99, 1, 20_000, bytes(20_000))[:16], "message of kind 99"),
     ],
-    ids=by_complaint,
+    ids=error_id,
 )
-def test_a_dialer_that_breaks_the_rules_is_refused(said: bytes, complaint: str) -> None:
-    with pytest.raises(RemoteProtocolError, match=complaint):
-        feed(_a_node_that_was_dialled(), said)
+def test_a_dialer_that_breaks_the_rules_is_refused(data: bytes, reason: str) -> None:
+    with pytest.raises(RemoteProtocolError, match=reason):
+        feed(_listener(), data)
 
 
 def test_request_limit_counts_partial_and_pending_requests() -> None:
     arriving = b"".join(_put(stream, 9, b"1") for stream in range(1, STREAMS_MAX + 3))
     waiting = b"".join(framed(Get(KEY), stream) for stream in range(1, STREAMS_MAX + 3))
-    for said in (arriving, waiting):
+    for data in (arriving, waiting):
         with pytest.raises(RemoteProtocolError, match=f"more than {STREAMS_MAX} requests in flight"):
-            feed(_a_node_that_was_dialled(), said)
+            feed(_listener(), data)
 
 
 def test_dialer_that_reads_no_responses_is_rejected() -> None:
-    dialled = _a_node_that_was_dialled()
+    listener = _listener()
     for stream in range(1, STREAMS_MAX + 2):
-        feed(dialled, framed(Get(KEY), stream))
-        dialled.send_response(stream, Found(), (bytes(100_000),), 100_000)
+        feed(listener, framed(Get(KEY), stream))
+        listener.send_response(stream, Found(), (bytes(100_000),), 100_000)
     with pytest.raises(RemoteProtocolError, match=f"more than {STREAMS_MAX} requests in flight"):
-        feed(dialled, framed(Get(KEY), STREAMS_MAX + 2))
+        feed(listener, framed(Get(KEY), STREAMS_MAX + 2))
 
 
 def test_cancelling_an_unknown_request_does_nothing() -> None:
-    dialled = _a_node_that_was_dialled()
-    assert feed(dialled, b"".join(framed(Cancel(), stream) for stream in range(1000))) == []
-    assert dialled.pending_bytes == 0
+    listener = _listener()
+    assert feed(listener, b"".join(framed(Cancel(), stream) for stream in range(1000))) == []
+    assert listener.pending_bytes == 0
 
 
 def test_trickled_frame_times_out() -> None:
-    dialled = _a_node_that_was_dialled()
+    listener = _listener()
     frame = framed(Get(KEY), 1)
-    feed(dialled, frame[:1], 50.0)
-    assert dialled.deadline() == 50.0 + FRAME_TIMEOUT_S
+    feed(listener, frame[:1], 50.0)
+    assert listener.deadline() == 50.0 + FRAME_TIMEOUT_S
     for step in range(1, 10):
-        feed(dialled, frame[step : step + 1], 50.0 + step)
+        feed(listener, frame[step : step + 1], 50.0 + step)
     with pytest.raises(RemoteProtocolError, match=f"made no progress within {FRAME_TIMEOUT_S} s"):
-        dialled.tick(50.0 + FRAME_TIMEOUT_S)
+        listener.tick(50.0 + FRAME_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("size", [100, 60_000, 151_504, 600_000])
 def test_payload_uses_custom_allocator_but_batch_does_not(size: int) -> None:
-    given: list[memoryview] = []
+    buffers: list[memoryview] = []
 
-    def give(size: int) -> memoryview:
-        given.append(memoryview(bytearray(size)))
-        return given[-1]
+    def allocate(size: int) -> memoryview:
+        buffers.append(memoryview(bytearray(size)))
+        return buffers[-1]
 
-    pair, sent = Pair(receive_into=give), blob_of(1, size)
+    pair, sent = Pair(receive_into=allocate), blob_of(1, size)
     pair.ask(Put(0), blob=sent)
-    (asked,) = pair.up()
+    (request,) = pair.up()
     stream = pair.ask(Get(KEY))
     pair.up()
     pair.dialled.send_response(stream, Found(), (sent,), size)
@@ -192,30 +192,30 @@ def test_payload_uses_custom_allocator_but_batch_does_not(size: int) -> None:
     pair.up()
     pair.dialled.send_response(stream, Batch([size]), (sent,), size)
     pair.down()
-    assert isinstance(asked, RequestReceived)
+    assert isinstance(request, RequestReceived)
     assert isinstance(found, ResponseReceived)
-    assert [bytes(memory) for memory in given] == [sent, sent]
-    assert asked.blob.obj is given[0].obj
-    assert found.blob.obj is given[1].obj
+    assert [bytes(memory) for memory in buffers] == [sent, sent]
+    assert request.blob.obj is buffers[0].obj
+    assert found.blob.obj is buffers[1].obj
 
 
 def test_a_blob_that_stops_halfway_ends_the_connection() -> None:
-    dialled = _a_node_that_was_dialled()
-    feed(dialled, _put(1, 500, b"123"), 50.0)
-    assert dialled.tick(50.0 + FRAME_TIMEOUT_S - 0.01) == []
+    listener = _listener()
+    feed(listener, _put(1, 500, b"123"), 50.0)
+    assert listener.tick(50.0 + FRAME_TIMEOUT_S - 0.01) == []
     with pytest.raises(RemoteProtocolError, match="partial message"):
-        dialled.tick(50.0 + FRAME_TIMEOUT_S)
+        listener.tick(50.0 + FRAME_TIMEOUT_S)
 
 
 def test_trickled_blob_times_out_despite_other_traffic() -> None:
-    dialled = _a_node_that_was_dialled()
-    feed(dialled, _put(1, 500, b"123"), 50.0)
+    listener = _listener()
+    feed(listener, _put(1, 500, b"123"), 50.0)
     for now in range(55, 110, 5):
-        assert dialled.tick(now) == []
-        feed(dialled, framed(DATA, 1, piece=b"4") + framed(Cancel(), 5), now)
-    assert dialled.deadline() == 50.0 + MESSAGE_TIMEOUT_S
+        assert listener.tick(now) == []
+        feed(listener, framed(DATA, 1, piece=b"4") + framed(Cancel(), 5), now)
+    assert listener.deadline() == 50.0 + MESSAGE_TIMEOUT_S
     with pytest.raises(RemoteProtocolError, match=f"not fully received within {MESSAGE_TIMEOUT_S} s"):
-        dialled.tick(50.0 + MESSAGE_TIMEOUT_S)
+        listener.tick(50.0 + MESSAGE_TIMEOUT_S)
 
 
 def test_idle_connection_has_no_deadline() -> None:
@@ -223,11 +223,11 @@ def test_idle_connection_has_no_deadline() -> None:
     assert pair.dialer.deadline() == pair.dialled.deadline() == float("inf")
 
 
-# -- the listening side's offences -----------------------------------------------------------------------------------
+# -- violations by the listener --------------------------------------------------------------------------------------
 
 
-def _asked(*requests: Message) -> Connection:
-    """A dialer that waits for answers on streams 1, 2, …"""
+def _dialer_awaiting(*requests: Message) -> Connection:
+    """Return a dialer that awaits responses on streams 1, 2, …"""
     pair = Pair()
     for request in requests:
         pair.ask(request)
@@ -236,7 +236,7 @@ def _asked(*requests: Message) -> Connection:
 
 
 @pytest.mark.parametrize(
-    ("said", "complaint"),
+    ("data", "reason"),
     [
         (framed(Missing(), 7), "response on stream 7, which has no request"),
         (framed(Found(), 7, 5, b"123"), "response on stream 7, which has no request"),
@@ -250,58 +250,58 @@ def _asked(*requests: Message) -> Connection:
         (framed(Cancel(), 1), "Cancel from the listening side"),
         (framed(hello_of("x"), 0), "Hello from the listening side"),
     ],
-    ids=by_complaint,
+    ids=error_id,
 )
-def test_unsolicited_response_is_rejected(said: bytes, complaint: str) -> None:
-    with pytest.raises(RemoteProtocolError, match=complaint):
-        feed(_asked(Get(KEY), Get(KEY)), said)
+def test_unsolicited_response_is_rejected(data: bytes, reason: str) -> None:
+    with pytest.raises(RemoteProtocolError, match=reason):
+        feed(_dialer_awaiting(Get(KEY), Get(KEY)), data)
 
 
 def test_response_of_unexpected_kind_is_delivered() -> None:
-    """The asker decides what it is worth: the connection does not know which kind of answer a request expects."""
-    dialer = _asked(Get(KEY), GetState())
+    """The caller validates the response, because the connection does not know which kind a request expects."""
+    dialer = _dialer_awaiting(Get(KEY), GetState())
     state = State([Member("a", "b", "c", "d", 1)], [], [])
     assert feed(dialer, framed(state, 1)) == [ResponseReceived(1, state, memoryview(b""))]
     assert feed(dialer, framed(Refused("too busy"), 2)) == [ResponseReceived(2, Refused("too busy"), memoryview(b""))]
 
 
 def test_oversized_concurrent_responses_are_rejected_before_allocation() -> None:
-    dialer = _asked(Get(KEY), Get(KEY), Get(KEY))
-    said = [framed(Found(), stream, BLOB_BYTES_MAX) for stream in (1, 2, 3)]
+    dialer = _dialer_awaiting(Get(KEY), Get(KEY), Get(KEY))
+    data = [framed(Found(), stream, BLOB_BYTES_MAX) for stream in (1, 2, 3)]
     with pytest.raises(RemoteProtocolError, match="bytes in flight"):
-        feed(dialer, b"".join(said))
+        feed(dialer, b"".join(data))
 
 
-@pytest.mark.parametrize("make", [_a_node_that_was_dialled, lambda: _asked(Get(KEY))])
-def test_garbage_after_handshake_raises_only_protocol_errors(make: Callable[[], Connection]) -> None:
+@pytest.mark.parametrize("factory", [_listener, lambda: _dialer_awaiting(Get(KEY))])
+def test_garbage_after_handshake_raises_only_protocol_errors(factory: Callable[[], Connection]) -> None:
     rng = np.random.default_rng(3)
     kinds = [DATA, 1, 2, 3, 10, 11, 12, 17, 19, 31, 33, 77]
     heads = [b"\x90", b"\x91\xc4\x01a", b"\x91\x05", b"\x91\xa1a", msgspec.msgpack.encode([[], [], []]), b"\xc1", b""]
     for _ in range(400):
-        connection = make()
+        connection = factory()
         try:
             for _ in range(8):
-                said = framed(
+                data = framed(
                     int(rng.choice(kinds)),
                     int(rng.integers(0, 4)),
                     int(rng.choice([0, 0, 3, 5, 2**32 - 1])),
                     bytes(int(rng.integers(0, 6))),
                     heads[int(rng.integers(0, len(heads)))],
                 )
-                feed(connection, said)
+                feed(connection, data)
         except RemoteProtocolError:
             connection.check()
 
 
 def test_trickled_large_frame_times_out() -> None:
-    dialled = _a_node_that_was_dialled()
+    listener = _listener()
     frame = framed(Put(0), 1, CHUNK_BYTES, bytes(CHUNK_BYTES))
-    feed(dialled, frame[:1000], 50.0)
+    feed(listener, frame[:1000], 50.0)
     for step in range(1, 10):
-        feed(dialled, frame[999 + step : 1000 + step], 50.0 + step)
-    assert dialled.deadline() == 50.0 + FRAME_TIMEOUT_S
+        feed(listener, frame[999 + step : 1000 + step], 50.0 + step)
+    assert listener.deadline() == 50.0 + FRAME_TIMEOUT_S
     with pytest.raises(RemoteProtocolError, match=f"made no progress within {FRAME_TIMEOUT_S} s"):
-        dialled.tick(50.0 + FRAME_TIMEOUT_S)
+        listener.tick(50.0 + FRAME_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("cut", [16, 17, 18, 20, 1000, CHUNK_BYTES // 2, CHUNK_BYTES - 9000, CHUNK_BYTES + 10])
@@ -309,8 +309,8 @@ def test_cancel_within_large_frame_drops_only_that_response(cut: int) -> None:
     pair = Pair()
     large, small = pair.ask(Get(KEY)), pair.ask(Get(KEY))
     pair.up()
-    said = framed(Found(), large, CHUNK_BYTES, blob_of(1, CHUNK_BYTES)) + framed(Found(), small, 5, b"small")
-    assert feed(pair.dialer, said[:cut]) == []
+    data = framed(Found(), large, CHUNK_BYTES, blob_of(1, CHUNK_BYTES)) + framed(Found(), small, 5, b"small")
+    assert feed(pair.dialer, data[:cut]) == []
     pair.dialer.cancel(large)
-    assert feed(pair.dialer, said[cut:]) == [ResponseReceived(small, Found(), memoryview(b"small"))]
+    assert feed(pair.dialer, data[cut:]) == [ResponseReceived(small, Found(), memoryview(b"small"))]
     assert pair.dialer._abandoned == set()

@@ -17,12 +17,12 @@ WEIGHT = np.array([[1, 0], [0, 2], [3, 0]], np.float32)
 BIAS = np.array([10, 20], np.float32)
 
 
-def _conversion(**changed: object) -> Conversion:
-    given: dict[str, object] = {
+def _conversion(**overrides: object) -> Conversion:
+    defaults: dict[str, object] = {
         "source": OLD, "target": NEW, "weight": WEIGHT, "bias": BIAS, "fidelity": 0.97, "fidelity_mean": 0.99,
         "pairs": 20,
     }  # fmt: skip
-    return Conversion(**{**given, **changed})  # type: ignore[arg-type]
+    return Conversion(**{**defaults, **overrides})  # type: ignore[arg-type]
 
 
 def test_tokens_are_converted_independently() -> None:
@@ -42,7 +42,7 @@ def test_conversion_file_round_trips(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "complaint"),
+    ("overrides", "message"),
     [
         ({"target": OLD}, "to itself"),
         ({"bias": np.zeros(3, np.float32)}, "shapes"),
@@ -52,9 +52,9 @@ def test_conversion_file_round_trips(tmp_path: Path) -> None:
         ({"pairs": 7}, "measured on 7 images, at least 8"),
     ],
 )
-def test_invalid_conversion_is_rejected(changed: dict[str, object], complaint: str) -> None:
-    with pytest.raises(InvalidValue, match=complaint):
-        _conversion(**changed)
+def test_invalid_conversion_is_rejected(overrides: dict[str, object], message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
+        _conversion(**overrides)
 
 
 def test_features_of_another_dim_are_refused() -> None:
@@ -67,17 +67,17 @@ def test_error_names_invalid_conversion_file(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match=r"map.safetensors: No such file"):
         conversion.load(path)
     conversion.save(_conversion(), path)
-    whole = path.read_bytes()
-    for content, complaint in (
+    original = path.read_bytes()
+    for content, message in (
         (b"", "not a file written by edgecache-encoder fit"),
-        (whole[: len(whole) // 2], "not a file written by"),
+        (original[: len(original) // 2], "not a file written by"),
         (b"\x80\x04K\x01.", "not a file written by"),  # a pickle
-        (whole.replace(b'"format":"1"', b'"format":"2"'), "of format '2', expected 1"),
-        (whole.replace(b'"pairs":"20"', b'"pairs":"xx"'), "not a file written by"),
-        (whole.replace(b'"fidelity":"0.97"', b'"fidelity":"9e99"'), "not a file written by|fidelity"),
+        (original.replace(b'"format":"1"', b'"format":"2"'), "of format '2', expected 1"),
+        (original.replace(b'"pairs":"20"', b'"pairs":"xx"'), "not a file written by"),
+        (original.replace(b'"fidelity":"0.97"', b'"fidelity":"9e99"'), "not a file written by|fidelity"),
         (safetensors.numpy.save({"weight": WEIGHT}), "not a file written by"),
         (safetensors.numpy.save({"weight": WEIGHT, "bias": BIAS}), "not a file written by"),
     ):
         path.write_bytes(content)
-        with pytest.raises(InvalidValue, match=complaint):
+        with pytest.raises(InvalidValue, match=message):
             conversion.load(path)

@@ -15,13 +15,13 @@ KEY = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
 VALUES = np.random.default_rng(1).standard_normal((9, 64)).astype(np.float32)
 
 
-def features(codec: Codec, values: np.ndarray = VALUES) -> Features:
+def make_features(codec: Codec, values: np.ndarray = VALUES) -> Features:
     packed = payload.encode(values, KEY, codec=codec)
     return Features(packed, KEY, packed.fidelity, packed.codec.label, Source.MEMORY, "n1")
 
 
 @pytest.fixture(params=["C", "numpy"], autouse=True)
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "numpy":
         monkeypatch.setattr(native, "is_built", False)
 
@@ -29,49 +29,49 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize("codec", Codec)
 def test_rows_match_array_slices(codec: Codec) -> None:
     for start, end in ((0, 9), (3, 4), (-2, 100), (5, 5), (7, 2), (20, 30)):
-        seen, whole = features(codec), features(codec).array
-        rows = seen.rows(start, end)
-        assert np.array_equal(rows, whole[start:end])
+        features, full = make_features(codec), make_features(codec).array
+        rows = features.rows(start, end)
+        assert np.array_equal(rows, full[start:end])
         assert (rows.dtype, rows.flags.writeable) == (np.float32, False)
-        assert np.array_equal(rows, seen.array[start:end])
+        assert np.array_equal(rows, features.array[start:end])
 
 
 @pytest.mark.parametrize("codec", Codec)
 def test_stored_form_reconstructs_array(codec: Codec) -> None:
-    found = features(codec)
-    codes, scales, deviation, centre = found.kept
-    assert codes.shape == found.shape
+    features = make_features(codec)
+    codes, scales, deviation, center = features.kept
+    assert codes.shape == features.shape
     assert not codes.flags.writeable
     if codec is Codec.BFLOAT16:
-        made = (codes.astype(np.uint32) << 16).view(np.float32)
+        decoded = (codes.astype(np.uint32) << 16).view(np.float32)
     else:
-        made = codes.astype(np.float32) * (1 if scales is None else scales[:, None])
-        made = made if deviation is None else made * deviation + centre
-    assert np.allclose(made, found.array, atol=1e-6)
+        decoded = codes.astype(np.float32) * (1 if scales is None else scales[:, None])
+        decoded = decoded if deviation is None else decoded * deviation + center
+    assert np.allclose(decoded, features.array, atol=1e-6)
 
 
 def test_compressed_features_are_decoded() -> None:
-    found = features(Codec.INT8, np.tile(VALUES[:1], (500, 1)))
-    assert found._values.compression
-    assert np.array_equal(found.rows(3, 5), features(Codec.INT8).array[[0, 0]])
-    assert len(found.kept.codes) == 500
+    features = make_features(Codec.INT8, np.tile(VALUES[:1], (500, 1)))
+    assert features._values.compression
+    assert np.array_equal(features.rows(3, 5), make_features(Codec.INT8).array[[0, 0]])
+    assert len(features.kept.codes) == 500
 
 
 @pytest.mark.parametrize("codec", Codec)
 def test_features_support_numpy_and_pickle(codec: Codec) -> None:
-    found = features(codec)
-    assert np.asarray(found) is found.array
-    assert np.stack([found, found]).shape == (2, 9, 64)
-    assert np.array(found, np.float64).dtype == np.float64
-    assert np.array(found).flags.writeable
-    found.reused_from = "ab" * 32
-    there = pickle.loads(pickle.dumps(found))  # noqa: S301 -- our own
-    assert np.array_equal(there.array, found.array)
+    features = make_features(codec)
+    assert np.asarray(features) is features.array
+    assert np.stack([features, features]).shape == (2, 9, 64)
+    assert np.array(features, np.float64).dtype == np.float64
+    assert np.array(features).flags.writeable
+    features.reused_from = "ab" * 32
+    unpickled = pickle.loads(pickle.dumps(features))  # noqa: S301 -- our own
+    assert np.array_equal(unpickled.array, features.array)
     for name in ("key", "fidelity", "codec", "source", "node", "dtype", "shape", "note", "reused_from"):
-        assert getattr(there, name) == getattr(found, name)
+        assert getattr(unpickled, name) == getattr(features, name)
 
 
 def test_decoded_features_have_rows_but_no_stored_form() -> None:
-    found = Features(VALUES, KEY, 1.0, "float32", Source.ENCODER, "")
-    assert np.array_equal(found.rows(2, 4), VALUES[2:4])
-    assert found.kept is None
+    features = Features(VALUES, KEY, 1.0, "float32", Source.ENCODER, "")
+    assert np.array_equal(features.rows(2, 4), VALUES[2:4])
+    assert features.kept is None

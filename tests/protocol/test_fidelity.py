@@ -20,20 +20,20 @@ pytestmark = pytest.mark.usefixtures("either_way")
 KEY = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
 
 
-def _least_cosine(original: NDArray[Any], decoded: NDArray[Any]) -> float:
-    """The definition of a fidelity, written out in float64."""
+def _min_cosine(original: NDArray[Any], decoded: NDArray[Any]) -> float:
+    """A float64 reference implementation of fidelity."""
     original, decoded = original.astype(np.float64), decoded.astype(np.float64)
     if len(original) == 1:
-        centre, deviation = np.zeros(original.shape[1]), np.maximum(np.abs(original[0]), np.abs(original).mean())
+        center, deviation = np.zeros(original.shape[1]), np.maximum(np.abs(original[0]), np.abs(original).mean())
     else:
-        centre, deviation = original.mean(axis=0), original.std(axis=0)
-        deviation = np.where(np.ptp(original, axis=0) > 0, deviation, np.abs(centre) / 1024)
-    a, b = (original - centre) / deviation, (decoded - centre) / deviation
+        center, deviation = original.mean(axis=0), original.std(axis=0)
+        deviation = np.where(np.ptp(original, axis=0) > 0, deviation, np.abs(center) / 1024)
+    a, b = (original - center) / deviation, (decoded - center) / deviation
     return float(((a * b).sum(1) / np.linalg.norm(a, axis=1) / np.linalg.norm(b, axis=1)).min())
 
 
 def _features(seed: int, tokens: int, dim: int, spread: float, offset: float, massive: int) -> NDArray[np.float32]:
-    """What large vision transformers make: channels of all sizes with offsets, and a few massive activations."""
+    """Imitate a large vision transformer: channels with varied scales and offsets, and a few massive activations."""
     rng = np.random.default_rng(seed)
     array = rng.standard_normal((tokens, dim)) * np.exp(spread * rng.standard_normal(dim))
     array += offset * rng.standard_normal(dim)
@@ -49,12 +49,12 @@ FEATURES = st.builds(
 
 @settings(max_examples=200)
 @given(FEATURES, st.sampled_from([0.9, DEFAULT_FIDELITY, 0.999, 0.99999]), st.sampled_from(list(FloatType)))
-def test_every_token_meets_requested_fidelity(array: NDArray[np.float32], least: float, kind: FloatType) -> None:
+def test_every_token_meets_requested_fidelity(array: NDArray[np.float32], min_fidelity: float, kind: FloatType) -> None:
     original = _as(kind, array)
-    payload = encode(original, KEY, min_fidelity=least)
-    measured = _least_cosine(original.rows(0, len(array)), payload.array())
-    assert least <= payload.fidelity <= measured + 1e-6
-    assert measured < payload.fidelity + 0.04  # and the payload does not claim too little
+    payload = encode(original, KEY, min_fidelity=min_fidelity)
+    measured = _min_cosine(original.rows(0, len(array)), payload.array())
+    assert min_fidelity <= payload.fidelity <= measured + 1e-6
+    assert measured < payload.fidelity + 0.04  # The reported fidelity is not too pessimistic either.
 
 
 def _as(kind: FloatType, array: NDArray[np.float32]) -> InputTensor:
@@ -93,17 +93,17 @@ def test_similar_features_keep_their_differences() -> None:
 @pytest.mark.parametrize("kind", FloatType)
 def test_a_fidelity_holds_after_rounding_to_the_models_type(kind: FloatType) -> None:
     original = _as(kind, _features(9, 200, 256, 1, 1, 1))
-    payload, given = encode(original, KEY), original.rows(0, 200)
+    payload, values = encode(original, KEY), original.rows(0, 200)
     for decoded in (payload.array(), payload.to_input_tensor().rows(0, 200)):
-        assert payload.fidelity <= _least_cosine(given, decoded) + 1e-8
+        assert payload.fidelity <= _min_cosine(values, decoded) + 1e-8
 
 
-@pytest.mark.parametrize("apart", [1e-6, 1e-4])
-def test_variation_near_rounding_error_is_measured(apart: float) -> None:
+@pytest.mark.parametrize("variation", [1e-6, 1e-4])
+def test_variation_near_rounding_error_is_measured(variation: float) -> None:
     rng = np.random.default_rng(8)
-    array = (100 * rng.standard_normal(64) + apart * 100 * rng.standard_normal((2000, 64))).astype(np.float32)
+    array = (100 * rng.standard_normal(64) + variation * 100 * rng.standard_normal((2000, 64))).astype(np.float32)
     payload = encode(array, KEY)
-    assert DEFAULT_FIDELITY <= payload.fidelity <= _least_cosine(array, payload.array()) + 1e-7
+    assert DEFAULT_FIDELITY <= payload.fidelity <= _min_cosine(array, payload.array()) + 1e-7
 
 
 def test_losing_sign_of_zero_is_inexact() -> None:
@@ -148,6 +148,6 @@ def test_float64_is_measured_as_float64() -> None:
         encode(rng.standard_normal((9, 64)), KEY, exact=True)
     with pytest.raises(InvalidValue, match="the offset that their tokens share is too large"):
         encode(1e9 + rng.standard_normal((9, 64)), KEY)
-    for lost in (1e-50, 1e39):
+    for unrepresentable in (1e-50, 1e39):
         with pytest.raises(InvalidValue, match=r"at token 2, column 3: features are stored as float32"):
-            encode(np.where(np.arange(64 * 9).reshape(9, 64) == 2 * 64 + 3, lost, 1.0), KEY)
+            encode(np.where(np.arange(64 * 9).reshape(9, 64) == 2 * 64 + 3, unrepresentable, 1.0), KEY)

@@ -15,16 +15,16 @@ VALUES = st.integers(0, 2**32 - 1)
 
 @given(st.sets(VALUES, max_size=300))
 def test_set_round_trips(values: set[int]) -> None:
-    held = array("I", sorted(values))
-    packed = fingerprints.pack(held)
-    assert len(packed) == fingerprints.packed_bytes(len(held))
-    assert fingerprints.unpack(len(held), packed) == held
+    keys = array("I", sorted(values))
+    packed = fingerprints.pack(keys)
+    assert len(packed) == fingerprints.packed_bytes(len(keys))
+    assert fingerprints.unpack(len(keys), packed) == keys
 
 
 @pytest.mark.parametrize("values", [[], [0], [2**32 - 1], [0, 2**32 - 1], range(1000), range(2**32 - 1000, 2**32)])
 def test_boundary_values_round_trip(values: list[int]) -> None:
-    held = array("I", values)
-    assert fingerprints.unpack(len(held), fingerprints.pack(held)) == held
+    keys = array("I", values)
+    assert fingerprints.unpack(len(keys), fingerprints.pack(keys)) == keys
 
 
 def test_50000_keys_take_less_than_2_bytes_and_a_half_each() -> None:
@@ -35,11 +35,11 @@ def test_50000_keys_take_less_than_2_bytes_and_a_half_each() -> None:
 @given(st.integers(0, 300), st.binary(max_size=700))
 def test_garbage_is_rejected_or_decodes_to_valid_set(count: int, data: bytes) -> None:
     try:
-        held = fingerprints.unpack(count, data)
+        keys = fingerprints.unpack(count, data)
     except RemoteProtocolError:
         return
-    assert sorted(set(held)) == list(held)
-    assert len(held) == count
+    assert sorted(set(keys)) == list(keys)
+    assert len(keys) == count
 
 
 @given(st.sets(VALUES, min_size=1, max_size=50), st.data())
@@ -47,10 +47,10 @@ def test_corrupt_data_is_rejected_or_decodes_to_valid_set(values: set[int], data
     packed = bytearray(fingerprints.pack(array("I", sorted(values))))
     packed[data.draw(st.integers(0, len(packed) - 1))] ^= data.draw(st.integers(1, 255))
     try:
-        held = fingerprints.unpack(len(values), bytes(packed))
+        keys = fingerprints.unpack(len(values), bytes(packed))
     except RemoteProtocolError:
         return
-    assert sorted(set(held)) == list(held)
+    assert sorted(set(keys)) == list(keys)
 
 
 @pytest.mark.parametrize(("count", "size"), [(2**31, 8), (-1, 0), (1, 0), (0, 1), (2**40, 1), (50_000, 114_438)])

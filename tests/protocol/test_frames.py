@@ -27,7 +27,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 BLOB_MAX = 10 * CHUNK_BYTES
-Said = tuple[int, int, bytes, int, bytes]  # kind, stream, head, blob bytes, piece
+FrameFields = tuple[int, int, bytes, int, bytes]  # kind, stream, head, blob bytes, piece
 
 FRAMES = st.lists(
     st.tuples(
@@ -37,7 +37,7 @@ FRAMES = st.lists(
 )
 
 
-def _said(frames: Iterable[Frame]) -> list[Said]:
+def _fields(frames: Iterable[Frame]) -> list[FrameFields]:
     return [(f.kind, f.stream, bytes(f.head), f.blob_bytes, bytes(f.piece)) for f in frames]
 
 
@@ -45,7 +45,7 @@ def _wire(kind: int, stream: int, head: bytes, blob_bytes: int, piece: bytes) ->
     return struct.pack("<IBBHII", len(head) + len(piece), kind, 0, len(head), stream, blob_bytes) + head + piece
 
 
-def _taken(writer: FrameWriter, bytes_wanted: int = 2**40) -> bytes:
+def _drain(writer: FrameWriter, bytes_wanted: int = 2**40) -> bytes:
     return b"".join(writer.take(bytes_wanted))
 
 
@@ -60,57 +60,57 @@ def _blobs(frames: Iterable[Frame]) -> dict[int, bytes]:
 
 
 @given(FRAMES, st.data())
-def test_stream_can_be_split_at_any_offset(frames: list[Said], data: st.DataObject) -> None:
+def test_stream_can_be_split_at_any_offset(frames: list[FrameFields], data: st.DataObject) -> None:
     wire = b"".join(_wire(*frame) for frame in frames)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(wire)), max_size=20)))
-    reader, got = FrameReader(BLOB_MAX), []
+    reader, received = FrameReader(BLOB_MAX), []
     for start, end in zip([0, *cuts], [*cuts, len(wire)], strict=True):
-        got += _said(reader.feed(wire[start:end]))
-    assert got == frames
+        received += _fields(reader.feed(wire[start:end]))
+    assert received == frames
     assert reader.is_between_frames
 
 
-def test_a_stream_may_come_byte_by_byte() -> None:
-    frames: list[Said] = [
+def test_stream_can_arrive_byte_by_byte() -> None:
+    frames: list[FrameFields] = [
         (10, 1, b"head", 0, b""),
         (17, 2, b"", 7, b"piece"),
         (DATA, 2, b"", 0, b"of"),
         (3, 9, b"", 0, b""),
     ]
-    reader, got = FrameReader(BLOB_MAX), []
+    reader, received = FrameReader(BLOB_MAX), []
     for byte in b"".join(_wire(*frame) for frame in frames):
-        got += _said(reader.feed(bytes([byte])))
-    assert got == frames
+        received += _fields(reader.feed(bytes([byte])))
+    assert received == frames
 
 
 def test_the_largest_frame_fits_and_the_buffer_is_never_full() -> None:
-    largest: Said = (17, 1, b"h" * HEAD_BYTES_MAX, CHUNK_BYTES, b"p" * CHUNK_BYTES)
+    largest: FrameFields = (17, 1, b"h" * HEAD_BYTES_MAX, CHUNK_BYTES, b"p" * CHUNK_BYTES)
     wire = 3 * _wire(*largest)
-    reader, got = FrameReader(BLOB_MAX), []
+    reader, received = FrameReader(BLOB_MAX), []
     while wire:
         count = min(len(buffer := reader.buffer()), len(wire))
         assert count
         buffer[:count] = wire[:count]
         wire = wire[count:]
-        got += _said(reader.receive(count))
-    assert got == 3 * [largest]
+        received += _fields(reader.receive(count))
+    assert received == 3 * [largest]
 
 
 def test_small_frames_are_read_in_batches() -> None:
-    small: Said = (17, 1, b"h", 3000, b"p" * 3000)
+    small: FrameFields = (17, 1, b"h", 3000, b"p" * 3000)
     reader, wire = FrameReader(BLOB_MAX), 40 * _wire(*small)
-    reads, got = [], []
+    reads, received = [], []
     while wire:
         count = min(len(buffer := reader.buffer()), len(wire))
         buffer[:count], wire = wire[:count], wire[count:]
         reads.append(count)
-        got += _said(reader.receive(count))
-    assert got == 40 * [small]
+        received += _fields(reader.receive(count))
+    assert received == 40 * [small]
     assert len(reads) <= 4
 
 
 @pytest.mark.parametrize(
-    ("header", "complaint"),
+    ("header", "message"),
     [
         ((0xFFFFFFFF, 10, 0, 0, 1, 0), f"frame of 4294967295 bytes, at most {BODY_BYTES_MAX}"),
         ((BODY_BYTES_MAX + 1, 10, 0, 0, 1, 0), f"frame of {BODY_BYTES_MAX + 1} bytes"),
@@ -127,11 +127,11 @@ def test_small_frames_are_read_in_batches() -> None:
         ((4, 11, 0, 4, 1, BLOB_MAX + 1), f"blob of {BLOB_MAX + 1} bytes"),
     ],
 )
-def test_a_header_beyond_a_limit_is_refused_before_allocating(header: tuple[int, ...], complaint: str) -> None:
+def test_a_header_beyond_a_limit_is_refused_before_allocating(header: tuple[int, ...], message: str) -> None:
     reader = FrameReader(BLOB_MAX)
     tracemalloc.start()
     try:
-        with pytest.raises(RemoteProtocolError, match=complaint):
+        with pytest.raises(RemoteProtocolError, match=message):
             reader.feed(struct.pack("<IBBHII", *header))
         assert tracemalloc.get_traced_memory()[1] < 64 * 1024
     finally:
@@ -148,27 +148,27 @@ def test_garbage_is_rejected_or_yields_frames_within_limits(garbage: bytes) -> N
     assert all(f.blob_bytes <= BLOB_MAX for f in frames)
 
 
-# -- coded ---------------------------------------------------------------------------------------------------------
+# -- compression ---------------------------------------------------------------------------------------------------
 
 
 def _slow_link() -> AdaptiveCompressor:
-    coder = AdaptiveCompressor()
-    coder.set_bandwidth(1000)
-    return coder
+    compressor = AdaptiveCompressor()
+    compressor.set_bandwidth(1000)
+    return compressor
 
 
-def _uneven(size: int) -> bytes:
-    """Bytes that coding shrinks, but not to almost nothing."""
+def _compressible(size: int) -> bytes:
+    """Return moderately compressible bytes."""
     return np.random.default_rng(size).integers(0, 32, size, np.uint8).tobytes()
 
 
 @given(st.integers(1, 3 * CHUNK_BYTES), st.data())
 @settings(max_examples=30)
 def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject) -> None:
-    writer, reader, blob = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX), _uneven(size)
+    writer, reader, blob = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX), _compressible(size)
     writer.compressor = _slow_link()
     writer.send(11, 7, b"head", [blob[: size // 3], blob[size // 3 :]], size)
-    wire = _taken(writer)
+    wire = _drain(writer)
     assert size < 2 * SHORT_BYTES_MAX or len(wire) < 0.8 * size
     cuts = sorted(data.draw(st.lists(st.integers(0, len(wire)), max_size=10)))
     frames: list[Frame] = []
@@ -182,7 +182,7 @@ def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject
 
 
 def test_frame_that_decompresses_beyond_chunk_size_is_rejected() -> None:
-    body = zstandard.ZstdCompressor().compress(_uneven(CHUNK_BYTES + 1))
+    body = zstandard.ZstdCompressor().compress(_compressible(CHUNK_BYTES + 1))
     with pytest.raises(RemoteProtocolError, match=f"expand to {CHUNK_BYTES + 1}: at most {CHUNK_BYTES}"):
         FrameReader(BLOB_MAX).feed(struct.pack("<IBBHII", len(body), 11, 1, 0, 1, BLOB_MAX) + body)
 
@@ -203,9 +203,9 @@ def test_blobs_arrive_intact_under_any_schedule(messages: list[tuple[bytes, int]
         half = size // 2
         parts = [part for part in (blobs[stream][:half], blobs[stream][half:]) if part]
         writer.send(17, stream, head, parts, size)
-        frames += reader.feed(_taken(writer, takes.pop()) if takes else b"")
+        frames += reader.feed(_drain(writer, takes.pop()) if takes else b"")
     while writer.pending_bytes:
-        frames += reader.feed(_taken(writer, takes.pop() if takes else 1))
+        frames += reader.feed(_drain(writer, takes.pop() if takes else 1))
     assert writer.pending_messages == 0
     assert reader.is_between_frames
     assert _blobs(frames) == blobs
@@ -218,9 +218,9 @@ def test_small_response_waits_only_for_dequeued_buffers() -> None:
     writer, reader = FrameWriter(3 * BLOB_MAX), FrameReader(BLOB_MAX)
     for stream in (1, 2, 3):
         writer.send(11, stream, b"", [bytes(BLOB_MAX)], BLOB_MAX)
-    first = _taken(writer, 3 * CHUNK_BYTES)
+    first = _drain(writer, 3 * CHUNK_BYTES)
     writer.send(12, 4, b"")
-    frames = reader.feed(first + _taken(writer))
+    frames = reader.feed(first + _drain(writer))
     assert [f.stream for f in frames][:5] == [1, 2, 3, 4, 1]
 
 
@@ -230,7 +230,7 @@ def test_short_messages_interleave_with_large_ones() -> None:
         writer.send(11, stream, b"", [bytes(BLOB_MAX)], BLOB_MAX)
     for stream in (4, 5):
         writer.send(11, stream, b"", [bytes(SHORT_BYTES_MAX)], SHORT_BYTES_MAX)
-    frames = reader.feed(_taken(writer))
+    frames = reader.feed(_drain(writer))
     assert [f.stream for f in frames][:6] == [4, 1, 5, 2, 3, 1]
 
 
@@ -238,7 +238,7 @@ def test_large_responses_are_sent_round_robin() -> None:
     writer, reader = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX)
     writer.send(11, 1, b"", [bytes(BLOB_MAX)], BLOB_MAX)
     writer.send(11, 2, b"", [bytes(2 * CHUNK_BYTES)], 2 * CHUNK_BYTES)
-    frames = reader.feed(_taken(writer))
+    frames = reader.feed(_drain(writer))
     assert [f.stream for f in frames] == [1, 2, 1, 2] + (BLOB_MAX // CHUNK_BYTES - 2) * [1]
 
 
@@ -247,15 +247,15 @@ def test_blobs_in_flight_respect_receiver_limit() -> None:
     sizes = {1: 2, 2: 2, 3: 1, 4: 9, 5: 3}  # chunks
     for stream, chunks in sizes.items():
         writer.send(11, stream, b"", [bytes([stream]) * chunks * CHUNK_BYTES], chunks * CHUNK_BYTES)
-    frames = reader.feed(_taken(writer, 1)) + reader.feed(_taken(writer))
-    left: dict[int, int] = {}
+    frames = reader.feed(_drain(writer, 1)) + reader.feed(_drain(writer))
+    remaining: dict[int, int] = {}
     for frame in frames:
         if frame.kind != DATA:
-            left[frame.stream] = sizes[frame.stream]
-            assert len(left) == 1 or sum(sizes[stream] for stream in left) <= 3
-        left[frame.stream] -= 1
-        if not left[frame.stream]:
-            del left[frame.stream]
+            remaining[frame.stream] = sizes[frame.stream]
+            assert len(remaining) == 1 or sum(sizes[stream] for stream in remaining) <= 3
+        remaining[frame.stream] -= 1
+        if not remaining[frame.stream]:
+            del remaining[frame.stream]
     assert _blobs(frames) == {stream: bytes([stream]) * chunks * CHUNK_BYTES for stream, chunks in sizes.items()}
 
 
@@ -264,14 +264,14 @@ def test_only_unsent_message_can_be_dropped() -> None:
     for stream in (1, 2):
         writer.send(17, stream, b"", [bytes(3 * CHUNK_BYTES)], 3 * CHUNK_BYTES)
     writer.send(10, 3, b"small")
-    begun = _taken(writer, CHUNK_BYTES)
+    sent = _drain(writer, CHUNK_BYTES)
     assert not writer.drop(1)
     assert writer.drop(2)
     assert not writer.drop(2)
     assert not writer.drop(3)
     assert not writer.drop(99)
     assert writer.pending_bytes == 2 * CHUNK_BYTES
-    assert set(_blobs(reader.feed(begun + _taken(writer)))) == {1, 3}
+    assert set(_blobs(reader.feed(sent + _drain(writer)))) == {1, 3}
     assert writer.pending_bytes == 0
 
 
@@ -297,7 +297,7 @@ def test_oversized_head_fails_assertion() -> None:
 
 
 def test_memory_for_an_announced_blob_is_writable() -> None:
-    room = allocate_uninitialized(5)
-    room[:] = b"hello"
-    assert bytes(room.toreadonly()) == b"hello"
-    assert room.format == "B"
+    buffer = allocate_uninitialized(5)
+    buffer[:] = b"hello"
+    assert bytes(buffer.toreadonly()) == b"hello"
+    assert buffer.format == "B"

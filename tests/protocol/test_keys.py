@@ -45,7 +45,7 @@ def test_digest_accepts_either_case_and_optional_prefix(text: str) -> None:
         "0x" + DIGITS[2:],
         "../../etc/passwd",
         "../" * 20 + "etc/passwd",
-        DIGITS.replace("0", "\u0660"),  # digits, says str.isdigit
+        DIGITS.replace("0", "\u0660"),  # str.isdigit accepts these.
         DIGITS.replace("f", "\uff46"),  # letters that NFKC would make ASCII
         f"SHA256:{DIGITS}",
         f"sha512:{DIGITS}",
@@ -59,11 +59,11 @@ def test_malformed_digest_is_rejected(text: str) -> None:
 
 
 def test_error_truncates_and_escapes_invalid_value() -> None:
-    with pytest.raises(InvalidValue) as refused:
+    with pytest.raises(InvalidValue) as exc_info:
         parse_digest("\x1b[2J\r\n" + "é" * 5000)
-    assert str(refused.value).isprintable()
-    assert str(refused.value).isascii()
-    assert len(str(refused.value)) < 600
+    assert str(exc_info.value).isprintable()
+    assert str(exc_info.value).isascii()
+    assert len(str(exc_info.value)) < 600
 
 
 @given(st.binary(min_size=32, max_size=32))
@@ -108,8 +108,8 @@ def test_fingerprints_and_digests_have_32_bytes(size: int) -> None:
 
 def test_declared_identity_differs_from_fingerprinted_one() -> None:
     assert EncoderIdentity.declared("name", "1") == EncoderIdentity.declared("name", "1")
-    weighed = EncoderIdentity("name", "1", sha256(b"weights").digest())
-    assert EncoderIdentity.declared("name", "1").digest != weighed.digest
+    fingerprinted = EncoderIdentity("name", "1", sha256(b"weights").digest())
+    assert EncoderIdentity.declared("name", "1").digest != fingerprinted.digest
 
 
 @given(st.binary(min_size=32, max_size=32), IDENTITIES, st.binary(min_size=32, max_size=32), IDENTITIES)
@@ -131,14 +131,14 @@ def test_a_key_shows_eight_digits_of_its_digest() -> None:
 
 @given(IDENTITIES, st.integers(8, 64))
 def test_fingerprint_suffix_identifies_version(encoder: EncoderIdentity, digits: int) -> None:
-    spelled = encoder.version_with(digits)
-    assert encoder.is_spelled(spelled)
+    qualified = encoder.version_with(digits)
+    assert encoder.is_spelled(qualified)
     assert encoder.is_spelled(f"{encoder.version}~{encoder.fingerprint.hex()[:digits].upper()}")
     assert not encoder.is_spelled(encoder.version_with(7))
-    assert not encoder.is_spelled(f"x{spelled}")
-    assert without_fingerprint(spelled) == encoder.version
-    assert quote(spelled, safe="") == quote(encoder.version, safe="") + spelled[len(encoder.version) :]
-    check_names(encoder.name, spelled)
+    assert not encoder.is_spelled(f"x{qualified}")
+    assert without_fingerprint(qualified) == encoder.version
+    assert quote(qualified, safe="") == quote(encoder.version, safe="") + qualified[len(encoder.version) :]
+    check_names(encoder.name, qualified)
 
 
 @pytest.mark.parametrize(("name", "version"), [("a b", None), (None, ""), (None, "v" * 65), (None, " ~" + "0" * 8)])

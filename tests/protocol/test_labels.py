@@ -28,11 +28,11 @@ def test_ambiguous_or_impossible_time_is_rejected(value):
 
 
 def test_close_sightings_of_one_camera_merge():
-    seen = [ImageLabel("", camera, at, at) for camera, at in zip("aaaba", (100, 150, 125, 130, 900), strict=True)]
-    merged = reduce(merge_labels, [ImageLabel("x"), *seen, ImageLabel("x")], [])
-    assert merged == [ImageLabel("x"), seen[4], ImageLabel("", "a", 100, 150), seen[3]]
+    labels = [ImageLabel("", camera, at, at) for camera, at in zip("aaaba", (100, 150, 125, 130, 900), strict=True)]
+    merged = reduce(merge_labels, [ImageLabel("x"), *labels, ImageLabel("x")], [])
+    assert merged == [ImageLabel("x"), labels[4], ImageLabel("", "a", 100, 150), labels[3]]
 
 
 def test_oldest_labels_are_dropped():
-    seen = [ImageLabel("", "a", at, at) for at in range(100, 3000, 100)]
-    assert reduce(merge_labels, seen, []) == seen[::-1][:LABELS_MAX]
+    labels = [ImageLabel("", "a", at, at) for at in range(100, 3000, 100)]
+    assert reduce(merge_labels, labels, []) == labels[::-1][:LABELS_MAX]

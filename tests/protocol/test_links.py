@@ -8,23 +8,23 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.links import create_link, link_encoder, link_target
 
-MINE = EncoderIdentity.declared("mine", "1")
-KEY = FeatureKey(digest_of(b"frame 2"), MINE)
+ENCODER = EncoderIdentity.declared("mine", "1")
+KEY = FeatureKey(digest_of(b"frame 2"), ENCODER)
 
 
-@pytest.mark.parametrize("promise", [0.95, 0.99, 0.999, 1.0])
-def test_link_resolves_only_if_similarity_suffices(promise: float) -> None:
-    kept = payloads.parse(create_link(KEY, digest_of(b"frame 1"), promise).data)
-    assert link_target(kept, promise) == digest_of(b"frame 1")
-    assert link_target(kept, promise - 0.01) == digest_of(b"frame 1")
-    assert link_target(kept, promise + 0.001) is None
+@pytest.mark.parametrize("similarity", [0.95, 0.99, 0.999, 1.0])
+def test_link_resolves_only_if_similarity_suffices(similarity: float) -> None:
+    link = payloads.parse(create_link(KEY, digest_of(b"frame 1"), similarity).data)
+    assert link_target(link, similarity) == digest_of(b"frame 1")
+    assert link_target(link, similarity - 0.01) == digest_of(b"frame 1")
+    assert link_target(link, similarity + 0.001) is None
 
 
 def test_link_key_differs_from_feature_key() -> None:
-    kept = create_link(KEY, digest_of(b"frame 1"), 0.99)
-    assert kept.key == FeatureKey(KEY.digest, link_encoder(MINE))
-    assert kept.key.encoder not in (MINE, link_encoder(EncoderIdentity.declared("mine", "2")))
-    assert kept.nbytes < 600
+    link = create_link(KEY, digest_of(b"frame 1"), 0.99)
+    assert link.key == FeatureKey(KEY.digest, link_encoder(ENCODER))
+    assert link.key.encoder not in (ENCODER, link_encoder(EncoderIdentity.declared("mine", "2")))
+    assert link.nbytes < 600
 
 
 def test_malformed_link_has_no_target() -> None:

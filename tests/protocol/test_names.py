@@ -21,9 +21,9 @@ def test_names_have_distinct_digests() -> None:
 
 
 def test_names_are_unicode_normalized() -> None:
-    typed = [unicodedata.normalize(form, "name:Käseregal é") for form in ("NFC", "NFD")]
-    assert typed[0] != typed[1]
-    assert parse_digest(typed[0]) == parse_digest(typed[1]) != parse_digest("name:Kaseregal e")
+    forms = [unicodedata.normalize(form, "name:Käseregal é") for form in ("NFC", "NFD")]
+    assert forms[0] != forms[1]
+    assert parse_digest(forms[0]) == parse_digest(forms[1]) != parse_digest("name:Kaseregal e")
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def test_salted_digest_depends_on_secret_and_image() -> None:
     "secret", ["", "fifteen-chars..", "x" * 129, "sixteen chars...", "sixteen-chars..\n", "größer-als-ascii"]
 )
 def test_invalid_secret_is_rejected_without_being_echoed(secret: str) -> None:
-    with pytest.raises(InvalidValue, match=rf"^namespace of {len(secret)} characters: expected 16 to 128 ") as refusal:
+    with pytest.raises(InvalidValue, match=rf"^namespace of {len(secret)} characters: expected 16 to 128 ") as exc_info:
         Namespace(secret)
-    assert not secret or secret not in str(refusal.value)
+    assert not secret or secret not in str(exc_info.value)
     assert SECRET not in repr(Namespace(SECRET))

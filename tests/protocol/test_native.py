@@ -21,24 +21,24 @@ from numpy.typing import NDArray
 from PIL import Image
 
 if not native.is_built:
-    pytest.skip("the part in C was not built here, or is left out", allow_module_level=True)
+    pytest.skip("the C extension is not built or is disabled", allow_module_level=True)
 
 KEY = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
 
 
-def _by_numpy(work: Any, *arguments: Any, **named: Any) -> Any:
+def _with_numpy(function: Any, *arguments: Any, **kwargs: Any) -> Any:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(native, "is_built", False)
-        return work(*arguments, **named)
+        return function(*arguments, **kwargs)
 
 
 def _body(codec: Codec, tokens: int, dim: int, seed: int) -> bytes:
-    """A body of random bits: also scales and floats that no payload has."""
+    """Return a body of random bits, including scales and floats that no valid payload has."""
     return np.random.default_rng(seed).bytes(codec.body_bytes(tokens, dim))
 
 
-def _same(one: NDArray[np.float32], other: NDArray[np.float32]) -> bool:
-    """Whether all bits are equal, but for those that say which NaN it is."""
+def _bit_equal(one: NDArray[np.float32], other: NDArray[np.float32]) -> bool:
+    """Return whether the arrays are bit-identical, ignoring NaN payloads."""
     is_nan = np.isnan(other)
     return one.shape == other.shape and bool(
         (np.isnan(one) == is_nan).all() and (one.view(np.uint32) == other.view(np.uint32))[~is_nan].all()
@@ -54,7 +54,7 @@ def test_decode_matches_numpy_for_every_codec(codec: Codec, tokens: int, dim: in
     out = np.full((tokens + 2, dim), 7, np.float32)
     native.decode(bytes(at) + body, at, codec, tokens, dim, out[1:-1])
     with np.errstate(all="ignore"):
-        assert _same(out[1:-1], _by_numpy(Body(codec, body, tokens, dim).rows, 0, tokens))
+        assert _bit_equal(out[1:-1], _with_numpy(Body(codec, body, tokens, dim).rows, 0, tokens))
     assert (out[[0, -1]] == 7).all()
 
 
@@ -62,16 +62,16 @@ def test_decode_matches_numpy_for_every_codec(codec: Codec, tokens: int, dim: in
 def test_partial_decode_matches_numpy(codec: Codec, tokens: int, span: tuple[int, int], step: int) -> None:
     body = Body(codec, _body(codec, tokens, 5, tokens), tokens, 5)
     with np.errstate(all="ignore"):
-        assert _same(body.rows(*span, step), _by_numpy(body.rows, *span, step))
+        assert _bit_equal(body.rows(*span, step), _with_numpy(body.rows, *span, step))
 
 
 @pytest.mark.parametrize("kind", [FloatType.FLOAT16, FloatType.BFLOAT16])
 def test_all_16_bit_values_convert_like_numpy(kind: FloatType) -> None:
     bits = np.arange(1 << 16, dtype=np.uint16).reshape(256, 256)
-    given = InputTensor(bits if kind is FloatType.BFLOAT16 else bits.view(np.float16), kind)
-    wide = given.rows(0, 256)
+    tensor = InputTensor(bits if kind is FloatType.BFLOAT16 else bits.view(np.float16), kind)
+    wide = tensor.rows(0, 256)
     with np.errstate(invalid="ignore"):  # Arm processors report a NaN
-        assert _same(wide, _by_numpy(given.rows, 0, 256))
+        assert _bit_equal(wide, _with_numpy(tensor.rows, 0, 256))
     is_number = ~np.isnan(wide)
     assert (cast_floats(wide, kind).view(np.uint16) == bits)[is_number].all()
 
@@ -80,11 +80,11 @@ def test_all_16_bit_values_convert_like_numpy(kind: FloatType) -> None:
 def test_rounding_to_16_bits_matches_numpy(seed: int) -> None:
     values = np.random.default_rng(seed).integers(0, 2**32, (3, 999), np.uint32).view(np.float32)
     values = np.where(np.isnan(values), np.float32(1), values)
-    halfway = np.arange(0x0800, 0x7000, 7, np.uint32)[None, :] << 13 | 0x1000  # between two of float16
+    halfway = np.arange(0x0800, 0x7000, 7, np.uint32)[None, :] << 13 | 0x1000  # Halfway between two float16 values.
     for wide in (values, values * np.float32(1e-30), halfway.view(np.float32)):
         for kind in FloatType:
             with np.errstate(all="ignore"):
-                expected = _by_numpy(cast_floats, wide, kind)
+                expected = _with_numpy(cast_floats, wide, kind)
             assert cast_floats(wide, kind).tobytes() == expected.tobytes()
 
 
@@ -111,9 +111,9 @@ def test_shapes_and_arrays_that_do_not_fit_are_refused() -> None:
             native.decode(body, 0, Codec.INT8, 3, 4, out, first, step)
     with pytest.raises(OverflowError):
         native.decode(body, 1 << 70, Codec.INT8, 2, 4, out)
-    for unfit in (out[:, ::2], bytes(32)):  # not contiguous, and read-only
+    for invalid in (out[:, ::2], bytes(32)):  # not contiguous, and read-only
         with pytest.raises((BufferError, ValueError, TypeError)):
-            native.decode(body, 0, Codec.INT8, 2, 2, unfit)
+            native.decode(body, 0, Codec.INT8, 2, 2, invalid)
     assert not out.any()
 
 
@@ -121,7 +121,7 @@ def test_shapes_and_arrays_that_do_not_fit_are_refused() -> None:
 
 
 def _features(seed: int, tokens: int, dim: int, kind: FloatType, layout: str) -> InputTensor:
-    """What vision transformers make, and tokens and sizes that they rarely do."""
+    """Imitate a vision transformer's features, with some unusual tokens and magnitudes."""
     rng = np.random.default_rng(seed)
     array = rng.standard_normal((tokens, dim)) * np.exp(rng.uniform(0, 3) * rng.standard_normal(dim))
     array = (array + rng.uniform(0, 9) * rng.standard_normal(dim)).astype(np.float32)
@@ -152,27 +152,27 @@ FEATURES = st.builds(
 @settings(max_examples=200)
 @given(FEATURES, st.sampled_from([None, None, *Codec]))
 def test_encoded_payload_matches_numpy(features: InputTensor, codec: Codec | None) -> None:
-    made: list[Payload | str] = []
-    for way in (encode, lambda *words, **named: _by_numpy(encode, *words, **named)):
+    results: list[Payload | str] = []
+    for encoder in (encode, lambda *args, **kwargs: _with_numpy(encode, *args, **kwargs)):
         try:
-            made.append(way(features, KEY, codec=codec))
-        except InvalidValue as error:  # float16 has no such number
-            made.append(str(error))
-    here, there = made
-    if isinstance(here, str) or isinstance(there, str):
-        assert here == there
+            results.append(encoder(features, KEY, codec=codec))
+        except InvalidValue as error:  # The value is out of range for float16.
+            results.append(str(error))
+    actual, expected = results
+    if isinstance(actual, str) or isinstance(expected, str):
+        assert actual == expected
         return
-    assert (here.codec, here.compression) == (there.codec, there.compression)
-    assert here.data[here.body_offset :] == there.data[there.body_offset :]
-    assert here.fidelity == pytest.approx(there.fidelity, abs=1e-6)
+    assert (actual.codec, actual.compression) == (expected.codec, expected.compression)
+    assert actual.data[actual.body_offset :] == expected.data[expected.body_offset :]
+    assert actual.fidelity == pytest.approx(expected.fidelity, abs=1e-6)
 
 
 def test_chunked_statistics_match_numpy() -> None:
-    array = np.random.default_rng(0).standard_normal((97, 8192), np.float32)  # 32 are measured together
+    array = np.random.default_rng(0).standard_normal((97, 8192), np.float32)  # Tokens are measured 32 at a time.
     array[:, :9] *= 300
-    here, there = encode(array, KEY), _by_numpy(encode, array, KEY)
-    assert here.codec is Codec.CHANNELS
-    assert here.data[here.body_offset :] == there.data[there.body_offset :]
+    actual, expected = encode(array, KEY), _with_numpy(encode, array, KEY)
+    assert actual.codec is Codec.CHANNELS
+    assert actual.data[actual.body_offset :] == expected.data[expected.body_offset :]
 
 
 @pytest.mark.parametrize("kind", FloatType)
@@ -183,16 +183,16 @@ def test_error_locates_non_finite_value(kind: FloatType, codec: Codec | None, to
         array = np.random.default_rng(1).standard_normal((tokens, 40), np.float32)
         array[-1, 33] = bad
         with pytest.raises(InvalidValue, match=f"{bad} at token {tokens - 1}, column 33: features must be finite"):
-            encode(InputTensor(_by_numpy(cast_floats, array, kind), kind), KEY, codec=codec)
+            encode(InputTensor(_with_numpy(cast_floats, array, kind), kind), KEY, codec=codec)
 
 
 def test_encode_rejects_wrong_buffer_sizes() -> None:
-    right: list[Any] = [
+    valid: list[Any] = [
         np.ones((3, 4), np.float32), FloatType.FLOAT32, 3, 4, Codec.INT8,
         bytearray(24), np.ones(4, np.float32), np.ones(3), 9.0,
     ]  # fmt: skip
-    assert native.encode(*right) == 0
-    wrong = {
+    assert native.encode(*valid) == 0
+    invalid = {
         0: np.ones(11, np.float32),
         1: 3,
         2: 2,
@@ -202,13 +202,13 @@ def test_encode_rejects_wrong_buffer_sizes() -> None:
         6: np.ones(3, np.float32),
         7: np.ones(2),
     }
-    for at, value in wrong.items():
+    for at, value in invalid.items():
         with pytest.raises(ValueError, match=r"expected|: 0 to"):
-            native.encode(*right[:at], value, *right[at + 1 :])
-    measured: list[Any] = [*right[:4], 2, *np.empty((3, 4), np.float32), np.empty(3)]
+            native.encode(*valid[:at], value, *valid[at + 1 :])
+    measured: list[Any] = [*valid[:4], 2, *np.empty((3, 4), np.float32), np.empty(3)]
     assert native.measure(*measured) is False  # all channels are constant
-    wrong = {0: b"", 1: -1, 4: 0, 5: np.empty(5, np.float32), 7: np.empty(3, np.float32), 8: np.empty(4)}
-    for at, value in wrong.items():
+    invalid = {0: b"", 1: -1, 4: 0, 5: np.empty(5, np.float32), 7: np.empty(3, np.float32), 8: np.empty(4)}
+    for at, value in invalid.items():
         with pytest.raises(ValueError, match=r"expected|: 0 to|: at least 1"):
             native.measure(*measured[:at], value, *measured[at + 1 :])
     for values, out in ((bytes(8), bytearray(2)), (bytes(7), bytearray(2)), (bytes(8), bytearray(5))):
@@ -225,10 +225,10 @@ def test_atomic_store_and_load_round_trip() -> None:
         native.fence()
         assert native.load_acquire(memoryview(memory).toreadonly(), 4088) == 2**64 - 1
         assert memory[4080:4088] == bytes(8)
-        for at, why in ((4089, "of a buffer of 4096"), (-8, "at offset -8"), (12, "no multiple of 8")):
-            with pytest.raises(ValueError, match=why):
+        for at, reason in ((4089, "of a buffer of 4096"), (-8, "at offset -8"), (12, "no multiple of 8")):
+            with pytest.raises(ValueError, match=reason):
                 native.load_acquire(memory, at)
-            with pytest.raises(ValueError, match=why):
+            with pytest.raises(ValueError, match=reason):
                 native.store_release(memory, at, 1)
         with pytest.raises(OverflowError):
             native.store_release(memory, 0, -1)
@@ -241,16 +241,16 @@ def test_corrupt_index_causes_no_out_of_bounds_read(seed: int, entries_at: int) 
     rng = np.random.default_rng(seed)
     memory, key = np.zeros(20_000, np.uint64), rng.bytes(64)
     memory[1:3] = rng.choice([1, 2, 7, 2**61]), entries_at
-    chance = [0, 1, 2, 3, 8, 65536, 160_000, 2**32 + 2, 2**63, 2**64 - 64]
-    memory[8192:] = rng.choice(np.array(chance, np.uint64), 20_000 - 8192)
-    for number in range(1, 90):  # entries of this key, the rest of which is anything
+    candidates = [0, 1, 2, 3, 8, 65536, 160_000, 2**32 + 2, 2**63, 2**64 - 64]
+    memory[8192:] = rng.choice(np.array(candidates, np.uint64), 20_000 - 8192)
+    for number in range(1, 90):  # Entries with this key and arbitrary other fields.
         at = entries_at // 8 + 16 * number
         if at + 16 <= len(memory):
             memory[at + 8 : at + 16] = np.frombuffer(key, np.uint64)
-    page, out, facts = np.zeros(1024, np.uint64), np.zeros((2, 3), np.float32), bytearray(64)
-    assert native.read_shared(memory, page, key, -1.0, 2, 3, out, facts) <= native.has_shared(memory, key)
-    out, facts = np.zeros((16, 2, 3), np.float32), bytearray(16 * 64)  # A batch also prefetches.
-    assert native.read_shared(memory, page, 16 * key, -1.0, 2, 3, out, facts) in (0, 16)
+    page, out, metadata = np.zeros(1024, np.uint64), np.zeros((2, 3), np.float32), bytearray(64)
+    assert native.read_shared(memory, page, key, -1.0, 2, 3, out, metadata) <= native.has_shared(memory, key)
+    out, metadata = np.zeros((16, 2, 3), np.float32), bytearray(16 * 64)  # A batch also prefetches.
+    assert native.read_shared(memory, page, 16 * key, -1.0, 2, 3, out, metadata) in (0, 16)
 
 
 def test_release_store_publishes_earlier_writes() -> None:
@@ -278,9 +278,9 @@ def test_embeddings_are_quantized_as_by_numpy(kind: FloatType, scale: float, dim
     for outlier in (1, 1000):
         values[0, 0] *= outlier
         tensor = InputTensor(cast_floats(values, kind), kind)
-        here, there = encode(tensor, KEY), _by_numpy(encode, tensor, KEY)
-        assert here.data[here.body_offset :] == there.data[there.body_offset :]
-        assert here.fidelity == pytest.approx(there.fidelity, abs=1e-6)
+        actual, expected = encode(tensor, KEY), _with_numpy(encode, tensor, KEY)
+        assert actual.data[actual.body_offset :] == expected.data[expected.body_offset :]
+        assert actual.fidelity == pytest.approx(expected.fidelity, abs=1e-6)
 
 
 def test_put_kernels_reject_buffers_of_the_wrong_size() -> None:
@@ -296,6 +296,6 @@ def test_put_kernels_reject_buffers_of_the_wrong_size() -> None:
 def test_pillow_images_are_packed_like_arrays(width: int) -> None:
     pixels = np.random.default_rng(0).integers(0, 256, (3, width, 3), np.uint8)
     _, array = Image.fromarray(pixels).__arrow_c_array__()
-    assert native.pack_arrow_bmp(array, 1, 3, width) == _by_numpy(pack_bmp_rows, pixels[1:])
+    assert native.pack_arrow_bmp(array, 1, 3, width) == _with_numpy(pack_bmp_rows, pixels[1:])
     with pytest.raises(ValueError, match="4 rows"):
         native.pack_arrow_bmp(array, 0, 4, width)

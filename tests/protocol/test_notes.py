@@ -30,14 +30,14 @@ NAMES = st.text(st.characters(categories=["L", "N", "P"]), min_size=1, max_size=
 
 
 @given(st.dictionaries(NAMES, ARRAYS | st.text(max_size=50), max_size=6))
-def test_note_round_trips_exactly(given: dict[str, Any]) -> None:
-    back = note_to_dict(unpack_note(pack_note({name: to_note_entry(name, value) for name, value in given.items()})))
-    assert list(back) == list(given)
-    for name, value in given.items():
+def test_note_round_trips_exactly(note: dict[str, Any]) -> None:
+    restored = note_to_dict(unpack_note(pack_note({name: to_note_entry(name, value) for name, value in note.items()})))
+    assert list(restored) == list(note)
+    for name, value in note.items():
         if isinstance(value, str):
-            assert back[name] == value
+            assert restored[name] == value
         else:
-            array = back[name]
+            array = restored[name]
             assert isinstance(array, np.ndarray)
             assert (array.shape, array.dtype) == (value.shape, value.dtype.newbyteorder("="))
             assert array.tobytes() == value.astype(array.dtype).tobytes()
@@ -54,7 +54,7 @@ def test_bfloat16_is_returned_as_float32() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "complaint"),
+    ("value", "message"),
     [
         (np.array([1j]), "complex128"),
         ([None], "object"),
@@ -63,13 +63,13 @@ def test_bfloat16_is_returned_as_float32() -> None:
         (np.ma.masked_equal([1, 2], 1), "masked array"),
     ],
 )
-def test_error_names_unsupported_entry(value: object, complaint: str) -> None:
-    with pytest.raises(InvalidValue, match=rf"note 'grid': .*{complaint}"):
+def test_error_names_unsupported_entry(value: object, message: str) -> None:
+    with pytest.raises(InvalidValue, match=rf"note 'grid': .*{message}"):
         to_note_entry("grid", value)
 
 
 @pytest.mark.parametrize(
-    ("note", "complaint"),
+    ("note", "message"),
     [
         ({"big": "x" * NOTE_BYTES_MAX}, rf"at most {NOTE_BYTES_MAX} beside the features \(big\)"),
         ({str(number): "" for number in range(ENTRIES_MAX + 1)}, f"at most {ENTRIES_MAX}"),
@@ -78,8 +78,8 @@ def test_error_names_unsupported_entry(value: object, complaint: str) -> None:
         ({"a": "\ud800"}, "UTF-8"),
     ],
 )
-def test_a_note_past_its_limits_is_refused(note: dict[str, str], complaint: str) -> None:
-    with pytest.raises(InvalidValue, match=complaint):
+def test_a_note_past_its_limits_is_refused(note: dict[str, str], message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
         pack_note(note)
 
 

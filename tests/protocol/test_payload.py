@@ -36,16 +36,16 @@ ARRAYS = npst.arrays(np.float32, SHAPES, elements=FINITE)
 CODECS = st.sampled_from(Codec)
 
 
-def usual(tokens: int = 4, dim: int = 16) -> NDArray[np.float32]:
+def random_features(tokens: int = 4, dim: int = 16) -> NDArray[np.float32]:
     return np.random.default_rng(7).standard_normal((tokens, dim), np.float32)
 
 
-def smooth(tokens: int = 16, dim: int = 64) -> NDArray[np.float32]:
-    """Features that lz4 shrinks well."""
+def repetitive_features(tokens: int = 16, dim: int = 64) -> NDArray[np.float32]:
+    """Return features that lz4 compresses well."""
     return np.tile(np.array([1, 2, 3, 4], np.float32), (tokens, dim // 4))
 
 
-# -- what goes in comes out ----------------------------------------------------------------------------------------
+# -- round trips ---------------------------------------------------------------------------------------------------
 
 
 @given(ARRAYS, KEYS)
@@ -59,8 +59,8 @@ def test_float32_round_trips_exactly(array: NDArray[np.float32], key: FeatureKey
 def test_int8_error_is_within_half_a_scale(array: NDArray[np.float32]) -> None:
     payload = parse(bytes(encode(array, KEY, codec=Codec.INT8).data), KEY.packed)
     scales = quantize(array).scales[:, None].astype(np.float64)
-    off = np.abs(payload.array().astype(np.float64) - array)
-    assert (off <= scales / 2 + np.abs(array) * 2.0**-22).all()
+    error = np.abs(payload.array().astype(np.float64) - array)
+    assert (error <= scales / 2 + np.abs(array) * 2.0**-22).all()
 
 
 @given(npst.arrays(np.float16, SHAPES, elements=st.floats(width=16, allow_nan=False, allow_infinity=False)))
@@ -72,21 +72,21 @@ def test_float16_preserves_representable_values(array: NDArray[np.float16]) -> N
 @given(ARRAYS, st.sampled_from([None, *Codec]), st.floats(-1, 1))
 def test_encode_and_parse_agree_on_header(array: NDArray[np.float32], codec: Codec | None, min_fidelity: float) -> None:
     try:
-        made = encode(array, KEY, codec=codec, min_fidelity=min_fidelity)
+        encoded = encode(array, KEY, codec=codec, min_fidelity=min_fidelity)
     except InvalidValue:
         assert codec in (Codec.FLOAT16, Codec.BFLOAT16, Codec.CHANNELS)
         underflows = codec is Codec.CHANNELS and ((array != 0) & (np.abs(array) < np.finfo(np.float32).tiny)).any()
         assert underflows or np.abs(array).max() > (65504 if codec is Codec.FLOAT16 else 3e38)
         return
-    got = parse(bytes(made.data))
-    assert (got.fidelity, got.codec, got.compression) == (made.fidelity, made.codec, made.compression)
-    assert got.array().tobytes() == made.array().tobytes()
+    parsed = parse(bytes(encoded.data))
+    assert (parsed.fidelity, parsed.codec, parsed.compression) == (encoded.fidelity, encoded.codec, encoded.compression)
+    assert parsed.array().tobytes() == encoded.array().tobytes()
     if codec is None:
-        assert got.fidelity >= min_fidelity
+        assert parsed.fidelity >= min_fidelity
 
 
 def test_the_smallest_codec_that_is_good_enough_is_used() -> None:
-    array = usual(8, 64)
+    array = random_features(8, 64)
     assert encode(array, KEY).codec is Codec.INT8
     assert encode(array, KEY, min_fidelity=0.99999).codec is Codec.FLOAT16
     assert encode(array, KEY, min_fidelity=1.0).codec is Codec.FLOAT32
@@ -105,9 +105,9 @@ def test_a_fidelity_is_never_rounded_up(seed: int, min_fidelity: float) -> None:
 
 
 @pytest.mark.parametrize("codec", Codec)
-@pytest.mark.parametrize("make", [usual, smooth])
-def test_an_array_is_float32_in_c_order_and_read_only(codec: Codec, make: Any) -> None:
-    array = encode(make(16, 64), KEY, codec=codec).array()
+@pytest.mark.parametrize("factory", [random_features, repetitive_features])
+def test_an_array_is_float32_in_c_order_and_read_only(codec: Codec, factory: Any) -> None:
+    array = encode(factory(16, 64), KEY, codec=codec).array()
     assert array.dtype == np.float32
     assert array.shape == (16, 64)
     assert array.flags.c_contiguous
@@ -118,7 +118,7 @@ def test_an_array_is_float32_in_c_order_and_read_only(codec: Codec, make: Any) -
 @pytest.mark.parametrize("name_chars", [1, 60, 61, 62, 63, 64, 200])
 def test_the_body_is_aligned_to_64_bytes_and_read_without_a_copy(name_chars: int) -> None:
     key = FeatureKey(KEY.digest, EncoderIdentity("n" * name_chars, "1", bytes(32)))
-    array = usual()
+    array = random_features()
     data = bytes(encode(array, key, codec=Codec.FLOAT32).data)
     payload = parse(data)
     assert payload.body_offset % 64 == 0
@@ -127,14 +127,14 @@ def test_the_body_is_aligned_to_64_bytes_and_read_without_a_copy(name_chars: int
 
 
 def test_header_matches_documented_layout() -> None:
-    payload = encode(usual(), KEY, codec=Codec.INT8)
+    payload = encode(random_features(), KEY, codec=Codec.INT8)
     data = bytes(payload.data)
     assert data[:16] == b"ECFP" + struct.pack("<IQ", 1, xxhash.xxh3_64_intdigest(data[16:]))
     assert struct.unpack_from("<IIIfQ", data, 16) == (192, 4, 16, payload.fidelity, 4 * 4 + 4 * 16)
     assert data[40:64] == bytes([Codec.INT8, Compression.NONE, len("edgecache/tiny"), 1]) + bytes(20)
     assert data[64:128] == KEY.digest + ENCODER.fingerprint
     assert data[128:192] == b"edgecache/tiny1".ljust(64, b"\0")
-    assert np.array_equal(np.frombuffer(data, "<f4", 4, offset=192), quantize(usual()).scales)
+    assert np.array_equal(np.frombuffer(data, "<f4", 4, offset=192), quantize(random_features()).scales)
 
 
 # -- compression ---------------------------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ def test_compression_requires_ten_percent_saving(array: NDArray[np.float32], cod
 
 
 def test_only_repetitive_features_are_compressed() -> None:
-    assert encode(usual(196, 768), KEY).compression is Compression.NONE
-    repetitive = encode(smooth(196, 768), KEY)
+    assert encode(random_features(196, 768), KEY).compression is Compression.NONE
+    repetitive = encode(repetitive_features(196, 768), KEY)
     assert repetitive.compression is Compression.LZ4
     assert repetitive.nbytes < 196 * 768 / 50

@@ -19,13 +19,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from .test_payload import CODECS, ENCODER, KEY, OTHER_KEY, smooth, usual
+from .test_payload import CODECS, ENCODER, KEY, OTHER_KEY, random_features, repetitive_features
 
-# -- what is refused of a user -------------------------------------------------------------------------------------
+# -- invalid user input --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("array", "complaint"),
+    ("array", "message"),
     [
         (np.ones(5, np.float32), r"shape \(5,\): expected \(tokens, width\): reshape to \(1, 5\)"),
         (np.ones((1, 2, 3), np.float32), r"shape \(1, 2, 3\): expected \(tokens, width\)"),
@@ -40,8 +40,8 @@ from .test_payload import CODECS, ENCODER, KEY, OTHER_KEY, smooth, usual
         (np.broadcast_to(np.float32(1), (TOKENS_MAX, 8192)), f"as int8: at most {PAYLOAD_BYTES_MAX}"),
     ],
 )
-def test_invalid_shape_or_dtype_error_states_limit(array: NDArray[Any], complaint: str) -> None:
-    with pytest.raises(InvalidValue, match=complaint):
+def test_invalid_shape_or_dtype_error_states_limit(array: NDArray[Any], message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
         encode(array, KEY)
 
 
@@ -65,12 +65,12 @@ def test_the_error_names_the_largest_float16() -> None:
         encode(np.array([[1.0, 7e4]]), KEY, codec=Codec.FLOAT16)
 
 
-# -- what is refused of a peer or a disk ---------------------------------------------------------------------------
+# -- corrupt data from a peer or disk ------------------------------------------------------------------------------
 
 
 def test_any_bit_flip_is_detected() -> None:
     for codec in Codec:
-        for array in (usual(2, 4), smooth(8, 16)):
+        for array in (random_features(2, 4), repetitive_features(8, 16)):
             data = bytearray(encode(array, KEY, codec=codec).data)
             for bit in range(8 * len(data)):
                 data[bit // 8] ^= 1 << bit % 8
@@ -82,27 +82,27 @@ def test_any_bit_flip_is_detected() -> None:
 
 @given(st.data(), CODECS)
 def test_arbitrary_corruption_is_detected(data: st.DataObject, codec: Codec) -> None:
-    whole = bytes(encode(usual(), KEY, codec=codec).data)
-    at = data.draw(st.integers(0, len(whole) - 1))
+    original = bytes(encode(random_features(), KEY, codec=codec).data)
+    at = data.draw(st.integers(0, len(original) - 1))
     size = data.draw(st.integers(0, 40))
-    damaged = whole[:at] + data.draw(st.binary(max_size=40)) + whole[at + size :]
-    if damaged != whole:
+    damaged = original[:at] + data.draw(st.binary(max_size=40)) + original[at + size :]
+    if damaged != original:
         with pytest.raises(CorruptPayload):
             parse(damaged)
 
 
 def test_truncation_and_extension_are_detected() -> None:
-    whole = bytes(encode(usual(), KEY).data)
-    for size in range(len(whole)):
+    original = bytes(encode(random_features(), KEY).data)
+    for size in range(len(original)):
         with pytest.raises(CorruptPayload):
-            parse(whole[:size])
+            parse(original[:size])
         with pytest.raises(CorruptPayload):
-            parse(_resigned(whole[:size])) if size >= 128 else parse(whole[:size])
-    for more in (b"\0", b"\0" * 64, whole):
+            parse(_with_checksum(original[:size])) if size >= 128 else parse(original[:size])
+    for suffix in (b"\0", b"\0" * 64, original):
         with pytest.raises(CorruptPayload):
-            parse(whole + more)
+            parse(original + suffix)
         with pytest.raises(CorruptPayload):
-            parse(_resigned(whole + more))
+            parse(_with_checksum(original + suffix))
 
 
 @given(st.binary(max_size=400))
@@ -113,7 +113,7 @@ def test_garbage_is_rejected(garbage: bytes) -> None:
 
 
 def test_payload_for_another_key_is_rejected() -> None:
-    payload = encode(usual(), KEY)
+    payload = encode(random_features(), KEY)
     for other in (
         OTHER_KEY,
         FeatureKey(KEY.digest, EncoderIdentity("edgecache/tiny", "2", ENCODER.fingerprint)),
@@ -133,29 +133,29 @@ def test_a_pickle_is_not_executed() -> None:
         parse(pickle.dumps([Bomb()] * 50, 0).ljust(256))
 
 
-# Every forgery below carries a checksum that is right: the checksum guards against accidents, the checks against peers.
+# Every forgery below has a valid checksum: the checksum catches accidents, and validation catches malicious peers.
 
 
-def _resigned(data: bytes | bytearray) -> bytes:
+def _with_checksum(data: bytes | bytearray) -> bytes:
     return bytes(data[:8]) + struct.pack("<Q", xxhash.xxh3_64_intdigest(bytes(data[16:]))) + data[16:]
 
 
 def _forged(codec: Codec = Codec.INT8, body: bytes | None = None, **fields: Any) -> bytes:
-    """A payload of 4 × 16 features with some of its header's fields as a forger wants them."""
+    """Return a payload of 4 × 16 features with the given header fields overridden."""
     if body is None:
-        body = bytes(encode(usual(), KEY, codec=codec).data[192:])
-    said: dict[str, Any] = {
+        body = bytes(encode(random_features(), KEY, codec=codec).data[192:])
+    merged: dict[str, Any] = {
         "magic": b"ECFP", "version": 1 if codec <= Codec.INT8 else 2, "body_at": 192, "tokens": 4, "dim": 16,
         "fidelity": 0.5,
         "body_bytes": len(body), "codec": codec, "compression": 0, "name_bytes": 14, "version_bytes": 1,
         "names": b"edgecache/tiny1",
     } | fields  # fmt: skip
     header = struct.pack(
-        "<4sIQIIIfQBBBB20x32s32s", said["magic"], said["version"], 0, said["body_at"], said["tokens"], said["dim"],
-        said["fidelity"], said["body_bytes"], said["codec"], said["compression"], said["name_bytes"],
-        said["version_bytes"], KEY.digest, ENCODER.fingerprint,
+        "<4sIQIIIfQBBBB20x32s32s", merged["magic"], merged["version"], 0, merged["body_at"], merged["tokens"],
+        merged["dim"], merged["fidelity"], merged["body_bytes"], merged["codec"], merged["compression"],
+        merged["name_bytes"], merged["version_bytes"], KEY.digest, ENCODER.fingerprint,
     )  # fmt: skip
-    return _resigned((header + said["names"]).ljust(192, b"\0") + body)
+    return _with_checksum((header + merged["names"]).ljust(192, b"\0") + body)
 
 
 def _int8_body(scales: list[float], codes: NDArray[np.int8] | None = None) -> bytes:
@@ -165,11 +165,11 @@ def _int8_body(scales: list[float], codes: NDArray[np.int8] | None = None) -> by
 
 def test_unmodified_forgery_parses() -> None:
     for codec in Codec:
-        assert np.allclose(parse(_forged(codec), KEY.packed).array(), usual(), atol=0.02)
+        assert np.allclose(parse(_forged(codec), KEY.packed).array(), random_features(), atol=0.02)
 
 
 @pytest.mark.parametrize(
-    ("fields", "complaint"),
+    ("fields", "message"),
     [
         ({"magic": b"ECFQ"}, "starts with b'ECFQ'"),
         ({"version": 0}, "format version 0: this node reads versions 1 to 2"),
@@ -204,9 +204,9 @@ def test_unmodified_forgery_parses() -> None:
         ({"fidelity": -1.5}, "fidelity -1.5"),
     ],
 )
-def test_inconsistent_header_is_rejected(fields: dict[str, Any], complaint: str) -> None:
-    with pytest.raises(CorruptPayload, match=complaint):
-        parse(_forged(body=bytes(encode(usual(), KEY, codec=Codec.INT8).data[192:]), **fields))
+def test_inconsistent_header_is_rejected(fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(CorruptPayload, match=message):
+        parse(_forged(body=bytes(encode(random_features(), KEY, codec=Codec.INT8).data[192:]), **fields))
 
 
 @pytest.mark.parametrize("scale", [0.0, -0.0, -1.0, float("nan"), float("inf"), float("-inf")])
@@ -227,7 +227,7 @@ def test_a_scale_whose_values_would_be_infinite_is_refused(code: int) -> None:
 @pytest.mark.parametrize("codec", [Codec.FLOAT32, Codec.FLOAT16])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_a_value_that_is_not_finite_is_refused(codec: Codec, bad: float) -> None:
-    array = usual().astype("<f4" if codec is Codec.FLOAT32 else "<f2")
+    array = random_features().astype("<f4" if codec is Codec.FLOAT32 else "<f2")
     array[2, 3] = bad
     with pytest.raises(CorruptPayload, match="a value is NaN or infinite"):
         parse(_forged(codec, array.tobytes()))
@@ -244,11 +244,11 @@ def test_a_compression_bomb_unpacks_to_no_more_than_its_shape(monkeypatch: pytes
     sizes: list[int] = []
     unpack = lz4.block.decompress
 
-    def watched(data: bytes, uncompressed_size: int) -> Any:
+    def spy(data: bytes, uncompressed_size: int) -> Any:
         sizes.append(uncompressed_size)
         return unpack(data, uncompressed_size=uncompressed_size)
 
-    monkeypatch.setattr(lz4.block, "decompress", watched)
+    monkeypatch.setattr(lz4.block, "decompress", spy)
     bomb = lz4.block.compress(bytes(200 * 1024 * 1024), store_size=False)
     with pytest.raises(CorruptPayload, match="lz4 body"):
         parse(_forged(body=bomb, compression=1))
@@ -275,7 +275,7 @@ def test_forged_payload_is_rejected_or_decodes_to_finite_values(data: st.DataObj
     for _ in range(data.draw(st.integers(1, 4))):
         forged[data.draw(st.integers(0, len(forged) - 1))] = data.draw(st.integers(0, 255))
     try:
-        payload = parse(_resigned(forged))
+        payload = parse(_with_checksum(forged))
     except CorruptPayload:
         return
     array = payload.array()
@@ -285,6 +285,6 @@ def test_forged_payload_is_rejected_or_decodes_to_finite_values(data: st.DataObj
 
 @pytest.mark.parametrize("codec", Codec)
 def test_mean_token_samples_evenly_spaced_tokens(codec: Codec) -> None:
-    payload = encode(usual(tokens=10), KEY, codec=codec)
+    payload = encode(random_features(tokens=10), KEY, codec=codec)
     np.testing.assert_allclose(payload.mean_token(10), payload.array().mean(axis=0), rtol=1e-5)
     np.testing.assert_allclose(payload.mean_token(4), payload.array()[::3].mean(axis=0), rtol=1e-5)

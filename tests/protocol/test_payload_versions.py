@@ -11,28 +11,32 @@ from edgecache.protocol.input_tensor import FloatType, InputTensor, from_bfloat1
 from edgecache.protocol.notes import note_to_dict, to_note_entry
 from edgecache.protocol.payload import Codec, encode, parse, to_version_1
 
-from .test_payload import KEY, usual
-from .test_payload_validation import _resigned
+from .test_payload import KEY, random_features
+from .test_payload_validation import _with_checksum
 
 pytestmark = pytest.mark.usefixtures("either_way")
 
 NOTE = {"grid_thw": to_note_entry("grid_thw", [[1, 4, 4]]), "prompt": "what is this?"}
-UNEQUAL = usual(40, 64) * np.geomspace(1, 1e4, 64, dtype=np.float32)
+UNEVEN_CHANNELS = random_features(40, 64) * np.geomspace(1, 1e4, 64, dtype=np.float32)
 
 
 def test_payload_preserves_model_dtype() -> None:
-    bits = to_bfloat16(usual(40, 64))
+    bits = to_bfloat16(random_features(40, 64))
     for exact, codec in ((True, Codec.BFLOAT16), (False, Codec.INT8)):
         payload = parse(bytes(encode(InputTensor.from_array(bits, FloatType.BFLOAT16), KEY, exact=exact).data))
         assert (payload.type, payload.codec) == (FloatType.BFLOAT16, codec)
-    exactly = encode(InputTensor.from_array(bits, FloatType.BFLOAT16), KEY, exact=True)
-    assert np.array_equal(exactly.body().values, bits)
-    assert np.array_equal(exactly.array(), from_bfloat16(bits))
-    assert encode(usual().astype(np.float16), KEY, exact=True).type is FloatType.FLOAT16
+    exact_payload = encode(InputTensor.from_array(bits, FloatType.BFLOAT16), KEY, exact=True)
+    assert np.array_equal(exact_payload.body().values, bits)
+    assert np.array_equal(exact_payload.array(), from_bfloat16(bits))
+    assert encode(random_features().astype(np.float16), KEY, exact=True).type is FloatType.FLOAT16
 
 
 def test_note_is_stored_with_features() -> None:
-    for array in (usual(), np.ones((64, 64), np.float32), UNEQUAL):  # plain, compressed, by channels
+    for array in (
+        random_features(),
+        np.ones((64, 64), np.float32),
+        UNEVEN_CHANNELS,
+    ):  # Plain, compressed and per-channel.
         payload = parse(bytes(encode(array, KEY, note=NOTE).data))
         assert not payload.is_version_1
         assert payload.note() == NOTE
@@ -41,37 +45,37 @@ def test_note_is_stored_with_features() -> None:
 
 
 def test_version_1_is_written_whenever_it_is_enough() -> None:
-    for array in (usual(), usual().astype(np.float16), 1e6 * usual(1)):
+    for array in (random_features(), random_features().astype(np.float16), 1e6 * random_features(1)):
         assert encode(array, KEY).is_version_1
         assert encode(array, KEY, exact=True).is_version_1
-    assert not encode(UNEQUAL, KEY).is_version_1
+    assert not encode(UNEVEN_CHANNELS, KEY).is_version_1
 
 
 def test_older_nodes_get_nearly_equal_features() -> None:
-    bits = InputTensor.from_array(to_bfloat16(usual(40, 64)), FloatType.BFLOAT16)
-    for payload, codec, most in (
-        (encode(usual(), KEY), Codec.INT8, 0.0),
-        (encode(usual(), KEY, note=NOTE), Codec.INT8, 0.0),
+    bits = InputTensor.from_array(to_bfloat16(random_features(40, 64)), FloatType.BFLOAT16)
+    for payload, codec, rtol in (
+        (encode(random_features(), KEY), Codec.INT8, 0.0),
+        (encode(random_features(), KEY, note=NOTE), Codec.INT8, 0.0),
         (encode(bits, KEY, exact=True), Codec.FLOAT32, 0.0),
-        (encode(UNEQUAL, KEY), Codec.FLOAT16, 1e-3),
-        (encode(UNEQUAL * 100, KEY), Codec.FLOAT32, 0.0),
+        (encode(UNEVEN_CHANNELS, KEY), Codec.FLOAT16, 1e-3),
+        (encode(UNEVEN_CHANNELS * 100, KEY), Codec.FLOAT32, 0.0),
     ):
         converted = to_version_1(payload.with_stamp(7))
         assert converted is not None
         assert (converted.is_version_1, converted.codec, converted.note(), converted.stamp) == (True, codec, {}, 7)
         assert struct.unpack_from("<I", converted.data, 4) == (1,)
         assert 0.999 * payload.fidelity <= converted.fidelity <= payload.fidelity
-        assert np.allclose(converted.array(), payload.array(), rtol=most, atol=0)
+        assert np.allclose(converted.array(), payload.array(), rtol=rtol, atol=0)
 
 
 def test_a_forged_note_is_refused() -> None:
-    data = bytearray(encode(usual(), KEY, note=NOTE).data)
+    data = bytearray(encode(random_features(), KEY, note=NOTE).data)
     data[-1] = 0xFF
     with pytest.raises(CorruptPayload, match="note of"):
-        parse(_resigned(data))
-    plain = bytearray(encode(usual(), KEY).data)
+        parse(_with_checksum(data))
+    plain = bytearray(encode(random_features(), KEY).data)
     struct.pack_into("<I", plain, 56, 5)
     with pytest.raises(CorruptPayload, match="its header says"):
-        parse(_resigned(plain))
+        parse(_with_checksum(plain))
     with pytest.raises(CorruptPayload, match="note of 5 bytes in a payload of format version 1"):
-        parse(_resigned(plain + b"12345"))
+        parse(_with_checksum(plain + b"12345"))

@@ -33,9 +33,9 @@ def test_error_is_within_half_a_scale(array: NDArray[np.float32]) -> None:
     assert np.isfinite(decoded).all()
     assert ((quantized.scales > 0) & np.isfinite(quantized.scales)).all()
     assert int(np.abs(quantized.codes.astype(int)).max()) <= CODE_MAX
-    off = np.abs(decoded.astype(np.float64) - array)
-    rounding = np.abs(array) * 2.0**-22  # of the float32 division and multiplication
-    assert (off <= quantized.scales[:, None].astype(np.float64) / 2 + rounding).all()
+    error = np.abs(decoded.astype(np.float64) - array)
+    rounding = np.abs(array) * 2.0**-22  # From the float32 division and multiplication.
+    assert (error <= quantized.scales[:, None].astype(np.float64) / 2 + rounding).all()
 
 
 def test_the_largest_floats_decode_to_finite_ones() -> None:
