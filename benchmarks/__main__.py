@@ -1,9 +1,9 @@
-"""Measures a node beside Redis and memcached, its codec, and a hit beside an encode; writes docs/benchmarks.md.
+"""Benchmarks a node against Redis and memcached, its codec, and hits against encodes. Writes docs/benchmarks.md.
 
     python -m benchmarks [--images DIRECTORY] [--rounds N] [--round-s S] [--print] [SECTION ...]
 
-The page has the sections that help to decide; the others are printed when they are named. All take about six minutes.
-Other load on the machine reaches all servers alike, but shrinks every figure.
+The page contains the main sections, and the others are printed when they are named. All of them take about six minutes.
+Other load on the machine affects all servers equally, but lowers every figure.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from .rounds import ROUND_S, ROUNDS
 
 DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 SECTIONS = ("operations", "programs", "latency", "peers", "http", "codec")
-ON_THE_PAGE = SECTIONS[:3]
+PAGE_SECTIONS = SECTIONS[:3]
 
 
 async def _sections(options: argparse.Namespace) -> list[str]:
-    async def programs_() -> list[Table]:
+    async def client_gets() -> list[Table]:
         return await asyncio.to_thread(programs.gets, options.rounds, options.round_s)
 
     measure: dict[str, tuple[str, Callable[[], Awaitable[list[Table]]]]] = {
         "operations": ("Operations", lambda: asyncio.to_thread(operations.compare, options.images)),
-        "programs": ("Memory hits in a tight loop", programs_),
+        "programs": ("Memory hits in a tight loop", client_gets),
         "peers": ("Peer protocol", lambda: transport.over_peers(options.rounds, options.round_s)),
         "http": ("HTTP", lambda: transport.over_http(options.rounds, options.round_s)),
         "codec": ("Codec", lambda: _codec(options.images)),
@@ -44,14 +44,14 @@ async def _sections(options: argparse.Namespace) -> list[str]:
     }
     command = f"make bench ARGS='{shlex.join(sys.argv[1:])}'" if sys.argv[1:] else "make bench"
     date = time.strftime("%Y-%m-%d", time.gmtime())
-    written = [report.provenance(command, date, servers.versions())]
-    for name in options.sections or ON_THE_PAGE:
+    sections = [report.provenance(command, date, servers.versions())]
+    for name in options.sections or PAGE_SECTIONS:
         title, tables = measure[name]
         section = f"### {title}\n\n" + "\n".join([table.markdown() for table in await tables()])
         print(section, flush=True)
-        written.append(section)
+        sections.append(section)
     print(f"load when it ended: {os.getloadavg()[0]:.1f}")
-    return written
+    return sections
 
 
 async def _codec(directory: Path) -> list[Table]:
@@ -87,9 +87,9 @@ def main() -> None:
         parser.error(f"no section {sorted(unknown)[0]!r}")
     if not servers.is_installed("redis-server"):
         parser.error("redis-server is not installed: there is nothing to compare with")
-    written = _run(_sections(options))
+    sections = _run(_sections(options))
     if not (options.print or options.sections):
-        report.write(DOCUMENT, written)
+        report.write(DOCUMENT, sections)
 
 
 if __name__ == "__main__":

@@ -38,13 +38,13 @@ from tests.system.nodes import MODELLED, Nodes, RunningNode
 
 ENCODE_S = 0.1
 NODES = 5
-# 8 MiB hold 54 features of ViT-B/16: most of what a node is asked for, so some are evicted.
+# 8 MiB hold 54 ViT-B/16 entries. That is most of a node's working set, so some entries are evicted.
 WORKLOAD = {"kind": "kiosks", "per_hour": 2 * 3600.0, "catalogue": 120, "exponent": 0.9, "overlap": 0.8}
 MEMORY = "8MiB"
 PACE_S = 3600 / (NODES * 7200.0)
 _PAYLOAD = "application/vnd.edgecache.payload"
-Ask = Callable[[RunningNode, bytes], Awaitable[tuple[str, float]]]
-_ANSWERS = {"memory": Outcome.MEMORY, "peer": Outcome.PEER, "encoder": Outcome.ENCODER}
+Send = Callable[[RunningNode, bytes], Awaitable[tuple[str, float]]]
+_OUTCOMES = {"memory": Outcome.MEMORY, "peer": Outcome.PEER, "encoder": Outcome.ENCODER}
 
 
 @dataclass(frozen=True)
@@ -84,10 +84,10 @@ def real(plan: Scenario, nodes: Nodes, images: int) -> tuple[RunRecord, list[str
     for node in running:
         node.until_members(plan.devices)
     ids = [node.get("/v1/cluster").json()["node"]["id"] for node in running]
-    return asyncio.run(_ask(plan, running, ids, images))
+    return asyncio.run(_run_requests(plan, running, ids, images))
 
 
-async def _ask(
+async def _run_requests(
     plan: Scenario, running: list[RunningNode], ids: list[str], images: int
 ) -> tuple[RunRecord, list[str], DeviceProfile]:
     requests = load_requests(plan)
@@ -97,7 +97,7 @@ async def _ask(
     record = RunRecord(plan, requests, np.full(len(requests), Outcome.FAILED, np.int8), np.zeros(len(requests)))
     async with aiohttp.ClientSession(headers={"Accept": _PAYLOAD}) as session:
 
-        async def ask(node: RunningNode, image: bytes) -> tuple[str, float]:
+        async def send(node: RunningNode, image: bytes) -> tuple[str, float]:
             started = time.perf_counter()
             async with session.post(f"{node.url}/v1/features", data=image) as response:
                 await response.read()
@@ -105,24 +105,24 @@ async def _ask(
                 return response.headers["EdgeCache-Source"], time.perf_counter() - started
 
         for node, file in zip(running, files[count:], strict=False):
-            await ask(node, file)  # Wait for the model to load.
-        device = await _calibrate(plan.model, running, ask, files[count + NODES :])
+            await send(node, file)  # Wait for the model to load.
+        device = await _calibrate(plan.model, running, send, files[count + NODES :])
 
         async def request(number: int) -> None:
             node = running[int(requests.devices[number])]
-            source, took_s = await ask(node, files[requests.images[number]])
-            record.outcomes[number], record.latencies[number] = _ANSWERS[source], took_s
+            source, elapsed_s = await send(node, files[requests.images[number]])
+            record.outcomes[number], record.latencies[number] = _OUTCOMES[source], elapsed_s
 
-        began = time.perf_counter()
+        started = time.perf_counter()
         tasks = []
         for number, at in enumerate(requests.times.tolist()):
-            await asyncio.sleep(max(0.0, began + at - time.perf_counter()))
+            await asyncio.sleep(max(0.0, started + at - time.perf_counter()))
             tasks.append(asyncio.ensure_future(request(number)))
         await asyncio.gather(*tasks)
     return record, ids, device
 
 
-async def _calibrate(model: str, running: list[RunningNode], ask: Ask, images: list[bytes]) -> DeviceProfile:
+async def _calibrate(model: str, running: list[RunningNode], send: Send, images: list[bytes]) -> DeviceProfile:
     """Build a device profile from the median latencies of memory hits, peer hits and misses.
 
     Requests are paced like the workload, because a CPU that never idles responds in half the time.
@@ -132,20 +132,20 @@ async def _calibrate(model: str, running: list[RunningNode], ask: Ask, images: l
     encoder: list[float] = []
     for number, image in enumerate(images):
         await asyncio.sleep(PACE_S)
-        source, took_s = await ask(running[number % NODES], image)
-        encoder.append(took_s)
+        source, elapsed_s = await send(running[number % NODES], image)
+        encoder.append(elapsed_s)
         assert source == "encoder"
         for node in running:
             for _ in range(2):
                 await asyncio.sleep(PACE_S)
-                source, took_s = await ask(node, image)
-                (peer if source == "peer" else memory).append(took_s)
-    answer_s = statistics.median(memory)
-    # A fetch is a message there and one back, and each has two ends.
-    message_s = max(0.0, statistics.median(peer) - answer_s) / 4
-    encode_s = statistics.median(encoder) - answer_s - 4 * message_s
+                source, elapsed_s = await send(node, image)
+                (peer if source == "peer" else memory).append(elapsed_s)
+    response_s = statistics.median(memory)
+    # A fetch is a request and a response, and each is processed at both ends.
+    message_s = max(0.0, statistics.median(peer) - response_s) / 4
+    encode_s = statistics.median(encoder) - response_s - 4 * message_s
     return replace(DEVICES["x86-mini-pc"], name="this machine", encode_s={model: encode_s},
-                   answer_s=answer_s, message_s=message_s)  # fmt: skip
+                   answer_s=response_s, message_s=message_s)  # fmt: skip
 
 
 def simulated(record: RunRecord, ids: list[str], device: DeviceProfile) -> RunRecord:
@@ -156,10 +156,10 @@ def simulated(record: RunRecord, ids: list[str], device: DeviceProfile) -> RunRe
 def side(record: RunRecord) -> Side:
     """Summarize a run."""
     count = len(record.requests)
-    shares = {tier: of / count for tier, of in measure.count_by_tier(record.outcomes).items()}
-    of_tier = {tier: record.latencies[record.outcomes == number] * 1000 for number, tier in enumerate(measure.TIERS)}
+    shares = {tier: tier_count / count for tier, tier_count in measure.count_by_tier(record.outcomes).items()}
+    tier_ms = {tier: record.latencies[record.outcomes == number] * 1000 for number, tier in enumerate(measure.TIERS)}
     p50, p95 = np.percentile(record.latencies, (50, 95)) * 1000
-    by_tier = {tier: float(np.median(values)) for tier, values in of_tier.items() if len(values)}
+    by_tier = {tier: float(np.median(values)) for tier, values in tier_ms.items() if len(values)}
     return Side(shares, float(record.latencies.mean()) * 1000, float(p50), float(p95), by_tier)
 
 
@@ -181,17 +181,20 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        really, simulation = compare(options.seconds, options.seed, Path(directory), model=options.preset)
+        measured, simulation = compare(options.seconds, options.seed, Path(directory), model=options.preset)
     print("| | Real nodes | Simulation | Error |\n|---|--:|--:|--:|")
-    for tier in _ANSWERS:
-        mine, theirs = simulation.shares[tier] * 100, really.shares[tier] * 100
-        print(f"| Served by {tier} | {theirs:.1f}% | {mine:.1f}% | {mine - theirs:+.1f} points |")
+    for tier in _OUTCOMES:
+        estimate, actual = simulation.shares[tier] * 100, measured.shares[tier] * 100
+        print(f"| Served by {tier} | {actual:.1f}% | {estimate:.1f}% | {estimate - actual:+.1f} points |")
     for name in ("mean_ms", "p50_ms", "p95_ms"):
-        mine, theirs = getattr(simulation, name), getattr(really, name)
-        print(f"| Latency, {name.removesuffix('_ms')} | {theirs:.1f} ms | {mine:.1f} ms | {mine / theirs - 1:+.0%} |")
-    for tier in _ANSWERS:
-        mine, theirs = simulation.by_tier_ms[tier], really.by_tier_ms[tier]
-        print(f"| Median from {tier} | {theirs:.1f} ms | {mine:.1f} ms | {mine / theirs - 1:+.0%} |")
+        estimate, actual = getattr(simulation, name), getattr(measured, name)
+        print(
+            f"| Latency, {name.removesuffix('_ms')} | {actual:.1f} ms | "
+            f"{estimate:.1f} ms | {estimate / actual - 1:+.0%} |"
+        )
+    for tier in _OUTCOMES:
+        estimate, actual = simulation.by_tier_ms[tier], measured.by_tier_ms[tier]
+        print(f"| Median from {tier} | {actual:.1f} ms | {estimate:.1f} ms | {estimate / actual - 1:+.0%} |")
 
 
 if __name__ == "__main__":

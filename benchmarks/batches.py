@@ -1,9 +1,9 @@
-"""Several images at once, and several threads: what do they gain over one by one?
+"""Measures the speedup from batching and from multiple threads.
 
     python -m benchmarks.batches --images cifar10_jpeg.npz [--encoder vit:FILE.safetensors] [--fitted N] [--timed N]
 
-Of plain torch, of ONNX Runtime in INT8, and of same-exit batching: a batch of torch in which sure pictures leave and
-the others go on together (`towers.EarlyExitTower`). Milliseconds on the clock, so the machine is to be quiet.
+Compares plain torch, ONNX Runtime in INT8, and same-exit batching, in which confident images exit a torch batch early
+and the others continue together (`towers.EarlyExitTower`). Times are wall time, so run it on an idle machine.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from edgecache.encoder.workbench.workload import Workload
 from .report import Table
 
 BATCHES = (1, 8)
-ASKED = FidelityTarget(0.0, 0.95)
+TARGET = FidelityTarget(0.0, 0.95)
 
 
-def measured(work: Workload) -> Table:
-    """Milliseconds per image of each configuration, by batch and threads."""
+def measure_batches(work: Workload) -> Table:
+    """Return the milliseconds per image of each configuration, by batch size and thread count."""
     exits = candidates.list_exit_placements(work.model.shape.depth)[-1]
     configurations = {
         "torch float32": Options(),
@@ -43,10 +43,10 @@ def measured(work: Workload) -> Table:
         torch.set_num_threads(threads)
         towers = {}
         for name, options in configurations.items():
-            if options.exits:  # found once: fitted anew they are the same
+            if options.exits:  # Calibrate once, because refitting gives the same thresholds.
                 options = Options(shortcuts=options.shortcuts, exits=exits, exit_sureness=thresholds)
             built = build(
-                work.model, options, work.fit_set.pixels, threads=threads, batch=batch, required=ASKED,
+                work.model, options, work.fit_set.pixels, threads=threads, batch=batch, required=TARGET,
                 baseline=work.fit_baseline,
             )  # fmt: skip
             thresholds = built.options.exit_sureness or thresholds
@@ -73,7 +73,7 @@ def main() -> None:
         options.encoder, options.images, count=options.fitted + options.timed, threads=1, batch=1,
         log=lambda line: print(line, file=sys.stderr, flush=True), fitted_count=options.fitted,
     )  # fmt: skip
-    print(measured(work).markdown())
+    print(measure_batches(work).markdown())
 
 
 if __name__ == "__main__":

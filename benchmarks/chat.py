@@ -1,11 +1,11 @@
-"""A chat of five turns about two photographs with a vision-language model: without edgecache, with, on a second device.
+"""Times a five-turn chat about two photographs without edgecache, with it, and on a second device.
 
     python -m benchmarks.chat [--model NAME_OR_FOLDER] [--edge PIXELS]
     python -m benchmarks.chat --model MODEL.gguf --mmproj FILE.gguf        # with llama-cpp-python
 
-Each turn sends the whole conversation again, as chats do. Both nodes run on this machine, and each chat is a process of
-its own with a new copy of the model. The seconds are those of `generate`, and include naming the model's weights;
-processor seconds are nearly the same where other work runs beside.
+Each turn resends the whole conversation, as chat applications do. Both nodes run on this machine, and each chat runs in
+its own process with a fresh copy of the vision-language model. Times cover `generate` and include fingerprinting the
+weights. CPU time is barely affected by other load.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .report import Table, provenance
 
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 PHOTOS = Path(__file__).parents[1] / "docs" / "photos"
-# Each turn's photograph, if it brings one, and its question.
+# Each turn's photograph, if any, and its question.
 TURNS = [
     ("astronaut.jpg", "Who is this?"),
     ("coffee.jpg", "And what is this?"),
@@ -36,11 +36,11 @@ TURNS = [
     (None, "Would the two go together?"),
     (None, "Thank you. Describe both in one word each."),
 ]
-WORDS = 12
+NEW_TOKENS = 12
 
 
-def talk(name: str, asked: list[tuple[str | None, str]], edge: int, url: str | None) -> list[dict[str, Any]]:
-    """What each turn took, how many pictures went through the tower, and the answer."""
+def run_chat(name: str, prompts: list[tuple[str | None, str]], edge: int, url: str | None) -> list[dict[str, Any]]:
+    """Return each turn's duration, number of encoded images and reply."""
     import edgecache
     import torch
     from PIL import Image
@@ -53,22 +53,24 @@ def talk(name: str, asked: list[tuple[str | None, str]], edge: int, url: str | N
     conversation: list[dict[str, Any]] = []
     photos: list[Any] = []
     turns = []
-    for photo, question in asked:
+    for photo, question in prompts:
         content: list[dict[str, str]] = [{"type": "text", "text": question}]
         if photo is not None:
             photos.append(Image.open(PHOTOS / photo).convert("RGB"))
             content.insert(0, {"type": "image"})
         conversation.append({"role": "user", "content": content})
         text = processor.apply_chat_template(conversation, add_generation_prompt=True)
-        given = processor(text=text, images=photos, return_tensors="pt", size={"longest_edge": edge})
-        each = given["pixel_values"].shape[1] // len(photos)
-        began, used = time.perf_counter(), time.process_time()
+        inputs = processor(text=text, images=photos, return_tensors="pt", size={"longest_edge": edge})
+        crops_per_image = inputs["pixel_values"].shape[1] // len(photos)
+        started, cpu_s = time.perf_counter(), time.process_time()
         with layer_calls(model.base_model.vision_model) as crops:
-            words = model.generate(**given, max_new_tokens=WORDS, do_sample=False)[0, given["input_ids"].shape[1] :]
-        took, used = time.perf_counter() - began, time.process_time() - used
-        answer = processor.decode(words, skip_special_tokens=True)
-        conversation.append({"role": "assistant", "content": [{"type": "text", "text": answer}]})
-        turns.append({"s": took, "processor_s": used, "encodes": sum(crops) / each, "answer": answer})
+            tokens = model.generate(**inputs, max_new_tokens=NEW_TOKENS, do_sample=False)[
+                0, inputs["input_ids"].shape[1] :
+            ]
+        wall_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu_s
+        reply = processor.decode(tokens, skip_special_tokens=True)
+        conversation.append({"role": "assistant", "content": [{"type": "text", "text": reply}]})
+        turns.append({"s": wall_s, "processor_s": cpu_s, "encodes": sum(crops) / crops_per_image, "answer": reply})
     return turns
 
 
@@ -77,24 +79,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default=MODEL, help="of SmolVLM's kind (default: %(default)s)")
     parser.add_argument("--mmproj", metavar="FILE", help="the vision tower, for a model of llama.cpp")
-    parser.add_argument("--edge", type=int, default=1024, help="pixels of a picture's longer side (%(default)s)")
+    parser.add_argument("--edge", type=int, default=1024, help="pixels of an image's longer side (%(default)s)")
     parser.add_argument("--turns", type=int, default=len(TURNS), help="how many (%(default)s)")
     parser.add_argument("--talk", metavar="URL", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.talk is not None:
-        url, asked = options.talk or None, TURNS[: options.turns]
+        url, prompts = options.talk or None, TURNS[: options.turns]
         if options.mmproj is None:
-            print(json.dumps(talk(options.model, asked, options.edge, url)))
+            print(json.dumps(run_chat(options.model, prompts, options.edge, url)))
         else:
-            turns = [(photo and PHOTOS / photo, question) for photo, question in asked]
-            print(json.dumps(chat_llama.talk(options.model, options.mmproj, turns, WORDS, url)))
+            turns = [(photo and PHOTOS / photo, question) for photo, question in prompts]
+            print(json.dumps(chat_llama.run_chat(options.model, options.mmproj, turns, NEW_TOKENS, url)))
         return
     with tempfile.TemporaryDirectory() as directory:
         nodes = Nodes(Path(directory))
         try:
-            usual = ("--no-encoder", "--no-mdns", "--memory", "256MiB")
-            one = nodes.start(*usual)
-            two = nodes.start(*usual, "--seed", one.peer)
+            flags = ("--no-encoder", "--no-mdns", "--memory", "256MiB")
+            one = nodes.start(*flags)
+            two = nodes.start(*flags, "--seed", one.peer)
             two.until_members(2)
             chats = {}
             for title, url in {"without edgecache": "", "with it": one.url, "second device": two.url}.items():
@@ -113,7 +115,7 @@ def main() -> None:
             ", ".join(f"{turn['s']:.1f}" for turn in turns),
             f"{sum(turn['s'] for turn in turns):.0f}",
             f"{sum(turn['processor_s'] for turn in turns):.0f}",
-            f"{sum(turn['answer'] == it['answer'] for turn, it in zip(turns, plain, strict=True))} of {len(plain)}",
+            f"{sum(turn['answer'] == base['answer'] for turn, base in zip(turns, plain, strict=True))} of {len(plain)}",
         ]
         for title, turns in chats.items()
     ]

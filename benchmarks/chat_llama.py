@@ -1,4 +1,4 @@
-"""The chat of `chat.py` with llama-cpp-python, which `--mmproj FILE` asks for."""
+"""Runs the chat of `chat.py` with llama-cpp-python. Selected by `--mmproj FILE`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 
-def talk(
-    model: str, mmproj: str, turns: list[tuple[Path | None, str]], words: int, url: str | None
+def run_chat(
+    model: str, mmproj: str, turns: list[tuple[Path | None, str]], max_tokens: int, url: str | None
 ) -> list[dict[str, Any]]:
-    """What each turn took, how many tiles of pictures were encoded, and the answer."""
+    """Return each turn's duration, number of encoded image tiles and reply."""
     import edgecache
     from llama_cpp import Llama, mtmd_cpp
     from llama_cpp.llama_chat_format import MTMDChatHandler
@@ -20,13 +20,13 @@ def talk(
     tiles: list[object] = []
     encode, evaluate = mtmd_cpp.mtmd_encode_chunk, mtmd_cpp.mtmd_helper_eval_chunk_single
 
-    def counted_encode(context: Any, piece: Any) -> int:
-        tiles.append(piece)
-        return encode(context, piece)
+    def counted_encode(context: Any, chunk: Any) -> int:
+        tiles.append(chunk)
+        return encode(context, chunk)
 
-    def counted_evaluate(context: Any, llama: Any, piece: Any, *rest: Any) -> int:
-        tiles.append(piece)  # the handler gives it pictures only
-        return evaluate(context, llama, piece, *rest)
+    def counted_evaluate(context: Any, llama: Any, chunk: Any, *rest: Any) -> int:
+        tiles.append(chunk)  # The handler passes only image chunks.
+        return evaluate(context, llama, chunk, *rest)
 
     mtmd_cpp.mtmd_encode_chunk, mtmd_cpp.mtmd_helper_eval_chunk_single = counted_encode, counted_evaluate
     handler = MTMDChatHandler(clip_model_path=mmproj, verbose=False)
@@ -34,7 +34,7 @@ def talk(
         edgecache.cached(handler, client=edgecache.SyncClient(url))
     llama = Llama(model, chat_handler=handler, n_ctx=8192, n_threads=os.cpu_count(), verbose=False)
     conversation: list[dict[str, Any]] = []
-    said = []
+    results = []
     for photo, question in turns:
         content: list[dict[str, Any]] = [{"type": "text", "text": question}]
         if photo is not None:
@@ -42,10 +42,10 @@ def talk(
             content.insert(0, {"type": "image_url", "image_url": {"url": data}})
         conversation.append({"role": "user", "content": content})
         tiles.clear()
-        began, used = time.perf_counter(), time.process_time()
-        answered = llama.create_chat_completion(messages=conversation, max_tokens=words, temperature=0.0)
-        took, used = time.perf_counter() - began, time.process_time() - used
-        answer = answered["choices"][0]["message"]["content"]
-        conversation.append({"role": "assistant", "content": answer})
-        said.append({"s": took, "processor_s": used, "encodes": len(tiles), "answer": answer})
-    return said
+        started, cpu_s = time.perf_counter(), time.process_time()
+        completion = llama.create_chat_completion(messages=conversation, max_tokens=max_tokens, temperature=0.0)
+        wall_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu_s
+        reply = completion["choices"][0]["message"]["content"]
+        conversation.append({"role": "assistant", "content": reply})
+        results.append({"s": wall_s, "processor_s": cpu_s, "encodes": len(tiles), "answer": reply})
+    return results

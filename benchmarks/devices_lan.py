@@ -1,6 +1,6 @@
-"""Five real nodes, each in a network namespace, on a switch of user space (`lossy_switch.py`). Linux, as root.
+"""Runs five real nodes in network namespaces on a userspace switch (`lossy_switch.py`). Needs Linux and root.
 
-Their encoder sleeps: five real ones would share this machine's cores.
+Their encoder sleeps, because five real encoders would compete for this machine's cores.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ START_S = 60.0
 
 
 class Devices:
-    """The nodes `n1` to `n5`, and what can happen to them."""
+    """The nodes `n1` to `n5`, with fault injection."""
 
     def __init__(self, stack: ExitStack, directory: Path, encode_s: float) -> None:
         self._stack = stack
@@ -42,20 +42,20 @@ class Devices:
         self._lan.add_switch()
         for number in NUMBERS:
             self._lan.add_device(number)
-            self._lan.cut(number)  # from the bridge: the wire does its work
+            self._lan.cut(number)  # Detach from the bridge. The userspace switch replaces it.
             self._run(number, "-m", "benchmarks.lossy_switch", "--without-offloads", "eth0")
-        self._wire = subprocess.Popen(
+        self._switch = subprocess.Popen(
             [*self._lan.inside("sw"), sys.executable, "-m", "benchmarks.lossy_switch", *(f"p{n}" for n in NUMBERS)],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT,
         )  # fmt: skip
-        stack.callback(self._wire.kill)
-        self._heard("ready")
-        self._nodes = {number: self._begun(number) for number in NUMBERS}
+        stack.callback(self._switch.kill)
+        self._expect("ready")
+        self._nodes = {number: self._start(number) for number in NUMBERS}
         for number in NUMBERS:
-            self._ready(number)
+            self._wait_ready(number)
 
     def inside(self, number: int, *arguments: object) -> subprocess.Popen[str]:
-        """Python with these arguments on a device; its standard output is a pipe."""
+        """Run Python with these arguments on a device, with stdout piped."""
         command = [*self._lan.inside(number), sys.executable, *map(str, arguments)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT)
 
@@ -63,7 +63,7 @@ class Devices:
         """SIGSTOP."""
         self._nodes[number].send_signal(signal.SIGSTOP)
 
-    def go_on(self, number: int) -> None:
+    def resume(self, number: int) -> None:
         """SIGCONT."""
         self._nodes[number].send_signal(signal.SIGCONT)
 
@@ -73,25 +73,25 @@ class Devices:
         self._nodes[number].wait()
 
     def restart(self, number: int) -> None:
-        """Start a node that was killed again, and wait until it serves."""
-        self._nodes[number] = self._begun(number)
-        self._ready(number)
+        """Restart a killed node and wait until it is ready."""
+        self._nodes[number] = self._start(number)
+        self._wait_ready(number)
 
-    def wire(self, *words: object) -> None:
-        """Tell the switch."""
-        assert self._wire.stdin is not None
-        self._wire.stdin.write(" ".join(map(str, words)) + "\n")
-        self._wire.stdin.flush()
-        self._heard("done")
+    def configure_switch(self, *arguments: object) -> None:
+        """Send a command to the switch."""
+        assert self._switch.stdin is not None
+        self._switch.stdin.write(" ".join(map(str, arguments)) + "\n")
+        self._switch.stdin.flush()
+        self._expect("done")
 
-    def until_met(self) -> None:
-        """Wait until each node hears all the others."""
-        end = time.monotonic() + START_S
+    def wait_for_members(self) -> None:
+        """Wait until every node sees all the others as alive."""
+        deadline = time.monotonic() + START_S
         for number in NUMBERS:
             while self._run(number, "-m", "benchmarks.devices_lan").strip() != str(NODES):
-                assert time.monotonic() < end, f"n{number} has not met all others within {START_S} s"
+                assert time.monotonic() < deadline, f"n{number} has not discovered all members within {START_S} s"
 
-    def _begun(self, number: int) -> subprocess.Popen[str]:
+    def _start(self, number: int) -> subprocess.Popen[str]:
         flags = [
             "--name", f"n{number}", "--listen", "0.0.0.0:7440", "--insecure", "--no-mdns", "--disk", "0",
             "--memory", "256MiB", "--data-dir", str(self._directory / f"n{number}"), "--encoder", sleeping.SPEC,
@@ -103,7 +103,7 @@ class Devices:
         self._stack.callback(node.kill)
         return node
 
-    def _ready(self, number: int) -> None:
+    def _wait_ready(self, number: int) -> None:
         output = self._nodes[number].stdout
         assert output is not None
         assert " ready at " in output.readline()
@@ -112,19 +112,19 @@ class Devices:
         command = [*self._lan.inside(number), sys.executable, *arguments]
         return subprocess.run(command, check=True, capture_output=True, text=True, cwd=ROOT).stdout
 
-    def _heard(self, word: str) -> None:
-        assert self._wire.stdout is not None
-        assert self._wire.stdout.readline().strip() == word
+    def _expect(self, word: str) -> None:
+        assert self._switch.stdout is not None
+        assert self._switch.stdout.readline().strip() == word
 
 
 # -- on a device ------------------------------------------------------------------------------------------------------
 
 
 def members(connection: http.client.HTTPConnection) -> Sequence[dict[str, Any]]:
-    """What the node of this device says of all members, itself too."""
+    """Return the members that this device's node reports, including itself."""
     connection.request("GET", "/v1/cluster")
-    said: list[dict[str, Any]] = json.loads(connection.getresponse().read())["members"]
-    return said
+    entries: list[dict[str, Any]] = json.loads(connection.getresponse().read())["members"]
+    return entries
 
 
 if __name__ == "__main__":

@@ -26,44 +26,44 @@ from edgecache.encoder.workbench.workload import Workload
 from torch import Tensor
 
 Change = Callable[[VisionTransformer, Tensor], VisionTransformer]
-"""A model, and pixels to fit it on, to another model."""
+"""Transforms a model, given pixels to fit on."""
 
-Make = Callable[[Workload], torch.nn.Module]
-"""A module that maps pixels to features, for what only torch can run."""
+Factory = Callable[[Workload], torch.nn.Module]
+"""Builds a module that maps pixels to features, for techniques that only torch can run."""
 
 
-NEAR, SAME = FidelityTarget(0.9), FidelityTarget(0.0, 0.95)
-"""What is asked of pictures that are seen small: features that are near, or classes."""
-LEAVING = tuple(FidelityTarget(0.0, agreement) for agreement in (0.99, 0.985, 0.98))
-"""What is asked of pictures that leave early."""
+COSINE_TARGET, AGREEMENT_TARGET = FidelityTarget(0.9), FidelityTarget(0.0, 0.95)
+"""Fidelity targets for low-resolution inference: similar features, or the same class."""
+EXIT_TARGETS = tuple(FidelityTarget(0.0, agreement) for agreement in (0.99, 0.985, 0.98))
+"""Fidelity targets for early exits."""
 STUDENT_STEPS = 20
 
 
 @dataclass(frozen=True)
 class Case:
-    """One line to measure."""
+    """One row of the table."""
 
     technique: str
-    says: str
+    published: str
     options: Options
     change: Change | None = None
-    what: str = ""
-    """What `change` or `make` does."""
-    make: Make | None = None
-    asked: FidelityTarget | None = None
-    """Of pictures that leave early or are seen small, where it is not what all are asked for."""
+    detail: str = ""
+    """Describes what `change` or `factory` does."""
+    factory: Factory | None = None
+    target: FidelityTarget | None = None
+    """The fidelity target for early exits or low resolution, if it differs from the default."""
 
     @property
     def name(self) -> str:
-        """As it stands in the table."""
-        cosine, agreement = self.asked or (0.0, 0.0)
-        asked = [f"at {cosine:g}"] * bool(cosine) + [f"at {100 * agreement:g}% of the classes"] * bool(agreement)
-        return ", ".join(part for part in (str(self.options), self.what, *asked) if part)
+        """The label in the table."""
+        cosine, agreement = self.target or (0.0, 0.0)
+        targets = [f"at {cosine:g}"] * bool(cosine) + [f"at {100 * agreement:g}% of the classes"] * bool(agreement)
+        return ", ".join(part for part in (str(self.options), self.detail, *targets) if part)
 
 
-def alone(installed: Sequence[Runtime]) -> list[Case]:
-    """Every runtime in every precision, leaving nothing out; plain torch first."""
-    says = {
+def runtime_cases(installed: Sequence[Runtime]) -> list[Case]:
+    """Return every runtime in every precision without shortcuts, starting with plain torch."""
+    published = {
         "float32": "graph fusion by the runtime: no figure",
         "bfloat16": "half the bytes, no loss (Kalamkar et al., 2019)",
         "int8": "2.4-4.0 × (I-BERT, Kim et al., 2021; GPU)",
@@ -72,50 +72,59 @@ def alone(installed: Sequence[Runtime]) -> list[Case]:
     }
     names = {"float32": "runtime", "bfloat16": "bfloat16"}
     return [
-        Case(names.get(precision, "INT8"), says[precision], Options(runtime, precision))
+        Case(names.get(precision, "INT8"), published[precision], Options(runtime, precision))
         for runtime in installed
         for precision in PRECISIONS[runtime]
-        if precision in says
+        if precision in published
     ]
 
 
-def on(best: Options, work: Workload) -> list[Case]:
-    """Every technique on the strongest runtime."""
+def technique_cases(best: Options, work: Workload) -> list[Case]:
+    """Return every technique, applied on top of the options `best`."""
     shape = work.model.shape
     quarter = (1.0, 0.75, 0.5, 0.25)
     gentle = (1.0, 0.9, 0.8, 0.7)
 
-    def cut(**cuts: object) -> Options:
-        return replace(best, shortcuts=Shortcuts(is_bridged=True, **cuts))  # type: ignore[arg-type]
+    def with_shortcuts(**overrides: object) -> Options:
+        return replace(best, shortcuts=Shortcuts(is_bridged=True, **overrides))  # type: ignore[arg-type]
 
     tome = "2 × at 0.2-0.3 points (ViT-L and H; Bolya et al., 2022)"
     evit = "1.5 × at 0.3 points after training (DeiT-S; Liang et al., 2022)"
     side = "1.6-3.6 × fewer products, with a cascade (Wang et al., 2021)"
-    cases = [Case("smaller input", side, cut(side=pixels)) for pixels in candidates.list_input_sizes(shape)]
+    cases = [Case("smaller input", side, with_shortcuts(side=pixels)) for pixels in candidates.list_input_sizes(shape)]
     for pixels in candidates.list_input_sizes(shape):
-        small = replace(cut(), small_side=pixels)
-        cases.append(Case("adaptive input resolution", side, small, asked=NEAR))
-        cases += [Case("cascade", side, replace(small, is_cascade=True), asked=asked) for asked in (NEAR, SAME)]
-    cases += [Case("token merging", tome, cut(merge=count)) for count in candidates.list_merge_counts(shape)]
+        small = replace(with_shortcuts(), small_side=pixels)
+        cases.append(Case("adaptive input resolution", side, small, target=COSINE_TARGET))
+        cases += [
+            Case("cascade", side, replace(small, is_cascade=True), target=target)
+            for target in (COSINE_TARGET, AGREEMENT_TARGET)
+        ]
+    cases += [Case("token merging", tome, with_shortcuts(merge=count)) for count in candidates.list_merge_counts(shape)]
     *_, many, _ = candidates.list_merge_counts(shape)
     cases.append(Case("token merging", tome, replace(best, shortcuts=Shortcuts(merge=many))))
-    cases += [Case("token pruning, by attention", evit, cut(prune=schedule)) for schedule in (gentle, quarter)]
+    cases += [
+        Case("token pruning, by attention", evit, with_shortcuts(prune=schedule)) for schedule in (gentle, quarter)
+    ]
     norm = "no figure"
     cases += [
-        Case("token pruning, by norm", norm, cut(prune=schedule, prune_by="norm")) for schedule in (gentle, quarter)
+        Case("token pruning, by norm", norm, with_shortcuts(prune=schedule, prune_by="norm"))
+        for schedule in (gentle, quarter)
     ]
     late = candidates.list_exit_placements(shape.depth)[-1]
     exits = "1.8 × (LGViT, Xu et al., 2023, trained)"
-    cases += [Case("early exit", exits, replace(cut(), exits=late), asked=asked) for asked in (NEAR, *LEAVING)]
+    cases += [
+        Case("early exit", exits, replace(with_shortcuts(), exits=late), target=target)
+        for target in (COSINE_TARGET, *EXIT_TARGETS)
+    ]
     skip = "20 % less at no loss, trained (BlockDrop, Wu et al., 2018)"
-    agreeing = find_redundant_blocks(work.block_similarity)
+    redundant = find_redundant_blocks(work.block_similarity)
     for blocks in sorted(
-        {agreeing, *(tuple(sorted(work.redundant_blocks[:count])) for count in (1, shape.depth // 6))}
+        {redundant, *(tuple(sorted(work.redundant_blocks[:count])) for count in (1, shape.depth // 6))}
     ):
-        what = "layer skipping, agreement above 0.98" if blocks == agreeing else "layer skipping"
-        cases.append(Case(what, skip, cut(skip=blocks)))
-    cases += [Case("fewer layers", "no figure", cut(depth=shape.depth - 1))]
-    words = {
+        detail = "layer skipping, agreement above 0.98" if blocks == redundant else "layer skipping"
+        cases.append(Case(detail, skip, with_shortcuts(skip=blocks)))
+    cases += [Case("fewer layers", "no figure", with_shortcuts(depth=shape.depth - 1))]
+    published = {
         "window": "cost grows with tokens, not their square (Swin, Liu et al., 2021)",
         "shifted": "cost grows with tokens, not their square (Swin, Liu et al., 2021)",
         "linear": "up to 4,000 × generating long sequences (Katharopoulos et al., 2020)",
@@ -125,48 +134,48 @@ def on(best: Options, work: Workload) -> list[Case]:
         "int8": "2.1 × over FlashAttention2 on GPUs (SageAttention, Zhang et al., 2024)",
     }
     cases += [
-        Case(f"attention: {name}", words[name.partition(":")[0]], cut(attention=name))
+        Case(f"attention: {name}", published[name.partition(":")[0]], with_shortcuts(attention=name))
         for name in candidates.list_attention_variants(shape)
     ]
-    cases += weights(best, work)
-    cases += branching(work)
-    cases += together(best, work)
+    cases += weight_cases(best, work)
+    cases += branching_cases(work)
+    cases += combined_cases(best, work)
     return cases
 
 
-def together(best: Options, work: Workload) -> list[Case]:
-    """Techniques that go together, without and with what is decided image by image."""
+def combined_cases(best: Options, work: Workload) -> list[Case]:
+    """Return combinations of techniques, with and without per-image decisions."""
     shape = work.model.shape
     few, some, many, _ = candidates.list_merge_counts(shape)
     large, small = candidates.list_input_sizes(shape)
     exits = candidates.list_exit_placements(shape.depth)[-1]
     slim = SlimOptions(channels=0.75)
 
-    def cut(asked: FidelityTarget | None = None, **cuts: object) -> Case:
-        merge = cuts.pop("merge", 0)
-        shortcuts = Shortcuts(merge=merge, side=cuts.pop("side", 0), is_bridged=True)  # type: ignore[arg-type]
-        options = replace(best, shortcuts=shortcuts, **cuts)  # type: ignore[arg-type]
-        return Case("together", "no figure", options, asked=asked)
+    def combine(target: FidelityTarget | None = None, **overrides: object) -> Case:
+        merge = overrides.pop("merge", 0)
+        shortcuts = Shortcuts(merge=merge, side=overrides.pop("side", 0), is_bridged=True)  # type: ignore[arg-type]
+        options = replace(best, shortcuts=shortcuts, **overrides)  # type: ignore[arg-type]
+        return Case("together", "no figure", options, target=target)
 
     return [
-        cut(merge=some, slim=slim),
-        cut(merge=many, slim=SlimOptions(channels=0.9)),
-        cut(merge=few, side=large),
-        cut(merge=some, side=small),
-        cut(SAME, side=small, exits=exits),
-        cut(SAME, merge=few, exits=exits),
-        cut(SAME, merge=few, exits=exits, small_side=small, is_cascade=True),
+        combine(merge=some, slim=slim),
+        combine(merge=many, slim=SlimOptions(channels=0.9)),
+        combine(merge=few, side=large),
+        combine(merge=some, side=small),
+        combine(AGREEMENT_TARGET, side=small, exits=exits),
+        combine(AGREEMENT_TARGET, merge=few, exits=exits),
+        combine(AGREEMENT_TARGET, merge=few, exits=exits, small_side=small, is_cascade=True),
     ]
 
 
-def weights(best: Options, work: Workload) -> list[Case]:
-    """What is done to the weights."""
+def weight_cases(best: Options, work: Workload) -> list[Case]:
+    """Return the techniques that modify the weights."""
 
-    def changed(technique: str, says: str, what: str, change: Change, options: Options = best) -> Case:
-        return Case(technique, says, options, change, what)
+    def changed(technique: str, published: str, detail: str, change: Change, options: Options = best) -> Case:
+        return Case(technique, published, options, change, detail)
 
-    def slim(technique: str, says: str, slim: SlimOptions) -> Case:
-        return Case(technique, says, replace(best, slim=slim))
+    def slim(technique: str, published: str, slim: SlimOptions) -> Case:
+        return Case(technique, published, replace(best, slim=slim))
 
     def heads_by(importance: structured_pruning.Importance) -> Change:
         return lambda model, pixels: structured_pruning.prune_structured(
@@ -178,7 +187,7 @@ def weights(best: Options, work: Workload) -> list[Case]:
     heads = "20-40 % of heads at no noticeable loss (Michel et al., 2019)"
     cases = [
         *(slim("pruning: channels", channels, SlimOptions(channels=share)) for share in candidates.CHANNEL_FRACTIONS),
-        changed("pruning: channels, without recovery", channels, "50% of the channels", _unrecovered),
+        changed("pruning: channels, without recovery", channels, "50% of the channels", _prune_without_refit),
         slim("pruning: heads, by norm", heads, SlimOptions(heads=2 / 3)),
         changed(
             "pruning: heads, by gradient",
@@ -228,10 +237,10 @@ def weights(best: Options, work: Workload) -> list[Case]:
         )
     )
     bert = "40 % smaller, 1.6 × as fast, 3 % worse (DistilBERT, Sanh et al., 2019)"
-    taught = f"half of the blocks, taught in {STUDENT_STEPS} steps"
-    cases.append(changed("distillation", bert, taught, _student(work, Recipe(batch=8))))
+    distilled = f"half of the blocks, taught in {STUDENT_STEPS} steps"
+    cases.append(changed("distillation", bert, distilled, _student(work, Recipe(batch=8))))
     pruned = Recipe(batch=8, sparsity=0.5, is_quantization_aware=True)
-    cases.append(changed("distillation, pruned and rounded", bert, f"{taught}, 50% zeros", _student(work, pruned)))
+    cases.append(changed("distillation, pruned and rounded", bert, f"{distilled}, 50% zeros", _student(work, pruned)))
     hawq = "within 0.2 points at a mean of 3-4 bits (HAWQ, Dong et al., 2019)"
     cases.append(changed("mixed precision", hawq, "INT8 where it is borne", _mixed, plain))
     half = "half the bytes, no loss (Micikevicius et al., 2018)"
@@ -239,20 +248,20 @@ def weights(best: Options, work: Workload) -> list[Case]:
     return cases
 
 
-def branching(work: Workload) -> list[Case]:
-    """What decides image by image within the model: with torch, in float32."""
+def branching_cases(work: Workload) -> list[Case]:
+    """Return the techniques that branch per image inside the model. They run in torch float32."""
 
-    def made(technique: str, says: str, what: str, make: Make) -> Case:
-        return Case(technique, says, Options(), None, what, make)
+    def custom(technique: str, published: str, detail: str, factory: Factory) -> Case:
+        return Case(technique, published, Options(), None, detail, factory)
 
     ats = "2 × fewer products at no loss, trained (ATS, Fayyaz et al., 2022)"
     cases = [
-        made(f"adaptive sampling, by {score}", ats, f"{share:.0%} of the patches", _sampled(share, score))
+        custom(f"adaptive sampling, by {score}", ats, f"{share:.0%} of the patches", _sampled(share, score))
         for score in ("edges", "entropy")
         for share in (0.75, 0.5)
     ]
     cases.append(
-        made(
+        custom(
             "gated blocks",
             "20 % less at no loss (ConvNet-AIG, Veit and Belongie, 2018)",
             "trained on features, 60 steps",
@@ -261,13 +270,14 @@ def branching(work: Workload) -> list[Case]:
     )
     acmix = "0.6 points more (Swin-T, Pan et al., 2022, trained)"
     cases += [
-        made("attention or a kernel, routed", acmix, f"error {error:g} allowed", _hybrid(error)) for error in (0.3, 0.6)
+        custom("attention or a kernel, routed", acmix, f"error {error:g} allowed", _hybrid(error))
+        for error in (0.3, 0.6)
     ]
     return cases
 
 
 class InFloat16(torch.nn.Module):
-    """A model that computes in float16 and gives features in float32."""
+    """A model that computes in float16 and returns float32 features."""
 
     def __init__(self, model: VisionTransformer) -> None:
         super().__init__()
@@ -279,51 +289,51 @@ class InFloat16(torch.nn.Module):
 
 
 def _student(work: Workload, recipe: Recipe) -> Change:
-    """Half of the model's blocks, taught to make its features."""
+    """Distill the model into a student with half of its blocks."""
 
     def change(model: VisionTransformer, _: Tensor) -> VisionTransformer:
-        lessons = Distiller(model, create_student(model, model.shape.depth // 2), recipe)
+        distiller = Distiller(model, create_student(model, model.shape.depth // 2), recipe)
         generator, pixels = torch.Generator().manual_seed(0), torch.from_numpy(work.fit_set.pixels)
         for step in range(STUDENT_STEPS):
             chosen = pixels[torch.randint(len(pixels), (recipe.batch,), generator=generator)]
-            lessons.step(chosen, step / STUDENT_STEPS)
-        return lessons.finish()
+            distiller.step(chosen, step / STUDENT_STEPS)
+        return distiller.finish()
 
     return change
 
 
-def _unrecovered(model: VisionTransformer, pixels: Tensor) -> VisionTransformer:
+def _prune_without_refit(model: VisionTransformer, pixels: Tensor) -> VisionTransformer:
     return structured_pruning.prune_structured(model, pixels, channels=0.5, refit=False)
 
 
-def _sampled(share: float, score: str) -> Make:
-    def make(work: Workload) -> torch.nn.Module:
+def _sampled(share: float, score: str) -> Factory:
+    def factory(work: Workload) -> torch.nn.Module:
         count = round(share * work.model.shape.grid_side**2)
         return MixedResolutionVit(work.model, count, coarser=1, score=score).eval()
 
-    return make
+    return factory
 
 
 def _gated(work: Workload) -> torch.nn.Module:
     gated = GatedVit(work.model)
-    pixels, wanted = (torch.from_numpy(array[:128]) for array in (work.fit_set.pixels, work.fit_baseline))
-    train_gates(gated, pixels, wanted, penalty=0.1, steps=60, generator=torch.Generator().manual_seed(0))
+    pixels, baseline = (torch.from_numpy(array[:128]) for array in (work.fit_set.pixels, work.fit_baseline))
+    train_gates(gated, pixels, baseline, penalty=0.1, steps=60, generator=torch.Generator().manual_seed(0))
     return gated.eval()
 
 
-def _hybrid(error_max: float) -> Make:
-    def make(work: Workload) -> torch.nn.Module:
-        pixels, wanted = (torch.from_numpy(array[:128]) for array in (work.fit_set.pixels, work.fit_baseline))
+def _hybrid(error_max: float) -> Factory:
+    def factory(work: Workload) -> torch.nn.Module:
+        pixels, baseline = (torch.from_numpy(array[:128]) for array in (work.fit_set.pixels, work.fit_baseline))
         model = hybrid.convert_to_hybrid(work.model, pixels, error_max=error_max)
-        cosine = hybrid.prune_routers(model, pixels, wanted, 0.99)
+        cosine = hybrid.prune_routers(model, pixels, baseline, 0.99)
         layers = list(hybrid.iter_hybrid_layers(model))
-        words = ", ".join(f"{layer.gating} {layer.activation_rate:.2f}" for layer in layers)
+        summary = ", ".join(f"{layer.gating} {layer.activation_rate:.2f}" for layer in layers)
         work.log(
-            f"routing settles at cosine {cosine:.4f}: {words}; {sum(layer.saved_flops for layer in layers):,} saved"
+            f"routing settles at cosine {cosine:.4f}: {summary}; {sum(layer.saved_flops for layer in layers):,} saved"
         )
         return model
 
-    return make
+    return factory
 
 
 def _sparse(share: float) -> Change:
@@ -333,9 +343,9 @@ def _sparse(share: float) -> Change:
 
 
 def _mixed(model: VisionTransformer, pixels: Tensor) -> VisionTransformer:
-    lost = sensitivity.measure_sensitivity(model, pixels[:32])
+    sensitivities = sensitivity.measure_sensitivity(model, pixels[:32])
     return sensitivity.fake_quantize_blocks(
-        model, set(range(len(lost))) - set(sensitivity.select_float_blocks(lost, 2e-3))
+        model, set(range(len(sensitivities))) - set(sensitivity.select_float_blocks(sensitivities, 2e-3))
     )
 
 
@@ -346,10 +356,10 @@ def _vit(model: torch.nn.Module) -> VisionTransformer:
 
 def build_tower(case: Case, work: Workload) -> Tower:
     """Fit and build a case. Raises `InvalidValue` if it does not suit the model."""
-    if case.make is not None:
-        return SingleGraphTower(TorchGraph(case.make(work)))
+    if case.factory is not None:
+        return SingleGraphTower(TorchGraph(case.factory(work)))
     model, images = work.model, work.fit_set.pixels
     if case.change is not None:
         tokens = model.shape.extra_tokens + model.shape.grid_side**2
         model = case.change(model, torch.from_numpy(images[: max(1, FITTED_TOKENS // tokens)]))
-    return build(model, case.options, images, required=case.asked, baseline=work.fit_baseline).tower
+    return build(model, case.options, images, required=case.target, baseline=work.fit_baseline).tower

@@ -1,9 +1,9 @@
-"""What a node's encoder process takes: memory, seconds to its first features, and how it bears a busy neighbour.
+"""Measures an encoder worker's memory, time to first features, and latency next to a busy process.
 
     python -m benchmarks.encoder_process      # two minutes
 
-A ViT-S/16 at 224 × 224 with random weights, which have no say in any of this, in INT8 on ONNX Runtime, and the same
-with torch in float32. The neighbour is a process that computes all the time on one of the cores.
+The model is a ViT-S/16 at 224 × 224 with random weights, which do not affect the results. It runs in INT8 on ONNX
+Runtime and in float32 on torch. The busy process spins on one core.
 """
 
 from __future__ import annotations
@@ -30,34 +30,34 @@ TIMES = 20
 STARTS = 3
 
 
-async def _started(spec: str, image: bytes, threads: int) -> tuple[float, float, float]:
-    """Seconds to the first features, those of them that it computed, and megabytes at most after some more."""
+async def _measure_start(spec: str, image: bytes, threads: int) -> tuple[float, float, float]:
+    """Return the wall time and CPU time to the first features, and the peak megabytes after five more images."""
     started = time.perf_counter()
     worker = EncoderWorker(spec, threads=threads)
     try:
         await worker.encode(image)
-        first_s, computed_s = time.perf_counter() - started, _computed_s(worker.process_id)
+        first_s, cpu_s = time.perf_counter() - started, _cpu_s(worker.process_id)
         for _ in range(5):
             await worker.encode(image)
-        return first_s, computed_s, measure.read_peak_megabytes(worker.process_id) or 0.0
+        return first_s, cpu_s, measure.read_peak_megabytes(worker.process_id) or 0.0
     finally:
         await worker.close()
 
 
-def _computed_s(process: int | None) -> float:
-    """Seconds of processor time that a process has had, its start included."""
+def _cpu_s(process: int | None) -> float:
+    """Return a process's CPU time in seconds, including its startup."""
     fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")  # user and system, proc(5)
 
 
-async def _each_ms(spec: str, image: bytes, threads: int, *, is_busy: bool) -> float:
-    """The median milliseconds of an image, alone or beside a busy neighbour."""
+async def _latency_ms(spec: str, image: bytes, threads: int, *, is_busy: bool) -> float:
+    """Return the median latency per image, with or without a busy neighbor."""
     worker = EncoderWorker(spec, threads=threads)
-    neighbour = None
+    neighbor = None
     try:
         await worker.encode(image)
         if is_busy:
-            neighbour = await asyncio.create_subprocess_exec(sys.executable, "-c", "while True: pass")
+            neighbor = await asyncio.create_subprocess_exec(sys.executable, "-c", "while True: pass")
         times = []
         for _ in range(TIMES):
             started = time.perf_counter()
@@ -65,16 +65,16 @@ async def _each_ms(spec: str, image: bytes, threads: int, *, is_busy: bool) -> f
             times.append(1000 * (time.perf_counter() - started))
         return median(times)
     finally:
-        if neighbour is not None:
-            neighbour.kill()
-            await neighbour.wait()
+        if neighbor is not None:
+            neighbor.kill()
+            await neighbor.wait()
         await worker.close()
 
 
-async def measured() -> Table:
-    """One line for each process."""
+async def measure_workers() -> Table:
+    """Return a table with one row per worker configuration."""
     image = make_noise_image(vit_s16())
-    lines = []
+    rows = []
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "vit-s.onnx"
         export(SPEC, file, "int8", None)
@@ -83,19 +83,19 @@ async def measured() -> Table:
             ("ONNX Runtime, INT8", f"onnx:{file}", 2),
             ("torch, float32", SPEC, 1),
         ):
-            starts = [await _started(spec, image, threads) for _ in range(STARTS)]
-            alone = await _each_ms(spec, image, threads, is_busy=False)
-            busy = await _each_ms(spec, image, threads, is_busy=True)
-            lines.append(
+            starts = [await _measure_start(spec, image, threads) for _ in range(STARTS)]
+            idle = await _latency_ms(spec, image, threads, is_busy=False)
+            busy = await _latency_ms(spec, image, threads, is_busy=True)
+            rows.append(
                 [
                     name,
                     f"{threads}",
                     f"{max(megabytes for _, _, megabytes in starts):.0f}",
                     f"{min(first_s for first_s, _, _ in starts):.2f}",
-                    f"{min(computed_s for _, computed_s, _ in starts):.2f}",
-                    f"{alone:.0f}",
+                    f"{min(cpu_s for _, cpu_s, _ in starts):.2f}",
+                    f"{idle:.0f}",
                     f"{busy:.0f}",
-                    f"{busy / alone:.2f}",
+                    f"{busy / idle:.2f}",
                 ]
             )
     return Table(
@@ -110,10 +110,10 @@ async def measured() -> Table:
             "ms beside a busy core",
             "×",
         ],
-        lines,
+        rows,
     )
 
 
 if __name__ == "__main__":
     argparse.ArgumentParser(prog="python -m benchmarks.encoder_process", description=__doc__).parse_args()
-    print(asyncio.run(measured()).markdown())
+    print(asyncio.run(measure_workers()).markdown())

@@ -26,7 +26,7 @@ from edgecache.encoder.workbench.workload import Workload
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
-from .encoder_cases import Case, alone, build_tower, on
+from .encoder_cases import Case, build_tower, runtime_cases, technique_cases
 from .images import BUNDLED, PER_PHOTOGRAPH, photographs
 
 CROPS = 3
@@ -60,7 +60,7 @@ def main() -> None:
             log(f"skipped {case.name}: out of time; raise --minutes")
             continue
         if options.only:
-            log(f"{case.technique}, as published: {case.says}")
+            log(f"{case.technique}, as published: {case.published}")
         try:
             print(measure_row(case, work, plain), flush=True)
         except InvalidValue as error:
@@ -80,7 +80,7 @@ def load_workload(spec: str, directory: Path) -> Workload:
 
 
 def select_cases(work: Workload, only: list[str] | None) -> list[Case]:
-    runtimes, shortcuts = alone(candidates.find_installed_runtimes())[1:], on(Options(), work)
+    runtimes, shortcuts = runtime_cases(candidates.find_installed_runtimes())[1:], technique_cases(Options(), work)
     if only:
         return [case for case in runtimes + shortcuts if any(text in f"{case.technique} {case.name}" for text in only)]
     first = {case.technique: case for case in reversed(shortcuts)}

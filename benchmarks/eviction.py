@@ -1,13 +1,15 @@
-"""What a policy costs: `python -m benchmarks.eviction [POLICY ...]`, beside cachetools and theine if installed.
+"""Measures the cost of each eviction policy, and of cachetools and theine if they are installed.
 
-100,000 entries, keys of 32 bytes, popularity by Zipf (.99) over a million keys. After a warm-up that fills the store:
+    python -m benchmarks.eviction [POLICY ...]
 
-- hit, admit, evict: each call is timed on its own. The median is that of the quietest 5,000 requests of 200,000, since
-  other work on the machine slows all of them; `sum` adds the three up, with three times some 50 ns of the clock's own.
-- mean: the processor time of a pass through all requests, so it has all that is put off and done once in a while.
-- bytes: what tracemalloc sees after the run, for each entry held, the keys themselves left out.
+The store holds 100,000 entries with 32-byte keys, drawn from a million keys by Zipf(0.99). After a warm-up fills it:
 
-`predictive-lru-k told` is that policy as a node has it: it hears of sizes, costs, streams and hours.
+    hit, admit, evict  The median time per call, in the quietest 5,000 of 200,000 requests.
+    sum                The sum of those three, including about 50 ns of clock overhead each.
+    mean               CPU time per request over a full pass, including deferred and periodic work.
+    bytes              Memory per entry according to tracemalloc, excluding the keys.
+
+`predictive-lru-k told` is that policy as a node uses it, with hints about sizes, costs, streams and hours.
 """
 
 from __future__ import annotations
@@ -32,12 +34,12 @@ ENTRIES = 100_000
 KEYS = 1_000_000
 WARM_UP = 400_000
 REQUESTS = 200_000
-QUIET = 5_000
-TOLD = "predictive-lru-k told"
+WINDOW = 5_000
+HINTED = "predictive-lru-k told"
 
 
 def requests() -> list[bytes]:
-    """Keys in the order they are asked for."""
+    """Return the keys in request order."""
     rng = np.random.default_rng(1)
     weights = 1.0 / np.arange(1, KEYS + 1) ** 0.99
     numbers = rng.choice(KEYS, WARM_UP + REQUESTS, p=weights / weights.sum())
@@ -47,96 +49,96 @@ def requests() -> list[bytes]:
 
 
 def measure(name: str, keys: list[bytes]) -> None:
-    """Print the line of one of our policies."""
+    """Print the row for one of our policies."""
     gc.collect()
     tracemalloc.start()
     before = tracemalloc.get_traced_memory()[0]
-    policy = made(name)
+    policy = make_policy(name)
     for key in keys:
-        use(policy, key)
+        access(policy, key)
     metadata = (tracemalloc.get_traced_memory()[0] - before) / len(policy)
     tracemalloc.stop()
 
-    policy = warm(name, keys)
+    policy = warm_policy(name, keys)
     medians = {"hit": math.inf, "admit": math.inf, "evict": math.inf}
-    for first in range(WARM_UP, len(keys), QUIET):
-        took = timed(policy, keys[first : first + QUIET])
-        medians = {call: min(best, median(took[call] or [math.inf])) for call, best in medians.items()}
+    for first in range(WARM_UP, len(keys), WINDOW):
+        timings = timed(policy, keys[first : first + WINDOW])
+        medians = {call: min(best, median(timings[call] or [math.inf])) for call, best in medians.items()}
 
-    policy = warm(name, keys)
+    policy = warm_policy(name, keys)
     start = time.thread_time_ns()
     for key in keys[WARM_UP:]:
-        use(policy, key)
+        access(policy, key)
     mean = (time.thread_time_ns() - start) / REQUESTS
     show(name, *medians.values(), sum(medians.values()), mean, metadata)
     if isinstance(policy, PredictiveLRUK):
-        tell_of_learning(warm(name, keys), keys[WARM_UP:])
+        report_training(warm_policy(name, keys), keys[WARM_UP:])
 
 
-def tell_of_learning(policy: EvictionPolicy[bytes], keys: list[bytes]) -> None:
-    """Of the mean, what learning and ranking take, which is done on the event loop."""
-    took: list[int] = []
-    study = policy._train_and_rank  # type: ignore[attr-defined]
+def report_training(policy: EvictionPolicy[bytes], keys: list[bytes]) -> None:
+    """Print how much of the mean is training and ranking, which run on the event loop."""
+    timings: list[int] = []
+    train = policy._train_and_rank  # type: ignore[attr-defined]
 
-    def timed_study() -> None:
+    def timed_train() -> None:
         start = time.thread_time_ns()
-        study()
-        took.append(time.thread_time_ns() - start)
+        train()
+        timings.append(time.thread_time_ns() - start)
 
-    policy._train_and_rank = timed_study  # type: ignore[attr-defined]
+    policy._train_and_rank = timed_train  # type: ignore[attr-defined]
     for key in keys:
-        use(policy, key)
-    times = ", ".join(f"{np.percentile(took, share) / 1e6:.2f} ms" for share in (50, 99))
+        access(policy, key)
+    times = ", ".join(f"{np.percentile(timings, share) / 1e6:.2f} ms" for share in (50, 99))
     print(
-        f"  learning and ranking: {len(took)} times in {len(keys):,} requests, median and 99 % {times}; "
-        f"{sum(took) / len(keys):.0f} ns of each request's mean",
+        f"  learning and ranking: {len(timings)} times in {len(keys):,} requests, median and 99 % {times}; "
+        f"{sum(timings) / len(keys):.0f} ns of each request's mean",
         flush=True,
     )
 
 
-class Told(PredictiveLRUK[bytes]):
-    """What a key's entry is like, the key says."""
+class HintedPolicy(PredictiveLRUK[bytes]):
+    """Derives each entry's size and hints from its key."""
 
-    FACTS = tuple(EvictionHints(cost_ms=1 + code % 50, stream=code % 8, hour=code // 11) for code in range(256))
+    HINTS = tuple(EvictionHints(cost_ms=1 + code % 50, stream=code % 8, hour=code // 11) for code in range(256))
 
     def admit(self, key: bytes, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
-        super().admit(key, 1 + key[0] % 8, self.FACTS[key[1]])
+        super().admit(key, 1 + key[0] % 8, self.HINTS[key[1]])
 
 
-def made(name: str) -> EvictionPolicy[bytes]:
-    """The policy of that name for so many entries."""
-    return Told(ENTRIES) if name == TOLD else POLICIES[name](ENTRIES)
+def make_policy(name: str) -> EvictionPolicy[bytes]:
+    """Return the named policy with a capacity of ENTRIES."""
+    return HintedPolicy(ENTRIES) if name == HINTED else POLICIES[name](ENTRIES)
 
 
-def warm(name: str, keys: list[bytes]) -> EvictionPolicy[bytes]:
-    """A full store that has seen some of it."""
-    policy = made(name)
+def warm_policy(name: str, keys: list[bytes]) -> EvictionPolicy[bytes]:
+    """Return a policy that the warm-up requests have filled."""
+    policy = make_policy(name)
     for key in keys[:WARM_UP]:
-        use(policy, key)
+        access(policy, key)
     return policy
 
 
 def timed(policy: EvictionPolicy[bytes], keys: list[bytes]) -> dict[str, list[int]]:
-    """Nanoseconds of each call."""
-    took: dict[str, list[int]] = {"hit": [], "admit": [], "evict": []}
+    """Return the duration of each call in nanoseconds."""
+    timings: dict[str, list[int]] = {"hit": [], "admit": [], "evict": []}
     clock = time.perf_counter_ns
     for key in keys:
         if key in policy:
             start = clock()
             policy.hit(key)
-            took["hit"].append(clock() - start)
+            timings["hit"].append(clock() - start)
             continue
         if len(policy) >= ENTRIES:
             start = clock()
             policy.evict()
-            took["evict"].append(clock() - start)
+            timings["evict"].append(clock() - start)
         start = clock()
         policy.admit(key)
-        took["admit"].append(clock() - start)
-    return took
+        timings["admit"].append(clock() - start)
+    return timings
 
 
-def use(policy: EvictionPolicy[bytes], key: bytes) -> None:
+def access(policy: EvictionPolicy[bytes], key: bytes) -> None:
     if key in policy:
         policy.hit(key)
         return
@@ -146,7 +148,7 @@ def use(policy: EvictionPolicy[bytes], key: bytes) -> None:
 
 
 def measure_cache(name: str, cache: Any, keys: list[bytes]) -> None:
-    """Print the line of somebody's cache: look-up and store in one, so only the mean of a request."""
+    """Print the row for a third-party cache. Only the mean is available, because its steps cannot be timed apart."""
     for key in keys[:WARM_UP]:
         if cache.get(key) is None:
             cache[key] = True
@@ -157,8 +159,8 @@ def measure_cache(name: str, cache: Any, keys: list[bytes]) -> None:
     show(name, *4 * [None], (time.thread_time_ns() - start) / REQUESTS, None)
 
 
-def others() -> Iterator[tuple[str, Any]]:
-    """The caches of other people that are installed."""
+def third_party_caches() -> Iterator[tuple[str, Any]]:
+    """Yield the third-party caches that are installed."""
     with contextlib.suppress(ImportError):
         cachetools = importlib.import_module("cachetools")
         yield "cachetools LRU", cachetools.LRUCache(ENTRIES)
@@ -184,13 +186,13 @@ def show(name: str, *figures: float | None) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.eviction", description=__doc__)
-    parser.add_argument("policy", nargs="*", default=[*POLICIES, TOLD], metavar="POLICY", help="only these")
+    parser.add_argument("policy", nargs="*", default=[*POLICIES, HINTED], metavar="POLICY", help="only these")
     options = parser.parse_args()
     keys = requests()
     print("  ".join([f"{'ns':22}", *map("{:>8}".format, ["hit", "admit", "evict", "sum", "mean", "bytes"])]))
     for name in options.policy:
         measure(name, keys)
-    for name, cache in others():
+    for name, cache in third_party_caches():
         measure_cache(name, cache, keys)
 
 

@@ -1,4 +1,4 @@
-"""Features to store: the payloads of random tokens of a ViT's shape, under keys like any other."""
+"""Benchmark payloads: random tokens in the shapes of a ViT, under ordinary keys."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from edgecache.protocol.payload import Codec, Payload
 
 ENCODER = EncoderIdentity.declared("bench/vit", "1")
 SHAPES = {"196 × 768": (196, 768), "1 × 768": (1, 768)}
-# 192 of 151 KB do not fit into a core's second-level cache, as a store's contents do not.
+# Like a real store's contents, 192 payloads of 151 KB do not fit in a core's L2 cache.
 FEATURES = 192
 
 
 def payloads(shape: tuple[int, int]) -> list[Payload]:
-    """FEATURES payloads of `shape` (tokens, dim), INT8, always the same."""
-    chance = np.random.default_rng(0)
+    """Return FEATURES deterministic INT8 payloads of `shape` (tokens, dim)."""
+    rng = np.random.default_rng(0)
     return [
         payload.encode(
-            chance.standard_normal(shape, np.float32), FeatureKey(digest_of(b"%d" % at), ENCODER), codec=Codec.INT8
+            rng.standard_normal(shape, np.float32), FeatureKey(digest_of(b"%d" % at), ENCODER), codec=Codec.INT8
         )
         for at in range(FEATURES)
     ]

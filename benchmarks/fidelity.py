@@ -1,4 +1,4 @@
-"""What 8 bits leave of features with channels like those of large vision models: `python -m benchmarks.fidelity`."""
+"""Measures INT8 fidelity on channels like those of large vision models: `python -m benchmarks.fidelity`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from .report import Table
 SHAPE = (257, 1024)
 
 
-def kinds() -> dict[str, NDArray[np.float32]]:
-    """Made-up features: what is told of real ones is their channels' sizes."""
+def synthetic_features() -> dict[str, NDArray[np.float32]]:
+    """Return synthetic features with the channel magnitudes reported for real ones."""
     rng = np.random.default_rng(0)
     plain = rng.standard_normal(SHAPE, np.float32)
     one, four, offset, massive = (plain.copy() for _ in range(4))
@@ -39,15 +39,15 @@ def kinds() -> dict[str, NDArray[np.float32]]:
 
 
 def fidelity() -> Table:
-    """A cosine over all values, the worst token's after each channel is centred and scaled, and what is kept."""
+    """Compare the overall cosine, the worst token's after standardizing each channel, and the stored codec's."""
     rows = []
-    for name, array in kinds().items():
+    for name, array in synthetic_features().items():
         decoded = dequantize(*quantize(array))
-        over_all = float(np.vdot(array, decoded) / np.linalg.norm(array) / np.linalg.norm(decoded))
+        overall = float(np.vdot(array, decoded) / np.linalg.norm(array) / np.linalg.norm(decoded))
         payload = encode(array, FeatureKey(digest_of(b""), ENCODER))
-        kept = "INT8" if payload.codec is Codec.INT8 else "INT8 by channels"
+        stored_as = "INT8" if payload.codec is Codec.INT8 else "INT8 by channels"
         worst = ChannelStats(InputTensor.from_array(array)).fidelity(0, array, decoded)
-        rows.append((name, f"{over_all:.5f}", f"{worst:.5f}", kept, f"{payload.fidelity:.5f}"))
+        rows.append((name, f"{overall:.5f}", f"{worst:.5f}", stored_as, f"{payload.fidelity:.5f}"))
     headings = ("features", "INT8, all values", "INT8, worst token", "kept as", "worst token")
     return Table(f"{SHAPE[0]} × {SHAPE[1]}", headings, rows)
 

@@ -1,11 +1,11 @@
-"""What a full memory tier loses: the share of its capacity that holds no entry, for several mixes of sizes.
+"""Measures fragmentation: the fraction of a full memory tier that holds no entry, for several mixes of sizes.
 
     python -m benchmarks.fragmentation [--memory SIZE] [--mix NAME] [--eviction POLICY] [--page SIZE]
 
-A real store on a real arena, without a node. Keys come by Zipf .9; what is not there is put. When the store has been
-filled three times over, each put is a sample of `1 - used / capacity`: what lies between entries and shares their
-pages, the spare that is kept free for what arrives (a 64th), and room for less than an entry. Pages larger than this
-machine's, as of a Raspberry Pi 5 (16 KiB) and some Arm servers (64 KiB), are several of its own that go together.
+It uses a real store and arena without a node. Keys are drawn by Zipf(0.9), and each miss is followed by a put. Once the
+store has been filled three times over, each put samples `1 - used / capacity`. That includes gaps in partly used pages,
+the reserve for incoming entries (1/64), and free space smaller than an entry. Larger pages, as on a Raspberry Pi 5 (16
+KiB) and some Arm servers (64 KiB), are emulated by grouping this machine's pages.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ def _log_uniform(low: int, high: int) -> Size:
 
 
 def _changing(low: int, high: int) -> Size:
-    """A size that is another one after each 5,000: the encoder was replaced by one of larger features, and again."""
-    made = itertools.count()
-    return lambda rng: low + (high - low) * (next(made) // 5000 % 8) // 7
+    """Return sizes that change every 5,000 calls, as if the encoder were repeatedly replaced by a larger one."""
+    counter = itertools.count()
+    return lambda rng: low + (high - low) * (next(counter) // 5000 % 8) // 7
 
 
 MIXES: dict[str, Size] = {
@@ -60,10 +60,10 @@ MIXES: dict[str, Size] = {
 }
 
 
-def lost(
+def measure_waste(
     memory_bytes: int, size: Size, eviction: str, rng: random.Random, *, is_changing: bool, page_bytes: int
 ) -> tuple[list[float], MemoryStore]:
-    """The share that was lost at each put to a full store, and the store."""
+    """Return the wasted fraction at each put to a full store, and the store."""
     store = MemoryStore(memory_bytes, POLICIES[eviction](memory_bytes), Arena(memory_bytes, page_bytes))
     images = max(256, 4 * memory_bytes // int(np.mean([size(rng) for _ in range(1000)]) + ENTRY_OVERHEAD_BYTES))
     sizes = [size(rng) for _ in range(images)]
@@ -100,7 +100,7 @@ def main() -> None:
     for name in options.mix or MIXES:
         started = time.monotonic()
         is_changing = "another each" in name
-        samples, store = lost(
+        samples, store = measure_waste(
             options.memory, MIXES[name], options.eviction, random.Random(1),
             is_changing=is_changing, page_bytes=options.page,
         )  # fmt: skip

@@ -1,9 +1,9 @@
-"""Measures how evenly nodes are loaded where some images are asked for far more often than others.
+"""Measures how evenly load is spread across nodes when some images are far more popular than others.
 
     python -m benchmarks.hot_keys [--nodes N] [--zipf S] [--requests N] [--seeds N]
 
-Every node is asked for images drawn by Zipf's law, each at its own times; real nodes on the simulated network, virtual
-time. A node's load is the questions that it answers: its own users' and its peers'. What peers ask is shown alone, too.
+Real nodes run on the simulated network in virtual time, and each receives its own Zipf-distributed requests. A node's
+load is the number of requests that it serves for its clients and its peers. Peer requests are also shown separately.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PER_S = 20.0  # requests on each node
 
 
 async def _load(nodes: int, zipf: float, requests: int, seed: int, share: float) -> tuple[list[int], list[int], int]:
-    """Questions of peers and of all that each node answered, and how many encodes there were; the second half."""
+    """Return each node's peer and total request counts, and the number of encodes, in the second half of the run."""
     memory_bytes = int(share * IMAGES * ENTRY_BYTES)
     async with Cluster(
         nodes, seed=seed, memory_bytes=memory_bytes, encoder=lambda index: ModeledEncoder(0.02)
@@ -33,32 +33,32 @@ async def _load(nodes: int, zipf: float, requests: int, seed: int, share: float)
         rng = np.random.default_rng(seed)
         weights = np.arange(1, IMAGES + 1) ** -zipf
         images = rng.choice(IMAGES, requests, p=weights / weights.sum()).tolist()
-        at = random.Random(seed)
-        of_peers, of_all = [0] * nodes, [0] * nodes
+        arrivals = random.Random(seed)
+        peer_load, total_load = [0] * nodes, [0] * nodes
         for index, node in enumerate(cluster.nodes):
-            answer = node.responder.respond
+            respond = node.responder.respond
 
-            def counting(peer, request, blob, answer=answer, index=index):  # type: ignore[no-untyped-def]
-                of_peers[index] += isinstance(request, messages.Get | messages.Claim | messages.BatchGet)
-                return answer(peer, request, blob)
+            def counting(peer, request, blob, respond=respond, index=index):  # type: ignore[no-untyped-def]
+                peer_load[index] += isinstance(request, messages.Get | messages.Claim | messages.BatchGet)
+                return respond(peer, request, blob)
 
             node.responder.respond = counting  # type: ignore[method-assign]
-        asking: set[asyncio.Task[object]] = set()
+        in_flight: set[asyncio.Task[object]] = set()
         encodes = 0
         for number, image in enumerate(images):
             if number == requests // 2:
-                of_peers[:], of_all[:] = [0] * nodes, [0] * nodes
+                peer_load[:], total_load[:] = [0] * nodes, [0] * nodes
                 encodes = sum(node.stats.encodes for node in cluster.nodes)
-            await asyncio.sleep(at.expovariate(PER_S * nodes))
-            index = at.randrange(nodes)
-            of_all[index] += 1
+            await asyncio.sleep(arrivals.expovariate(PER_S * nodes))
+            index = arrivals.randrange(nodes)
+            total_load[index] += 1
             name = b"%d" % image
             task = asyncio.ensure_future(cluster.nodes[index].lookup.get(cluster.key(name), name))
-            asking.add(task)
-            task.add_done_callback(asking.discard)
-        await asyncio.gather(*asking)
+            in_flight.add(task)
+            task.add_done_callback(in_flight.discard)
+        await asyncio.gather(*in_flight)
         encodes = sum(node.stats.encodes for node in cluster.nodes) - encodes
-        return of_peers, [own + peers for own, peers in zip(of_all, of_peers, strict=True)], encodes
+        return peer_load, [own + peers for own, peers in zip(total_load, peer_load, strict=True)], encodes
 
 
 def main() -> None:
@@ -72,12 +72,12 @@ def main() -> None:
     logging.disable()
     for share in (0.02, 0.1, 0.5):
         for seed in range(options.seeds):
-            of_peers, of_all, encodes = run(_load(options.nodes, options.zipf, options.requests, seed, share))
-            mean_peers, mean_all = sum(of_peers) / options.nodes, sum(of_all) / options.nodes
+            peer_load, total_load, encodes = run(_load(options.nodes, options.zipf, options.requests, seed, share))
+            mean_peers, mean_all = sum(peer_load) / options.nodes, sum(total_load) / options.nodes
             print(
-                f"memory for {share:.0%} of the images, seed {seed}: busiest node {max(of_all) / mean_all:.2f} × the "
-                f"mean ({max(of_peers) / max(mean_peers, 1):.2f} × of what peers ask, {mean_peers / mean_all:.0%} of "
-                f"all); {encodes} encodes",
+                f"memory for {share:.0%} of the images, seed {seed}: busiest node {max(total_load) / mean_all:.2f} "
+                f"× the mean ({max(peer_load) / max(mean_peers, 1):.2f} × of what peers ask, "
+                f"{mean_peers / mean_all:.0%} of all); {encodes} encodes",
                 flush=True,
             )
 

@@ -1,4 +1,4 @@
-"""A client of a node's HTTP face that does as little as a correct one can: one request at a time on each connection."""
+"""A minimal client for a node's HTTP API, with one request at a time per connection."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ _HEAD_BYTES_MAX = 64 * 1024
 
 
 class Http(asyncio.BufferedProtocol):
-    """Gets features in one form, `application/vnd.edgecache.payload` or npy."""
+    """Gets features in one media type, `application/vnd.edgecache.payload` or npy."""
 
-    def __init__(self, form: MediaType) -> None:
-        self._form = form
+    def __init__(self, media_type: MediaType) -> None:
+        self._media_type = media_type
         self._transport: asyncio.Transport
         self._received = bytearray(_HEAD_BYTES_MAX)
         self._view = memoryview(self._received)
         self._end = 0
         self._body: memoryview | None = None
         self._filled = 0
-        self._answer: asyncio.Future[memoryview] | None = None
+        self._response: asyncio.Future[memoryview] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(exc or ConnectionResetError())
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(exc or ConnectionResetError())
 
     def close(self) -> None:
         self._transport.close()
@@ -61,32 +61,34 @@ class Http(asyncio.BufferedProtocol):
             self._filled += nbytes
         if self._filled == len(self._body):
             body, self._body, self._end = self._body, None, 0
-            assert self._answer is not None
-            self._answer.set_result(body)
+            assert self._response is not None
+            self._response.set_result(body)
 
-    def _ask(self, line: str, accept: str, body: Value = b"", kind: str = "application/json") -> asyncio.Future[Value]:
+    def _request(
+        self, line: str, accept: str, body: Value = b"", kind: str = "application/json"
+    ) -> asyncio.Future[Value]:
         head = f"{line} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: {accept}\r\n"
         if body:
             head += f"Content-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.writelines([f"{head}\r\n".encode(), body])
-        return self._answer  # type: ignore[return-value]
+        return self._response  # type: ignore[return-value]
 
     async def get(self, key: bytes) -> Value | None:
-        return await self._ask(f"GET /v1/features/{key[:32].hex()}?{_QUERY}", self._form)
+        return await self._request(f"GET /v1/features/{key[:32].hex()}?{_QUERY}", self._media_type)
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[Value]:
         digests = [key[:32].hex() for key in keys]
-        asked = json.dumps({"digests": digests}).encode()
-        answer = await self._ask(f"POST /v1/features:batchGet?{_QUERY}", BatchMediaType.PAYLOADS, asked)
-        _, entries = safetensors_entries(answer)  # type: ignore[arg-type]
+        body = json.dumps({"digests": digests}).encode()
+        response = await self._request(f"POST /v1/features:batchGet?{_QUERY}", BatchMediaType.PAYLOADS, body)
+        _, entries = safetensors_entries(response)  # type: ignore[arg-type]
         return [entries[digest] for digest in digests]
 
     async def put(self, key: bytes, value: Value) -> None:
-        await self._ask(f"PUT /v1/features/{key[:32].hex()}?{_QUERY}", "*/*", value, MediaType.PAYLOAD)
+        await self._request(f"PUT /v1/features/{key[:32].hex()}?{_QUERY}", "*/*", value, MediaType.PAYLOAD)
 
 
-async def connected(form: MediaType, address: Address) -> Http:
-    """A connection to the HTTP face at `address`."""
-    _, client = await asyncio.get_running_loop().create_connection(lambda: Http(form), *address)
+async def connect(media_type: MediaType, address: Address) -> Http:
+    """Connect to the HTTP API at `address`."""
+    _, client = await asyncio.get_running_loop().create_connection(lambda: Http(media_type), *address)
     return client

@@ -1,4 +1,4 @@
-"""Images to encode: square cut-outs of photographs, and for each one that could be the next frame of a video."""
+"""Benchmark images: square crops of photographs, and edits that imitate the next frame of a video."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ Pixels = NDArray[np.uint8]  # (SIDE, SIDE, 3)
 
 
 def photographs(directory: Path) -> list[Pixels]:
-    """PER_PHOTOGRAPH cut-outs of each photograph in `directory`, a few pixels narrower than it to half its width."""
-    chance, cut = np.random.default_rng(0), []
+    """Return PER_PHOTOGRAPH crops of each photograph in `directory`, covering 50% to 95% of its shorter side."""
+    rng, crops = np.random.default_rng(0), []
     for path in sorted(directory.iterdir()):
         if path.suffix.lower() not in (".jpg", ".jpeg", ".png"):
             continue
         with Image.open(path) as image:
-            whole = image.convert("RGB")
+            photo = image.convert("RGB")
         for _ in range(PER_PHOTOGRAPH):
-            side = int(min(whole.size) * chance.uniform(0.5, 0.95))
-            left, top = (int(chance.integers(0, length - side)) for length in whole.size)
-            tile = whole.crop((left, top, left + side, top + side)).resize((SIDE, SIDE), Image.Resampling.BICUBIC)
-            cut.append(np.asarray(tile))
-    assert cut, f"no photographs in {directory}"
-    return cut
+            side = int(min(photo.size) * rng.uniform(0.5, 0.95))
+            left, top = (int(rng.integers(0, length - side)) for length in photo.size)
+            tile = photo.crop((left, top, left + side, top + side)).resize((SIDE, SIDE), Image.Resampling.BICUBIC)
+            crops.append(np.asarray(tile))
+    assert crops, f"no photographs in {directory}"
+    return crops
 
 
 def png(pixels: Pixels) -> bytes:
@@ -48,7 +48,7 @@ def _noise(pixels: Pixels) -> Pixels:
 
 def _object(pixels: Pixels) -> Pixels:
     moved = pixels.copy()
-    moved[40:72, 48:80] = pixels[120:152, 128:160]  # 1/64 of the picture
+    moved[40:72, 48:80] = pixels[120:152, 128:160]  # 1/64 of the image
     return moved
 
 

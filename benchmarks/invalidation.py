@@ -1,8 +1,9 @@
-"""Measures on virtual time how soon all nodes know of an invalidation or removal, and who was cut off, after a split.
+"""Measures how quickly an invalidation or a delete reaches all nodes, with and without a partition.
 
     python -m benchmarks.invalidation [--seeds N] [--loss SHARE]
 
-Real nodes on the simulated network (`edgecache.simulations`); the same seeds give the same figures on every machine.
+Real nodes run on the simulated network (`edgecache.simulations`) in virtual time, so the same seeds give the same
+results on every machine.
 """
 
 from __future__ import annotations
@@ -36,42 +37,42 @@ def _knows_removal(node: Node) -> bool:
     return node.order.stamp_of(FeatureKey(IMAGE, OLD)) > 0
 
 
-def _all(knows: Callable[[Node], bool], cluster: Cluster) -> bool:
-    return all(map(knows, cluster.nodes))
+def _all(check: Callable[[Node], bool], cluster: Cluster) -> bool:
+    return all(map(check, cluster.nodes))
 
 
-async def _tell(node: Node) -> None:
+async def _invalidate_and_delete(node: Node) -> None:
     await asyncio.gather(node.invalidator.invalidate("mine", "2"), node.writes.delete([IMAGE]))
 
 
 async def _spread(size: int, seed: int, loss: float, split: bool) -> tuple[float, float]:
-    """Seconds until all know of the invalidation and of the removal: from its beginning, or from the end of a split."""
+    """Return the seconds until all nodes know of the invalidation and of the delete, from the start or the heal."""
     link = replace(LINKS["lan"], loss=1 - (1 - loss) ** 0.5)
     async with Cluster(size, seed=seed, encoder=lambda index: None, link=lambda index: link) as cluster:
-        given = payloads.encode(np.ones((2, 4), np.float32), FeatureKey(IMAGE, OLD))
+        payload = payloads.encode(np.ones((2, 4), np.float32), FeatureKey(IMAGE, OLD))
         for node in cluster.nodes:
-            node.store.put(given)
+            node.store.put(payload)
         await asyncio.sleep(10.0 + seed * 0.137)
         if split:
             for left in range(size // 2):
                 for right in range(size // 2, size):
                     cluster.network.cut(f"n{left}", f"n{right}")
             await asyncio.sleep(SPLIT_S / 2)
-            await _tell(cluster.nodes[0])
+            await _invalidate_and_delete(cluster.nodes[0])
             await asyncio.sleep(SPLIT_S / 2)
             assert not any(_knows_version(node) or _knows_removal(node) for node in cluster.nodes[size // 2 :])
             cluster.network.heal()
-            telling = None
+            task = None
         else:
-            telling = asyncio.ensure_future(_tell(cluster.nodes[0]))
-        took = await asyncio.gather(*(cluster.wait_until(partial(_all, knows, cluster), 120) for knows in KNOWS))
-        if telling is not None:
-            await telling
-        assert not any(given.key.packed in node.store for node in cluster.nodes)
-        return took[0], took[1]
+            task = asyncio.ensure_future(_invalidate_and_delete(cluster.nodes[0]))
+        timings = await asyncio.gather(*(cluster.wait_until(partial(_all, check, cluster), 120) for check in CHECKS))
+        if task is not None:
+            await task
+        assert not any(payload.key.packed in node.store for node in cluster.nodes)
+        return timings[0], timings[1]
 
 
-KNOWS: tuple[Callable[[Node], bool], ...] = (_knows_version, _knows_removal)
+CHECKS: tuple[Callable[[Node], bool], ...] = (_knows_version, _knows_removal)
 
 
 def main() -> None:
@@ -85,11 +86,11 @@ def main() -> None:
         for split in (False, True):
             times = [run(_spread(size, seed, options.loss, split)) for seed in range(options.seeds)]
             since = f"after the end of a {SPLIT_S:g} s split" if split else "after it was made"
-            for what, took in zip(("invalidation", "removal"), zip(*times, strict=True), strict=True):
-                ordered = sorted(took)
+            for label, timings in zip(("invalidation", "removal"), zip(*times, strict=True), strict=True):
+                ordered = sorted(timings)
                 print(
-                    f"{what} known to all of {size} nodes {since}: {ordered[len(took) // 2]:.2f} s (median), "
-                    f"{ordered[-1]:.2f} s (worst of {len(took)})",
+                    f"{label} known to all of {size} nodes {since}: {ordered[len(timings) // 2]:.2f} s (median), "
+                    f"{ordered[-1]:.2f} s (worst of {len(timings)})",
                     flush=True,
                 )
 

@@ -1,4 +1,4 @@
-"""From the question to the float32 array: what a hit saves over encoding the image again."""
+"""Compares the latency of hits and encodes, from the request to the float32 array."""
 
 from __future__ import annotations
 
@@ -31,45 +31,45 @@ from .rounds import Measured
 
 CALLS = 400
 ENCODES = 60
-MEETING_S = 10.0
+JOIN_TIMEOUT_S = 10.0
 
 
 async def hits_and_encodes(directory: Path) -> Table:
-    """Equal features from the encoder, a node's own memory, another node, and over HTTP; one request at a time."""
+    """Time the same features from the encoder, local memory, a peer and HTTP, one request at a time."""
     images = [png(pixels) for pixels in photographs(directory)[:ENCODES]]
     encoder = EncoderWorker(TINY)
-    with contextlib.ExitStack() as running:
-        at_node = running.enter_context(servers.node())
-        url = "http://{}:{}".format(*at_node.http)
+    with contextlib.ExitStack() as stack:
+        node_server = stack.enter_context(servers.node())
+        url = "http://{}:{}".format(*node_server.http)
         try:
             tiny = await encoder.encode(images[0])
             encoded = await _timed([partial(encoder.encode, image) for image in images])
         finally:
             await encoder.close()
         rows: list[Sequence[str]] = [("encode an image in the worker", TINY, *_percentiles(encoded))]
-        held = [payload.encode(tiny, made.key) for made in features.payloads((1, 1))]
+        entries = [payload.encode(tiny, entry.key) for entry in features.payloads((1, 1))]
         with servers.on_core(servers.CLIENT_CORE):
-            rows += await _hits(f"{TINY}, 64 × 192", held, at_node.address, url)
+            rows += await _hits(f"{TINY}, 64 × 192", entries, node_server.address, url)
             wide = features.payloads(features.SHAPES["196 × 768"])
-            rows += await _hits("196 × 768", wide, at_node.address, url)
+            rows += await _hits("196 × 768", wide, node_server.address, url)
     return Table("One request at a time", ("what", "features", "p50", "p99"), rows)
 
 
-async def _hits(shape: str, held: list[Payload], at_peer: servers.Address, url: str) -> list[Sequence[str]]:
-    asking = await peer.connected(at_peer)
-    for made in held:
-        await asking.put(made.key.packed, made.data)
-    asking.close()
-    keys = [held[at % len(held)].key for at in range(CALLS)]
+async def _hits(shape: str, entries: list[Payload], peer_address: servers.Address, url: str) -> list[Sequence[str]]:
+    writer = await peer.connect(peer_address)
+    for entry in entries:
+        await writer.put(entry.key.packed, entry.data)
+    writer.close()
+    keys = [entries[at % len(entries)].key for at in range(CALLS)]
     encoder = features.ENCODER
-    here = await _neighbour_of(at_peer)
+    local = await _start_neighbor(peer_address)
     try:
-        from_peer = await _timed([partial(_looked_up, here, key, Source.PEER) for key in keys])
-        for made in held:
-            here.store.put(made)
-        from_memory = await _timed([partial(_looked_up, here, key, Source.MEMORY) for key in keys])
+        from_peer = await _timed([partial(_lookup, local, key, Source.PEER) for key in keys])
+        for entry in entries:
+            local.store.put(entry)
+        from_memory = await _timed([partial(_lookup, local, key, Source.MEMORY) for key in keys])
     finally:
-        await here.stop()
+        await local.stop()
     async with Client(url, encoder=encoder.name, version=encoder.version) as client:
         over_http = await _timed([partial(client.get, key.digest) for key in keys])
     return [
@@ -79,37 +79,37 @@ async def _hits(shape: str, held: list[Payload], at_peer: servers.Address, url: 
     ]
 
 
-async def _neighbour_of(at_peer: servers.Address) -> Node:
-    """A second member, in this process."""
+async def _start_neighbor(peer_address: servers.Address) -> Node:
+    """Start a second member in this process."""
     settings = Settings(
         name="bench", cluster="default", replicas=1, memory_bytes=1 << 30, peer_listen=("127.0.0.1", 0),
-        http=("127.0.0.1", 0), seeds=(at_peer,),
+        http=("127.0.0.1", 0), seeds=(peer_address,),
     )  # fmt: skip
     identity = Identity(secrets.token_hex(16), secrets.token_hex(16), None, 0)
     node = Node(settings, identity, Machine(network=TcpNetwork(), seed="0"))
     await node.start()
-    async with aio.timeout(MEETING_S):
-        while not node.membership.in_ring():  # noqa: ASYNC110 - nothing tells of it
+    async with aio.timeout(JOIN_TIMEOUT_S):
+        while not node.membership.in_ring():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
     return node
 
 
-async def _looked_up(node: Node, key: FeatureKey, source: Source) -> None:
+async def _lookup(node: Node, key: FeatureKey, source: Source) -> None:
     found = await node.lookup.get(key)
     assert found is not None
     assert found.source is source
     assert found.to_features().array.size
     if source is Source.PEER:
-        node.store.remove(key.packed)  # to be asked for there again
+        node.store.remove(key.packed)  # The next lookup must go to the peer again.
 
 
 async def _timed(calls: Sequence[Callable[[], Awaitable[object]]]) -> Measured:
     measured = Measured()
     for call in calls:
         started = time.perf_counter()
-        got = await call()
+        result = await call()
         measured.latencies_s.append(time.perf_counter() - started)
-        del got
+        del result
     return measured
 
 

@@ -1,9 +1,9 @@
-"""Measures membership on virtual time: how soon a death is known, what gossip costs, how a split heals.
+"""Measures failure detection time, gossip traffic and recovery from partitions, in virtual time.
 
     python -m benchmarks.membership [FIGURE ...] [--seeds N] [--nodes 5 50 200]
 
-Real nodes on the simulated network (`edgecache.simulations`); the same seeds give the same figures on every machine,
-but for the processor time. Each figure is the worst of its seeds.
+Real nodes run on the simulated network (`edgecache.simulations`), so the same seeds give the same results on every
+machine, except for CPU time. Each result is the worst over its seeds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from edgecache.simulations.machines.virtual_time import run
 
 SEEDS = 20
 IP_HEADERS_BYTES = 28
-# Each of the two devices on a path loses so many of the packets that a tenth is lost between them.
+# The loss at each end of a path, chosen so that the path loses 10% of its packets.
 LOSSY = replace(LINKS["lan"], name="lossy", jitter_s=0.002, loss=1 - 0.9**0.5)
 
 
@@ -35,41 +35,42 @@ def _knows_dead(cluster: Cluster, node: int, dead: int) -> bool:
     return member is None or member.state is MemberState.DEAD
 
 
-async def _death(size: int, seed: int, how: Callable[[Cluster], None] | None) -> tuple[float, float]:
-    """Seconds from a death to the first and to all others that know."""
+async def _death(size: int, seed: int, inject_fault: Callable[[Cluster], None] | None) -> tuple[float, float]:
+    """Return the seconds until the first and the last node detect a failure."""
     async with _cluster(size, seed) as cluster:
         await asyncio.sleep(30.0 + seed * 0.137)
         others = range(1, size)
-        if how is None:
+        if inject_fault is None:
             await cluster.crash(0)
         else:
-            how(cluster)
+            inject_fault(cluster)
         first = await cluster.wait_until(lambda: any(_knows_dead(cluster, node, 0) for node in others))
         rest = await cluster.wait_until(lambda: all(_knows_dead(cluster, node, 0) for node in others))
         return first, first + rest
 
 
 def killed(seeds: int, sizes: list[int]) -> None:
-    """kill -9: the kernel ends the connections."""
+    """kill -9: the kernel closes the connections."""
     for size in sizes:
-        times = [run(_death(size, seed, None)) for seed in range(_fewer(seeds, size))]
+        times = [run(_death(size, seed, None)) for seed in range(_seed_count(seeds, size))]
         _show("killed", size, times)
 
 
 def unplugged(seeds: int, sizes: list[int]) -> None:
-    """The power fails: nothing comes any more, not even the end of a connection."""
+    """A power failure: the node stops responding without closing its connections."""
     for size in sizes:
         times = [
-            run(_death(size, seed, lambda cluster: cluster.network.freeze("n0"))) for seed in range(_fewer(seeds, size))
+            run(_death(size, seed, lambda cluster: cluster.network.freeze("n0")))
+            for seed in range(_seed_count(seeds, size))
         ]
         _show("unplugged", size, times)
 
 
-def _show(what: str, size: int, times: list[tuple[float, float]]) -> None:
-    firsts, alls = [first for first, _ in times], sorted(known for _, known in times)
+def _show(label: str, size: int, times: list[tuple[float, float]]) -> None:
+    firsts, lasts = [first for first, _ in times], sorted(known for _, known in times)
     print(
-        f"{what} at {size} nodes: known to all after {alls[len(alls) // 2]:.1f} s (median), {alls[-1]:.1f} s (worst of "
-        f"{len(times)}); to the first after {max(firsts):.1f} s at most",
+        f"{label} at {size} nodes: known to all after {lasts[len(lasts) // 2]:.1f} s (median), {lasts[-1]:.1f} s "
+        f"(worst of {len(times)}); to the first after {max(firsts):.1f} s at most",
         flush=True,
     )
 
@@ -90,10 +91,10 @@ async def _lossy(size: int, seed: int, minutes: float) -> tuple[int, int]:
 
 
 def lossy(seeds: int, sizes: list[int]) -> None:
-    """A tenth of all packets is lost, and nobody dies."""
+    """10% packet loss, with no failures."""
     for size in sizes:
         minutes = 60.0 if size < 50 else 10.0 if size < 200 else 5.0
-        results = [run(_lossy(size, seed, minutes)) for seed in range(max(1, _fewer(seeds, size) // 4))]
+        results = [run(_lossy(size, seed, minutes)) for seed in range(max(1, _seed_count(seeds, size) // 4))]
         deaths, suspicions = (sum(counts) for counts in zip(*results, strict=True))
         print(
             f"10 % loss at {size} nodes for {len(results)} × {minutes:g} min: {deaths} false deaths, "
@@ -117,14 +118,14 @@ async def _idle(size: int, minutes: float) -> tuple[float, float, int]:
 
 
 def idle(seeds: int, sizes: list[int]) -> None:
-    """What a node sends while nothing happens, and what simulating it costs."""
+    """Measure an idle node's traffic, and the CPU time to simulate it."""
     for size in sizes:
-        began = time.process_time()
+        started = time.process_time()
         payload, on_the_wire, connections = run(_idle(size, 10.0))
-        took_s = time.process_time() - began
+        elapsed_s = time.process_time() - started
         print(
             f"idle at {size} nodes: {payload:.0f} B/s a node sent ({on_the_wire:.0f} with UDP and IP headers), "
-            f"{connections} connections in all; 11 virtual minutes in {took_s:.1f} s of processor time",
+            f"{connections} connections in all; 11 virtual minutes in {elapsed_s:.1f} s of processor time",
             flush=True,
         )
 
@@ -142,9 +143,9 @@ async def _split(size: int, seed: int) -> float:
 
 
 def split(seeds: int, sizes: list[int]) -> None:
-    """Two halves for 60 s, then healed: until every node holds every other for alive."""
+    """Partition the cluster in half for 60 s, then time how long it takes until all members are alive everywhere."""
     for size in sizes:
-        times = sorted(run(_split(size, seed)) for seed in range(_fewer(seeds, size)))
+        times = sorted(run(_split(size, seed)) for seed in range(_seed_count(seeds, size)))
         print(
             f"healed split at {size} nodes: whole after {times[len(times) // 2]:.1f} s (median), {times[-1]:.1f} s "
             f"(worst of {len(times)})",
@@ -164,18 +165,18 @@ async def _moved(size: int, seed: int, asleep_s: float) -> float:
 
 
 def moved(seeds: int, sizes: list[int]) -> None:
-    """A running device gets another address, or wakes up elsewhere: until all call it there, and it them."""
-    for what, asleep_s in (("another address", 0.0), ("elsewhere after 600 s of sleep", 600.0)):
+    """Time reconvergence after a device changes its address, either while running or while suspended."""
+    for label, asleep_s in (("another address", 0.0), ("elsewhere after 600 s of sleep", 600.0)):
         for size in sizes:
-            times = sorted(run(_moved(size, seed, asleep_s)) for seed in range(_fewer(seeds, size)))
+            times = sorted(run(_moved(size, seed, asleep_s)) for seed in range(_seed_count(seeds, size)))
             print(
-                f"{what} at {size} nodes: found after {times[len(times) // 2]:.1f} s (median), {times[-1]:.1f} s "
+                f"{label} at {size} nodes: found after {times[len(times) // 2]:.1f} s (median), {times[-1]:.1f} s "
                 f"(worst of {len(times)})",
                 flush=True,
             )
 
 
-def _fewer(seeds: int, size: int) -> int:
+def _seed_count(seeds: int, size: int) -> int:
     """Large clusters are slow to simulate."""
     return seeds if size < 50 else max(1, seeds // (4 if size < 200 else 10))
 

@@ -1,8 +1,8 @@
-"""Writes the profile of an encoder that merges tokens and leaves out nothing else, to measure it or to run it.
+"""Writes the profile of an encoder whose only shortcut is token merging.
 
     python -m benchmarks.merged hf:ID-or-directory COUNT OUT.toml
 
-COUNT tokens are merged in each block. `edgecache-encoder tune` finds how many suit a device; here you say it.
+COUNT tokens are merged in each block. Use `edgecache-encoder tune` to choose the count for a device automatically.
 """
 
 from __future__ import annotations

@@ -108,18 +108,18 @@ def measure(preset, files, nodes):
     specs = {TORCH: "module:benchmarks.miss:load_on_torch", HF: hf_spec, PRESET: preset.name, THREADED: preset.name}
     for name, spec in specs.items():
         flags = ("--no-mdns", "--device", "cpu", "--encoder-threads", "2" if name == THREADED else "1")
-        began = time.perf_counter()
+        started = time.perf_counter()
         node = nodes.start("--encoder", spec, "--disk", "64MiB", *flags, environment={"BENCH_SPEC": hf_spec})
         contenders[name] = partial(request_miss, node)
         contenders[name](warm_up)
-        results[name]["start_s"] = time.perf_counter() - began
+        results[name]["start_s"] = time.perf_counter() - started
         processes[name] = [parent := psutil.Process(node.process.pid), *parent.children()]
     for file in files:
         outputs = {}
         for name, encode in contenders.items():
-            cpu_s, began = read_cpu_s(processes[name]), time.perf_counter()
+            cpu_s, started = read_cpu_s(processes[name]), time.perf_counter()
             outputs[name] = encode(file)
-            results[name]["ms"].append(1000 * (time.perf_counter() - began))
+            results[name]["ms"].append(1000 * (time.perf_counter() - started))
             results[name]["cpu_ms"].append(1000 * (read_cpu_s(processes[name]) - cpu_s))
             expected = outputs[TRANSFORMERS]
             actual = outputs[name][-len(expected) :]  # siglip-base prepends its pooled output.

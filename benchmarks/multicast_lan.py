@@ -28,7 +28,7 @@ ALL_PROTOCOLS, UDP, MDNS_PORT = 3, 17, 5353
 
 
 def _listen(seconds: float) -> tuple[int, int]:
-    """The number and bytes of mDNS packets at this device's eth0."""
+    """Return the count and total bytes of mDNS packets on this device's eth0."""
     packets, total = 0, 0
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ALL_PROTOCOLS)) as tap:
         tap.bind(("eth0", 0))
@@ -42,7 +42,7 @@ def _listen(seconds: float) -> tuple[int, int]:
 
 
 def main() -> None:
-    """Print how many there were."""
+    """Print the packet count."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=15.0, help="how long to listen (15)")
     parser.add_argument("--listen", action="store_true", help=argparse.SUPPRESS)

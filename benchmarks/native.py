@@ -1,4 +1,4 @@
-"""What the part in C gains over numpy: a payload from features, its fidelity measured, and features from a payload.
+"""Measures the C extension's speedup over numpy for encoding a payload, including its fidelity, and for decoding it.
 
 python -m benchmarks.native [--rounds N]
 """
@@ -24,8 +24,8 @@ ROUND_S = 0.01
 KEY = FeatureKey(digest_of(b""), ENCODER)
 
 
-def compared(rounds: int) -> Table:
-    """Both ways take turns; the gain is the median of the ratios within each round."""
+def compare(rounds: int) -> Table:
+    """Alternate between both implementations. The gain is the median of the per-round ratios."""
     rows = []
     for tokens, dim in SHAPES:
         array = np.random.default_rng(0).standard_normal((tokens, dim), np.float32)
@@ -36,37 +36,37 @@ def compared(rounds: int) -> Table:
             "bfloat16, a few large channels": (lambda half=half: encode(half, KEY), encode(half, KEY).array),
         }
         for name, both in steps.items():
-            cells = [cell for step in both for cell in _compared(step, rounds)]
+            cells = [cell for step in both for cell in _compare_step(step, rounds)]
             rows.append((f"{tokens} × {dim}", name, *cells))
     headings = ("features", "", "quantize: numpy", "C", "gain", "dequantize: numpy", "C", "gain")
     return Table(f"{processor()}, numpy {np.__version__}", headings, rows)
 
 
-def _compared(step: Callable[[], object], rounds: int) -> tuple[str, str, str]:
-    """Seconds of one call by numpy and in C, and how many times quicker C is."""
+def _compare_step(step: Callable[[], object], rounds: int) -> tuple[str, str, str]:
+    """Return the time per call with numpy and with C, and the speedup."""
     native.is_built = True
     started = time.thread_time()
     step()
     calls = max(1, int(ROUND_S / (time.thread_time() - started)))
-    took: dict[bool, list[float]] = {False: [], True: []}
+    timings: dict[bool, list[float]] = {False: [], True: []}
     for number in range(rounds):
         for native.is_built in (False, True) if number % 2 else (True, False):
             started = time.thread_time()
             for _ in range(calls):
                 step()
-            took[native.is_built].append((time.thread_time() - started) / calls)
-    gain = median(slow / fast for slow, fast in zip(took[False], took[True], strict=True))
-    return seconds(median(took[False])), seconds(median(took[True])), f"{gain:.1f} ×"
+            timings[native.is_built].append((time.thread_time() - started) / calls)
+    gain = median(slow / fast for slow, fast in zip(timings[False], timings[True], strict=True))
+    return seconds(median(timings[False])), seconds(median(timings[True])), f"{gain:.1f} ×"
 
 
 def main() -> None:
     """Read the command line, measure, and print."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.native", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=25, help="rounds of each way (default: 25)")
+    parser.add_argument("--rounds", type=int, default=25, help="rounds of each implementation (default: 25)")
     options = parser.parse_args()
     if not native.is_built:
-        parser.exit(1, "The part in C was not built here: docs/install.md says what it takes.\n")
-    print(compared(options.rounds).markdown())
+        parser.exit(1, "The C extension is not built. See docs/install.md for the requirements.\n")
+    print(compare(options.rounds).markdown())
 
 
 if __name__ == "__main__":

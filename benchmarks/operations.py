@@ -145,12 +145,12 @@ def _measure(
     """Return a row with each store's median CPU time per call. Results are kept until the end of their burst."""
     count, times = len(inputs) // ROUNDS, [[] for _ in stores]
     for start in range(0, ROUNDS * count, count):
-        for store, taken in zip(stores, times, strict=True):
+        for store, samples in zip(stores, times, strict=True):
             before = store.server_cpu_s() + time.process_time()
             results = [call(store, value) for value in inputs[start : start + count]]
-            taken.append(1e6 * (time.process_time() + store.server_cpu_s() - before) / count)
+            samples.append(1e6 * (time.process_time() + store.server_cpu_s() - before) / count)
             del results
-    ours, *others = (median(taken[1:]) for taken in times)
+    ours, *others = (median(samples[1:]) for samples in times)
     return title, f"{tokens} × {DIM}", *(f"{us:,.1f}" for us in (ours, *others)), *(f"{ours / us:.2f}" for us in others)
 
 
@@ -168,12 +168,12 @@ def _added_latency(stores: list[Store], photo: bytes, folder: Path) -> Table:
         paths = [folder / f"{number}-{index}.jpg" for index in range(BATCH)]
         for path in paths:
             path.write_bytes(photo + path.name.encode())
-        for store, taken in zip(stores, added, strict=True):
+        for store, samples in zip(stores, added, strict=True):
             for path in paths:
                 started = time.perf_counter()
                 store.encode(path, model)
-                taken.append(1000 * (time.perf_counter() - started - inside.pop()))
-    rows = [(f"p{rank}", *(f"{np.percentile(taken, rank):.2f}" for taken in added)) for rank in (10, 50, 90)]
+                samples.append(1000 * (time.perf_counter() - started - inside.pop()))
+    rows = [(f"p{rank}", *(f"{np.percentile(samples, rank):.2f}" for samples in added)) for rank in (10, 50, 90)]
     return Table("Latency added to a 5 ms model on a miss, in ms", ("", "edgecache", "redis-py", "diskcache"), rows)
 
 

@@ -1,10 +1,10 @@
-"""What a process grows by for a memory tier full of small features: bookkeeping is memory too.
+"""Measures how much a process grows for a memory tier full of small features, including bookkeeping.
 
     python -m benchmarks.overhead [--memory SIZE] [--eviction POLICY] [--objects]
 
-A real store on a real arena, without a node, is filled with features of one token, 768 to 1,536 values of INT8, and
-with what a node tells its policy of each, until 20,000 were evicted. With --objects it is not looked at what the
-process takes but at what is allocated, by tracemalloc, which does not see the pages of payloads.
+A real store and arena, without a node, are filled with single-token features of 768 to 1,536 INT8 values and their
+eviction hints, until 20,000 entries have been evicted. --objects reports tracemalloc's allocations instead of the RSS,
+which excludes the payloads' pages.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ EVICTIONS = 20_000
 
 
 def resident_bytes() -> int:
-    """What this process has."""
+    """Return this process's RSS."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
@@ -44,7 +44,7 @@ def main() -> None:
     options = parser.parse_args()
     rng = random.Random(1)
     warm = FeatureKey(rng.randbytes(32), ENCODERS[0])
-    payloads.encode(NOISE[:1], warm, codec=Codec.INT8)  # what the first one has loaded is no entry's
+    payloads.encode(NOISE[:1], warm, codec=Codec.INT8)  # Keep one-time allocations out of the measurement.
     if options.objects:
         tracemalloc.start()
     before = resident_bytes()
@@ -53,18 +53,18 @@ def main() -> None:
     while store.evictions < EVICTIONS:
         encoder, token = rng.choice(ENCODERS), rng.randrange(len(NOISE))
         features = NOISE[token : token + 1, : int(encoder.version)]
-        facts = EvictionHints(cost_ms=rng.uniform(50, 100), stream=rng.randrange(8), hour=rng.randrange(24))
-        store.put(payloads.encode(features, FeatureKey(rng.randbytes(32), encoder), codec=Codec.INT8), facts)
+        hints = EvictionHints(cost_ms=rng.uniform(50, 100), stream=rng.randrange(8), hour=rng.randrange(24))
+        store.put(payloads.encode(features, FeatureKey(rng.randbytes(32), encoder), codec=Codec.INT8), hints)
     if options.objects:
-        each = tracemalloc.get_traced_memory()[0] / len(store)
-        print(f"{options.eviction}: {len(store)} entries; {each:.0f} bytes allocated for each")
+        entry_bytes = tracemalloc.get_traced_memory()[0] / len(store)
+        print(f"{options.eviction}: {len(store)} entries; {entry_bytes:.0f} bytes allocated for each")
         return
-    grew = resident_bytes() - before
-    each = (grew - arena.resident_bytes) / len(store)
+    growth = resident_bytes() - before
+    entry_bytes = (growth - arena.resident_bytes) / len(store)
     print(
         f"{options.eviction}: {len(store)} entries in {options.memory / 2**20:.0f} MiB; the process grew by "
-        f"{grew / 2**20:.1f} MiB, {grew / options.memory:.3f} of that; {each:.0f} bytes for each besides its pages, "
-        f"where the store reckons with {ENTRY_BYTES}"
+        f"{growth / 2**20:.1f} MiB, {growth / options.memory:.3f} of that; "
+        f"{entry_bytes:.0f} bytes for each besides its pages, where the store reckons with {ENTRY_BYTES}"
     )
 
 

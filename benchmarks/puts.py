@@ -1,8 +1,9 @@
-"""What a node does with features that keep coming when its memory is full: it receives, checks, keeps and evicts.
+"""Measures sustained puts to a node whose memory is full, so that it receives, validates, stores and evicts.
 
     python -m benchmarks.puts [--memory SIZE] [--eviction POLICY] [--rounds N] [--round-s S]
 
-One connection, from another core on loopback. The processor time of the server is what other load disturbs least.
+The client uses one loopback connection from another core. The server's CPU time is the figure least affected by other
+load.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ IN_FLIGHT = (1, 8)
 
 
 def stream(shape: tuple[int, int], total_bytes: int) -> list[tuple[bytes, bytes]]:
-    """Different features, `total_bytes` of them together; so that the client need not make them while it measures."""
+    """Precompute `total_bytes` of distinct payloads, so that the client does not encode during the measurement."""
     array = np.random.default_rng(0).standard_normal(shape, np.float32)
-    made: list[tuple[bytes, bytes]] = []
+    items: list[tuple[bytes, bytes]] = []
     while total_bytes > 0:
-        array[0, 0] = len(made) % 100 / 100
-        one = payload.encode(array, FeatureKey(digest_of(b"%d" % len(made)), ENCODER), codec=Codec.INT8)
-        made.append((one.key.packed, bytes(one.data)))
-        total_bytes -= one.nbytes
-    return made
+        array[0, 0] = len(items) % 100 / 100
+        encoded = payload.encode(array, FeatureKey(digest_of(b"%d" % len(items)), ENCODER), codec=Codec.INT8)
+        items.append((encoded.key.packed, bytes(encoded.data)))
+        total_bytes -= encoded.nbytes
+    return items
 
 
 async def measure(options: argparse.Namespace) -> None:
@@ -42,19 +43,19 @@ async def measure(options: argparse.Namespace) -> None:
         features = stream(shape, 160 * 1024 * 1024 if shape[0] > 1 else 32 * 1024 * 1024)
         flags = ("--eviction", options.eviction) if options.eviction else ()
         with servers.node(*flags, memory=options.memory) as node, servers.on_core(servers.CLIENT_CORE):
-            client = await peer.connected(node.address)
+            client = await peer.connect(node.address)
             for key, value in features:
                 await client.put(key, value)
             for in_flight in IN_FLIGHT:
                 rates, used_us = [], []
                 for _ in range(options.rounds):
                     before_s, started, done = node.processor_s(), time.perf_counter(), 0
-                    coming = cycle(features)
+                    pending = cycle(features)
 
-                    async def put(ends: float = started + options.round_s) -> None:
+                    async def put(deadline: float = started + options.round_s) -> None:
                         nonlocal done
-                        while time.perf_counter() < ends:
-                            await client.put(*next(coming))  # noqa: B023 - run before the next round begins
+                        while time.perf_counter() < deadline:
+                            await client.put(*next(pending))  # noqa: B023 - run before the next round begins
                             done += 1
 
                     await asyncio.gather(*(put() for _ in range(in_flight)))

@@ -1,4 +1,4 @@
-"""The figures as Markdown, and where they come from."""
+"""Formats results and their provenance as Markdown."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Table:
 
 
 def rate(per_second: float) -> str:
-    """`12,300`: three figures are as many as repeat."""
+    """Format a rate like `12,300`. Only three significant digits are reproducible."""
     digits = max(0, len(str(int(per_second))) - 3)
     return f"{round(per_second, -digits):,.0f}"
 
@@ -59,7 +59,7 @@ def provenance(command: str, date: str, servers: Mapping[str, str]) -> str:
 
 
 def write(path: Path, sections: Iterable[str]) -> None:
-    """Put `sections` between the marks of the document at `path`, and leave what people wrote around them."""
+    """Replace the text between the markers of the document at `path` with `sections`."""
     before, begin, rest = path.read_text(encoding="utf-8").partition(BEGIN)
     _, end, after = rest.partition(END)
     assert begin, f"{path} has no line {BEGIN}"

@@ -1,4 +1,4 @@
-"""Interleaved rounds: A B C A B C …, so that whatever the machine does meanwhile it does to all of them alike."""
+"""Runs interleaved rounds (A B C A B C …), so that background load affects all contenders equally."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from .servers import Server
 
 ROUNDS = 9
 ROUND_S = 0.4
-CHECK_EVERY = 16  # answers are compared byte by byte so often; their size each time
+CHECK_EVERY = 16  # Compare every 16th response byte by byte. Sizes are always checked.
 
 
 @dataclass(slots=True)
 class Measured:
-    """What the rounds of one server gave."""
+    """One server's results over all rounds."""
 
-    rates: list[float] = field(default_factory=list)  # requests per second, a round each
+    rates: list[float] = field(default_factory=list)  # Requests per second in each round.
     latencies_s: list[float] = field(default_factory=list)
     server_s: float = 0.0
-    """Processor time of the server in all rounds."""
+    """The server's CPU time over all rounds."""
 
     @property
     def rate(self) -> float:
@@ -36,57 +36,57 @@ class Measured:
         return ordered[min(len(ordered) - 1, int(quantile * len(ordered)))]
 
     def ratio(self, to: Measured) -> float:
-        """Median of the ratios of the rounds that stood beside each other."""
+        """Return the median ratio between adjacent rounds."""
         return median(a / b for a, b in zip(self.rates, to.rates, strict=True))
 
 
 async def race(
-    entrants: Mapping[str, Sequence[Cache]], values: Mapping[bytes, bytes], *, in_flight: int, batch: int,
+    contenders: Mapping[str, Sequence[Cache]], values: Mapping[bytes, bytes], *, in_flight: int, batch: int,
     rounds: int = ROUNDS, round_s: float = ROUND_S, servers: Mapping[str, Server] = MappingProxyType({}),
 ) -> dict[str, Measured]:  # fmt: skip
-    """`in_flight` requests of `batch` random keys each, shared out over each entrant's connections.
+    """Keep `in_flight` requests of `batch` random keys in flight, spread over each contender's connections.
 
-    Of the entrants that are in `servers`, their processor time is measured too.
+    The server's CPU time is also measured for the contenders that are in `servers`.
     """
-    measured = {name: Measured() for name in entrants}
-    chance = random.Random(0)
-    names = list(entrants)
+    measured = {name: Measured() for name in contenders}
+    rng = random.Random(0)
+    names = list(contenders)
     for name in names:
-        await _round(entrants[name], values, in_flight, batch, round_s / 4, chance)  # warm
+        await _round(contenders[name], values, in_flight, batch, round_s / 4, rng)  # Warm up.
     for _ in range(rounds):
         for name in names:
-            server, here = servers.get(name), measured[name]
+            server, result = servers.get(name), measured[name]
             before_s = server.processor_s() if server is not None else 0.0
-            latencies_s, seconds = await _round(entrants[name], values, in_flight, batch, round_s, chance)
-            here.server_s += server.processor_s() - before_s if server is not None else 0.0
-            here.rates.append(len(latencies_s) / seconds)
-            here.latencies_s += latencies_s
-        names.append(names.pop(0))  # nobody is always second
+            latencies_s, seconds = await _round(contenders[name], values, in_flight, batch, round_s, rng)
+            result.server_s += server.processor_s() - before_s if server is not None else 0.0
+            result.rates.append(len(latencies_s) / seconds)
+            result.latencies_s += latencies_s
+        names.append(names.pop(0))  # Rotate the order.
     return measured
 
 
 async def _round(
     connections: Sequence[Cache], values: Mapping[bytes, bytes], in_flight: int, batch: int, seconds: float,
-    chance: random.Random,
+    rng: random.Random,
 ) -> tuple[list[float], float]:  # fmt: skip
     keys = list(values)
-    asked = [chance.choices(keys, k=batch) for _ in range(1024)]
+    batches = [rng.choices(keys, k=batch) for _ in range(1024)]
     latencies_s: list[float] = []
     now = time.perf_counter
     started = now()
-    ends = started + seconds
+    deadline = started + seconds
 
     async def worker(cache: Cache, at: int) -> None:
-        while (asked_at := now()) < ends:
-            at = (at + in_flight) % len(asked)
-            wanted = asked[at]
-            got = [await cache.get(wanted[0])] if batch == 1 else [*await cache.get_many(wanted)]
-            latencies_s.append(now() - asked_at)
-            for key, value in zip(wanted, got, strict=True):
+        while (started := now()) < deadline:
+            at = (at + in_flight) % len(batches)
+            requested = batches[at]
+            results = [await cache.get(requested[0])] if batch == 1 else [*await cache.get_many(requested)]
+            latencies_s.append(now() - started)
+            for key, value in zip(requested, results, strict=True):
                 assert value is not None
                 assert len(value) == len(values[key])
             if len(latencies_s) % CHECK_EVERY == 0:
-                assert bytes(got[0] or b"") == values[wanted[0]]
+                assert bytes(results[0] or b"") == values[requested[0]]
 
     await asyncio.gather(*(worker(connections[at % len(connections)], at) for at in range(in_flight)))
     return latencies_s, now() - started

@@ -1,14 +1,14 @@
-"""Measures what simulating clusters of many nodes costs: to start, for an idle node, for a request, and memory.
+"""Measures the cost of simulating large clusters: startup, idle time, time per request and memory.
 
     python -m benchmarks.scale [--nodes N ...] [--requests N] [--per-hour N]
     python -m benchmarks.scale --bare [--nodes N ...]
 
-Every kiosk of `edgecache-sim cluster --scenario kiosks` is asked as often, whatever their number, for as long as the
-requests take; so what the nodes do while nothing happens is in each request's cost alike. Before the first request
-comes, all have met and wait. One process for each size. All times are processor time of that one process.
+Every kiosk of `edgecache-sim cluster --scenario kiosks` gets the same request rate at every cluster size, so each
+request's cost includes the same amount of idle work. The cluster converges before the first request. Each size runs in
+its own process, and all times are that process's CPU time.
 
-`--bare` has no nodes: hosts probe each other once a second, answer, and do nothing else. That is what the loop, the
-network and the coding of datagrams take of an idle node's second; the rest is the node's own code.
+`--bare` replaces the nodes with hosts that only probe each other once a second and respond. It shows how much of an
+idle node's time goes to the event loop, the network and datagram encoding. The rest is the node's own code.
 """
 
 from __future__ import annotations
@@ -35,21 +35,21 @@ from edgecache.simulations.world import load_requests, simulate
 NODES = (10, 30, 100, 300)
 REQUESTS, PER_HOUR = 10_000, 333
 DISTINCT_MIN_HOURS = 0.02
-# By then all that is said of newcomers has been said, and each node has probed each of 60 others.
+# By then the gossip about joins has ended, and each node has probed 60 others.
 SETTLE_S, IDLE_S = 60.0, 30.0
 _DIGEST = bytes(16)
 
 
 class _Clock:
-    """Processor time at the run's landmarks."""
+    """Records the CPU time at each phase of the run."""
 
     def __init__(self) -> None:
-        self.began = time.process_time()
-        self.started = self.idle_from = self.idle_to = self.answered = 0.0
+        self.created = time.process_time()
+        self.started = self.idle_from = self.idle_to = self.finished = 0.0
 
-    def hears(self, share: float, what: str) -> None:
-        """Progress: for the first time when all have met, for the last time when all requests are answered."""
-        self.answered = time.process_time()
+    def on_progress(self, share: float, status: str) -> None:
+        """Called first when the cluster has converged, and last when all requests have completed."""
+        self.finished = time.process_time()
         if not self.started:
             self.started = time.process_time()
             loop = asyncio.get_running_loop()
@@ -66,30 +66,31 @@ class _Clock:
 def _measure(nodes: int, requests: int, per_hour: float) -> None:
     hours = max(DISTINCT_MIN_HOURS, requests / nodes / per_hour)
     scenario = load_scenario("kiosks", {"devices": nodes, "hours": hours, "per_hour": per_hour})
-    asked = load_requests(scenario)
+    trace = load_requests(scenario)
     clock = _Clock()
-    record = simulate(scenario, clock.hears, replace(asked, times=asked.times + SETTLE_S + IDLE_S))
-    took_s, count = clock.answered - clock.idle_to, len(asked)
-    answers = np.bincount(record.outcomes, minlength=len(Outcome))
+    record = simulate(scenario, clock.on_progress, replace(trace, times=trace.times + SETTLE_S + IDLE_S))
+    elapsed_s, count = clock.finished - clock.idle_to, len(trace)
+    outcomes = np.bincount(record.outcomes, minlength=len(Outcome))
     print(
-        f"{nodes} nodes, {hours:.2f} h, {count:,} requests: {clock.started - clock.began:.1f} s to start, "
+        f"{nodes} nodes, {hours:.2f} h, {count:,} requests: {clock.started - clock.created:.1f} s to start, "
         f"{(clock.idle_to - clock.idle_from) / nodes / IDLE_S * 1e6:.0f} µs for an idle node's second, "
-        f"{took_s / count * 1e3:.2f} ms a request with what is idle between ({took_s / nodes / hours / 3600 * 1e6:.0f} "
-        f"µs for a node's second), {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB; "
-        f"{answers[Outcome.PEER] / count:.0%} from peers, {answers[Outcome.ENCODER] / count:.0%} encoded",
+        f"{elapsed_s / count * 1e3:.2f} ms a request with what is idle between "
+        f"({elapsed_s / nodes / hours / 3600 * 1e6:.0f} µs for a node's second), "
+        f"{resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB; "
+        f"{outcomes[Outcome.PEER] / count:.0%} from peers, {outcomes[Outcome.ENCODER] / count:.0%} encoded",
         flush=True,
     )
 
 
 class _Bare:
-    """A host that probes another each second, and answers."""
+    """A host that probes another one every second and responds to probes."""
 
     def __init__(self, network: InMemoryNetwork, number: int, ids: Sequence[str], rng: random.Random) -> None:
         self._host = network.host(f"n{number}")
         self._number = number
         self._ids = ids
         self._rng = rng
-        self._asked = 0
+        self._probe_count = 0
         self._loop = asyncio.get_running_loop()
         self._datagrams: DatagramSocket | None = None
 
@@ -100,17 +101,19 @@ class _Bare:
     def _probe(self) -> None:
         self._loop.call_later(1.0, self._probe)
         other = self._rng.randrange(len(self._ids))
-        self._asked += 1
-        self._send(Probe(self._asked, self._ids[other], self._ids[self._number], _DIGEST), (f"n{other}", PEER_PORT))
+        self._probe_count += 1
+        self._send(
+            Probe(self._probe_count, self._ids[other], self._ids[self._number], _DIGEST), (f"n{other}", PEER_PORT)
+        )
 
     def _receive(self, data: bytes, address: Address) -> None:
-        said, _, _ = decode_datagram(data)
-        if isinstance(said, Probe):
-            self._send(ProbeAck(said.number, _DIGEST, 0), address)
+        message, _, _ = decode_datagram(data)
+        if isinstance(message, Probe):
+            self._send(ProbeAck(message.number, _DIGEST, 0), address)
 
-    def _send(self, said: Probe | ProbeAck, address: Address) -> None:
+    def _send(self, message: Probe | ProbeAck, address: Address) -> None:
         assert self._datagrams is not None
-        self._datagrams.send(encode_datagram(said, []), address)
+        self._datagrams.send(encode_datagram(message, []), address)
 
 
 def _measure_bare(nodes: int) -> None:
@@ -120,9 +123,9 @@ def _measure_bare(nodes: int) -> None:
         for number in range(nodes):
             await _Bare(network, number, ids, rng).start()
         await asyncio.sleep(5.0)
-        began = time.process_time()
+        started = time.process_time()
         await asyncio.sleep(IDLE_S)
-        return time.process_time() - began
+        return time.process_time() - started
 
     second_s = virtual_time.run(run()) / nodes / IDLE_S
     print(f"{nodes} hosts that only probe: {second_s * 1e6:.0f} µs for a host's second", flush=True)

@@ -1,8 +1,9 @@
-"""What a cluster key costs: a new connection, and gets of one feature, from two nodes of which one has a key.
+"""Measures the cost of a cluster key for new connections and single gets, using one node with a key and one without.
 
     python -m benchmarks.secured [--rounds N]
 
-Two processes on loopback, on a core each, taking turns; uvloop on both sides if it is installed.
+The rounds alternate between two processes on loopback. The client and the servers use separate cores, and uvloop if it
+is installed.
 """
 
 from __future__ import annotations
@@ -41,47 +42,47 @@ _NODE = "import sys; from edgecache.node.cli import node_main; sys.exit(node_mai
 
 async def measure(rounds: int) -> None:
     """Print both figures."""
-    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as running:
-        key_file, me = Path(directory) / "key", secrets.token_hex(16)
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        key_file, node_id = Path(directory) / "key", secrets.token_hex(16)
         create_key_file(key_file)
         keys = read_keys(key_file)
         addresses = {
-            "plain": running.enter_context(_node(directory, "plain")),
-            "key": running.enter_context(_node(directory, "key", "--cluster-key", str(key_file))),
+            "plain": stack.enter_context(_node(directory, "plain")),
+            "key": stack.enter_context(_node(directory, "key", "--cluster-key", str(key_file))),
         }
         networks: dict[str, Network] = {
             "plain": TcpNetwork(),
-            "key": TlsNetwork(create_tls_contexts(keys, me), [key.datagrams for key in keys], Stats()),
+            "key": TlsNetwork(create_tls_contexts(keys, node_id), [key.datagrams for key in keys], Stats()),
         }
-        running.enter_context(on_core(CLIENT_CORE))
+        stack.enter_context(on_core(CLIENT_CORE))
         seconds: dict[str, list[float]] = {"plain": [], "key": []}
         for _ in range(CONNECTIONS):
             for name, address in addresses.items():
-                began = time.perf_counter()
-                peer = await _connected(networks[name], address, me)
-                seconds[name].append(time.perf_counter() - began)
+                started = time.perf_counter()
+                peer = await _connect(networks[name], address, node_id)
+                seconds[name].append(time.perf_counter() - started)
                 peer.close()
                 await peer.link.lost.wait()
-        print("connect: " + ", ".join(f"{name} {median(taken) * 1000:.2f} ms" for name, taken in seconds.items()))
+        print("connect: " + ", ".join(f"{name} {median(samples) * 1000:.2f} ms" for name, samples in seconds.items()))
 
-        values = {made.key.packed: bytes(made.data) for made in payloads((196, 768))}
-        entrants = {name: [await _connected(networks[name], address, me)] for name, address in addresses.items()}
-        for (peer,) in entrants.values():
+        values = {payload.key.packed: bytes(payload.data) for payload in payloads((196, 768))}
+        contenders = {name: [await _connect(networks[name], address, node_id)] for name, address in addresses.items()}
+        for (peer,) in contenders.values():
             for key, value in values.items():
                 await peer.put(key, value)
         size = len(next(iter(values.values())))
         for in_flight in IN_FLIGHT:
-            measured = await race(entrants, values, in_flight=in_flight, batch=1, rounds=rounds)
-            words = (
-                f"{name} {here.rate * size / 1e6:.0f} MB/s, p50 {here.latency_s(0.5) * 1000:.2f} ms"
-                for name, here in measured.items()
+            measured = await race(contenders, values, in_flight=in_flight, batch=1, rounds=rounds)
+            summaries = (
+                f"{name} {result.rate * size / 1e6:.0f} MB/s, p50 {result.latency_s(0.5) * 1000:.2f} ms"
+                for name, result in measured.items()
             )
-            print(f"get {size} bytes, {in_flight} in flight: " + "; ".join(words))
+            print(f"get {size} bytes, {in_flight} in flight: " + "; ".join(summaries))
 
 
 @contextlib.contextmanager
 def _node(directory: str, name: str, *flags: str) -> Iterator[Address]:
-    """A node without an encoder or mDNS, and where its peers reach it."""
+    """Start a node without an encoder or mDNS, and yield its peer address."""
     with on_core(SERVER_CORE):
         process = subprocess.Popen(
             [sys.executable, "-c", _NODE, "--no-mdns", "--no-encoder", "--listen", "127.0.0.1:0", "--memory", "1GiB",
@@ -92,16 +93,16 @@ def _node(directory: str, name: str, *flags: str) -> Iterator[Address]:
         assert process.stdout is not None
         assert process.stderr is not None
         assert " ready at " in process.stdout.readline()
-        words = next(line for line in process.stderr if "peers at" in line)
-        host, _, port = words.partition("peers at ")[2].partition(",")[0].rpartition(":")
+        log_line = next(line for line in process.stderr if "peers at" in line)
+        host, _, port = log_line.partition("peers at ")[2].partition(",")[0].rpartition(":")
         yield host, int(port)
     finally:
         process.kill()
         process.wait()
 
 
-async def _connected(network: Network, address: Address, me: str) -> Peer:
-    hello = messages.Hello(messages.PROTOCOL_VERSION, "default", me, "0" * 32, "bench", "", 0, "", 0, 0)
+async def _connect(network: Network, address: Address, node_id: str) -> Peer:
+    hello = messages.Hello(messages.PROTOCOL_VERSION, "default", node_id, "0" * 32, "bench", "", 0, "", 0, 0)
     return Peer(await dial(network, hello, address))
 
 

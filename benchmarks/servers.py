@@ -1,4 +1,4 @@
-"""The servers that are compared: a process each, on loopback, all on one core that the client is not on."""
+"""Starts the servers under comparison: one process each on loopback, all on a core that the client does not use."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ SERVER_CORE, CLIENT_CORE = CORES[-1], CORES[0]
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A running process, and where it listens: a node for its peers, and elsewhere for HTTP."""
+    """A running process and its address. For a node, `address` is the peer address."""
 
     pid: int
     address: Address
     http: Address = ("", 0)
 
     def processor_s(self) -> float:
-        """Seconds of processor time that it has used, in all its threads."""
+        """Return the CPU time of all its threads, in seconds."""
         schedules = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
         return sum(int(schedule.read_text().split()[0]) for schedule in schedules) / 1e9
 
@@ -44,16 +44,16 @@ def redis() -> Iterator[Server]:
     with _process(
         "redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no"
     ) as pid:
-        yield Server(pid, _connectable(("127.0.0.1", port)))
+        yield Server(pid, _wait_until_listening(("127.0.0.1", port)))
 
 
 @contextlib.contextmanager
 def memcached() -> Iterator[Server]:
-    """A memcached with room for everything. One thread, since it has one core."""
+    """A memcached with enough memory for all values. It has one thread, because it runs on one core."""
     port = _free_port()
     user = ["-u", "nobody"] if os.getuid() == 0 else []
     with _process("memcached", "-l", "127.0.0.1", "-p", str(port), "-m", "1024", "-t", "1", "-U", "0", *user) as pid:
-        yield Server(pid, _connectable(("127.0.0.1", port)))
+        yield Server(pid, _wait_until_listening(("127.0.0.1", port)))
 
 
 @contextlib.contextmanager
@@ -65,16 +65,18 @@ def node(*flags: str, memory: str = "1GiB") -> Iterator[Server]:
         sys.executable, "-c", command, "--no-mdns", "--no-encoder", "--memory", memory, "--data-dir", data_dir,
         "--listen", f"127.0.0.1:{http_port}", "--peer-listen", f"127.0.0.1:{peer_port}", *flags,
     ) as pid:  # fmt: skip
-        yield Server(pid, _connectable(("127.0.0.1", peer_port)), _connectable(("127.0.0.1", http_port)))
+        yield Server(
+            pid, _wait_until_listening(("127.0.0.1", peer_port)), _wait_until_listening(("127.0.0.1", http_port))
+        )
 
 
 def is_installed(server: str) -> bool:
-    """Whether there is such a program."""
+    """Return whether the executable is on the PATH."""
     return shutil.which(server) is not None
 
 
 def versions() -> dict[str, str]:
-    """Which Redis and memcached there are."""
+    """Return the installed versions of Redis and memcached."""
     found = {}
     for name in ("redis-server", "memcached"):
         if is_installed(name):
@@ -86,7 +88,7 @@ def versions() -> dict[str, str]:
 
 @contextlib.contextmanager
 def on_core(core: int) -> Iterator[None]:
-    """This process, and those that it starts meanwhile, on one core."""
+    """Pin this process, and the processes that it starts in the context, to one core."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {core})
     try:
@@ -96,17 +98,17 @@ def on_core(core: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _process(program: str, *arguments: str) -> Iterator[int]:
-    """A process while the context lasts, by its id. What it said is shown if that fails."""
-    with tempfile.TemporaryFile() as said:
+def _process(executable: str, *arguments: str) -> Iterator[int]:
+    """Run a process for the duration of the context and yield its PID. Print its output on an error."""
+    with tempfile.TemporaryFile() as log:
         with on_core(SERVER_CORE):
-            command = [shutil.which(program) or program, *arguments]
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=said, stderr=said)
+            command = [shutil.which(executable) or executable, *arguments]
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
             yield process.pid
         except BaseException:
-            said.seek(0)
-            sys.stderr.write(said.read().decode(errors="replace"))
+            log.seek(0)
+            sys.stderr.write(log.read().decode(errors="replace"))
             raise
         finally:
             process.terminate()
@@ -123,7 +125,7 @@ def _free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def _connectable(address: Address) -> Address:
+def _wait_until_listening(address: Address) -> Address:
     deadline = time.monotonic() + READY_S
     while True:
         try:

@@ -1,6 +1,6 @@
-"""An encoder for `module:benchmarks.sleeping:Encoder` that takes its time without the processor's: no other is slower.
+"""An encoder, `module:benchmarks.sleeping:Encoder`, that sleeps instead of using the CPU.
 
-Real encoders of five nodes on one machine would share its cores, and a figure would say how many it has.
+The real encoders of five nodes on one machine would compete for cores, so the results would depend on the core count.
 """
 
 from __future__ import annotations
@@ -29,6 +29,6 @@ class Encoder:
         self._array = np.random.default_rng(1).standard_normal(self.shape, dtype=np.float32)
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32]]:
-        """Equal features for every image, but for a factor."""
+        """Return the same features for every image, scaled by a factor derived from it."""
         time.sleep(self._encode_s * len(images))
         return [self._array * np.float32(1 + sha256(image).digest()[0] / 256) for image in images]

@@ -1,4 +1,4 @@
-"""Gets from a node, Redis and memcached that hold the same bytes, by the peer protocol and over HTTP."""
+"""Compares gets of the same bytes from a node, Redis and memcached, over the peer protocol and HTTP."""
 
 from __future__ import annotations
 
@@ -20,87 +20,89 @@ HEADINGS = ("in flight", "server", "requests/s", "× Redis", "GB/s", "p50", "p99
 
 
 async def over_peers(rounds: int, round_s: float) -> list[Table]:
-    """One connection to each server, with all requests in flight on it: as one node asks another."""
+    """Multiplex all requests on one connection per server, as nodes do."""
     tables = []
-    with contextlib.ExitStack() as running:
-        at_redis = running.enter_context(servers.redis())
-        at_memcached = running.enter_context(servers.memcached()) if servers.is_installed("memcached") else None
-        at_node = running.enter_context(servers.node())
+    with contextlib.ExitStack() as stack:
+        redis_server = stack.enter_context(servers.redis())
+        memcached_server = stack.enter_context(servers.memcached()) if servers.is_installed("memcached") else None
+        node_server = stack.enter_context(servers.node())
         with servers.on_core(servers.CLIENT_CORE):
             for name, shape in SHAPES.items():
-                values = {made.key.packed: bytes(made.data) for made in payloads(shape)}
-                entrants: dict[str, Sequence[Cache]] = {
-                    "edgecache": [await peer.connected(at_node.address)],
-                    "edgecache, a program": [await peer.connected(at_node.address, peer.Program)],
-                    "Redis": [await caches.connected(caches.Redis, at_redis.address)],
+                values = {payload.key.packed: bytes(payload.data) for payload in payloads(shape)}
+                contenders: dict[str, Sequence[Cache]] = {
+                    "edgecache": [await peer.connect(node_server.address)],
+                    "edgecache, a program": [await peer.connect(node_server.address, peer.RemoteClient)],
+                    "Redis": [await caches.connect(caches.Redis, redis_server.address)],
                 }
-                at = {"edgecache": at_node, "edgecache, a program": at_node, "Redis": at_redis}
-                if at_memcached is not None:
-                    entrants["memcached"] = [await caches.connected(caches.Memcached, at_memcached.address)]
-                    at["memcached"] = at_memcached
-                for connections in entrants.values():
+                processes = {"edgecache": node_server, "edgecache, a program": node_server, "Redis": redis_server}
+                if memcached_server is not None:
+                    contenders["memcached"] = [await caches.connect(caches.Memcached, memcached_server.address)]
+                    processes["memcached"] = memcached_server
+                for connections in contenders.values():
                     await _fill(connections[0], values)
                 for batch in BATCHES:
                     title = f"{name}, {_size(values)} each, " + (f"batches of {batch}" if batch > 1 else "singly")
                     rows = []
                     for in_flight in IN_FLIGHT:
                         measured = await race(
-                            entrants,
+                            contenders,
                             values,
                             in_flight=in_flight,
                             batch=batch,
                             rounds=rounds,
                             round_s=round_s,
-                            servers=at,
+                            servers=processes,
                         )
                         rows += _rows(in_flight, batch, values, measured)
                     tables.append(Table(title, HEADINGS, rows))
-                for connections in entrants.values():
+                for connections in contenders.values():
                     connections[0].close()
     return tables
 
 
 async def over_http(rounds: int, round_s: float) -> list[Table]:
-    """As many connections to each server as there are requests in flight, since HTTP/1.1 answers one at a time."""
+    """Use one connection per request in flight, because HTTP/1.1 serves one request at a time."""
     tables = []
-    with contextlib.ExitStack() as running:
-        at_redis = running.enter_context(servers.redis())
-        at_node = running.enter_context(servers.node())
+    with contextlib.ExitStack() as stack:
+        redis_server = stack.enter_context(servers.redis())
+        node_server = stack.enter_context(servers.node())
         with servers.on_core(servers.CLIENT_CORE):
             for name, shape in SHAPES.items():
-                held = payloads(shape)
-                as_payload = {made.key.packed: bytes(made.data) for made in held}
-                as_npy = {made.key.packed: b"".join(iter_body(made, MediaType.NPY)) for made in held}
-                seed = await http.connected(MediaType.PAYLOAD, at_node.http)
+                stored = payloads(shape)
+                as_payload = {payload.key.packed: bytes(payload.data) for payload in stored}
+                as_npy = {payload.key.packed: b"".join(iter_body(payload, MediaType.NPY)) for payload in stored}
+                writer = await http.connect(MediaType.PAYLOAD, node_server.http)
                 for key, value in as_payload.items():
-                    await seed.put(key, value)
-                seed.close()
-                for form, values in ((MediaType.PAYLOAD, as_payload), (MediaType.NPY, as_npy)):
-                    for batch in BATCHES if form is MediaType.PAYLOAD else BATCHES[:1]:
-                        title = f"{name}, `{form}`, {_size(values)} each, "
+                    await writer.put(key, value)
+                writer.close()
+                for media_type, values in ((MediaType.PAYLOAD, as_payload), (MediaType.NPY, as_npy)):
+                    for batch in BATCHES if media_type is MediaType.PAYLOAD else BATCHES[:1]:
+                        title = f"{name}, `{media_type}`, {_size(values)} each, "
                         title += f"batches of {batch}" if batch > 1 else "singly"
                         rows = []
                         for in_flight in IN_FLIGHT:
-                            entrants: dict[str, Sequence[Cache]] = {
-                                "edgecache": [await http.connected(form, at_node.http) for _ in range(in_flight)],
+                            contenders: dict[str, Sequence[Cache]] = {
+                                "edgecache": [
+                                    await http.connect(media_type, node_server.http) for _ in range(in_flight)
+                                ],
                                 "Redis": [
-                                    await caches.connected(caches.Redis, at_redis.address) for _ in range(in_flight)
+                                    await caches.connect(caches.Redis, redis_server.address) for _ in range(in_flight)
                                 ],
                             }
-                            at = {"edgecache": at_node, "Redis": at_redis}
+                            processes = {"edgecache": node_server, "Redis": redis_server}
                             for key, value in values.items():
-                                await entrants["Redis"][0].put(key, value)
+                                await contenders["Redis"][0].put(key, value)
                             measured = await race(
-                                entrants,
+                                contenders,
                                 values,
                                 in_flight=in_flight,
                                 batch=batch,
                                 rounds=rounds,
                                 round_s=round_s,
-                                servers=at,
+                                servers=processes,
                             )
                             rows += _rows(in_flight, batch, values, measured)
-                            for connections in entrants.values():
+                            for connections in contenders.values():
                                 for connection in connections:
                                     connection.close()
                         tables.append(Table(title, HEADINGS, rows))
@@ -114,7 +116,7 @@ async def _fill(cache: Cache, values: Mapping[bytes, bytes]) -> None:
     for key, value in values.items():
         assert bytes(await cache.get(key) or b"") == value
     keys = list(values)[:32]
-    assert [bytes(got) for got in await cache.get_many(keys)] == [values[key] for key in keys]
+    assert [bytes(value) for value in await cache.get_many(keys)] == [values[key] for key in keys]
 
 
 def _rows(
@@ -125,14 +127,14 @@ def _rows(
         (
             str(in_flight),
             name,
-            rate(here.rate),
-            f"{here.ratio(measured['Redis']):.2f}",
-            f"{here.rate * size / 1e9:.2f}",
-            seconds(here.latency_s(0.5)),
-            seconds(here.latency_s(0.99)),
-            seconds(here.server_s / len(here.latencies_s)),
+            rate(result.rate),
+            f"{result.ratio(measured['Redis']):.2f}",
+            f"{result.rate * size / 1e9:.2f}",
+            seconds(result.latency_s(0.5)),
+            seconds(result.latency_s(0.99)),
+            seconds(result.server_s / len(result.latencies_s)),
         )
-        for name, here in measured.items()
+        for name, result in measured.items()
     ]
 
 

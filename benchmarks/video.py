@@ -32,36 +32,36 @@ from .scenes import make_clips, read_clip
 
 
 class Encoder:
-    """An encoder that makes each picture's features once, and counts what that takes and which program wanted it."""
+    """Encodes each image once, and tracks the time to charge to the stream that requests it."""
 
     def __init__(self, spec: str) -> None:
         self._encoder = load(spec, 1)
         self.identity = self._encoder.identity
-        self._known: dict[bytes, Features] = {}
+        self._cache: dict[bytes, Features] = {}
         self._frame: Any = None
-        self._took_s = 0.0
-        self.asked_s = 0.0
+        self._frame_s = 0.0
+        self.charged_s = 0.0
 
-    def frame(self, shot: Any) -> tuple[Features, float]:
-        """The features of the next frame, and the processor time of its colours, its scaling and its encoding."""
+    def frame(self, frame: Any) -> tuple[Features, float]:
+        """Return the next frame's features, and the CPU time of color conversion, scaling and encoding."""
         started = time.process_time()
-        self._frame = shot.pixels()
-        features = self.made(self._frame)
-        self._took_s = time.process_time() - started
-        self._own = features
-        return features, self._took_s
+        self._frame = frame.pixels()
+        features = self.encode(self._frame)
+        self._frame_s = time.process_time() - started
+        self._frame_features = features
+        return features, self._frame_s
 
-    async def asked(self, pixels: Any) -> Features:
-        """What a stream asks for: of the frame, whose time counts then, or of the pictures that show what is seen."""
+    async def encode_for_stream(self, pixels: Any) -> Features:
+        """Encode for a stream. The current frame is charged at its measured time, and probe images are cached."""
         if pixels is self._frame:
-            self.asked_s += self._took_s
-            return self._own
+            self.charged_s += self._frame_s
+            return self._frame_features
         digest = hash_pixels(pixels)
-        if digest not in self._known:
-            self._known[digest] = self.made(pixels)
-        return self._known[digest]
+        if digest not in self._cache:
+            self._cache[digest] = self.encode(pixels)
+        return self._cache[digest]
 
-    def made(self, pixels: Any) -> Features:
+    def encode(self, pixels: Any) -> Features:
         height, width = pixels.shape[:2]
         file = b"".join(iter_bmp_chunks(width, height, lambda start, end: pack_bmp_rows(pixels[start:end])))
         (array,) = self._encoder.encode_batch([file])
@@ -79,14 +79,14 @@ class Trial:
     reused_cosines: list[float] = field(default_factory=list)
 
     def summarize(self, baseline_s: float, best_cosines: list[float]) -> list[str]:
-        broken = sum(cosine < self.promise for cosine in self.reused_cosines)
+        violations = sum(cosine < self.promise for cosine in self.reused_cosines)
         possible = sum(cosine >= self.promise for cosine in best_cosines)
-        return [f"**{baseline_s / self.cpu_s:.1f}×**", f"{possible} / {len(self.reused_cosines)} / {broken}"]
+        return [f"**{baseline_s / self.cpu_s:.1f}×**", f"{possible} / {len(self.reused_cosines)} / {violations}"]
 
 
 async def measure(clip: Path, encoder: Encoder, promises: list[float], count: int) -> list[str]:
     """Return the table row for the first `count` frames of `clip`."""
-    trials = [Trial(promise, Stream(encoder.asked, promise, probe_crop=True)) for promise in promises]
+    trials = [Trial(promise, Stream(encoder.encode_for_stream, promise, probe_crop=True)) for promise in promises]
     frames, baseline_s, earlier, best_cosines = read_clip(clip), 0.0, [], []
     for _ in range(count):
         started = time.process_time()
@@ -95,15 +95,15 @@ async def measure(clip: Path, encoder: Encoder, promises: list[float], count: in
         decoding_s = time.process_time() - started
         features, encoding_s = encoder.frame(frame)
         baseline_s += decoding_s + encoding_s
-        own = _normalize(features)
-        best_cosines.append(max((float((own * other).sum()) for other in earlier), default=-1))
-        earlier.append(own)
+        actual = _normalize(features)
+        best_cosines.append(max((float((actual * other).sum()) for other in earlier), default=-1))
+        earlier.append(actual)
         for trial in trials:
-            encoder.asked_s, started = 0.0, time.process_time()
-            given = await trial.stream.encode_lazily(frame.thumbnail, frame.encoder_input)
-            trial.cpu_s += time.process_time() - started + encoder.asked_s + decoding_s
-            if given.reused_from is not None:
-                trial.reused_cosines.append(float((own * _normalize(given)).sum()))
+            encoder.charged_s, started = 0.0, time.process_time()
+            result = await trial.stream.encode_lazily(frame.thumbnail, frame.encoder_input)
+            trial.cpu_s += time.process_time() - started + encoder.charged_s + decoding_s
+            if result.reused_from is not None:
+                trial.reused_cosines.append(float((actual * _normalize(result)).sum()))
     cells = [cell for trial in trials for cell in trial.summarize(baseline_s, best_cosines)]
     return [clip.stem, str(len(earlier)), f"{1000 * baseline_s / len(earlier):.0f} ms", *cells]
 
@@ -129,7 +129,9 @@ def main() -> None:
         clips = make_clips(Path(directory), options.frames, np.random.default_rng(100)) + options.clips
         for spec in options.encoder:
             encoder = Encoder(spec)
-            asyncio.run(detect_crop(encoder.asked))  # A cluster encodes the test images once, not for each camera.
+            asyncio.run(
+                detect_crop(encoder.encode_for_stream)
+            )  # A cluster encodes the test images once, not for each camera.
             rows = [asyncio.run(measure(clip, encoder, options.promise, options.frames)) for clip in clips]
             print(Table(f"{spec}, one thread of {processor()}", headings, rows).markdown(), flush=True)
 

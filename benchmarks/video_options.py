@@ -1,11 +1,12 @@
-"""What tiles, boxes and moved tokens gain on films, beside the streams of `benchmarks.video`.
+"""Measures the gains from tiles, boxes and motion-compensated tokens on videos, complementing `benchmarks.video`.
 
     python -m benchmarks.video_options CLIP ... [--encoder SPEC] [--promise C] [--seconds S]
 
-- 2 × 2 tiles of each frame, and a box in its middle that trembles as a detector's does, by 2 % of its sides: processor
-  time of encoding each, over that of their streams; and the cosine of what these give to what the encoder makes.
-- The tokens of the last frame for the next one: as they are, moved along with the picture (`motion.py`), and moved with
-  the worst quarter of them replaced by true ones, which no encoder can compute alone.
+The first table covers 2 × 2 tiles of each frame, and a central box that jitters by 2% of its size like a detector's. It
+compares the CPU time of encoding every region with that of streams, and their features by cosine.
+
+The second table reuses the previous frame's tokens: unchanged, warped along with the image (`motion.py`), and warped
+with the worst quarter replaced by the true tokens, which no encoder can compute in isolation.
 """
 
 from __future__ import annotations
@@ -36,108 +37,110 @@ from .report import Table, processor
 from .scenes import read_clip
 from .video import Encoder
 
-_TREMBLE = 0.02
-_SEEN = 7 / 8  # of a picture's shorter side, by most encoders
+_JITTER = 0.02
+_CROP_FRACTION = 7 / 8  # The fraction of an image's shorter side that most encoders see.
 
 
 class Parts:
-    """Parts of frames, each encoded once; a stream that asks for one is charged what that took."""
+    """Encodes each region of a frame once, and charges that time to a stream that requests it."""
 
     def __init__(self, encoder: Encoder) -> None:
         self._encoder = encoder
-        self._made: dict[bytes, tuple[Features, float]] = {}
-        # By these a stream finds out what the encoder sees. A cluster encodes them once, not for each tile.
-        self._known = {hash_pixels(make_probe_image(part)) for part in CROPS}
-        self._asked_s = self._inside_s = 0.0
-        self.each_s = self.stream_s = 0.0
+        self._cache: dict[bytes, tuple[Features, float]] = {}
+        # A stream uses these images to detect the encoder's crop. A cluster encodes them once, not per tile.
+        self._probe_digests = {hash_pixels(make_probe_image(part)) for part in CROPS}
+        self._charged_s = self._inside_s = 0.0
+        self.baseline_s = self.stream_s = 0.0
         self.cosines: list[float] = []
         self.reused = 0
 
-    def made(self, part: NDArray[np.uint8]) -> tuple[Features, float]:
-        """Its features, and the processor time that they took."""
+    def encode(self, part: NDArray[np.uint8]) -> tuple[Features, float]:
+        """Return the region's features and the CPU time that they took."""
         digest = hash_pixels(part)
-        if digest not in self._made:
+        if digest not in self._cache:
             started = time.process_time()
-            features = self._encoder.made(part)
-            self._made[digest] = features, time.process_time() - started
-        return self._made[digest]
+            features = self._encoder.encode(part)
+            self._cache[digest] = features, time.process_time() - started
+        return self._cache[digest]
 
-    async def asked(self, part: Any) -> Features:
-        """What a stream asks for."""
+    async def encode_for_stream(self, part: Any) -> Features:
+        """A stream's encode function."""
         started = time.process_time()
-        features, took_s = self.made(part)
-        if hash_pixels(part) not in self._known:
-            self._asked_s += took_s
+        features, elapsed_s = self.encode(part)
+        if hash_pixels(part) not in self._probe_digests:
+            self._charged_s += elapsed_s
         self._inside_s += time.process_time() - started
         return features
 
-    async def see(self, region: Region, image: NDArray[np.uint8], box: Box) -> None:
-        """Encode what is in `box`, and ask the stream for it."""
-        self.each_s += self.made(_cut(image, box))[1]
-        self._asked_s = self._inside_s = 0.0
+    async def measure(self, region: Region, image: NDArray[np.uint8], box: Box) -> None:
+        """Encode the contents of `box` directly and through the stream."""
+        self.baseline_s += self.encode(_crop(image, box))[1]
+        self._charged_s = self._inside_s = 0.0
         started = time.process_time()
-        given = await region.encode(image, box)
-        self.stream_s += time.process_time() - started - self._inside_s + self._asked_s
+        result = await region.encode(image, box)
+        self.stream_s += time.process_time() - started - self._inside_s + self._charged_s
         assert region.box is not None
-        self.cosines.append(float(_cosines(self.made(_cut(image, region.box))[0].array, given.array).mean()))
-        self.reused += given.reused_from is not None
+        self.cosines.append(float(_cosines(self.encode(_crop(image, region.box))[0].array, result.array).mean()))
+        self.reused += result.reused_from is not None
 
-    def row(self, film: str, what: str) -> list[str]:
-        """What came of it."""
-        count, found = len(self.cosines), np.array(self.cosines)
+    def row(self, clip: str, label: str) -> list[str]:
+        """Return the table row."""
+        count, cosines = len(self.cosines), np.array(self.cosines)
         return [
-            film,
-            what,
-            f"{1000 * self.each_s / count:.0f}, {1000 * self.stream_s / count:.0f} ms",
-            f"**{self.each_s / self.stream_s:.2f} ×**",
+            clip,
+            label,
+            f"{1000 * self.baseline_s / count:.0f}, {1000 * self.stream_s / count:.0f} ms",
+            f"**{self.baseline_s / self.stream_s:.2f} ×**",
             f"{self.reused / count:.0%}",
-            f"{found.mean():.4f}, {found.min():.3f}",
+            f"{cosines.mean():.4f}, {cosines.min():.3f}",
         ]
 
 
-async def regions(film: str, frames: Sequence[NDArray[np.uint8]], encoder: Encoder, promise: float) -> list[list[str]]:
-    """The rows of a film's tiles and of a box in it."""
+async def regions(clip: str, frames: Sequence[NDArray[np.uint8]], encoder: Encoder, promise: float) -> list[list[str]]:
+    """Return the rows for a clip's tiles and for a box in it."""
     rng = np.random.default_rng(1)
     height, width = frames[0].shape[:2]
     middle = np.array([width, height, 3 * width, 3 * height]) / 4
-    of_tiles, of_box = Parts(encoder), Parts(encoder)
-    tiled, boxed = (Stream(parts.asked, promise, probe_crop=True) for parts in (of_tiles, of_box))
+    tile_parts, box_parts = Parts(encoder), Parts(encoder)
+    tiled, boxed = (Stream(parts.encode_for_stream, promise, probe_crop=True) for parts in (tile_parts, box_parts))
     for frame in frames:
         for box in split_into_tiles(frame, 2):
-            await of_tiles.see(tiled.region(str(box)), frame, box)
+            await tile_parts.measure(tiled.region(str(box)), frame, box)
         sides = np.array([width, height, width, height]) / 2
-        left, top, right, bottom = np.rint(middle + _TREMBLE / 2 * sides * rng.standard_normal(4)).astype(int).tolist()
-        await of_box.see(boxed.region("box"), frame, (left, top, right, bottom))
-    return [of_tiles.row(film, "2 × 2 tiles"), of_box.row(film, "a box that trembles")]
+        left, top, right, bottom = np.rint(middle + _JITTER / 2 * sides * rng.standard_normal(4)).astype(int).tolist()
+        await box_parts.measure(boxed.region("box"), frame, (left, top, right, bottom))
+    return [tile_parts.row(clip, "2 × 2 tiles"), box_parts.row(clip, "a box that trembles")]
 
 
-def motion(film: str, frames: Sequence[NDArray[np.uint8]], encoder: Encoder) -> list[str]:
-    """The row of tokens that are taken from the frame before."""
-    features = [encoder.made(frame).array for frame in frames]
-    side = isqrt(len(features[0])) * PATCH  # there may be class tokens, fewer than another row
-    grey = [_seen(frame, side) for frame in frames]
-    found, took_s = [], 0.0
-    for old, new, before, after in zip(features, features[1:], grey, grey[1:], strict=False):
+def motion(clip: str, frames: Sequence[NDArray[np.uint8]], encoder: Encoder) -> list[str]:
+    """Return the row for tokens reused from the previous frame."""
+    features = [encoder.encode(frame).array for frame in frames]
+    side = isqrt(len(features[0])) * PATCH  # Class tokens are fewer than a row, so rounding down drops them.
+    gray = [_center_crop(frame, side) for frame in frames]
+    cosines, elapsed_s = [], 0.0
+    for old, new, before, after in zip(features, features[1:], gray, gray[1:], strict=False):
         started = time.process_time()
-        guess = warp_features(old, before, after)
-        took_s += time.process_time() - started
-        still, along = (_cosines(given, new)[-len(guess.residual) :] for given in (old, guess.features))
-        mended = along.copy()
-        mended[np.argsort(guess.residual)[-len(mended) // 4 :]] = 1
-        found.append([still.mean(), along.mean(), mended.mean()])
-    means = np.array(found).mean(0)
-    return [film, *(f"{mean:.3f}" for mean in means), f"{1000 * took_s / len(found):.0f} ms"]
+        prediction = warp_features(old, before, after)
+        elapsed_s += time.process_time() - started
+        unchanged, warped = (
+            _cosines(tokens, new)[-len(prediction.residual) :] for tokens in (old, prediction.features)
+        )
+        repaired = warped.copy()
+        repaired[np.argsort(prediction.residual)[-len(repaired) // 4 :]] = 1
+        cosines.append([unchanged.mean(), warped.mean(), repaired.mean()])
+    means = np.array(cosines).mean(0)
+    return [clip, *(f"{mean:.3f}" for mean in means), f"{1000 * elapsed_s / len(cosines):.0f} ms"]
 
 
-def _cut(image: NDArray[np.uint8], box: Box) -> NDArray[np.uint8]:
+def _crop(image: NDArray[np.uint8], box: Box) -> NDArray[np.uint8]:
     left, top, right, bottom = box
     return image[top:bottom, left:right]
 
 
-def _seen(frame: NDArray[np.uint8], side: int) -> NDArray[np.float32]:
-    """The square that the encoder sees, in grey."""
+def _center_crop(frame: NDArray[np.uint8], side: int) -> NDArray[np.float32]:
+    """Return the square that the encoder sees, in grayscale."""
     height, width = frame.shape[:2]
-    half = _SEEN * min(height, width) / 2
+    half = _CROP_FRACTION * min(height, width) / 2
     box = width / 2 - half, height / 2 - half, width / 2 + half, height / 2 + half
     small = Image.fromarray(frame).convert("L").resize((side, side), Image.Resampling.BOX, box)
     return np.asarray(small, np.float32) / 255
@@ -160,11 +163,11 @@ def main() -> None:
     options = parser.parse_args()
     encoder = Encoder(options.encoder)
     parts, tokens = [], []
-    for film in options.clips:
-        seen = read_clip(film)
-        frames = [shot.pixels() for shot in takewhile(lambda shot: shot.time < options.seconds, seen)]
-        parts += asyncio.run(regions(film.stem, frames, encoder, options.promise))
-        tokens.append(motion(film.stem, frames, encoder))
+    for clip in options.clips:
+        reader = read_clip(clip)
+        frames = [frame.pixels() for frame in takewhile(lambda frame: frame.time < options.seconds, reader)]
+        parts += asyncio.run(regions(clip.stem, frames, encoder, options.promise))
+        tokens.append(motion(clip.stem, frames, encoder))
         print(*parts[-2:], tokens[-1], sep="\n", flush=True)
     title = f"{encoder.identity}, {FPS:g} frames a second, promise {options.promise:g}"
     headings = ["film", "what", "processor time: each encoded, streams", "saves", "reused", "cosine: mean, least"]

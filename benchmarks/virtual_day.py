@@ -1,9 +1,10 @@
-"""Measures whether nodes stay as large as they are for a virtual day: objects of Python, and memory.
+"""Checks for leaks by counting Python objects and RSS over a virtual day.
 
     python -m benchmarks.virtual_day [--hours 24]
 
-Three real nodes in one process, with 1 MiB of memory each, more features than fit, a request every two seconds,
-removals and invalidations, and every hour a node that is killed and comes back. Real processes: mixed_load.py.
+Three real nodes with 1 MiB of memory each run in one process, with more features than fit. The load is a request every
+two seconds, with deletes and invalidations, and one node is killed and restarted every hour. mixed_load.py does the
+same with real processes.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ async def _day(hours: int) -> None:
             await asyncio.sleep(5)
             await cluster.restart(index)
             gc.collect()
-            held = sum(len(node.store.memory) for node in cluster.nodes)
+            stored = sum(len(node.store.memory) for node in cluster.nodes)
             objects = len(gc.get_objects())
-            print(f"hour {hour + 1}: {objects} objects, {_resident_mib():.1f} MiB, {held} held", flush=True)
+            print(f"hour {hour + 1}: {objects} objects, {_resident_mib():.1f} MiB, {stored} held", flush=True)
 
 
 def main() -> None:

@@ -54,9 +54,9 @@ def measure(preset, files, cache):
     for file in files:
         pixels = preprocess(Image.open(io.BytesIO(file)), return_tensors="pt")["pixel_values"].numpy()
         for name, tower in towers.items():
-            began = time.perf_counter()
+            started = time.perf_counter()
             outputs[name].append(tower(pixels))
-            latencies[name].append(1000 * (time.perf_counter() - began))
+            latencies[name].append(1000 * (time.perf_counter() - started))
     assert len({np.array(outputs[name]).tobytes() for name in towers if name.startswith("Preset")}) == 1
     for name in towers:
         pair = torch.from_numpy(np.array([outputs[name], outputs[BASELINE]], np.float64))

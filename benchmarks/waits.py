@@ -1,11 +1,11 @@
-"""Measures how long a get with an image in hand takes, in encodes, while the network does its worst; on virtual time.
+"""Measures the latency of a get with an image, in units of one encode, under network faults in virtual time.
 
     python -m benchmarks.waits [--seeds N] [--gets N] [--encode-ms MS] [FAULT ...]
 
-Five real nodes on the simulated network (`edgecache.simulations`), 151 KB of features for each image. Each node is
-asked for one image after another, drawn from half as many as there are gets, as people walk from camera to camera. The
-fault begins before the first get, when nothing is known of it, and stays. Asked are the nodes that are well; each
-figure is over all gets of all seeds. The same seeds give the same figures everywhere.
+Five real nodes run on the simulated network (`edgecache.simulations`), with 151 KB of features per image. Each healthy
+node receives sequential requests, drawn from half as many images as there are gets, as when people walk from camera to
+camera. The fault starts undetected before the first get and persists. Each result covers all gets of all seeds, and the
+same seeds give the same results on every machine.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ NODES = 5
 SEEDS = 10
 GETS = 2000
 ENCODE_MS = 60.0
-WARM_GETS = 4  # that each node encodes before anything is measured: it knows what its encoder takes
-GAP_S = 0.05  # from one get to the next on a node that waits for each
-LOSSY = replace(LINKS["lan"], name="lossy", jitter_s=0.002, loss=1 - 0.9**0.5)  # a tenth, both ends together
+WARM_GETS = 4  # Each node encodes these before the measurement, to learn its encoder's latency.
+GAP_S = 0.05  # The mean pause between sequential gets on a node.
+LOSSY = replace(LINKS["lan"], name="lossy", jitter_s=0.002, loss=1 - 0.9**0.5)  # 10% over both ends.
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What goes wrong, and which nodes are asked."""
+    """A fault, and the nodes that receive requests during it."""
 
-    happens: Callable[[Cluster], None]
-    asked: Sequence[int] = range(NODES)
+    inject: Callable[[Cluster], None]
+    targets: Sequence[int] = range(NODES)
     link: Link = LINKS["lan"]
 
 
-def _nothing(cluster: Cluster) -> None:
+def _no_fault(cluster: Cluster) -> None:
     pass
 
 
@@ -51,45 +51,45 @@ def _split(cluster: Cluster) -> None:
             cluster.network.cut(one, other)
 
 
-def _all(cluster: Cluster) -> None:
+def _combined_faults(cluster: Cluster) -> None:
     cluster.network.freeze("n1")
     cluster.network.slow_down("n2", 0.3)
 
 
 FAULTS: Mapping[str, Fault] = {
-    "none": Fault(_nothing),
+    "none": Fault(_no_fault),
     "one stopped": Fault(lambda cluster: cluster.network.freeze("n1"), (0, 2, 3, 4)),
     "one 300 ms slow": Fault(lambda cluster: cluster.network.slow_down("n1", 0.3), (0, 2, 3, 4)),
-    "10 % loss": Fault(_nothing, link=LOSSY),
+    "10 % loss": Fault(_no_fault, link=LOSSY),
     "split": Fault(_split),
-    "all but the split": Fault(_all, (0, 3, 4), LOSSY),
+    "all but the split": Fault(_combined_faults, (0, 3, 4), LOSSY),
 }
 
 
 @dataclass(slots=True)
 class Waits:
-    """Seconds of each get, by who answered."""
+    """The latency of each get, by source."""
 
     by_source: dict[Source, list[float]] = field(default_factory=dict)
     encodes: int = 0
     images: int = 0
 
     def add(self, source: Source, seconds: float) -> None:
-        """One more."""
+        """Record one get."""
         self.by_source.setdefault(source, []).append(seconds)
 
     def quantile(self, share: float, sources: Sequence[Source] = tuple(Source)) -> float:
-        """Of the gets that these answered."""
-        seconds = sorted(taken for source in sources for taken in self.by_source.get(source, ()))
+        """Return a latency quantile of the gets served by `sources`."""
+        seconds = sorted(latency for source in sources for latency in self.by_source.get(source, ()))
         return seconds[min(int(share * len(seconds)), len(seconds) - 1)] if seconds else 0.0
 
     def count(self, source: Source) -> int:
-        """How many gets it answered."""
+        """Return the number of gets served by `source`."""
         return len(self.by_source.get(source, ()))
 
 
 async def measure(fault: Fault, seed: int, gets: int, encode_s: float, waits: Waits) -> None:
-    """One run of it."""
+    """Run one seed and add its latencies to `waits`."""
     rng = random.Random(f"{seed}:waits")
     model = FeatureModel(197, 768)
     cluster = Cluster(
@@ -103,38 +103,38 @@ async def measure(fault: Fault, seed: int, gets: int, encode_s: float, waits: Wa
         for index in range(NODES):
             for number in range(WARM_GETS):
                 await _get(cluster, model, index, b"warm %d %d" % (index, number))
-        fault.happens(cluster)
+        fault.inject(cluster)
         images = gets // 2
-        asked = [(rng.choice(fault.asked), rng.randrange(images)) for _ in range(gets)]
-        before = _encoded(cluster)
+        requests = [(rng.choice(fault.targets), rng.randrange(images)) for _ in range(gets)]
+        before = _count_encodes(cluster)
 
-        async def ask(index: int) -> None:
-            for node, number in asked:
+        async def run_client(index: int) -> None:
+            for node, number in requests:
                 if node == index:
                     source, seconds = await _get(cluster, model, index, b"image %d" % number)
                     waits.add(source, seconds)
                     await asyncio.sleep(GAP_S * rng.expovariate(1.0))
 
-        await asyncio.gather(*(ask(index) for index in fault.asked))
-        waits.encodes += _encoded(cluster) - before
-        waits.images += len({number for _, number in asked})
+        await asyncio.gather(*(run_client(index) for index in fault.targets))
+        waits.encodes += _count_encodes(cluster) - before
+        waits.images += len({number for _, number in requests})
 
 
 async def _get(cluster: Cluster, model: FeatureModel, index: int, image: bytes) -> tuple[Source, float]:
     loop = asyncio.get_running_loop()
-    asked_at = loop.time()
+    started = loop.time()
     found = await cluster.nodes[index].lookup.get(cluster.key(image), image)
     assert found is not None
     assert model.matches(found.payload, cluster.key(image).digest)
-    return found.source, loop.time() - asked_at
+    return found.source, loop.time() - started
 
 
-def _encoded(cluster: Cluster) -> int:
+def _count_encodes(cluster: Cluster) -> int:
     return sum(len(encoder.encoded) for encoder in cluster.encoders if encoder is not None)
 
 
 def main() -> None:
-    """Print a table: a line for each fault, times in encodes."""
+    """Print a table with one row per fault, in units of one encode."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=SEEDS)
     parser.add_argument("--gets", type=int, default=GETS, help="for each seed")

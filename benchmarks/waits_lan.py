@@ -1,11 +1,10 @@
-"""Measures how long a get with an image in hand takes while the network does its worst: real processes, real sockets.
+"""Measures the latency of a get with an image under network faults, using real processes and sockets.
 
     python -m benchmarks.waits_lan [--gets N] [--encode-ms MS] [FAULT ...]          (Linux, as root)
 
-Five nodes on a LAN of namespaces (`devices_lan.py`). One process on each device that is well asks its own node over
-HTTP for one image after another, drawn from as many for all devices. First each asks with source=local, so that nobody
-else is asked: the median of that is one encode here, over the same HTTP. Each fault begins right before the gets, and
-is over after them.
+Five nodes run on a LAN of namespaces (`devices_lan.py`). On each healthy device, a client sends sequential HTTP
+requests to the local node, for images drawn from a shared set. A first pass with source=local bypasses the peers, and
+its median defines the time of one encode. Each fault starts right before its gets and ends after them.
 """
 
 from __future__ import annotations
@@ -33,59 +32,59 @@ WARM_GETS = 4
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """One answer: where from, and after how long."""
+    """The source and latency of one response."""
 
     source: str
     seconds: float
 
 
-def ask(devices: Devices, numbers: Sequence[int], images: str, gets: int, reach: str = "any") -> list[Get]:
-    """What the gets of one asker on each of these devices gave; they draw images from the same."""
-    asking = [
+def run_clients(devices: Devices, numbers: Sequence[int], images: str, gets: int, reach: str = "any") -> list[Get]:
+    """Run one client on each of these devices, drawing from the same images, and return all results."""
+    clients = [
         devices.inside(
             number, "-m", "benchmarks.waits_lan", "--ask", images,
             "--number", number, "--gets", gets, "--reach", reach,
         )
         for number in numbers
     ]  # fmt: skip
-    answers = [Get(*answer) for asker in asking for answer in json.loads(asker.communicate()[0])]
-    assert len(answers) == gets * len(numbers)
-    return answers
+    results = [Get(*result) for client in clients for result in json.loads(client.communicate()[0])]
+    assert len(results) == gets * len(numbers)
+    return results
 
 
 FAULTS: dict[str, tuple[Sequence[int], Callable[[Devices], None], Callable[[Devices], None]]] = {
     "none": ((1, 3, 4, 5), lambda devices: None, lambda devices: None),
-    "one stopped (SIGSTOP)": ((1, 3, 4, 5), lambda devices: devices.stop(2), lambda devices: devices.go_on(2)),
+    "one stopped (SIGSTOP)": ((1, 3, 4, 5), lambda devices: devices.stop(2), lambda devices: devices.resume(2)),
     "one 300 ms slow": (
         (1, 3, 4, 5),
-        lambda devices: devices.wire("delay", 2, 0.3),
-        lambda devices: devices.wire("delay", 2, 0),
+        lambda devices: devices.configure_switch("delay", 2, 0.3),
+        lambda devices: devices.configure_switch("delay", 2, 0),
     ),
     "10 % loss": (
         (1, 3, 4, 5),
-        lambda devices: devices.wire("loss", 1 - 0.9**0.5),
-        lambda devices: devices.wire("loss", 0),
+        lambda devices: devices.configure_switch("loss", 1 - 0.9**0.5),
+        lambda devices: devices.configure_switch("loss", 0),
     ),
 }
 
 
-def _all(devices: Devices) -> None:
+def _inject_all(devices: Devices) -> None:
     devices.stop(2)
-    devices.wire("delay", 3, 0.3)
-    devices.wire("loss", 1 - 0.9**0.5)
+    devices.configure_switch("delay", 3, 0.3)
+    devices.configure_switch("loss", 1 - 0.9**0.5)
 
 
-def _none(devices: Devices) -> None:
-    devices.go_on(2)
-    devices.wire("delay", 3, 0)
-    devices.wire("loss", 0)
+def _clear_all(devices: Devices) -> None:
+    devices.resume(2)
+    devices.configure_switch("delay", 3, 0)
+    devices.configure_switch("loss", 0)
 
 
-FAULTS["all three"] = ((1, 4, 5), _all, _none)
+FAULTS["all three"] = ((1, 4, 5), _inject_all, _clear_all)
 
 
 def main() -> None:
-    """Print a table: a line for each fault, times in encodes."""
+    """Print a table with one row per fault, in units of one encode."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--gets", type=int, default=GETS, help="on each device, for each fault")
     parser.add_argument("--encode-ms", type=float, default=ENCODE_MS)
@@ -95,7 +94,7 @@ def main() -> None:
     parser.add_argument("faults", nargs="*", metavar="FAULT", help=f"of {', '.join(FAULTS)}".replace("%", "%%"))
     options = parser.parse_args()
     if options.ask:
-        print(json.dumps(_asked(options.ask, options.number, options.gets, options.reach)))
+        print(json.dumps(_run_client(options.ask, options.number, options.gets, options.reach)))
     else:
         _measure(options.faults or list(FAULTS), options.gets, options.encode_ms / 1000)
 
@@ -103,36 +102,36 @@ def main() -> None:
 def _measure(faults: Sequence[str], gets: int, encode_s: float) -> None:
     with ExitStack() as stack:
         devices = Devices(stack, Path(stack.enter_context(tempfile.TemporaryDirectory())), encode_s)
-        devices.until_met()
-        for number in NUMBERS:  # not at once: what an encode takes alone is learnt here
-            ask(devices, [number], f"warm {number}", WARM_GETS, "local")
+        devices.wait_for_members()
+        for number in NUMBERS:  # One at a time, so that each node learns its uncontended encode latency.
+            run_clients(devices, [number], f"warm {number}", WARM_GETS, "local")
         local = sorted(
-            get.seconds for get in ask(devices, (1, 3, 4, 5), "local", gets, "local") if get.source == "encoder"
+            get.seconds for get in run_clients(devices, (1, 3, 4, 5), "local", gets, "local") if get.source == "encoder"
         )
-        one_s = _quantile(local, 0.5)
-        print(f"one encode: {1000 * one_s:.0f} ms, p99 {_quantile(local, 0.99) / one_s:.3f} encodes\n")
+        baseline_s = _quantile(local, 0.5)
+        print(f"one encode: {1000 * baseline_s:.0f} ms, p99 {_quantile(local, 0.99) / baseline_s:.3f} encodes\n")
         print("| fault | p50 | p99 | slowest | where encoded: p50, p99 | from peers: p50, p99 | gets encoded |")
         print("|---|---|---|---|---|---|---|")
         for name in faults:
-            asked, begin, end = FAULTS[name]
-            devices.until_met()
+            targets, begin, end = FAULTS[name]
+            devices.wait_for_members()
             begin(devices)
-            answers = ask(devices, asked, name, gets)
+            results = run_clients(devices, targets, name, gets)
             end(devices)
-            print(_line(name, answers, one_s), flush=True)
+            print(_line(name, results, baseline_s), flush=True)
 
 
-def _line(name: str, answers: Sequence[Get], one_s: float) -> str:
+def _line(name: str, results: Sequence[Get], baseline_s: float) -> str:
     def cells(source: str, shares: Sequence[float]) -> list[str]:
-        seconds = sorted(get.seconds for get in answers if source in ("", get.source))
-        return [f"{_quantile(seconds, share) / one_s:.3f}" for share in shares]
+        seconds = sorted(get.seconds for get in results if source in ("", get.source))
+        return [f"{_quantile(seconds, share) / baseline_s:.3f}" for share in shares]
 
     p50, p99, slowest = cells("", (0.5, 0.99, 1.0))
     encoded, fetched = cells("encoder", (0.5, 0.99)), cells("peer", (0.5, 0.99))
-    count = sum(get.source == "encoder" for get in answers)
+    count = sum(get.source == "encoder" for get in results)
     return (
         f"| {name} | {p50} | **{p99}** | {slowest} | {', '.join(encoded)} | {', '.join(fetched)} "
-        f"| {count} of {len(answers)} |"
+        f"| {count} of {len(results)} |"
     )
 
 
@@ -143,25 +142,25 @@ def _quantile(ordered: Sequence[float], share: float) -> float:
 # -- on a device ------------------------------------------------------------------------------------------------------
 
 
-def _asked(images: str, number: int, gets: int, reach: str) -> list[tuple[str, float]]:
-    """(source, seconds) of one get after another, by one program that keeps its connection."""
+def _run_client(images: str, number: int, gets: int, reach: str) -> list[tuple[str, float]]:
+    """Return the source and latency of sequential gets on one persistent connection."""
     rng = random.Random(f"{images} {number}")
     connection = http.client.HTTPConnection("127.0.0.1", 7440, timeout=60)
-    answers = []
+    results = []
     for count in range(gets):
-        which = count if reach == "local" else rng.randrange(gets)
-        name = f"{images} {number if reach == 'local' else ''} {which}"
+        index = count if reach == "local" else rng.randrange(gets)
+        name = f"{images} {number if reach == 'local' else ''} {index}"
         image = photo(int.from_bytes(sha256(name.encode()).digest()[:8], "big"))
-        asked_at = time.perf_counter()
+        started = time.perf_counter()
         connection.request(
             "POST", f"/v1/features?source={reach}", image, {"Accept": "application/vnd.edgecache.payload"}
         )
         response = connection.getresponse()
         response.read()
-        took_s = time.perf_counter() - asked_at
+        elapsed_s = time.perf_counter() - started
         assert response.status == 200, response.status
-        answers.append((response.headers["EdgeCache-Source"], took_s))
-    return answers
+        results.append((response.headers["EdgeCache-Source"], elapsed_s))
+    return results
 
 
 if __name__ == "__main__":

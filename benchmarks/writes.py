@@ -27,7 +27,7 @@ ENCODER = EncoderIdentity.declared("bench", "1")
 
 async def measure(node, label, keys, rng, **options):
     now, latencies_ms = asyncio.get_running_loop().time, []
-    with patch.object(PeerConnection, "request", autospec=True, side_effect=PeerConnection.request) as ask:
+    with patch.object(PeerConnection, "request", autospec=True, side_effect=PeerConnection.request) as request:
         for number in range(PUTS):
             key = FeatureKey(digest_of(f"{keys} {number}".encode()), ENCODER)
             started = now()
@@ -35,7 +35,8 @@ async def measure(node, label, keys, rng, **options):
             latencies_ms.append(1000 * (now() - started))
             await asyncio.sleep(PAUSE_S)
     print(
-        f"  {label:24} {ask.call_count / PUTS:6.1f} requests per put, median {statistics.median(latencies_ms):.2f} ms, "
+        f"  {label:24} {request.call_count / PUTS:6.1f} requests per put, "
+        f"median {statistics.median(latencies_ms):.2f} ms, "
         f"{sum(latency > 100 for latency in latencies_ms)} of {PUTS} above 100 ms",
         flush=True,
     )
