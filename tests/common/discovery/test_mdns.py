@@ -241,16 +241,16 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(discovery, "_MdnsEndpoint", FakeEndpoint)
     monkeypatch.setattr(discovery, "probe_multicast", probe_succeeds)
     mdns = MdnsDiscovery("0.0.0.0", random.Random(1), list_addresses=lambda: [ETH])
-    monkeypatch.setattr(mdns._connections, "poll_reconnected", lambda interface: False)
+    monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: False)
     await mdns.start(make_announcement(), CandidateRecorder())
     await asyncio.sleep(86_400)
     (eth,) = ENDPOINTS
     kinds = [kind for kind, _ in eth.sent]
     assert (kinds.count("announcement"), kinds.count("query") < 32) == (1, True)
-    monkeypatch.setattr(mdns._connections, "poll_reconnected", lambda interface: not eth.sent[-1][0].startswith("a"))
+    monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: not eth.sent[-1][0].startswith("a"))
     await asyncio.sleep(10)
     assert eth.sent[-1][0] == "announcement"
-    monkeypatch.setattr(mdns._connections, "poll_reconnected", lambda interface: False)
+    monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: False)
     changed_at = eth.sent[-1][1]
     await asyncio.sleep(100)
     assert 30 <= eth.sent[-1][1] - changed_at <= 66
