@@ -42,7 +42,7 @@ def film(
         stream = container.add_stream(codec, rate=fps, options=options)
         stream.pix_fmt = pixels
         for number, scene in zip(times or range(10**6), scenes, strict=False):
-            if not stream.codec_context.is_searchable:
+            if not stream.codec_context.is_open:
                 stream.height, stream.width = scene.shape[:2]
             frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(scene), "rgb24")
             frame.pts, frame.time_base = number, Fraction(1, fps)
