@@ -1,4 +1,4 @@
-"""Fixtures that serve a FakeNode over HTTP and connect clients and the CLI to it."""
+"""Fixtures that start nodes, serve them over HTTP and connect clients and the CLI to them."""
 
 from __future__ import annotations
 
@@ -14,20 +14,41 @@ from edgecache import Client
 from edgecache.client.cli import main as client_cli
 from edgecache.node.http.app import http_app
 from edgecache.node.http.server import http_runner
+from edgecache.node.prefetch.forecasts import PrefetchPlanner
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalCluster, LocalNode
 
 
 @pytest.fixture
-async def node() -> FakeNode:
+async def cluster() -> AsyncIterator[LocalCluster]:
+    """The in-memory network of the test's nodes."""
+    async with LocalCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def node(cluster: LocalCluster) -> LocalNode:
     """A node with an encoder and no other members."""
-    return FakeNode()
+    return await cluster.start()
 
 
 @pytest.fixture
-async def bare_node() -> FakeNode:
-    """A node that runs no encoder."""
-    return FakeNode(own=None)
+async def bare_node(cluster: LocalCluster) -> LocalNode:
+    """A node with neither an encoder nor other members."""
+    return await cluster.start(encoder=None)
+
+
+@pytest.fixture
+def streams(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The stream of each request that has been reported to a prefetcher."""
+    reported, observe = [], PrefetchPlanner.observe
+
+    def record(planner: PrefetchPlanner[bytes], stream: str, *arguments: Any) -> Any:
+        reported.append(stream)
+        return observe(planner, stream, *arguments)
+
+    monkeypatch.setattr(PrefetchPlanner, "observe", record)
+    return reported
 
 
 Serve = Callable[..., Any]
@@ -47,13 +68,18 @@ def is_each_alone() -> bool:
 
 
 @pytest.fixture
-async def serve(is_each_alone: bool) -> AsyncIterator[Serve]:
-    """Provide `await serve(node, **limits)`, which serves `node` on loopback and returns an HTTP client."""
+async def serve(cluster: LocalCluster, is_each_alone: bool) -> AsyncIterator[Serve]:
+    """Provide `await serve(node, **limits)`, which serves `node` on loopback and returns an HTTP client.
+
+    A node's first server listens at `node.url`. Depending on `cluster` makes the servers stop before the nodes.
+    """
     clients: list[TestClient[Any, Any]] = []
 
-    async def start(node: FakeNode, **limits: Any) -> TestClient[Any, Any]:
+    async def start(node: LocalNode, **limits: Any) -> TestClient[Any, Any]:
         connector = TCPConnector(force_close=is_each_alone)
-        client = TestClient(HttpServer(http_app(node, **limits)), connector=connector)
+        reserved, node.http_socket = node.http_socket, None
+        options = {} if reserved is None else {"socket_factory": lambda *_: reserved}
+        client = TestClient(HttpServer(http_app(node, **limits), **options), connector=connector)
         await client.start_server()
         clients.append(client)
         return client
@@ -64,7 +90,7 @@ async def serve(is_each_alone: bool) -> AsyncIterator[Serve]:
 
 
 @pytest.fixture
-async def client(node: FakeNode, serve: Serve) -> Any:
+async def client(node: LocalNode, serve: Serve) -> Any:
     """An HTTP client of `node`."""
     return await serve(node)
 
@@ -73,15 +99,13 @@ Connect = Callable[..., Awaitable[Client]]
 
 
 @pytest.fixture
-async def connect(serve: Serve) -> AsyncIterator[Connect]:
-    """Provide `await connect(*nodes, **options)`, which returns a client of the first node. The rest are its peers."""
+async def connect(cluster: LocalCluster, serve: Serve) -> AsyncIterator[Connect]:
+    """Provide `await connect(*nodes, **options)`, which joins and serves `nodes` and returns a client of the first."""
     clients: list[Client] = []
 
-    async def start(*nodes: FakeNode, **options: Any) -> Client:
+    async def start(*nodes: LocalNode, **options: Any) -> Client:
         urls = [str((await serve(node)).make_url("/")).rstrip("/") for node in nodes]
-        for node, url in zip(nodes, urls, strict=True):
-            node.http = url
-        nodes[0].other_members = [node.cluster()["node"] for node in nodes[1:]]
+        await cluster.join(*nodes)
         clients.append(Client(urls[0], **options))
         return clients[-1]
 
@@ -94,10 +118,9 @@ Run = Callable[..., Awaitable[tuple[int, str, str]]]
 
 
 @pytest.fixture
-async def run(node: FakeNode, serve: Serve, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
+async def run(node: LocalNode, serve: Serve, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
     """Provide `await run(*arguments)`, which runs the CLI and returns its exit status, stdout and stderr."""
-    node.http = str((await serve(node)).make_url("/")).rstrip("/")
-    monkeypatch.setenv("EDGECACHE_URL", node.http)
+    monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")).rstrip("/"))
 
     async def call(*arguments: object) -> tuple[int, str, str]:
         try:

@@ -18,7 +18,7 @@ from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect, Serve
 
 PHOTO = b"\xff\xd8\xff a photograph"
@@ -39,7 +39,7 @@ async def nobody(timeout_s: float) -> list[tuple[str, str]]:
 # -- what it returns --------------------------------------------------------------------------------------------
 
 
-async def test_image_is_encoded_once_then_found_by_digest(connect: Connect, node: FakeNode) -> None:
+async def test_image_is_encoded_once_then_found_by_digest(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     made = await cache.encode(PHOTO)
     assert (made.source, made.node, made.codec) == (Source.ENCODER, "camera-1", "int8")
@@ -53,7 +53,7 @@ async def test_image_is_encoded_once_then_found_by_digest(connect: Connect, node
     assert node.encoder.images == [PHOTO]
 
 
-async def test_cached_large_image_is_not_uploaded(node: FakeNode, serve: Serve) -> None:
+async def test_cached_large_image_is_not_uploaded(node: LocalNode, serve: Serve) -> None:
     image = PHOTO + bytes(2_000_000)
     async with Client(str((await serve(node)).make_url("/"))) as cache:
         assert (await cache.encode(image)).source is Source.ENCODER
@@ -63,7 +63,7 @@ async def test_cached_large_image_is_not_uploaded(node: FakeNode, serve: Serve) 
             await cache.encode(image + b"2")
 
 
-async def test_miss_returns_none(connect: Connect, node: FakeNode) -> None:
+async def test_miss_returns_none(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     assert await cache.get(DIGEST) is None
     assert await cache.get(DIGEST, **MINE) is None
@@ -72,7 +72,7 @@ async def test_miss_returns_none(connect: Connect, node: FakeNode) -> None:
     assert not await cache.forget(DIGEST)
 
 
-async def test_put_then_forget(connect: Connect, node: FakeNode) -> None:
+async def test_put_then_forget(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     assert await cache.put(DIGEST.hex(), ARRAY, **MINE) == 1
     got = await cache.get(DIGEST, **MINE)
@@ -84,7 +84,7 @@ async def test_put_then_forget(connect: Connect, node: FakeNode) -> None:
     assert not await cache.has(DIGEST, **MINE)
 
 
-async def test_vector_is_stored_as_one_token(connect: Connect, node: FakeNode) -> None:
+async def test_vector_is_stored_as_one_token(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     await cache.put(DIGEST, [1.0, -1.0, 1.0], **MINE)
     got = await cache.get(DIGEST, **MINE)
@@ -93,7 +93,7 @@ async def test_vector_is_stored_as_one_token(connect: Connect, node: FakeNode) -
 
 
 async def test_get_many_uses_the_callers_digests_as_keys(
-    connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgecache.client.arguments.BATCH_DIGESTS_MAX", 2)
     cache = await connect(node)
@@ -108,7 +108,7 @@ async def test_get_many_uses_the_callers_digests_as_keys(
 
 
 async def test_oversized_batch_is_split_in_half(
-    connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache = await connect(node)
     images = [PHOTO + bytes([number]) for number in range(5)]
@@ -117,14 +117,14 @@ async def test_oversized_batch_is_split_in_half(
     assert len(await cache.get_many([digest_of(image) for image in images])) == 5
 
 
-async def test_min_fidelity_is_sent_to_the_node(connect: Connect, node: FakeNode) -> None:
+async def test_min_fidelity_is_sent_to_the_node(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     assert (await cache.encode(PHOTO)).fidelity < 1
     assert await cache.get(DIGEST, min_fidelity=1.0) is None
     assert (await cache.encode(PHOTO, min_fidelity=1.0)).fidelity == 1.0
 
 
-async def test_invalidation_drops_older_versions(connect: Connect, node: FakeNode) -> None:
+async def test_invalidation_drops_older_versions(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     await cache.put(DIGEST, ARRAY, **MINE)
     assert await cache.invalidate("mine", np.int64(2)) == 1  # type: ignore[arg-type]
@@ -133,7 +133,7 @@ async def test_invalidation_drops_older_versions(connect: Connect, node: FakeNod
     assert refused.value.status == 409
 
 
-async def test_cluster_and_stats(connect: Connect, node: FakeNode) -> None:
+async def test_cluster_and_stats(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     assert (await cache.cluster())["node"]["name"] == "camera-1"
     assert (await cache.stats())["requests"] == 0
@@ -142,7 +142,7 @@ async def test_cluster_and_stats(connect: Connect, node: FakeNode) -> None:
 # -- its own encoder --------------------------------------------------------------------------------------------
 
 
-async def test_miss_is_encoded_locally_and_stored(connect: Connect, node: FakeNode) -> None:
+async def test_miss_is_encoded_locally_and_stored(connect: Connect, node: LocalNode) -> None:
     seen: list[Any] = []
 
     def encode(image: Any) -> Any:
@@ -160,7 +160,7 @@ async def test_miss_is_encoded_locally_and_stored(connect: Connect, node: FakeNo
     assert node.encoder.images == []
 
 
-async def test_per_call_encoder_may_be_async(connect: Connect, node: FakeNode) -> None:
+async def test_per_call_encoder_may_be_async(connect: Connect, node: LocalNode) -> None:
     async def encode(image: Any) -> Any:
         return ARRAY[0]
 
@@ -170,7 +170,7 @@ async def test_per_call_encoder_may_be_async(connect: Connect, node: FakeNode) -
     assert await cache.has(DIGEST, **MINE)
 
 
-async def test_unnamed_encoder_output_is_not_stored(connect: Connect, node: FakeNode) -> None:
+async def test_unnamed_encoder_output_is_not_stored(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, encode=mine)
     assert (await cache.encode(PHOTO)).source is Source.ENCODER
     assert len(node.store.memory) == 0
@@ -189,13 +189,13 @@ async def test_local_encoder_works_without_a_node(url: str | None, monkeypatch: 
         assert not await cache.has(DIGEST)
 
 
-async def test_invalidated_version_is_still_encoded_locally(connect: Connect, node: FakeNode) -> None:
+async def test_invalidated_version_is_still_encoded_locally(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, encode=mine, **MINE)
     await cache.invalidate("mine", "2")
     assert np.array_equal((await cache.encode(PHOTO)).array, ARRAY)
 
 
-async def test_encoder_exception_propagates(connect: Connect, node: FakeNode) -> None:
+async def test_encoder_exception_propagates(connect: Connect, node: LocalNode) -> None:
     def encode(image: Any) -> Any:
         raise ZeroDivisionError
 
@@ -315,7 +315,7 @@ async def test_invalid_name_is_rejected(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("array", ["text", [[1.0], [1.0, 2.0]], np.ones((2, 2, 3)), None])
-async def test_put_rejects_non_tensors(connect: Connect, node: FakeNode, array: Any) -> None:
+async def test_put_rejects_non_tensors(connect: Connect, node: LocalNode, array: Any) -> None:
     cache = await connect(node)
     with pytest.raises((InvalidValue, Refused)):
         await cache.put(DIGEST, array, **MINE)
@@ -335,7 +335,7 @@ def test_importing_edgecache_loads_no_heavy_dependencies() -> None:
     assert subprocess.run([sys.executable, "-c", loaded], capture_output=True, text=True, check=True).stdout == "[]\n"
 
 
-async def test_unnamed_encoder_does_not_overwrite_unnamed_entries(connect: Connect, node: FakeNode) -> None:
+async def test_unnamed_encoder_does_not_overwrite_unnamed_entries(connect: Connect, node: LocalNode) -> None:
     plain, cache = await connect(node), await connect(node, encode=lambda image: ARRAY)
     await plain.encode(PHOTO)
     assert (await cache.get(DIGEST), await cache.get_many([DIGEST]), await cache.has(DIGEST)) == (None, {}, False)

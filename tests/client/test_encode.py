@@ -22,7 +22,7 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect, Serve
 
 MINE: Any = {"encoder": "mine", "version": "1"}
@@ -41,7 +41,7 @@ def wall(metres: float) -> NDArray[np.uint16]:
     return np.full((700, 700), 1000 * metres, np.uint16)
 
 
-async def test_different_depth_images_get_different_features(connect: Connect, node: FakeNode) -> None:
+async def test_different_depth_images_get_different_features(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, encode=mean, **MINE)
     for source in (Source.ENCODER, Source.MEMORY):
         for metres in (1.2, 1.3):
@@ -50,7 +50,7 @@ async def test_different_depth_images_get_different_features(connect: Connect, n
             assert features.array[0, 0] == pytest.approx(1000 * metres, rel=0.01)
 
 
-async def test_overwriting_an_array_during_encode_is_safe(connect: Connect, node: FakeNode) -> None:
+async def test_overwriting_an_array_during_encode_is_safe(connect: Connect, node: LocalNode) -> None:
     frame = wall(1)
     cache = await connect(node, encode=mean, **MINE)
     encoding = asyncio.create_task(cache.encode(frame))
@@ -62,7 +62,7 @@ async def test_overwriting_an_array_during_encode_is_safe(connect: Connect, node
     assert (await cache.encode(frame)).array[0, 0] == pytest.approx(2000)
 
 
-async def test_overwriting_a_file_during_encode_is_safe(connect: Connect, node: FakeNode, tmp_path: Path) -> None:
+async def test_overwriting_a_file_during_encode_is_safe(connect: Connect, node: LocalNode, tmp_path: Path) -> None:
     path = tmp_path / "latest.raw"
     path.write_bytes(bytes([10] * 100))
 
@@ -80,7 +80,7 @@ async def test_overwriting_a_file_during_encode_is_safe(connect: Connect, node: 
 
 
 async def test_unnamed_function_shares_nothing(
-    connect: Connect, node: FakeNode, caplog: pytest.LogCaptureFixture
+    connect: Connect, node: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache = await connect(node)
     theirs = await cache.encode(b"a photograph")
@@ -96,7 +96,7 @@ async def test_unnamed_function_shares_nothing(
     ]
 
 
-async def test_unnamed_function_ignores_other_encoders_features(connect: Connect, node: FakeNode) -> None:
+async def test_unnamed_function_ignores_other_encoders_features(connect: Connect, node: LocalNode) -> None:
     theirs = await (await connect(node)).encode(b"a photograph")
     digest = theirs.key.digest
     cache = await connect(node, encode=mean)
@@ -109,9 +109,9 @@ async def test_unnamed_function_ignores_other_encoders_features(connect: Connect
 
 
 async def test_encoder_name_collision_logs_a_warning(
-    connect: Connect, node: FakeNode, caplog: pytest.LogCaptureFixture
+    cluster, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cache = await connect(node, **MINE)
+    cache = await connect(await cluster.start(strict_width=True), **MINE)
     await cache.encode(b"one", encode=lambda image: [1.0, 2.0])
     with caplog.at_level(logging.WARNING, "edgecache"):
         for image in (b"two", b"three", b"one"):  # and does not take the other's for its own
@@ -120,7 +120,7 @@ async def test_encoder_name_collision_logs_a_warning(
     assert "mine@1: its features have dimension 2, but these have 3: put them as another version" in warning
 
 
-async def test_non_callable_encoder_is_rejected_immediately(connect: Connect, node: FakeNode) -> None:
+async def test_non_callable_encoder_is_rejected_immediately(connect: Connect, node: LocalNode) -> None:
     model: Any = "hf:openai/clip"
     with pytest.raises(InvalidValue, match="expected a function"):
         Client("http://127.0.0.1:1", encode=model)
@@ -128,7 +128,7 @@ async def test_non_callable_encoder_is_rejected_immediately(connect: Connect, no
         await (await connect(node)).encode(b"a photograph", encode=model)
 
 
-async def test_encoder_version_is_optional(connect: Connect, node: FakeNode) -> None:
+async def test_encoder_version_is_optional(connect: Connect, node: LocalNode) -> None:
     node.versions.registry.register(EncoderIdentity.declared("mine", "3"))
     cache = await connect(node, encode=mean, encoder="mine")
     for source in (Source.ENCODER, Source.MEMORY):
@@ -140,7 +140,7 @@ async def test_encoder_version_is_optional(connect: Connect, node: FakeNode) -> 
 # -- what a node is sent ----------------------------------------------------------------------------------------------
 
 
-async def test_upload_is_identical_for_every_input_type(connect: Connect, node: FakeNode) -> None:
+async def test_upload_is_identical_for_every_input_type(connect: Connect, node: LocalNode) -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     array = np.random.default_rng(3).integers(0, 256, (300, 200, 3), np.uint8)
     cache = await connect(node)
@@ -176,7 +176,7 @@ async def test_client_switches_to_bmp_if_node_rejects_tiff() -> None:
             await cache.encode(image.new("F", (300, 200)))
 
 
-async def test_pixel_limit_error_suggests_a_remedy(serve: Serve, node: FakeNode) -> None:
+async def test_pixel_limit_error_suggests_a_remedy(serve: Serve, node: LocalNode) -> None:
     async with Client(str((await serve(node, body_bytes_max=1000)).make_url("/"))) as cache:
         with pytest.raises(
             Refused, match=r"the limit is 1000\. Downscale the image, or pass the path of a JPEG.*\(413\)"

@@ -14,11 +14,12 @@ from edgecache import Client, NoNodeAnswers, Refused, SyncClient
 from edgecache.client.transports import http as client_nodes
 from edgecache.client.transports.urls import list_member_urls
 from edgecache.common.network.cluster_key import create_key_file, read_keys, rotate
-from edgecache.protocol.errors import EncoderUnavailable, InvalidValue, StaysHere
+from edgecache.node.lookup import delegation
+from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 from edgecache.protocol.features import Source
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalNode
 
 if TYPE_CHECKING:
     from tests.fixtures import Connect, Serve
@@ -38,13 +39,13 @@ async def test_unreachable_cluster_raises_one_clear_error(url: str | None, monke
                 await call
 
 
-async def test_default_is_the_local_node(serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_default_is_the_local_node(serve: Serve, node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "DEFAULT_URL", str((await serve(node)).make_url("/")).rstrip("/"))
     async with Client() as cache:
         assert (await cache.encode(PHOTO)).node == "camera-1"
 
 
-async def test_discovery_falls_back_to_mdns(serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_falls_back_to_mdns(serve: Serve, node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     url = str((await serve(node)).make_url("/")).rstrip("/")
 
     async def found(timeout_s: float) -> list[tuple[str, str]]:
@@ -64,7 +65,7 @@ def key_file(tmp_path: Path) -> Path:
 
 
 async def test_remote_client_authenticates_with_cluster_key(
-    serve: Serve, node: FakeNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
+    serve: Serve, node: LocalNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
     token = read_keys(key_file)[0].token
@@ -82,7 +83,7 @@ async def test_remote_client_authenticates_with_cluster_key(
 
 @pytest.mark.parametrize("kind", [Client, SyncClient])
 async def test_omitted_arguments_default_to_the_environment(
-    serve: Serve, node: FakeNode, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any
+    serve: Serve, node: LocalNode, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
     async def call(call: Any) -> Any:
         return await (call() if kind is Client else asyncio.to_thread(call))
@@ -109,7 +110,7 @@ async def test_omitted_arguments_default_to_the_environment(
 
 
 async def test_unreadable_key_or_namespace_file_in_environment(
-    serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
+    serve: Serve, node: LocalNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")))
     monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(tmp_path / "gone"))
@@ -122,7 +123,7 @@ async def test_unreadable_key_or_namespace_file_in_environment(
 
 
 async def test_client_with_both_keys_authenticates_during_rotation(
-    serve: Serve, node: FakeNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
+    serve: Serve, node: LocalNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
     rotate(key_file)
@@ -137,7 +138,7 @@ async def test_client_with_both_keys_authenticates_during_rotation(
 
 
 async def test_token_is_sent_only_to_the_configured_node(
-    serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    serve: Serve, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[tuple[int | None, str | None]] = []
 
@@ -176,51 +177,56 @@ def test_cluster_key_and_token_are_mutually_exclusive(key_file: Path) -> None:
         Client(cluster_key=key_file, token="secret")
 
 
-async def test_client_fails_over_when_its_node_dies(
-    connect: Connect, node: FakeNode, bare_node: FakeNode, serve: Serve
-) -> None:
-    bare_node.name = "kitchen"
+async def test_client_fails_over_when_its_node_dies(cluster, node: LocalNode, serve: Serve) -> None:
     first = await serve(node)
-    bare_node.versions.registry.register(EncoderIdentity.declared("mine", "1"))
-    second = await serve(bare_node)
-    bare_node.http = str(second.make_url("/"))
-    node.other_members = [bare_node.cluster()["node"]]
+    await serve(await cluster.add_peer(node, "kitchen", encoder=None))
     async with Client(str(first.make_url("/"))) as cache:
         await cache.put(DIGEST, ARRAY, **MINE)
         await first.close()
+        await cluster.crash(node)
         assert (await cache.cluster())["node"]["name"] == "kitchen"
         assert await cache.put(DIGEST, ARRAY, **MINE) == 1
         assert await cache.has(DIGEST, **MINE)
 
 
-async def test_node_that_cannot_encode_is_skipped(connect: Connect, node: FakeNode, bare_node: FakeNode) -> None:
-    cache = await connect(bare_node, node)
+@pytest.fixture
+async def cache_of_bare_node(cluster, connect: Connect, node: LocalNode, bare_node: LocalNode, monkeypatch):
+    """A client of `bare_node` that also knows `node`. Delegation from one to the other fails immediately."""
+    monkeypatch.setattr(delegation, "ACCEPT_TIMEOUT_S", 0.0)
+    cache = await connect(bare_node, node, timeout_s=40.0)
     await cache.cluster()
-    bare_node.versions.registry.register(node.versions.resolver.resolve(None, None))
+    with cluster.refusing_connections(node):
+        yield cache
+
+
+async def test_node_that_cannot_encode_is_skipped(cache_of_bare_node: Client, node: LocalNode) -> None:
+    cache = cache_of_bare_node
     assert (await cache.encode(PHOTO)).source is Source.ENCODER
+    assert node.stats.delegated_in == 0
     node.encoder.error = EncoderUnavailable("its worker died")
     with pytest.raises(Refused) as refused:
         await cache.encode(PHOTO + b"2")
     assert refused.value.status == 503
 
 
-async def test_first_nodes_error_takes_precedence_over_later_401(connect: Connect, bare_node: FakeNode) -> None:
+async def test_first_nodes_error_takes_precedence_over_later_401(
+    cluster, connect: Connect, bare_node: LocalNode
+) -> None:
     async def unauthorized(request: web.Request) -> web.StreamResponse:
         return web.json_response({"detail": "a token"}, status=401, content_type="application/problem+json")
 
     application = web.Application()
     application.router.add_route("*", "/{path:.*}", unauthorized)
-    async with TestServer(application) as neighbour:
+    neighbor = await cluster.add_peer(bare_node, encoder=None)
+    async with TestServer(application, socket_factory=lambda *_: neighbor.http_socket):
         cache = await connect(bare_node)
-        there = FakeNode("neighbour").cluster()["node"]
-        bare_node.other_members = [there | {"http": str(neighbour.make_url("/")).rstrip("/")}]
         await cache.cluster()
         with pytest.raises(Refused, match="runs no encoder") as refused:
             await cache.encode(PHOTO)
         assert refused.value.status == 503
 
 
-async def test_hung_node_delays_only_one_call(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_node_delays_only_one_call(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.05)
     accepted = 0
@@ -267,7 +273,7 @@ async def test_connection_errors_explain_the_cause() -> None:
 
 
 async def test_last_node_gets_the_full_encode_timeout(
-    connect: Connect, node: FakeNode, bare_node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    cache_of_bare_node: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[tuple[str, float]] = []
     send = client_nodes.HttpTransport._send
@@ -277,9 +283,7 @@ async def test_last_node_gets_the_full_encode_timeout(
         return await send(self, method, url, headers, body, timeout_s, *others)
 
     monkeypatch.setattr(client_nodes.HttpTransport, "_send", noted)
-    cache = await connect(bare_node, node, timeout_s=40.0)
-    await cache.cluster()
-    await cache.encode(PHOTO)
+    await cache_of_bare_node.encode(PHOTO)
     first, last = (timeout_s for method, timeout_s in given if method == "POST")
     assert first == 20.0  # another could encode it, too, in the other half
     assert 20.0 < last <= 40.0
@@ -304,15 +308,10 @@ def test_only_reachable_urls_of_live_members_are_used() -> None:
     assert list_member_urls([], "http://192.168.1.2:7440") == []
 
 
-async def test_image_is_not_sent_elsewhere_if_delegation_is_forbidden(connect: Connect, node: FakeNode) -> None:
-    class NeverDelegated:
-        may_be_sooner = False
-
-        async def encode(self, key: FeatureKey, image: bytes, min_fidelity: float) -> None:
-            raise StaysHere("--delegate never keeps images on this node", retry_after_s=60)
-
-    weak = FakeNode("kitchen", own=None, delegation=NeverDelegated())
-    weak.versions.registry.register(node.versions.resolver.resolve(None, None))
+async def test_image_is_not_sent_elsewhere_if_delegation_is_forbidden(
+    cluster, connect: Connect, node: LocalNode
+) -> None:
+    weak = await cluster.start("kitchen", encoder=None, delegate=DelegationPolicy.NEVER)
     cache = await connect(weak, node)
     await cache.cluster()  # now it knows both
     with pytest.raises(Refused, match="--delegate never keeps images on this node"):

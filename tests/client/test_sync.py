@@ -20,7 +20,7 @@ from edgecache.protocol.features import Source
 from edgecache.protocol.keys import digest_of
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
 PHOTO = b"\xff\xd8\xff a photograph"
@@ -35,7 +35,7 @@ def test_both_clients_have_the_same_signatures() -> None:
             assert inspect.signature(call) == inspect.signature(getattr(SyncClient, name)), name
 
 
-async def test_both_clients_return_the_same_results(node: FakeNode, serve: Serve) -> None:
+async def test_both_clients_return_the_same_results(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> None:
@@ -57,7 +57,7 @@ async def test_both_clients_return_the_same_results(node: FakeNode, serve: Serve
     await asyncio.to_thread(story)
 
 
-async def test_threads_can_share_a_client(node: FakeNode, serve: Serve) -> None:
+async def test_threads_can_share_a_client(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> list[Source]:
@@ -148,7 +148,7 @@ def test_call_from_async_encoder_raises_instead_of_deadlocking() -> None:
         assert cache.encode(PHOTO, encode=ask).array.shape == (1, 2)
 
 
-async def test_client_and_features_can_be_pickled(node: FakeNode, serve: Serve) -> None:
+async def test_client_and_features_can_be_pickled(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> None:
@@ -161,7 +161,7 @@ async def test_client_and_features_can_be_pickled(node: FakeNode, serve: Serve) 
     await asyncio.to_thread(story)
 
 
-async def test_forked_child_opens_its_own_connections(node: FakeNode, serve: Serve) -> None:
+async def test_forked_child_opens_its_own_connections(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
     story = f"""
 import os, signal
@@ -178,7 +178,7 @@ with SyncClient({url!r}) as cache:
     assert await ended.wait() == 0
 
 
-async def test_process_exits_quietly_with_an_open_client(node: FakeNode, serve: Serve) -> None:
+async def test_process_exits_quietly_with_an_open_client(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
     program = f"import edgecache; cache = edgecache.SyncClient({url!r}); print(cache.stats()['requests'])"
     done = await asyncio.to_thread(
@@ -187,7 +187,7 @@ async def test_process_exits_quietly_with_an_open_client(node: FakeNode, serve: 
     assert (done.returncode, done.stdout, done.stderr) == (0, "0\n", "")
 
 
-async def test_garbage_collection_stops_the_background_thread(node: FakeNode, serve: Serve) -> None:
+async def test_garbage_collection_stops_the_background_thread(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> threading.Thread:
@@ -201,7 +201,7 @@ async def test_garbage_collection_stops_the_background_thread(node: FakeNode, se
     assert not thread.is_alive()
 
 
-async def test_encode_many_uploads_each_frame_of_a_reused_buffer(node: FakeNode, serve: Serve) -> None:
+async def test_encode_many_uploads_each_frame_of_a_reused_buffer(node: LocalNode, serve: Serve) -> None:
     url, frame = str((await serve(node)).make_url("/")), bytearray(PHOTO)
 
     def frames():

@@ -26,7 +26,7 @@ from edgecache.protocol import messages
 from edgecache.protocol.errors import RemoteProtocolError
 
 from tests.certificates import write_certificate
-from tests.fakes import FakeNode
+from tests.cluster import LocalCluster
 from tests.system.nodes import CLIENT, NODE, Nodes, RunningNode
 
 PUBLIC, READ, WRITE = range(3)
@@ -97,7 +97,9 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 
 async def test_every_route_is_classified() -> None:
-    routes = {(route.method, route.resource.canonical) for route in http_app(FakeNode()).router.routes()}
+    async with LocalCluster() as cluster:
+        app = http_app(await cluster.start())
+    routes = {(route.method, route.resource.canonical) for route in app.router.routes()}
     assert routes == REQUIRED.keys()
 
 

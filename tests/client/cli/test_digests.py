@@ -18,7 +18,7 @@ from safetensors.numpy import load, load_file
 from tests.fakes import features_of
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Run
 
 PHOTOS = [b"1", b"2", b"3"]
@@ -114,9 +114,9 @@ async def test_get_writes_many_batches_to_one_file(run: Run, folder: Path, monke
     assert not (folder / "none").exists()
 
 
-async def test_get_reads_a_list_from_stdin_and_writes_features_to_stdout(node: FakeNode) -> None:
+async def test_get_reads_a_list_from_stdin_and_writes_features_to_stdout(node: LocalNode) -> None:
     def edgecache(*arguments: str, sent: bytes) -> subprocess.CompletedProcess[bytes]:
-        command = [sys.executable, "-m", "edgecache.client.cli.main", *arguments, "--url", node.http]
+        command = [sys.executable, "-m", "edgecache.client.cli.main", *arguments, "--url", node.url]
         return subprocess.run(command, input=sent, capture_output=True, check=False)
 
     listed = "\r\n".join(["digest", *(f"{digest}  photo.jpg" for digest in HELD), ""]).encode("utf-8-sig")

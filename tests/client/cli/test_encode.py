@@ -24,7 +24,7 @@ from tests.fakes import FakeEncoder, features_of
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Run, Serve
 
 NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
@@ -49,7 +49,7 @@ class Choosy(FakeEncoder):
 
 
 @pytest.fixture
-def choosy(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> Choosy:
+def choosy(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> Choosy:
     encoder = Choosy()
     monkeypatch.setattr(node.encoder, "encode", encoder.encode)
     return encoder
@@ -181,7 +181,7 @@ async def test_error_affecting_every_image_is_printed_once(run: Run) -> None:
     assert "(404)" in errors
 
 
-async def test_repeated_errors_are_counted(run: Run, serve: Serve, bare_node: FakeNode, folder: Path) -> None:
+async def test_repeated_errors_are_counted(run: Run, serve: Serve, bare_node: LocalNode, folder: Path) -> None:
     url = str((await serve(bare_node)).make_url("/"))
     for number in range(30):
         (folder / "photos" / "deep" / f"{number}.jpg").write_bytes(photo(str(number)))
@@ -201,18 +201,18 @@ async def test_unwritable_output_is_reported_in_one_line(run: Run, folder: Path)
 
 
 @pytest.mark.usefixtures("run")
-async def test_image_is_read_from_standard_input(node: FakeNode) -> None:
-    command = [*COMMAND, "encode", "-", "-o", "-", "--url", node.http]
+async def test_image_is_read_from_standard_input(node: LocalNode) -> None:
+    command = [*COMMAND, "encode", "-", "-o", "-", "--url", node.url]
     done = await asyncio.to_thread(subprocess.run, command, input=photo("1.jpg"), capture_output=True)
     assert (done.returncode, done.stderr) == (0, b"")
     assert np.allclose(np.load(io.BytesIO(done.stdout)), features_of(photo("1.jpg")), atol=0.05)
 
 
 @pytest.mark.usefixtures("run")
-async def test_ctrl_c_prints_the_totals(choosy: Choosy, node: FakeNode, folder: Path) -> None:
+async def test_ctrl_c_prints_the_totals(choosy: Choosy, node: LocalNode, folder: Path) -> None:
     choosy.gate.clear()
     (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
-    command = [*COMMAND, "put", "photos/deep", "--url", node.http]
+    command = [*COMMAND, "put", "photos/deep", "--url", node.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None
     assert digests((await process.stdout.readline()).decode()) == [GOOD[2]]
@@ -222,9 +222,9 @@ async def test_ctrl_c_prints_the_totals(choosy: Choosy, node: FakeNode, folder: 
 
 
 @pytest.mark.usefixtures("run", "choosy", "folder")
-async def test_progress_bar_is_shown_on_a_terminal(node: FakeNode) -> None:
+async def test_progress_bar_is_shown_on_a_terminal(node: LocalNode) -> None:
     ours, terminal = pty.openpty()
-    command = [*COMMAND, "put", "photos", "--url", node.http]
+    command = [*COMMAND, "put", "photos", "--url", node.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=terminal)
     os.close(terminal)
     output, _ = await process.communicate()

@@ -23,14 +23,11 @@ from edgecache.client.cli.doctor import Check
 from edgecache.client.cli.formatting import format_status
 from edgecache.common.network.cluster_key import read_keys
 from edgecache.node.catalog.version_table import InvalidationResult
-from edgecache.node.catalog.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from safetensors.numpy import load_file
 
-from tests.fakes import OWN
-
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Run, Serve
 
 PHOTO = b"\xff\xd8\xff a photograph"
@@ -88,10 +85,10 @@ async def test_get_describes_and_writes_features(run: Run, photo: Path, tmp_path
     assert np.array_equal(load_file(tmp_path / "one.safetensors")[DIGEST], np.load(tmp_path / "photo.npy"))
 
 
-async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node: FakeNode) -> None:
+async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node: LocalNode) -> None:
     await run("put", photo)
     for command in (["get", DIGEST], ["encode", str(photo)]):
-        arguments = [sys.executable, "-m", "edgecache.client.cli.main", *command, "-o", "-", "--url", node.http]
+        arguments = [sys.executable, "-m", "edgecache.client.cli.main", *command, "-o", "-", "--url", node.url]
         output = await asyncio.to_thread(subprocess.run, arguments, capture_output=True)
         assert output.stdout[:6] == b"\x93NUMPY"
         assert output.returncode == 0
@@ -119,7 +116,7 @@ async def test_put_stores_precomputed_features_by_image_or_digest(run: Run, phot
 
 
 async def test_invalidate_explains_a_version_that_no_node_runs(
-    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    run: Run, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
 
@@ -127,7 +124,7 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
         asked.append((name, version, immediately, by))
         return InvalidationResult(version, immediately, 0 if not immediately else 812, {"edgecache/tiny@1": 812})
 
-    monkeypatch.setattr(node, "invalidate", invalidate)
+    monkeypatch.setattr(node.invalidator, "invalidate", invalidate)
     command = ["invalidate", "--encoder", "edgecache/tiny", "--version", "11"]
     status, output, _ = await run(*command)
     assert status == 0
@@ -143,35 +140,40 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
     assert asked[-1] == ("edgecache/tiny", "11", True, "127.0.0.1 at camera-1")
 
 
-async def test_invalidate_rejects_a_mistyped_encoder_with_suggestions(run: Run, node: FakeNode) -> None:
+@pytest.mark.parametrize(
+    ("typo", "suggestion"), [("edgecache/tinny", "edgecache/tiny"), ("tiny", "edgecache/tiny"), ("Colors", "colours")]
+)
+async def test_invalidate_rejects_a_mistyped_encoder_with_suggestions(
+    run: Run, node: LocalNode, typo: str, suggestion: str
+) -> None:
     node.versions.registry.register(EncoderIdentity.declared("colours", "1"))
-    for wrong, meant in (("edgecache/tinny", "edgecache/tiny"), ("tiny", "edgecache/tiny"), ("Colors", "colours")):
-        command = ["invalidate", "--encoder", wrong, "--version", "2"]
-        status, output, errors = await run(*command)
-        assert (status, output, errors.count("\n")) == (1, "", 1)
-        assert f"did you mean {meant}?" in errors
-        assert not node.versions.table.current()
-        assert (await run(*command, "--new"))[0] == 0
-        assert (await run(*command))[0] == 0  # the name has a current version since
-        node.versions = Versions(OWN)
-        node.versions.registry.register(EncoderIdentity.declared("colours", "1"))
+    command = ["invalidate", "--encoder", typo, "--version", "2"]
+    status, output, errors = await run(*command)
+    assert (status, output, errors.count("\n")) == (1, "", 1)
+    assert f"did you mean {suggestion}?" in errors
+    assert not node.versions.table.current()
+    assert not node.versions.table.pending()
+    assert (await run(*command, "--new"))[0] == 0
+    assert (await run(*command))[0] == 0  # The name is known now.
 
 
 @pytest.mark.parametrize("is_in_cloud", [True, None])
 async def test_invalidate_accepts_an_encoder_known_only_to_the_cloud(
-    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, is_in_cloud: bool | None
+    run: Run, node: LocalNode, monkeypatch: pytest.MonkeyPatch, is_in_cloud: bool | None
 ) -> None:
     async def ask_cloud_for(name: str | None, version: str | None) -> bool | None:
         if is_in_cloud:
             node.versions.registry.register(EncoderIdentity.declared("edgecache/tinny", "1"))
         return is_in_cloud
 
-    monkeypatch.setattr(node, "fetch_cloud_encoders", ask_cloud_for)
+    monkeypatch.setattr(node.encoders, "fetch_cloud_encoders", ask_cloud_for)
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
     assert node.versions.table.current()["edgecache/tinny"].version == "2"
 
 
-async def test_invalidate_falls_back_for_older_nodes(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalidate_falls_back_for_older_nodes(
+    run: Run, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Invalidation(msgspec.Struct, forbid_unknown_fields=True):
         encoder: str
         version: str
@@ -184,7 +186,7 @@ async def test_invalidate_falls_back_for_older_nodes(run: Run, node: FakeNode, m
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
 
 
-async def test_json_output_is_machine_readable(run: Run, photo: Path, tmp_path: Path, node: FakeNode) -> None:
+async def test_json_output_is_machine_readable(run: Run, photo: Path, tmp_path: Path, node: LocalNode) -> None:
     (made,) = json.loads((await run("encode", photo, "--json", "-o", tmp_path))[1])
     assert made["image"] == str(photo)
     assert made["file"] == str(tmp_path / "photo.npy")
@@ -200,9 +202,9 @@ async def test_json_output_is_machine_readable(run: Run, photo: Path, tmp_path: 
     assert answer == {"encoder": "mine", "version": "1", "forgotten": 0}
 
 
-async def test_status_and_peers_print_readable_text(run: Run, node: FakeNode) -> None:
-    member = {**node.cluster()["node"], "id": "f" * 32, "name": "evil\x1b[31m\r\n\u202ename", "state": "dead"}
-    node.other_members = [member]
+async def test_status_and_peers_print_readable_text(cluster, run: Run, node: LocalNode) -> None:
+    await cluster.add_dead_peer(node)
+    node.membership.all()[0].name = "evil\x1b[31m\r\n\u202ename"  # The handshake would refuse this name.
     node.stats.delegated_out = 7
     status, output, _ = await run("status")
     assert (status, output.splitlines()[1]) == (0, "members   1 alive, 1 dead")
@@ -216,12 +218,12 @@ async def test_status_and_peers_print_readable_text(run: Run, node: FakeNode) ->
     assert "\x1b" not in output
 
 
-async def test_status_reports_disk_and_cloud(node: FakeNode) -> None:
+async def test_status_reports_disk_and_cloud(node: LocalNode) -> None:
     disk = {"used_bytes": 2048, "capacity_bytes": 4096, "items": 2}
     cloud = {"hits": 1, "uploads": 3, "queued": 0, "degraded": 0, "trouble": ""}
 
     def lines(**tiers: dict[str, object]) -> list[str]:
-        return format_status(node.cluster(), {**node.counters(), "tiers": tiers})[4:-2]
+        return format_status(node.cluster(), {**node.counters(), "tiers": tiers})[4:-3]
 
     assert lines() == []
     assert lines(disk=disk, cloud=cloud) == [
@@ -232,8 +234,8 @@ async def test_status_reports_disk_and_cloud(node: FakeNode) -> None:
     assert line.startswith("cloud     no such bucket: 3 features")
 
 
-async def test_full_disk_on_stdout_is_reported_in_one_line(node: FakeNode, run: Run) -> None:
-    command = f"{sys.executable} -m edgecache.client.cli.main status --url {node.http} > /dev/full"
+async def test_full_disk_on_stdout_is_reported_in_one_line(node: LocalNode, run: Run) -> None:
+    command = f"{sys.executable} -m edgecache.client.cli.main status --url {node.url} > /dev/full"
     ended = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
     assert (ended.returncode, ended.stderr) == (2, "edgecache: No space left on device\n")
 
@@ -282,17 +284,17 @@ async def test_unreachable_node_prints_one_line_and_exits_3(run: Run, command: s
 
 @pytest.mark.parametrize(("ok", "url", "expected"), [(True, "", 0), (None, "", 0), (False, "", 1), (False, NOWHERE, 3)])
 async def test_doctor_prints_failures_with_hints(
-    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, ok: bool | None, url: str, expected: int
+    run: Run, node: LocalNode, monkeypatch: pytest.MonkeyPatch, ok: bool | None, url: str, expected: int
 ) -> None:
     async def examine(url, *credentials) -> list[Check]:
         return [Check("first", True, "fine"), Check("second", ok, "so \x1b[31mso", "do this")]
 
     monkeypatch.setattr("edgecache.client.cli.doctor.run_checks", examine)
-    status, output, _ = await run("doctor", "--url", url or node.http)
+    status, output, _ = await run("doctor", "--url", url or node.url)
     assert status == expected
     mark = {True: "ok   ", None: "--   ", False: "FAIL "}[ok]
     assert output.splitlines() == ["ok    first: fine", f"{mark} second: so \\x1b[31mso", "      do this"]
-    checks: Any = json.loads((await run("doctor", "--json", "--url", node.http))[1])
+    checks: Any = json.loads((await run("doctor", "--json", "--url", node.url))[1])
     assert checks[1] == {"name": "second", "ok": ok, "detail": "so \x1b[31mso", "hint": "do this"}
 
 
@@ -359,7 +361,7 @@ async def test_key_rotation_takes_two_steps_and_prints_no_secret(run: Run, tmp_p
 
 
 async def test_a_command_takes_the_key_from_a_flag_or_a_variable(
-    run: Run, node: FakeNode, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, node: LocalNode, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
     file = tmp_path / "key"
@@ -387,11 +389,11 @@ async def test_top_without_a_terminal_prints_one_table(run: Run) -> None:
     assert row.split()[:3] == ["camera-1", "alive", "0"]
 
 
-async def test_top_fits_the_terminal_and_quits_on_q(node: FakeNode, run: Run) -> None:
+async def test_top_fits_the_terminal_and_quits_on_q(node: LocalNode, run: Run) -> None:
     assert (await run("status"))[0] == 0
     here, there = pty.openpty()
     fcntl.ioctl(there, termios.TIOCSWINSZ, struct.pack("HHHH", 20, 60, 0, 0))
-    arguments = ["edgecache", "--url", node.http, "top", "--interval", "0.1"]
+    arguments = ["edgecache", "--url", node.url, "top", "--interval", "0.1"]
     code = (
         f"import sys; from edgecache.client.cli import start; sys.argv = {arguments!r}; sys.exit(start.client_main())"
     )
@@ -411,17 +413,8 @@ async def test_top_fits_the_terminal_and_quits_on_q(node: FakeNode, run: Run) ->
     assert max(map(len, lines)) <= 60
 
 
-async def test_top_json_has_no_rates_for_an_unresponsive_member(run: Run, node: FakeNode) -> None:
-    dead = {
-        "id": "d" * 32,
-        "name": "gone",
-        "http": NOWHERE,
-        "peer": "",
-        "state": "suspect",
-        "used_bytes": 5,
-        "capacity_bytes": 10,
-    }
-    node.other_members.append(dead)
+async def test_top_json_has_no_rates_for_an_unresponsive_member(cluster, run: Run, node: LocalNode) -> None:
+    await cluster.add_dead_peer(node, "gone")
     status, output, _ = await run("top", "--json", "--interval", "0.1")
     answer = json.loads(output)
     assert (status, [member["name"] for member in answer]) == (0, ["camera-1", "gone"])
@@ -441,7 +434,7 @@ async def test_top_and_bench_report_an_unreachable_node(run: Run) -> None:
         assert (await run(command, "--url", NOWHERE))[0] == 3
 
 
-async def test_bench_measures_encodes_and_hits_and_leaves_nothing_behind(run: Run, node: FakeNode) -> None:
+async def test_bench_measures_encodes_and_hits_and_leaves_nothing_behind(run: Run, node: LocalNode) -> None:
     status, output, errors = await run("bench", "--count", "3", "--json")
     assert (status, errors) == (0, "")
     answer = json.loads(output)
@@ -454,7 +447,7 @@ async def test_bench_measures_encodes_and_hits_and_leaves_nothing_behind(run: Ru
 
 
 async def test_bench_measures_hits_where_no_encoder_runs(
-    bare_node: FakeNode, serve: Serve, run: Run, capfd: pytest.CaptureFixture[str]
+    bare_node: LocalNode, serve: Serve, run: Run, capfd: pytest.CaptureFixture[str]
 ) -> None:
     url = str((await serve(bare_node)).make_url("/"))
     status, output, _ = await run("bench", "--count", "2", "--url", url)

@@ -19,7 +19,7 @@ from tests.client.video.films import CORRIDOR, film
 from tests.client.video.web_camera import REFUSING
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Run, Serve
 
 pytest.importorskip("av", reason="films need PyAV")
@@ -71,7 +71,7 @@ async def test_bad_input_is_reported_in_one_line(run: Run, arguments: list[str],
     assert errors.startswith(f"edgecache: {error}")
 
 
-async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
+async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
     import asyncio
 
     url, out = str((await serve(node)).make_url("/")).rstrip("/"), tmp_path / "frames.jsonl"

@@ -17,7 +17,7 @@ from tests.client.video.test_stream import MINE, NOWHERE, encode, seen
 if TYPE_CHECKING:
     from edgecache.client.video.stream import Stream
 
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect
 
 SCENES = [np.roll(scene, shift, 1) for scene in (CORRIDOR, STREET) for shift in range(0, 160, 40)]
@@ -29,7 +29,7 @@ async def watched(camera: Stream, count: int = 5) -> list[str]:
     return ["encoded" if features.reused_from is None else "reused" for features in made]
 
 
-async def test_second_device_reuses_shared_key_frames(connect: Connect, node: FakeNode) -> None:
+async def test_second_device_reuses_shared_key_frames(connect: Connect, node: LocalNode) -> None:
     first, second, third = [await connect(node, **MINE) for _ in range(3)]
     assert (await watched(first.stream("corridor"))).count("encoded") >= len(SCENES)
     await first.close()
@@ -40,7 +40,7 @@ async def test_second_device_reuses_shared_key_frames(connect: Connect, node: Fa
     assert (await watched(third.stream("another"))).count("encoded") >= len(SCENES)
 
 
-async def test_reused_features_belong_to_the_reported_frame(connect: Connect, node: FakeNode) -> None:
+async def test_reused_features_belong_to_the_reported_frame(connect: Connect, node: LocalNode) -> None:
     first, second = await connect(node, **MINE), await connect(node, **MINE)
     await watched(first.stream("corridor"))
     await first.close()
@@ -56,7 +56,7 @@ async def test_reused_features_belong_to_the_reported_frame(connect: Connect, no
 
 
 async def test_concurrent_devices_exchange_key_frames(
-    connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared_key_frames, "SYNC_INTERVAL_S", 0.0)
     cameras = [(await connect(node, **MINE)).stream("corridor") for _ in range(2)]
@@ -69,7 +69,7 @@ async def test_concurrent_devices_exchange_key_frames(
     assert encoded[1] <= 3
 
 
-async def test_first_check_detects_a_false_record(connect: Connect, node: FakeNode) -> None:
+async def test_first_check_detects_a_false_record(connect: Connect, node: LocalNode) -> None:
     """It says that the corridor's picture has the features of the street."""
     cache = await connect(node, **MINE)
     street = await cache.encode(STREET)
@@ -87,7 +87,7 @@ async def test_first_check_detects_a_false_record(connect: Connect, node: FakeNo
         assert np.abs(given.array - encode(CORRIDOR)).max() < 5
 
 
-async def test_deleted_features_are_encoded_again(connect: Connect, node: FakeNode) -> None:
+async def test_deleted_features_are_encoded_again(connect: Connect, node: LocalNode) -> None:
     first, second = await connect(node, **MINE), await connect(node, **MINE)
     camera = first.stream("corridor")
     made = [await camera.encode(seen(scene)) for scene in SCENES]

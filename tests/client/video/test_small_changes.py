@@ -17,7 +17,7 @@ from tests.client.video.films import bmp
 from tests.client.video.test_stream import NOWHERE
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect
 
 SCENE = load_photo(Path(__file__).parents[3] / "docs/photos/coffee.jpg", (480, 270))
@@ -48,7 +48,7 @@ async def test_small_print_on_a_screen_is_a_change() -> None:
         assert await differ(*draw_counters((screen, screen), 10 / 720, rng))
 
 
-async def test_shared_key_frame_does_not_hide_a_person(connect: Connect, node: FakeNode) -> None:
+async def test_shared_key_frame_does_not_hide_a_person(connect: Connect, node: LocalNode) -> None:
     first, second = await connect(node, **BLIND), await connect(node, **BLIND)
     shared = await first.stream("yard").encode(EMPTY[0])
     await first.close()
@@ -80,7 +80,7 @@ async def test_box_that_grew_around_a_new_object_is_not_treated_as_jitter() -> N
 
 
 async def test_buffer_overwritten_during_a_shared_lookup_keeps_its_frame(
-    connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgecache.client.video.shared_key_frames.SYNC_INTERVAL_S", 0.0)
     cache, buffer = await connect(node, **BLIND), VISITED.copy()

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect, Serve
 
 NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
@@ -54,7 +54,7 @@ async def test_static_scene_is_encoded_only_initially_and_for_checks() -> None:
         assert (await camera.encode(seen(STREET))).reused_from is None
 
 
-async def test_reused_features_are_not_stored(connect: Connect, node: FakeNode) -> None:
+async def test_reused_features_are_not_stored(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, **MINE)
     camera = cache.stream("cam1")
     made = [await camera.encode(seen(CORRIDOR)) for _ in range(20)]
@@ -101,7 +101,7 @@ async def test_file_overwritten_during_encoding_is_not_a_key_frame(tmp_path: Pat
             assert (await cache.stream("cam1").encode(file)).reused_from is None
 
 
-async def test_image_without_a_thumbnail_is_always_encoded(connect: Connect, node: FakeNode) -> None:
+async def test_image_without_a_thumbnail_is_always_encoded(connect: Connect, node: LocalNode) -> None:
     camera = (await connect(node)).stream("cam1")
     depths = np.zeros((20, 20), np.uint16)
     assert [(await camera.encode(depths)).reused_from for _ in range(5)] == [None] * 5
@@ -115,7 +115,7 @@ async def test_invalid_promise_is_rejected() -> None:
             cache.stream("cam1", promise=99)
 
 
-async def test_sync_stream_behaves_like_async(node: FakeNode, serve: Serve) -> None:
+async def test_sync_stream_behaves_like_async(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> None:

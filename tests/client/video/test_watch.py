@@ -29,7 +29,6 @@ from tests.client.video.rtsp import RtspCamera
 from tests.client.video.web_camera import REFUSING
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
     from tests.fixtures import Connect
 
 pytest.importorskip("av", reason="films need PyAV")
@@ -66,18 +65,17 @@ async def test_video_is_sampled_to_the_end_at_the_requested_rate(corridor: Path)
     assert (watched.stats.frames, watched.stats.broken, watched.dropped) == (55, 0, 0)
 
 
-async def test_frame_digest_matches_the_digest_of_its_image(connect: Connect, corridor: Path) -> None:
-    cache = await connect(_node())
+async def test_frame_digest_matches_the_digest_of_its_image(node, connect: Connect, corridor: Path) -> None:
+    cache = await connect(node)
     async for frame in cache.watch(corridor, fps=1):
         found = await cache.get(frame.digest)
         assert found is not None or frame.how == "reused"
         assert (await cache.encode(frame.image)).key.digest.hex() == frame.digest
 
 
-async def test_other_clients_find_reused_frames_through_links(connect: Connect, tmp_path: Path) -> None:
+async def test_other_clients_find_reused_frames_through_links(node, connect: Connect, tmp_path: Path) -> None:
     noise = np.random.default_rng(1).integers(0, 2, (20, *CORRIDOR.shape), np.uint8)  # Every frame gets its own digest.
     corridor = film(tmp_path / "noisy.mkv", CORRIDOR + noise, 5, codec="ffv1", pixels="bgr0")
-    node = _node()
     cache, other = await connect(node, **MINE), await connect(node, encoder="mine", version="1")
     reused = 0
     async for frame in cache.watch(corridor, links=True):
@@ -87,12 +85,6 @@ async def test_other_clients_find_reused_frames_through_links(connect: Connect, 
             assert found.reused_from == frame.features.reused_from
             reused += 1
     assert reused > 5
-
-
-def _node() -> FakeNode:
-    from tests.fakes import FakeNode
-
-    return FakeNode()
 
 
 @pytest.mark.parametrize(

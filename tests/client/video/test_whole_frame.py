@@ -18,7 +18,7 @@ from tests.client.video.test_small_changes import BLIND
 from tests.client.video.test_stream import NOWHERE
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect
 
 
@@ -41,7 +41,7 @@ async def test_whole_frame_shows_the_corners_to_the_encoder(crop: float | None, 
             assert camera.visible_fraction(1280, 720) == pytest.approx(1 if whole_frame else fraction, abs=0.005)
 
 
-async def test_whole_and_cropped_streams_share_nothing(connect: Connect, node: FakeNode) -> None:
+async def test_whole_and_cropped_streams_share_nothing(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, **BLIND)
     cropped = await cache.stream("yard").encode(CORRIDOR)
     await cache.stream("yard").close()

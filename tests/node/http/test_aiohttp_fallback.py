@@ -11,7 +11,7 @@ from edgecache.node.http.app import http_app
 from edgecache.node.http.fast_path import FAST_PATH, HttpFastPath
 from edgecache.protocol.keys import digest_of
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalNode
 
 IMAGE = b"\xff\xd8\xff a photograph"
 
@@ -38,7 +38,7 @@ async def start_without(app: web.Application, member: str | None) -> web.AppRunn
 
 
 @pytest.mark.parametrize("member", [None, "_make_server", *server.FAST_PATH_MEMBERS])
-async def test_missing_member_disables_fast_path_with_one_warning(node: FakeNode, caplog, member) -> None:
+async def test_missing_member_disables_fast_path_with_one_warning(node: LocalNode, caplog, member) -> None:
     app = http_app(node)
     app[FAST_PATH] = fast_path = Mock(wraps=app[FAST_PATH])
     runner = await start_without(app, member)

@@ -2,35 +2,32 @@
 
 import msgspec
 import pytest
-from edgecache.node import status
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.prefetch.runner import PrefetchRunner
 from edgecache.protocol import api
 
-from tests.fakes import FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import FakeTier
 
 
-async def test_cluster_struct_has_exactly_the_fields_that_the_node_sends(node: FakeNode) -> None:
-    address = ("127.0.0.1", 1)
-    member = status.describe_member(node.id, node.name, address, address, "alive", 2, 1, "boot")
-    body = status.describe_cluster(
-        member, [], node.rings.ring(), node.versions, name="shop", is_secured=True, listens=address, has_mdns=False
-    )
+async def test_cluster_struct_has_exactly_the_fields_that_the_node_sends(cluster, node: LocalNode) -> None:
+    await cluster.add_peer(node)
+    body = node.cluster()
     assert msgspec.to_builtins(api.parse_cluster(body)) == body
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-async def test_stats_match_their_struct(policy: str) -> None:
-    node = FakeNode(policy=POLICIES[policy](1 << 20), disk=FakeTier(), cloud=FakeTier())
-    prefetcher = PrefetchRunner(node.store, node.selector, node.writer, now=float, hour=int)
-    body = status.collect_stats(node.stats, node.store, peer_connections=0, prefetch=prefetcher.counters())
+async def test_stats_match_their_struct(cluster, policy: str) -> None:
+    node = await cluster.start(eviction=policy, disk=FakeTier(), cloud=FakeTier())
+    body = node.counters()
     assert msgspec.to_builtins(msgspec.convert(body, api.Stats).prefetch) == body["prefetch"]
 
 
 @pytest.mark.parametrize("is_serving", [True, False])
-async def test_readiness_matches_its_struct(client, node: FakeNode, is_serving: bool) -> None:
-    node.serving = (is_serving, {"disk": "ok"})
-    assert msgspec.convert(await (await client.get("/readyz")).json(), api.Readiness).parts == {"disk": "ok"}
+async def test_readiness_matches_its_struct(client, node: LocalNode, is_serving: bool) -> None:
+    if not is_serving:
+        await node.leave()
+    parts = {"node": "serving" if is_serving else "leaving", "encoder": "known", "members": "1", "disk": "none"}
+    assert msgspec.convert(await (await client.get("/readyz")).json(), api.Readiness).parts == parts
 
 
 def test_cluster_tolerates_missing_and_unknown_fields() -> None:

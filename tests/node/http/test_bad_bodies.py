@@ -16,7 +16,7 @@ from edgecache.protocol.errors import DeadlyImage, ImageTooLarge, UndecodableIma
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
@@ -52,7 +52,7 @@ async def test_expect_100_continue_refuses_a_body_before_it_is_sent(
 
 
 async def test_a_chunked_body_over_the_limit_leaves_memory_flat(
-    node: FakeNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
+    node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgecache.node.http.server.SHUTDOWN_TIMEOUT_S", 0.05)  # the rest of the body never comes
     limit = 1 << 20
@@ -91,7 +91,7 @@ async def test_oversized_batch_error_states_the_limit(client: Client, monkeypatc
 
 
 async def test_exhausted_body_budget_returns_429_with_retry_after(
-    node: FakeNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
+    node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgecache.node.http.request_memory.RESERVE_TIMEOUT_S", 0.01)
     client = await serve(node, body_bytes_max=len(PHOTO), bodies_bytes_max=len(PHOTO))
@@ -146,7 +146,7 @@ async def test_image_format_is_detected_from_content(client: Client, kind: str) 
 
 @pytest.mark.parametrize("image", [b"%PDF-1.7", b"\0\0\0\x0cJXL ", b"8BPS", b"<svg>"])
 async def test_an_unsupported_image_format_is_415_before_any_lookup(
-    client: Client, node: FakeNode, image: bytes
+    client: Client, node: LocalNode, image: bytes
 ) -> None:
     await problem(await client.post("/v1/features", data=image), 415)
     assert (node.encoder.images, node.stats.requests) == ([], 0)
@@ -171,7 +171,7 @@ async def test_a_compressed_body_is_415(client: Client) -> None:
     ],
 )
 async def test_response_includes_the_encoders_image_error(
-    client: Client, node: FakeNode, error: Exception, status: int
+    client: Client, node: LocalNode, error: Exception, status: int
 ) -> None:
     node.encoder.error = error
     assert await problem(await client.post("/v1/features", data=PHOTO), status) == str(error)
@@ -215,7 +215,7 @@ HOSTILE_NPY = {
 
 @pytest.mark.parametrize("body", HOSTILE_NPY.values(), ids=HOSTILE_NPY.keys())
 @pytest.mark.parametrize("kind", ["application/x-npy", "application/octet-stream"])
-async def test_a_hostile_npy_is_422(client: Client, node: FakeNode, kind: str, body: bytes) -> None:
+async def test_a_hostile_npy_is_422(client: Client, node: LocalNode, kind: str, body: bytes) -> None:
     answer = await client.put(URL, data=body, params=MINE, headers={"Content-Type": kind})
     await problem(answer, 422)
     assert len(node.store.memory) == 0
@@ -245,7 +245,7 @@ HOSTILE_SAFETENSORS = {
 
 
 @pytest.mark.parametrize("body", HOSTILE_SAFETENSORS.values(), ids=HOSTILE_SAFETENSORS.keys())
-async def test_a_hostile_safetensors_is_422(client: Client, node: FakeNode, body: bytes) -> None:
+async def test_a_hostile_safetensors_is_422(client: Client, node: LocalNode, body: bytes) -> None:
     headers = {"Content-Type": "application/vnd.safetensors"}
     await problem(await client.put(URL, data=body, params=MINE, headers=headers), 422)
     assert len(node.store.memory) == 0
@@ -260,13 +260,13 @@ def stored(digest: bytes, encoder: EncoderIdentity) -> bytearray:
     [EncoderIdentity.declared("yours", "1"), EncoderIdentity("mine", "1", b"w" * 32)],
     ids=["another name", "other weights"],
 )
-async def test_a_payload_of_another_encoder_is_422(client: Client, node: FakeNode, encoder: EncoderIdentity) -> None:
+async def test_a_payload_of_another_encoder_is_422(client: Client, node: LocalNode, encoder: EncoderIdentity) -> None:
     node.versions.registry.register(EncoderIdentity.declared("mine", "1"))
     answer = await client.put(URL, data=bytes(stored(DIGEST, encoder)), params=MINE)
     await problem(answer, 422)
 
 
-async def test_mismatched_or_corrupt_payload_returns_422(client: Client, node: FakeNode) -> None:
+async def test_mismatched_or_corrupt_payload_returns_422(client: Client, node: LocalNode) -> None:
     mine = EncoderIdentity.declared("mine", "1")
     damaged = stored(DIGEST, mine)
     damaged[-1] ^= 1

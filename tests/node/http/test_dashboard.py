@@ -15,7 +15,8 @@ from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.results.plots import COLORS
 
 from tests.browser import CHROMIUM, DESKTOP, PHONE, launch, open_page
-from tests.fakes import FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import OWN, FakeTier
 from tests.fixtures import Serve
 
 pytestmark = pytest.mark.xdist_group("browser")
@@ -44,16 +45,19 @@ async def test_tier_colors_match_the_simulators_plots(client) -> None:
 
 
 @pytest.mark.parametrize("width", [DESKTOP, PHONE])
-async def test_page_opens_with_health_and_history_and_fits_the_screen(browser: str, serve: Serve, width: int) -> None:
-    node = FakeNode(disk=(disk := FakeTier()))
+async def test_page_opens_with_health_and_history_and_fits_the_screen(
+    cluster, browser: str, serve: Serve, width: int
+) -> None:
+    node = await cluster.start(disk=(disk := FakeTier()))
     disk.last_error = "x" * 300
-    node.other_members = [{**node.cluster()["node"], "id": "f" * 32, "name": "n" * 255, "state": "dead"}]
-    node.monitor.meter.times.adopt({node.own.digest: 1.5})
+    await cluster.add_dead_peer(node, "n" * 255)
+    node.monitor.meter.times.adopt({OWN.digest: 1.5})
+    node.monitor.meter.times.record = lambda *_: None  # The measured time of the fake encoder would replace it.
     client = await serve(node)
     for _ in range(4):
         await client.post("/v1/features", data=COFFEE.read_bytes())
     async with open_page(browser, client.make_url("/"), width) as page:
-        text = await page.wait_for("Degraded: 1 issue")
+        text = await page.wait_for("Degraded: 2 issues")  # The disk and the dead member.
         for expected in ("disk tier is failing on camera-1", "Remedy:", "4.5 s", "1 of 2", "minutes ago", "100 ms"):
             assert expected in text
         assert await page.evaluate("document.querySelector('#hit-chart title').textContent") == "memory: 3\nencoder: 1"
@@ -61,17 +65,19 @@ async def test_page_opens_with_health_and_history_and_fits_the_screen(browser: s
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-async def test_markup_in_a_nodes_name_is_shown_as_text(browser: str, serve: Serve) -> None:
-    node = FakeNode(disk=(disk := FakeTier()))
+async def test_markup_in_a_nodes_name_is_shown_as_text(cluster, browser: str, serve: Serve) -> None:
+    node = await cluster.start(disk=(disk := FakeTier()))
     disk.last_error = MARKUP
     fields = dict.fromkeys(("id", "name", "state"), MARKUP)
-    node.other_members = [node.cluster()["node"] | fields | {"http": "javascript:alert(1)"}]
+    status = node.cluster()
+    status["members"].append(status["node"] | fields | {"http": "javascript:alert(1)"})
+    node.cluster = lambda: status  # No real member has such a state or URL.
     async with open_page(browser, (await serve(node)).make_url("/")) as page:
         assert (await page.wait_for("Degraded")).count(MARKUP) == 2
         assert await page.evaluate("document.querySelectorAll('img[src], a[href]').length") == 0
 
 
-async def test_dropped_image_is_a_miss_and_then_a_hit(browser: str, node: FakeNode, client) -> None:
+async def test_dropped_image_is_a_miss_and_then_a_hit(browser: str, node: LocalNode, client) -> None:
     async with open_page(browser, client.make_url("/")) as page:
         assert "Nothing is cached yet" in await page.wait_for("Healthy")
         await page.drop(COFFEE)
@@ -86,7 +92,7 @@ async def test_dropped_image_is_a_miss_and_then_a_hit(browser: str, node: FakeNo
         assert "Healthy" not in await page.wait_for("The node is not responding")
 
 
-async def test_search_by_image_or_text_shows_labels_and_applies_filters(browser: str, node: FakeNode, client) -> None:
+async def test_search_by_image_or_text_shows_labels_and_applies_filters(browser: str, node: LocalNode, client) -> None:
     for image, label in ((b"1", {"name": MARKUP}), (b"2", {"camera": "door", "time": 1_593_600_000})):
         digest = (await client.post("/v1/features", data=image)).headers["EdgeCache-Digest"]
         assert (await client.post(f"/v1/features/{digest}/labels", json=label)).ok
@@ -102,7 +108,7 @@ async def test_search_by_image_or_text_shows_labels_and_applies_filters(browser:
 
 
 async def test_read_only_token_shows_the_fleet_and_finds_cached_images(
-    browser: str, node: FakeNode, serve: Serve, monkeypatch
+    browser: str, node: LocalNode, serve: Serve, monkeypatch
 ) -> None:
     client = await serve(node, tokens=[token := f"{READ_ONLY_PREFIX}token"])
     await client.post("/v1/features", data=COFFEE.read_bytes())

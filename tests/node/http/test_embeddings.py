@@ -11,7 +11,8 @@ from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import digest_of
 from edgecache.protocol.texts import wrap_text
 
-from tests.fakes import FakeNode, features_of
+from tests.cluster import LocalNode
+from tests.fakes import features_of
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -67,7 +68,7 @@ async def test_common_image_input_formats_are_accepted(client: Client, body: dic
     assert np.linalg.norm(vector) == pytest.approx(1, abs=1e-6)
 
 
-async def test_long_percent_encoded_image_is_decoded_intact(client: Client, node: FakeNode) -> None:
+async def test_long_percent_encoded_image_is_decoded_intact(client: Client, node: LocalNode) -> None:
     await vectors(client, input="data:," + "%FF" * 50_000)
     assert node.encoder.images == [b"\xff" * 50_000]
 
@@ -77,7 +78,7 @@ async def test_base64_and_float_encodings_match(client: Client) -> None:
     assert np.array_equal(np.frombuffer(base64.b64decode(packed), "<f4"), np.array(numbers, np.float32))
 
 
-async def test_repeated_request_is_served_from_cache(client: Client, node: FakeNode) -> None:
+async def test_repeated_request_is_served_from_cache(client: Client, node: LocalNode) -> None:
     others = [f"data:image/jpeg;base64,{base64.b64encode(PHOTO + bytes([n])).decode()}" for n in range(20)]
     assert len(await vectors(client, input=[URL, *others, URL])) == 22
     assert await vectors(client, input=[URL, *others, URL]) == await vectors(client, input=[URL, *others, URL])
@@ -85,14 +86,14 @@ async def test_repeated_request_is_served_from_cache(client: Client, node: FakeN
     assert (await client.get(f"/v1/features/{digest_of(PHOTO).hex()}")).status == 200
 
 
-async def test_namespace_has_separate_entries(client: Client, node: FakeNode) -> None:
+async def test_namespace_has_separate_entries(client: Client, node: LocalNode) -> None:
     await vectors(client, input=URL)
     ours = {"EdgeCache-Namespace": "the-secret-of-camera-1"}
     assert (await client.post("/v1/embeddings", json={"input": URL}, headers=ours)).status == 200
     assert len(node.encoder.images) == 2
 
 
-async def test_texts_are_embedded_but_excluded_from_similarity_search(client: Client, node: FakeNode) -> None:
+async def test_texts_are_embedded_but_excluded_from_similarity_search(client: Client, node: LocalNode) -> None:
     (vector,) = await vectors(client, input="a photo of a cat")
     assert node.encoder.images == [wrap_text("a photo of a cat")]
     assert np.allclose(vector, vector_of(wrap_text("a photo of a cat")), atol=0.01)
@@ -101,7 +102,7 @@ async def test_texts_are_embedded_but_excluded_from_similarity_search(client: Cl
     assert (await similar.json())["compared"] == 1
 
 
-async def test_encoder_error_names_the_input_index(client: Client, node: FakeNode) -> None:
+async def test_encoder_error_names_the_input_index(client: Client, node: LocalNode) -> None:
     node.encoder.error = UnsupportedImage("a text, and this encoder knows pictures alone")
     assert "input 0: a text, and this encoder knows" in await refusal(client, input=["a cat"])
 
@@ -149,7 +150,7 @@ async def test_unknown_model_returns_404(client: Client) -> None:
     assert "text-embedding-3-small" in await refusal(client, 404, input=URL, model="text-embedding-3-small")
 
 
-async def test_truncated_and_formerly_mistokenized_texts_have_their_own_keys(client: Client, node: FakeNode) -> None:
+async def test_truncated_and_formerly_mistokenized_texts_have_their_own_keys(client: Client, node: LocalNode) -> None:
     await vectors(client, input="a cat", truncate_prompt_tokens=-1)
     await vectors(client, input="a cat")
     await vectors(client, input="cat/dog")

@@ -14,8 +14,10 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import FeatureKey, digest_of
 
+from tests.fakes import FakeEncoder, features_of
+
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
@@ -161,7 +163,7 @@ async def test_this_machines_addresses_and_names_are_accepted(client: Client, ho
     assert (await client.get("/v1/stats", headers={"Host": host})).status == 200
 
 
-async def test_further_host_names_can_be_allowed(node: FakeNode, serve: Serve) -> None:
+async def test_further_host_names_can_be_allowed(node: LocalNode, serve: Serve) -> None:
     client = await serve(node, host_names=["cache.example"])
     for host in ("cache.example", "Cache.Example.:7440"):
         assert (await client.get("/v1/stats", headers={"Host": host})).status == 200
@@ -232,14 +234,14 @@ async def test_outdated_version_returns_409(client: Client) -> None:
 # -- 5xx --------------------------------------------------------------------------------------------------------
 
 
-async def test_unavailable_encoder_returns_503(client: Client, node: FakeNode) -> None:
+async def test_unavailable_encoder_returns_503(client: Client, node: LocalNode) -> None:
     node.encoder.error = EncoderUnavailable("its worker died", retry_after_s=2.5)
     answer = await client.post("/v1/features", data=PHOTO)
     assert answer.headers["Retry-After"] == "3"
-    assert await problem(answer, 503) == "its worker died"
+    assert await problem(answer, 503) == "its worker died; no reachable member runs the encoder"
 
 
-async def test_missing_encoder_is_reported(bare_node: FakeNode, serve: Serve) -> None:
+async def test_missing_encoder_is_reported(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     for _ in ("no encoder is known", "one is known, of a user"):
         answer = await client.post("/v1/features", data=PHOTO + b"2")
@@ -250,42 +252,41 @@ async def test_missing_encoder_is_reported(bare_node: FakeNode, serve: Serve) ->
     await problem(await client.post("/v1/features", data=PHOTO, params={"encoder": "unheard-of", "version": "1"}), 404)
 
 
-async def test_an_image_is_not_encoded_for_another_encoders_name(client: Client, node: FakeNode) -> None:
+async def test_an_image_is_not_encoded_for_another_encoders_name(client: Client, node: LocalNode) -> None:
     await client.put(URL, data=npy(ARRAY), params=MINE)
     await problem(await client.post("/v1/features", data=PHOTO + b"2", params=MINE), 503)
     assert node.encoder.images == []
 
 
-async def test_the_encoder_is_known_once_its_model_is_loaded(bare_node: FakeNode, node: FakeNode, serve: Serve) -> None:
-    bare_node.own = node.own  # loaded a moment ago: `versions` has not been told yet
-    client = await serve(bare_node)
+async def test_the_encoder_is_known_once_its_model_is_loaded(cluster, serve: Serve) -> None:
+    client = await serve(await cluster.start(encoder=FakeEncoder(is_loaded=False)))
     assert "edgecache/tiny@1" in await problem(await client.get(URL), 404)
 
 
-async def test_hits_are_served_while_the_encoder_fails_to_load(client: Client, node: FakeNode) -> None:
-    node.own_error, node.versions.registry.own = EncoderUnavailable("the model cannot be read"), None
-    assert node.own is not None
-    node.versions.registry.unregister(node.own.digest)
+async def test_hits_are_served_while_the_encoder_fails_to_load(cluster, serve: Serve) -> None:
+    encoder = FakeEncoder(is_loaded=False)
+    encoder.load_error = EncoderUnavailable("the model cannot be read")
+    client = await serve(await cluster.start(encoder=encoder))
     await problem(await client.get(URL), 503)
     assert (await client.put(URL, data=npy(ARRAY), params=MINE)).status == 201
     assert (await client.get(URL, params=MINE)).status == 200
 
 
-async def test_a_request_beyond_timeout_ms_is_504(client: Client, node: FakeNode) -> None:
+async def test_a_request_beyond_timeout_ms_is_504(client: Client, node: LocalNode) -> None:
     node.encoder.gate.clear()
     answer = await client.post("/v1/features", data=PHOTO, params={"timeout_ms": "10"})
     assert "10 ms" in await problem(answer, 504)
     node.encoder.gate.set()
 
 
-async def test_put_without_free_space_returns_507(serve: Serve, node: FakeNode) -> None:
+async def test_put_without_free_space_returns_507(serve: Serve, node: LocalNode) -> None:
     client = await serve(node)
     node.store.memory.capacity_bytes = 100
     await problem(await client.put(URL, data=npy(ARRAY), params=MINE), 507)
 
 
 async def test_internal_errors_are_logged_and_not_shown(
-    client: Client, node: FakeNode, caplog: pytest.LogCaptureFixture
+    client: Client, node: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.encoder.error = RuntimeError("secret internals")
     with caplog.at_level(logging.ERROR):
@@ -300,7 +301,7 @@ async def test_internal_errors_are_logged_and_not_shown(
 
 
 async def test_nan_encoder_output_is_an_internal_error(
-    client: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    client: Client, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def encode(image: bytes) -> Any:
         return np.full((4, 8), np.nan, np.float32)
@@ -309,8 +310,9 @@ async def test_nan_encoder_output_is_an_internal_error(
     await problem(await client.post("/v1/features", data=PHOTO), 500)
 
 
-async def test_names_cannot_inject_headers(client: Client, node: FakeNode) -> None:
+async def test_names_cannot_inject_headers(cluster, client: Client, node: LocalNode) -> None:
     key = FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
-    node.peers.entries["kitchen\r\nX-Evil: ü"] = {key.packed: payloads.encode(ARRAY, key)}
+    (await cluster.add_peer(node)).store.put(payloads.encode(features_of(PHOTO), key))
+    node.membership.all()[0].name = "kitchen\r\nX-Evil: ü"  # The handshake would refuse this name.
     answer = await client.get(URL)
-    assert answer.headers["EdgeCache-Node"] == "the kitchen%0D%0AX-Evil: %C3%BC"
+    assert answer.headers["EdgeCache-Node"] == "kitchen%0D%0AX-Evil: %C3%BC"

@@ -19,9 +19,10 @@ from edgecache.node.http import server as http_server
 from edgecache.node.http.app import http_app
 from edgecache.node.http.fast_path import FAST_PATH, RawResponse
 from edgecache.protocol.features import Source
-from edgecache.protocol.keys import digest_of
+from edgecache.protocol.keys import FeatureKey, digest_of
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalNode
+from tests.fakes import OWN
 
 from .test_errors import npy
 
@@ -139,7 +140,7 @@ def is_each_alone() -> bool:
 
 
 @pytest.fixture
-async def way(node: FakeNode) -> AsyncIterator[Open]:
+async def way(node: LocalNode) -> AsyncIterator[Open]:
     """`await way(with_hits=...)`: a server of `node`, which has the features of PHOTO."""
     runners = []
 
@@ -171,7 +172,7 @@ async def test_fast_path_responses_match_aiohttp(way: Open, said: str) -> None:
     assert any(here.hits[:1]) == (said in FAST_PATH_REQUESTS.values())
 
 
-async def test_fast_path_resumes_after_slow_path_requests(way: Open, node: FakeNode) -> None:
+async def test_fast_path_resumes_after_slow_path_requests(streams, way: Open, node: LocalNode) -> None:
     here = await way()
     requests, hits = node.stats.requests, node.stats.hits[Source.MEMORY]
     reader, writer = await asyncio.open_connection(*here.address)
@@ -188,8 +189,8 @@ async def test_fast_path_resumes_after_slow_path_requests(way: Open, node: FakeN
     assert [hit is not None for hit in here.hits] == [True, True, True]  # nobody looks for a posted picture there
     assert node.stats.requests == requests + 4
     assert node.stats.hits[Source.MEMORY] == hits + 4
-    node.lookup._feed._flush()  # as it does 50 ms after a hit
-    assert len(node.streams) == 4  # a batch follows nothing
+    await node.lookup.get(FeatureKey(digest_of(PHOTO), OWN), stream="last")  # This reports the pending hits first.
+    assert streams == [*["127.0.0.1"] * 4, "last"]  # Batches are not reported.
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -223,7 +224,7 @@ async def test_hits_are_logged_measured_and_limited(way: Open, tmp_path: Path) -
     assert b" 503 " in await full.exchange(get().encode(), END.encode())
 
 
-async def test_version_change_invalidates_parsed_requests(way: Open, node: FakeNode) -> None:
+async def test_version_change_invalidates_parsed_requests(way: Open, node: LocalNode) -> None:
     here = await way()
     assert b" 200 " in await here.exchange(get().encode(), END.encode())
     await node.invalidator.invalidate("edgecache/tiny", "1", immediately=True, by="a test")

@@ -17,7 +17,8 @@ from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest
 from numpy.typing import NDArray
 
-from tests.fakes import OWN, FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import OWN, FakeEncoder, FakeTier, features_of
 
 if TYPE_CHECKING:
     from tests.fixtures import Serve
@@ -42,7 +43,7 @@ def stored(array: NDArray[np.float32] = ARRAY, encoder: EncoderIdentity = MINE) 
     return payloads.encode(array, FeatureKey(DIGEST, encoder))
 
 
-async def test_an_image_is_encoded_once_and_then_found_by_its_digest(client: Client, node: FakeNode) -> None:
+async def test_an_image_is_encoded_once_and_then_found_by_its_digest(client: Client, node: LocalNode) -> None:
     made = await client.post("/v1/features", data=PHOTO)
     again = await client.post("/v1/features", data=PHOTO)
     got = await client.get(URL)
@@ -53,7 +54,7 @@ async def test_an_image_is_encoded_once_and_then_found_by_its_digest(client: Cli
     assert (array.dtype, array.shape, array.flags.c_contiguous) == (np.float32, (4, 8), True)
 
 
-async def test_response_names_encoder_and_source(client: Client, node: FakeNode) -> None:
+async def test_response_names_encoder_and_source(client: Client, node: LocalNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     headers = (await client.get(URL)).headers
     assert headers["Content-Type"] == "application/x-npy"
@@ -124,21 +125,21 @@ async def test_matching_etag_returns_304(client: Client) -> None:
     assert (await client.get(URL, headers=other_form)).status == 200
 
 
-async def test_features_from_a_peer_name_that_peer(client: Client, node: FakeNode) -> None:
-    payload = stored(encoder=node.versions.resolver.resolve(None, None))
-    node.peers.entries["kitchen"] = {payload.key.packed: payload}
+async def test_features_from_a_peer_name_that_peer(cluster, client: Client, node: LocalNode) -> None:
+    payload = stored(features_of(PHOTO), OWN)
+    (await cluster.add_peer(node, "kitchen")).store.put(payload)
     answer = await client.get(URL)
-    assert (answer.headers["EdgeCache-Source"], answer.headers["EdgeCache-Node"]) == ("peer", "the kitchen")
+    assert (answer.headers["EdgeCache-Source"], answer.headers["EdgeCache-Node"]) == ("peer", "kitchen")
 
 
-async def test_source_local_skips_peers(client: Client, node: FakeNode) -> None:
-    payload = stored(encoder=node.versions.resolver.resolve(None, None))
-    node.peers.entries["kitchen"] = {payload.key.packed: payload}
+async def test_source_local_skips_peers(cluster, client: Client, node: LocalNode) -> None:
+    payload = stored(features_of(PHOTO), OWN)
+    (await cluster.add_peer(node, "kitchen")).store.put(payload)
     assert (await client.get(URL, params={"source": "local"})).status == 404
     assert (await client.get(URL, params={"source": "cluster"})).status == 200
 
 
-async def test_min_fidelity_skips_a_low_fidelity_replica(client: Client, node: FakeNode) -> None:
+async def test_min_fidelity_skips_a_low_fidelity_replica(client: Client, node: LocalNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     for method in ("GET", "HEAD"):
         missed = await client.request(method, URL, params={"min_fidelity": "1"})
@@ -150,7 +151,7 @@ async def test_min_fidelity_skips_a_low_fidelity_replica(client: Client, node: F
     assert (better.status, better.headers["EdgeCache-Codec"]) == (200, "float32")
 
 
-async def test_head_finds_features_without_fetching_them(client: Client, node: FakeNode) -> None:
+async def test_head_finds_features_without_fetching_them(cluster, client: Client, node: LocalNode) -> None:
     assert (await client.head(URL)).status == 404
     await client.post("/v1/features", data=PHOTO)
     head, got = await client.head(URL), await client.get(URL)
@@ -159,13 +160,13 @@ async def test_head_finds_features_without_fetching_them(client: Client, node: F
     assert all(answer.headers["Server-Timing"].startswith(timing) for answer in (head, got))
     assert _lasting(head) == _lasting(got)
     assert (await client.head(URL, headers={"If-None-Match": got.headers["ETag"]})).status == 304
-    payload = stored(encoder=node.versions.resolver.resolve(None, None))
-    node.writer.delete_unstamped([DIGEST])
-    node.peers.entries["kitchen"] = {payload.key.packed: payload}
+    payload = stored(features_of(PHOTO), OWN)
+    node.local_writer.delete_unstamped([DIGEST])
+    (await cluster.add_peer(node, "kitchen")).store.put(payload)
     head = await client.head(URL)
     assert len(node.store.memory) == 0
     got = await client.get(URL)
-    assert head.headers["EdgeCache-Node"] == "the kitchen"
+    assert head.headers["EdgeCache-Node"] == "kitchen"
     assert head.headers["Server-Timing"].startswith('lookup;desc="peer";dur=')
     only_features_tell = {"Etag", "EdgeCache-Codec", "EdgeCache-Fidelity", "Content-Length"}
     assert _lasting(head) == {name: value for name, value in _lasting(got).items() if name not in only_features_tell}
@@ -228,14 +229,15 @@ async def test_client_computed_features_can_be_stored(client: Client, kind: str,
     assert np.array_equal(np.load(io.BytesIO(await got.read())), EXACT)
 
 
-async def test_put_registers_its_encoder(bare_node: FakeNode, serve: Serve) -> None:
+async def test_put_registers_its_encoder(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
     assert (await client.get(URL)).status == 200  # the only encoder that this node has heard of
 
 
-async def test_a_put_waits_until_the_nodes_own_encoder_is_known(client: Client, node: FakeNode) -> None:
-    answer = await client.put(URL, data=npy(EXACT), params={"encoder": "edgecache/tiny", "version": "1"})
+async def test_a_put_waits_until_the_nodes_own_encoder_is_known(cluster, serve: Serve) -> None:
+    client = await serve(await cluster.start(encoder=FakeEncoder(is_loaded=False)))
+    answer = await client.put(URL, data=npy(features_of(PHOTO)), params={"encoder": "edgecache/tiny", "version": "1"})
     assert answer.status == 201
     assert (await client.get(URL)).status == 200
 
@@ -243,9 +245,9 @@ async def test_a_put_waits_until_the_nodes_own_encoder_is_known(client: Client, 
 # -- forget -----------------------------------------------------------------------------------------------------
 
 
-async def test_durable_waits_for_the_disk_or_gets_507(serve: Serve) -> None:
+async def test_durable_waits_for_the_disk_or_gets_507(cluster, serve: Serve) -> None:
     disk = FakeTier()
-    client = await serve(FakeNode(disk=disk))
+    client = await serve(await cluster.start(disk=disk))
     query = "?encoder=mine&version=1&durable=true"
     assert (await client.put(URL + query, data=npy(ARRAY))).status == 201
     assert (await client.post("/v1/features?durable=true", data=PHOTO)).status == 200
@@ -357,19 +359,19 @@ async def test_a_batch_of_missing_features_is_an_empty_file(client: Client) -> N
     assert (answer.status, load(await answer.read())) == (200, {})
 
 
-async def test_converted_features_name_their_original_encoder(serve: Serve) -> None:
-    old, width = EncoderIdentity(OWN.name, "0", bytes(32)), ARRAY.shape[1]
+async def test_converted_features_name_their_original_encoder(cluster, serve: Serve) -> None:
+    array = np.linspace(-1, 1, 32, dtype=np.float32).reshape(4, 8)
+    old, width = EncoderIdentity(OWN.name, "0", bytes(32)), array.shape[1]
     weight, bias = 2 * np.eye(width, dtype=np.float32), np.zeros(width, np.float32)
-    node = FakeNode(conversions=[Conversion(old, OWN, weight, bias, 0.97, 0.99, 20)])
-    node.versions.registry.set_local(OWN, ARRAY.shape)
-    node.store.put(stored(ARRAY, old))
+    node = await cluster.start(conversions=[Conversion(old, OWN, weight, bias, 0.97, 0.99, 20)])
+    node.store.put(stored(array, old))
     client = await serve(node)
     answer = await client.get(URL)
     assert answer.status == 200
     assert answer.headers["EdgeCache-Converted-From"] == "edgecache/tiny@0"
     assert answer.headers["EdgeCache-Encoder"] == "edgecache/tiny@1"
     assert 0.9 < float(answer.headers["EdgeCache-Fidelity"]) <= 0.97
-    assert np.allclose(np.load(io.BytesIO(await answer.read())), 2 * ARRAY, atol=0.1)
+    assert np.allclose(np.load(io.BytesIO(await answer.read())), 2 * array, atol=0.1)
     assert (await client.get(URL, params={"min_fidelity": "0.98"})).status == 404
     batch = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
     assert b"missing" in await batch.read()
@@ -378,7 +380,7 @@ async def test_converted_features_name_their_original_encoder(serve: Serve) -> N
     assert "EdgeCache-Converted-From" not in made.headers
 
 
-async def test_access_log_records_each_access_once(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
+async def test_access_log_records_each_access_once(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
     path = tmp_path / "access.csv"
     log = AccessLog(path, "cam", lambda: 1.0)
     client = await serve(node, access_log=log)

@@ -27,7 +27,7 @@ from edgecache.node.http.certificates import HttpsCertificates
 from edgecache.protocol.errors import InvalidValue
 
 from tests.certificates import write_certificate
-from tests.fakes import FakeNode
+from tests.cluster import LocalCluster
 
 PHOTO = b"\xff\xd8\xff a photograph"
 
@@ -48,20 +48,22 @@ async def serving(
     async def record(request: web.Request, _: web.StreamResponse) -> None:
         schemes.add(request.scheme)
 
-    sockets, node = await bind_sockets(("127.0.0.1", port), SOCK_STREAM, 16), FakeNode()
-    port = sockets[0].getsockname()[1]
-    node.cluster = lambda: {"node": {"id": node.id}, "members": []}  # The client has nowhere else to connect.
-    app = http_app(node, tokens=[token for key in keys for token in (key.token, key.read_only_token)])
-    app.on_response_prepare.append(record)
-    runner = server.http_runner(app)
-    await runner.setup()
-    files = (directory / "cert.pem", directory / "key.pem") if directory else ()
-    certificates = HttpsCertificates({key.name: create_https_server_context(key) for key in keys}, *files)
-    await (https.HttpsSite(runner, sockets, certificates) if has_tls else web.SockSite(runner, sockets[0])).start()
-    try:
-        yield port, schemes
-    finally:
-        await runner.cleanup()
+    async with LocalCluster() as cluster:
+        node = await cluster.start()
+        sockets = await bind_sockets(("127.0.0.1", port), SOCK_STREAM, 16)
+        port = sockets[0].getsockname()[1]
+        node.cluster = lambda: {"node": {"id": node.id}, "members": []}  # The client has nowhere else to connect.
+        app = http_app(node, tokens=[token for key in keys for token in (key.token, key.read_only_token)])
+        app.on_response_prepare.append(record)
+        runner = server.http_runner(app)
+        await runner.setup()
+        files = (directory / "cert.pem", directory / "key.pem") if directory else ()
+        certificates = HttpsCertificates({key.name: create_https_server_context(key) for key in keys}, *files)
+        await (https.HttpsSite(runner, sockets, certificates) if has_tls else web.SockSite(runner, sockets[0])).start()
+        try:
+            yield port, schemes
+        finally:
+            await runner.cleanup()
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

@@ -12,7 +12,8 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey, digest_of
 from numpy.typing import NDArray
 
-from tests.fakes import OWN, FakeNode
+from tests.cluster import LocalNode
+from tests.fakes import OWN
 
 if TYPE_CHECKING:
     from tests.fixtures import Connect, Serve
@@ -50,7 +51,7 @@ async def detail(answer: Answer, status: int) -> str:
 # -- without a name -----------------------------------------------------------------------------------------------
 
 
-async def test_unnamed_features_never_count_as_the_nodes_own(client: Client, node: FakeNode) -> None:
+async def test_unnamed_features_never_count_as_the_nodes_own(client: Client, node: LocalNode) -> None:
     node.versions.registry.set_local(OWN, (4, 8))
     for shape in ((4, 8), (1, 768)):  # the own encoder's, and another
         assert whose(await client.put(URL, data=npy(np.ones(shape, np.float32)))) == (201, "unnamed@1")
@@ -75,7 +76,7 @@ async def test_a_version_without_a_name_selects_unnamed_features(client: Client)
     assert (await client.get(URL)).status == 404
 
 
-async def test_a_node_without_an_encoder_returns_unnamed_features(bare_node: FakeNode, serve: Serve) -> None:
+async def test_a_node_without_an_encoder_returns_unnamed_features(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     assert (await client.put(URL, data=npy(ARRAY))).status == 201
     assert whose(await client.get(URL)) == (200, "unnamed@1")
@@ -86,7 +87,7 @@ async def test_a_node_without_an_encoder_returns_unnamed_features(bare_node: Fak
     assert "mine, yours" in await detail(await client.get(f"/v1/features/{'cd' * 32}"), 404)
 
 
-async def test_users_encoders_do_not_change_requests_without_a_name(bare_node: FakeNode, serve: Serve) -> None:
+async def test_users_encoders_do_not_change_requests_without_a_name(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     bare_node.versions.registry.register(OWN)  # another node runs it
     bare_node.store.put(stored(OWN))
@@ -115,7 +116,7 @@ async def test_a_batch_without_a_name_lists_the_encoder_of_each_tensor(client: C
     assert read(await named.read())[1] == {}
 
 
-async def test_python_client_resolves_encoders_like_http(node: FakeNode, connect: Connect) -> None:
+async def test_python_client_resolves_encoders_like_http(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put(OTHER, ARRAY)
     await cache.encode(PHOTO)
@@ -147,9 +148,9 @@ async def test_a_name_without_a_version_is_enough(client: Client) -> None:
     assert "1, 2" in await detail(await client.get(URL, params={"encoder": "mine"}), 400)
 
 
-async def test_unknown_declared_encoder_is_found_by_name_and_version(client: Client, node: FakeNode) -> None:
+async def test_unknown_declared_encoder_is_found_by_name_and_version(cluster, client: Client, node: LocalNode) -> None:
     payload = stored(EncoderIdentity.declared("mine", "7"))
-    node.peers.entries["kitchen"] = {payload.key.packed: payload}
+    (await cluster.add_peer(node)).store.put(payload)
     assert whose(await client.get(URL, params={"encoder": "mine", "version": "7"})) == (200, "mine@7")
     words = await detail(await client.get(URL, params={"encoder": "mine", "version": "8"}), 404)
     assert "mine@8" in words
@@ -159,7 +160,8 @@ async def test_unknown_declared_encoder_is_found_by_name_and_version(client: Cli
 # -- lengths ------------------------------------------------------------------------------------------------------
 
 
-async def test_dimension_mismatch_is_rejected_with_a_hint(client: Client) -> None:
+async def test_dimension_mismatch_is_rejected_with_a_hint(cluster, serve: Serve) -> None:
+    client = await serve(await cluster.start(strict_width=True))
     mine = {"encoder": "mine", "version": "1"}
     assert (await client.put(URL, data=npy(np.ones((1, 512))), params=mine)).status == 201
     words = await detail(await client.put(f"/v1/features/{OTHER}", data=npy(np.ones((2, 768))), params=mine), 409)
@@ -171,7 +173,7 @@ async def test_dimension_mismatch_is_rejected_with_a_hint(client: Client) -> Non
 # -- two of one name and version ----------------------------------------------------------------------------------
 
 
-async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare_node: FakeNode, serve: Serve) -> None:
+async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     for scale, encoder in enumerate((TUNED, AGAIN), start=1):
         bare_node.versions.registry.register(encoder)
@@ -191,7 +193,7 @@ async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare
     assert len(bare_node.store.memory) == 2
 
 
-async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: FakeNode, connect: Connect) -> None:
+async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: LocalNode, connect: Connect) -> None:
     for scale, encoder in enumerate((TUNED, AGAIN), start=1):
         bare_node.versions.registry.register(encoder)
         bare_node.store.put(stored(encoder, scale))
@@ -203,7 +205,7 @@ async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: F
     assert await cache.get_many([DIGEST], version="local~61616161")
 
 
-async def test_payload_with_different_weights_requires_its_fingerprint(client: Client, node: FakeNode) -> None:
+async def test_payload_with_different_weights_requires_its_fingerprint(client: Client, node: LocalNode) -> None:
     node.versions.registry.register(TUNED)
     body = bytes(stored(AGAIN).data)
     words = await detail(await client.put(URL, data=body, params={"encoder": "vit", "version": "local"}), 422)
@@ -215,7 +217,7 @@ async def test_payload_with_different_weights_requires_its_fingerprint(client: C
 
 
 @pytest.mark.parametrize("digits", ["6161616", "61616161" * 9, "g" * 8])
-async def test_non_fingerprint_suffix_is_part_of_the_version(client: Client, node: FakeNode, digits: str) -> None:
+async def test_non_fingerprint_suffix_is_part_of_the_version(client: Client, node: LocalNode, digits: str) -> None:
     node.versions.registry.register(TUNED)
     answer = await client.get(URL, params={"encoder": "vit", "version": f"local~{digits}"})
     assert answer.status == (404 if len(digits) < 64 else 400)

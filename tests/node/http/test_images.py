@@ -14,7 +14,7 @@ import pytest
 from .test_errors import MINE, PHOTO, URL, npy, problem
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
 
     Client = Any  # aiohttp's TestClient
 
@@ -72,7 +72,7 @@ async def test_wrong_media_type_is_rejected_with_a_hint(client: Client, kind: st
         ],
     ],
 )
-async def test_non_image_body_is_rejected_with_a_hint(client: Client, node: FakeNode, body: bytes, what: str) -> None:
+async def test_non_image_body_is_rejected_with_a_hint(client: Client, node: LocalNode, body: bytes, what: str) -> None:
     detail = await problem(await client.post("/v1/features", data=body, headers={"Content-Type": ""}), 415)
     assert what in detail
     assert works(client) in detail

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,11 +15,13 @@ from edgecache.client.read_through import EAGER_UPLOAD_BYTES_MAX
 from edgecache.compat import aio
 from edgecache.node import inconclusive
 from edgecache.node.inconclusive import InconclusiveMiss
+from edgecache.node.members import connection_pool
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
-from tests.fakes import OWN, FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import OWN, FakeTier
 
 if TYPE_CHECKING:
     from edgecache import Client as Cache
@@ -31,7 +35,7 @@ MINE = {"encoder": "mine", "version": "1"}
 
 
 def stored(digest: str, encoder: EncoderIdentity) -> payloads.Payload:
-    return payloads.encode(np.ones((2, 4), np.float32), FeatureKey(bytes.fromhex(digest), encoder))
+    return payloads.encode(np.ones((4, 8), np.float32), FeatureKey(bytes.fromhex(digest), encoder))
 
 
 @pytest.fixture(autouse=True)
@@ -40,10 +44,23 @@ def _short_patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def apart(node: FakeNode, serve: Serve) -> Client:
-    """A client of `node`, whose only peer `kitchen` does not answer."""
-    node.peers.entries["kitchen"] = {}
-    node.peers.unresponsive.add("kitchen")
+async def kitchen(cluster, node: LocalNode) -> LocalNode:
+    """The only peer of `node`."""
+    return await cluster.add_peer(node, "kitchen")
+
+
+@pytest.fixture
+async def outage(cluster, kitchen: LocalNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ExitStack]:
+    """Make `kitchen` unresponsive until `outage.close()` is called."""
+    monkeypatch.setattr(connection_pool, "DIAL_FAILURE_PENALTY_S", 0.01)
+    with ExitStack() as outage:
+        outage.enter_context(cluster.refusing_connections(kitchen))
+        yield outage
+
+
+@pytest.fixture
+async def apart(node: LocalNode, serve: Serve, outage: ExitStack) -> Client:
+    """An HTTP client of `node`, whose only peer is unresponsive."""
     return await serve(node)
 
 
@@ -53,7 +70,7 @@ async def test_unresponsive_replica_returns_504(apart: Client, method: str, para
     answer = await apart.request(method, f"/v1/features/{DIGEST}", params=params)
     assert (answer.status, int(answer.headers["Retry-After"]) > 0) == (504, True)
     if method == "GET":
-        assert "the kitchen did not respond" in (await answer.json())["detail"]
+        assert "kitchen did not respond" in (await answer.json())["detail"]
 
 
 async def test_source_local_ignores_unresponsive_nodes(apart: Client) -> None:
@@ -62,12 +79,12 @@ async def test_source_local_ignores_unresponsive_nodes(apart: Client) -> None:
     assert "camera-1 does not hold" in (await answer.json())["detail"]
 
 
-async def test_recovered_replica_ends_the_wait(apart: Client, node: FakeNode) -> None:
+async def test_recovered_replica_ends_the_wait(apart: Client, kitchen: LocalNode, outage: ExitStack) -> None:
     made = stored(DIGEST, OWN)
-    node.peers.entries["kitchen"][made.key.packed] = made
+    kitchen.store.put(made)
     asking = asyncio.ensure_future(apart.get(f"/v1/features/{DIGEST}", params={"timeout_ms": "10000"}))
     await asyncio.sleep(0.05)
-    node.peers.unresponsive.clear()
+    outage.close()
     assert (await asking).status == 200
 
 
@@ -75,14 +92,14 @@ async def test_image_is_encoded_despite_an_unresponsive_node(apart: Client) -> N
     assert (await apart.post("/v1/features", data=b"\xff\xd8\xff a photograph")).status == 200
 
 
-async def test_unnamed_features_are_found_despite_an_unresponsive_replica(apart: Client, node: FakeNode) -> None:
+async def test_unnamed_features_are_found_despite_an_unresponsive_replica(apart: Client, node: LocalNode) -> None:
     unnamed = stored(DIGEST, EncoderIdentity.declared("unnamed", "1"))
     node.versions.registry.register(unnamed.key.encoder)
     node.store.put(unnamed)
     assert (await apart.get(f"/v1/features/{DIGEST}")).status == 200
 
 
-async def test_batch_lists_inconclusive_digests(apart: Client, node: FakeNode) -> None:
+async def test_batch_lists_inconclusive_digests(apart: Client, node: LocalNode) -> None:
     answer = await apart.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
     assert answer.status == 504
     node.store.put(stored(DIGEST, OWN))
@@ -96,18 +113,22 @@ async def test_batch_lists_inconclusive_digests(apart: Client, node: FakeNode) -
     )
 
 
-async def test_delete_succeeds_despite_an_unresponsive_member(apart: Client, node: FakeNode) -> None:
+async def test_delete_succeeds_despite_an_unresponsive_member(
+    apart: Client, node: LocalNode, outage: ExitStack
+) -> None:
     assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 204
-    node.peers.unresponsive.clear()
+    outage.close()
     assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 404
 
 
-async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_request_does_not_wait_for_a_cloud_that_is_down(
+    cluster, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 30.0)
     cloud = FakeTier()
     cloud.error = OSError("no route")
     cloud.is_degraded = True
-    client = await serve(FakeNode(cloud=cloud))
+    client = await serve(await cluster.start(cloud=cloud))
     async with aio.timeout(10.0):
         answer = await client.get(f"/v1/features/{DIGEST}")
     assert answer.status == 504
@@ -115,7 +136,7 @@ async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, mo
     assert (await client.get(f"/v1/features/{DIGEST}", params={"source": "cluster"})).status == 404
 
 
-async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: FakeNode, serve: Serve) -> None:
+async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: LocalNode, serve: Serve) -> None:
     bare_node.reachability.miss_error = lambda: InconclusiveMiss("no other node answers", is_persistent=True)
     client = await serve(bare_node)
     for params in ({}, {"encoder": "mine"}, MINE):
@@ -126,15 +147,13 @@ async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: FakeN
 
 
 @pytest.fixture
-async def cache(node: FakeNode, connect: Connect) -> Cache:
+async def cache(node: LocalNode, connect: Connect, outage: ExitStack) -> Cache:
     """A client of `node`, whose only peer `kitchen` does not answer."""
-    node.peers.entries["kitchen"] = {}
-    node.peers.unresponsive.add("kitchen")
     return await connect(node)
 
 
-async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: FakeNode) -> None:
-    with pytest.raises(NoNodeAnswers, match="the kitchen did not respond"):
+async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: LocalNode) -> None:
+    with pytest.raises(NoNodeAnswers, match="kitchen did not respond"):
         await cache.get(DIGEST)
     with pytest.raises(NoNodeAnswers, match="is unresponsive"):
         await cache.has(DIGEST)
@@ -146,7 +165,7 @@ async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: FakeNod
 
 
 async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch, node: FakeNode
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, node: LocalNode
 ) -> None:
     monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 30.0)
     async with aio.timeout(10.0):
@@ -157,16 +176,14 @@ async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
         assert (await cache.encode(large)).source is Source.ENCODER
 
 
-async def test_a_client_with_its_own_encoder_never_raises(node: FakeNode, connect: Connect, cache: Cache) -> None:
+async def test_a_client_with_its_own_encoder_never_raises(node: LocalNode, connect: Connect, cache: Cache) -> None:
     cache = await connect(node, encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
     assert (await cache.get(DIGEST), await cache.get_many([DIGEST]), await cache.has(DIGEST)) == (None, {}, False)
 
 
-async def test_cli_names_unresponsive_nodes(node: FakeNode, run: Run) -> None:
+async def test_cli_names_unresponsive_nodes(node: LocalNode, run: Run, outage: ExitStack) -> None:
     node.store.put(stored(DIGEST, OWN))
-    node.peers.entries["kitchen"] = {}
-    node.peers.unresponsive.add("kitchen")
     status, _, output = await run("get", OTHER)
-    assert (status, "the kitchen did not respond" in output) == (1, True)
+    assert (status, "kitchen did not respond" in output) == (1, True)
     status, _, output = await run("get", DIGEST, OTHER)
     assert (status, "a node that may have the features is unresponsive" in output) == (1, True)

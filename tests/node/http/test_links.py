@@ -13,7 +13,7 @@ from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from edgecache.protocol.links import link_encoder
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect
 
     Client = Any  # aiohttp's TestClient
@@ -54,7 +54,7 @@ async def test_incomplete_link_is_rejected(client: Client, query: dict[str, str]
     assert (await client.put(URL, params=query)).status == 400
 
 
-async def test_client_stores_and_follows_links(connect: Connect, node: FakeNode) -> None:
+async def test_client_stores_and_follows_links(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     made = await cache.encode(FIRST)
     assert await cache.link(DIGEST, EARLIER, promise=0.99) == 1
@@ -75,7 +75,7 @@ def test_links_do_not_affect_encoder_resolution() -> None:
     assert versions.resolver.resolve(None, None) == mine
 
 
-async def test_links_are_rejected_in_a_namespace(connect: Connect, node: FakeNode) -> None:
+async def test_links_are_rejected_in_a_namespace(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, namespace="a-secret-of-its-own")
     with pytest.raises(Refused, match="not allowed in a namespace"):
         await cache.link(DIGEST, EARLIER)

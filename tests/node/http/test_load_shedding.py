@@ -7,13 +7,13 @@ from typing import Any
 
 from edgecache.compat import aio
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalNode
 from tests.fixtures import Serve
 
 from .test_errors import PHOTO, URL, problem
 
 
-async def test_excess_requests_get_503_with_retry_after(node: FakeNode, serve: Serve) -> None:
+async def test_excess_requests_get_503_with_retry_after(node: LocalNode, serve: Serve) -> None:
     client: Any = await serve(node, in_flight_max=1)
     node.encoder.gate.clear()
     encoding = asyncio.ensure_future(client.post("/v1/features", data=PHOTO))

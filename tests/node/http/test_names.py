@@ -14,7 +14,7 @@ from edgecache.protocol.keys import format_digest, parse_digest
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect, Run
 
     Client = Any  # aiohttp's TestClient
@@ -59,7 +59,7 @@ async def test_name_in_a_namespace_requires_the_secret(client: Client, file: byt
     assert (await client.get(PATH, params=MINE)).status == 404
 
 
-async def test_client_accepts_a_name(node: FakeNode, connect: Connect) -> None:
+async def test_client_accepts_a_name(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put(NAME, ARRAY, **MINE)
     got = await cache.get(NAME, **MINE)
@@ -72,7 +72,7 @@ async def test_client_accepts_a_name(node: FakeNode, connect: Connect) -> None:
         await cache.get("name:")
 
 
-async def test_encoded_features_can_be_stored_under_a_name(node: FakeNode, connect: Connect) -> None:
+async def test_encoded_features_can_be_stored_under_a_name(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     made = await cache.encode(b"a photograph")
     await cache.put(NAME, made)
@@ -84,7 +84,7 @@ async def test_encoded_features_can_be_stored_under_a_name(node: FakeNode, conne
     assert (await cache.similar(b"another")).compared == 2  # a name is no picture
 
 
-async def test_putting_features_again_preserves_metadata_and_encoder(node: FakeNode, connect: Connect) -> None:
+async def test_putting_features_again_preserves_metadata_and_encoder(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put("name:a", ARRAY, **MINE, note={"grid": [1, 2]})
     made = await cache.get("name:a", **MINE)

@@ -15,7 +15,7 @@ from edgecache.protocol.keys import digest_of, format_digest
 from edgecache.protocol.namespaces import Namespace
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
@@ -38,7 +38,7 @@ async def batch(client: Client, headers: dict[str, str]) -> list[str]:
     return [name for name in head if name != "__metadata__"]
 
 
-async def test_with_the_secret_every_call_finds_the_features(client: Client, node: FakeNode) -> None:
+async def test_with_the_secret_every_call_finds_the_features(client: Client, node: LocalNode) -> None:
     made = await client.post("/v1/features", data=PHOTO, headers=OURS)
     got = await client.get(URL, headers=OURS)
     assert (made.status, got.status) == (200, 200)
@@ -50,7 +50,7 @@ async def test_with_the_secret_every_call_finds_the_features(client: Client, nod
     assert node.encoder.images == [PHOTO]
 
 
-async def test_client_without_the_secret_cannot_read_or_delete(client: Client, node: FakeNode) -> None:
+async def test_client_without_the_secret_cannot_read_or_delete(client: Client, node: LocalNode) -> None:
     await client.post("/v1/features", data=PHOTO, headers=OURS)
     for headers in STRANGERS:
         missed = await client.get(URL, headers=headers)
@@ -77,7 +77,7 @@ async def test_delete_is_limited_to_its_namespace(client: Client) -> None:
     assert (await client.get(URL)).status == 200
 
 
-async def test_stored_keys_do_not_reveal_the_image(client: Client, node: FakeNode) -> None:
+async def test_stored_keys_do_not_reveal_the_image(client: Client, node: LocalNode) -> None:
     file = io.BytesIO()
     np.save(file, ARRAY)
     put = await client.put(URL, data=file.getvalue(), params=MINE, headers=OURS)
@@ -102,7 +102,7 @@ async def test_a_malformed_namespace_is_400_and_not_quoted(client: Client, heade
     assert headers[0][1] not in detail
 
 
-async def test_a_client_with_the_secret_gets_the_requested_digest_back(node: FakeNode, serve: Serve) -> None:
+async def test_a_client_with_the_secret_gets_the_requested_digest_back(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
     async with Cache(url, namespace=SECRET) as ours, Cache(url) as stranger:
         made = await ours.encode(PHOTO)

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from .test_features import URL, npy
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Connect
 
     Client = Any  # aiohttp's TestClient
@@ -97,7 +97,7 @@ async def test_older_clients_get_payloads_that_they_can_read(client: Client) -> 
     assert np.allclose(older.array(), newer.array(), rtol=1e-3)
 
 
-async def test_python_client_round_trips_features_and_metadata(connect: Connect, node: FakeNode) -> None:
+async def test_python_client_round_trips_features_and_metadata(connect: Connect, node: LocalNode) -> None:
     torch = pytest.importorskip("torch")
     features = torch.from_numpy(UNEQUAL).bfloat16()
     cache = await connect(node, encoder="vlm", version=1)
@@ -114,7 +114,7 @@ async def test_python_client_round_trips_features_and_metadata(connect: Connect,
         assert got.tensor.any()
 
 
-async def test_custom_encoders_can_return_tensors_and_metadata(connect: Connect, node: FakeNode) -> None:
+async def test_custom_encoders_can_return_tensors_and_metadata(connect: Connect, node: LocalNode) -> None:
     torch = pytest.importorskip("torch")
     made = {"features": torch.ones(1, 3, 8).bfloat16(), "size": "640x480"}
     cache = await connect(node, encoder="vlm", version="1", encode=lambda image: made)
@@ -123,7 +123,7 @@ async def test_custom_encoders_can_return_tensors_and_metadata(connect: Connect,
         assert (got.source, got.dtype, got.array.shape, got.note) == (source, "bfloat16", (3, 8), {"size": "640x480"})
 
 
-async def test_a_clients_encoder_can_have_its_output_stored_exactly(connect: Connect, node: FakeNode) -> None:
+async def test_a_clients_encoder_can_have_its_output_stored_exactly(connect: Connect, node: LocalNode) -> None:
     array = np.random.default_rng(3).standard_normal((5, 8), np.float32)
     cache = await connect(node, encoder="vlm", version="1", encode=lambda image: array)
     await cache.encode(b"a picture")

@@ -15,7 +15,7 @@ from edgecache.node.http import server as http_server
 from edgecache.node.http.app import http_app
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
 
     Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
@@ -23,7 +23,7 @@ QUESTION = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.fixture
-async def dial(node: FakeNode) -> AsyncIterator[Dial]:
+async def dial(node: LocalNode) -> AsyncIterator[Dial]:
     """`await dial()`: a connection to a server that takes two of them."""
     runner = http_server.http_runner(http_app(node), connections_max=2)
     await runner.setup()
@@ -135,7 +135,7 @@ async def test_disconnect_during_request_logs_no_traceback(dial: Dial, caplog: p
 
 
 async def test_disconnect_before_response_logs_no_traceback(
-    dial: Dial, node: FakeNode, caplog: pytest.LogCaptureFixture
+    dial: Dial, node: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.encoder.gate.clear()
     _, writer = await dial()

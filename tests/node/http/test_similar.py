@@ -19,10 +19,10 @@ from edgecache.node.similarity import index as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey, digest_of, format_digest
-from edgecache.protocol.messages import SimilarResult
 from edgecache.protocol.texts import wrap_text
 
-from tests.fakes import OWN, FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import OWN, FakeTier
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,7 +58,7 @@ def is_each_alone() -> bool:
 
 
 @pytest.fixture(autouse=True)
-def photos(node: FakeNode) -> None:
+def photos(node: LocalNode) -> None:
     for name in NAMES:
         node.store.put(payload(name))
 
@@ -82,7 +82,7 @@ async def test_results_are_ranked_and_exclude_the_query_image(client: Client) ->
     assert (await ask(client, k=1))["names"] == ["kitten"]
 
 
-async def test_index_tracks_added_and_deleted_entries(client: Client, node: FakeNode) -> None:
+async def test_index_tracks_added_and_deleted_entries(client: Client, node: LocalNode) -> None:
     await ask(client)
     node.store.remove(payload("kitten").key.packed)
     assert (await ask(client))["names"] == ["dog", "car"]
@@ -91,9 +91,9 @@ async def test_index_tracks_added_and_deleted_entries(client: Client, node: Fake
     assert (await ask(client))["names"] == ["car", "kitten", "dog"]
 
 
-async def test_images_on_disk_are_searched(serve: Serve) -> None:
+async def test_images_on_disk_are_searched(cluster, serve: Serve) -> None:
     disk = FakeTier()
-    node = FakeNode(disk=disk)
+    node = await cluster.start(disk=disk)
     for name in NAMES:
         disk.entries[payload(name).key.packed] = bytes(payload(name).data)
     told = await ask(await serve(node))
@@ -101,7 +101,7 @@ async def test_images_on_disk_are_searched(serve: Serve) -> None:
     assert node.store.peek(payload("dog").key.packed) is None  # the question moved only its own picture up
 
 
-async def test_namespaced_images_are_never_returned(client: Client, node: FakeNode) -> None:
+async def test_namespaced_images_are_never_returned(client: Client, node: LocalNode) -> None:
     secret = {"EdgeCache-Namespace": "the-secret-of-camera-1"}
     node.store.put(payload("kitten", FeatureKey))  # as a payload of an older node, which does not tell
     assert (await ask(client))["names"] == ["dog", "car"]
@@ -113,7 +113,7 @@ async def test_namespaced_images_are_never_returned(client: Client, node: FakeNo
     assert (refused.status, "in a namespace" in (await refused.json())["detail"]) == (400, True)
 
 
-async def test_put_entries_are_searchable_unless_named(client: Client, connect: Connect, node: FakeNode) -> None:
+async def test_put_entries_are_searchable_unless_named(client: Client, connect: Connect, node: LocalNode) -> None:
     cache, file = await connect(node), io.BytesIO()
     np.save(file, features("cat"))
     await cache.put(b"1" * 32, features("cat"), encoder=OWN.name)
@@ -130,16 +130,17 @@ async def ask_all(client: Client) -> set[str]:
     return found - {digest(name).hex() for name in NAMES}
 
 
-async def test_response_counts_participating_members(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def alike(
-        node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float, pooling: str, where: None
-    ) -> SimilarResult | None:
-        assert np.allclose(mean, features("cat").mean(axis=0))
-        return SimilarResult(b"9" * 32 + digest("kitten"), [0.999, 0.95], 7, 1) if node == "b" else None
-
-    node.peers.entries = {"b": {}, "c": {}}
-    monkeypatch.setattr(node.peers, "find_similar", alike)
-    status, output, errors = await run("similar", digest("cat").hex(), "-k", "2", "--json")
+async def test_response_counts_participating_members(cluster, run: Run, node: LocalNode) -> None:
+    responsive = await cluster.add_peer(node, "b", disk=(disk := FakeTier()))
+    unresponsive = await cluster.add_peer(node, "c")
+    responsive.store.put(payload("kitten"))
+    responsive.store.put(payloads.encode(features("cat"), SearchableKey(b"9" * 32, OWN), exact=True))
+    for number in range(5):
+        responsive.store.put(payloads.encode(features("car"), SearchableKey(bytes([number]) * 32, OWN), exact=True))
+    disk.put(payload("dog").key.packed, payload("dog").data)
+    disk.error = OSError("unreadable")
+    with cluster.refusing_connections(unresponsive):
+        status, output, errors = await run("similar", digest("cat").hex(), "-k", "2", "--json")
     told = json.loads(output)
     assert (status, [one["digest"] for one in told["similar"]]) == (
         0,
@@ -162,7 +163,7 @@ async def test_a_wrong_count_is_refused_with_the_limit(client: Client, k: str) -
     assert (answer.status, "from 1 to 1000" in (await answer.json())["detail"]) == (400, True)
 
 
-async def test_client_searches_by_digest_or_image(node: FakeNode, connect: Connect) -> None:
+async def test_client_searches_by_digest_or_image(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     found = await cache.similar(digest("cat"), 2)
     assert [one.digest for one in found] == [digest("kitten").hex(), digest("dog").hex()]
@@ -180,7 +181,7 @@ async def test_client_searches_by_digest_or_image(node: FakeNode, connect: Conne
 
 
 async def test_namespaced_client_searches_among_given_candidates(
-    run: Run, node: FakeNode, connect: Connect, tmp_path: Path
+    run: Run, node: LocalNode, connect: Connect, tmp_path: Path
 ) -> None:
     secret = "the-secret-of-camera-1"
     private = await connect(node, namespace=secret, encoder=OWN.name)
@@ -212,7 +213,7 @@ async def test_namespaced_client_searches_among_given_candidates(
 
 
 @pytest.mark.parametrize("words", [["a cup of tea"], ["a", "cup", "of", "tea"]])
-async def test_cli_accepts_quoted_and_unquoted_text(run: Run, node: FakeNode, words: list[str]) -> None:
+async def test_cli_accepts_quoted_and_unquoted_text(run: Run, node: LocalNode, words: list[str]) -> None:
     assert (await run("similar", "--text", *words, "-k", "1"))[0] == 0
     assert node.encoder.images[-1] == wrap_text("a cup of tea")
 
@@ -230,12 +231,12 @@ async def test_cli_labels_results_with_file_names(run: Run, tmp_path: Path) -> N
     assert (await run("similar", digest("cat").hex(), "--names", str(tmp_path / "gone")))[0] == 2
 
 
-async def test_terminal_output_names_images_in_the_same_folder(node: FakeNode, run: Run, tmp_path: Path) -> None:
+async def test_terminal_output_names_images_in_the_same_folder(node: LocalNode, run: Run, tmp_path: Path) -> None:
     assert (await run("status"))[0] == 0
     for name in NAMES:
         (tmp_path / f"{name}.jpg").write_text(name)
     here, there = pty.openpty()
-    command = [sys.executable, "-m", "edgecache.client.cli.main", "similar", "cat.jpg", "-k", "1", "--url", node.http]
+    command = [sys.executable, "-m", "edgecache.client.cli.main", "similar", "cat.jpg", "-k", "1", "--url", node.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=there, cwd=tmp_path)
     assert await process.wait() == 0
     assert os.read(here, 4096).decode().endswith(f"{digest('kitten').hex()}  ./kitten.jpg\r\n")
@@ -252,13 +253,13 @@ def test_older_node_without_similarity_search_is_reported() -> None:
 
 
 async def test_client_logs_every_partial_result(
-    node: FakeNode, connect: Connect, caplog: pytest.LogCaptureFixture
+    cluster, node: LocalNode, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache = await connect(node)
     assert not (await cache.similar(digest("cat"))).warning
-    node.peers.entries = {"silent": {}}
-    for _ in range(2):
-        assert "0 of 1 other members" in (await cache.similar(digest("cat"))).warning
+    with cluster.refusing_connections(await cluster.add_peer(node)):
+        for _ in range(2):
+            assert "0 of 1 other members" in (await cache.similar(digest("cat"))).warning
     assert caplog.text.count("may be incomplete") == 2
 
 
@@ -273,7 +274,7 @@ async def test_names_include_identical_copies_but_not_the_query_file(run: Run, t
 
 @pytest.mark.parametrize(("pooling", "best"), [(None, "kitten"), ("model", "kitten"), ("mean", "dog")])
 async def test_presets_compare_the_pooled_output_by_default(
-    node: FakeNode, connect: Connect, run: Run, pooling: Any, best: str
+    node: LocalNode, connect: Connect, run: Run, pooling: Any, best: str
 ) -> None:
     preset = EncoderIdentity("dinov2-small", "1", b"p" * 32)
     for name, tokens in {"cat": [[1, 0], [0, 9]], "kitten": [[1, 0], [9, 0]], "dog": [[0, 1], [0, 9]]}.items():

@@ -16,7 +16,8 @@ from edgecache.node.monitoring.fleet import describe_members
 from edgecache.protocol.messages import Activity
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.fakes import FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import FakeTier
 from tests.fixtures import Serve
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 PHOTO = b"\xff\xd8\xff a photograph"
 
 
-async def test_cluster_and_stats_return_the_nodes_data(client: Client, node: FakeNode) -> None:
+async def test_cluster_and_stats_return_the_nodes_data(client: Client, node: LocalNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     assert await (await client.get("/v1/cluster")).json() == node.cluster()
     stats = await (await client.get("/v1/stats")).json()
@@ -39,7 +40,7 @@ async def test_cluster_and_stats_return_the_nodes_data(client: Client, node: Fak
     assert stats["given_bytes"] == stats["capacity_bytes"] == node.store.memory.capacity_bytes
 
 
-async def test_stats_and_metrics_count_evictions_by_reason(client: Client, node: FakeNode) -> None:
+async def test_stats_and_metrics_count_evictions_by_reason(client: Client, node: LocalNode) -> None:
     assert (await (await client.get("/v1/stats")).json())["hit_ratio"] is None
     await client.post("/v1/features", data=PHOTO)
     await client.delete(f"/v1/features/{sha256(PHOTO).hexdigest()}")
@@ -52,14 +53,12 @@ async def test_stats_and_metrics_count_evictions_by_reason(client: Client, node:
     assert "# TYPE edgecache_utilisation gauge" in text
 
 
-async def test_stats_and_metrics_contain_the_policys_counters(serve: Serve) -> None:
+async def test_stats_and_metrics_contain_the_policys_counters(cluster, serve: Serve) -> None:
     class Counting(LRU[bytes]):
         def counters(self) -> dict[str, float]:
             return {"k": 3, "regret": 0.25}
 
-    node = FakeNode()
-    node.store.memory._policy = Counting()
-    client = await serve(node)
+    client = await serve(await cluster.start(policy=Counting()))
     assert (await (await client.get("/v1/stats")).json())["eviction"] == {"k": 3, "regret": 0.25}
     text = await (await client.get("/metrics")).text()
     assert "edgecache_eviction_k 3.0" in text
@@ -74,18 +73,21 @@ async def test_openapi_describes_the_fields_of_stats(client: Client) -> None:
         assert schema[name]["properties"].keys() == body[name].keys()
 
 
-async def test_health_and_readiness_have_their_own_paths(client: Client, node: FakeNode) -> None:
+async def test_health_and_readiness_have_their_own_paths(cluster, serve: Serve) -> None:
+    node = await cluster.start(disk=(disk := FakeTier()))
+    client = await serve(node)
+    parts = {"node": "serving", "encoder": "known", "members": "1", "disk": "ok"}
     assert (await client.get("/healthz")).status == 200
     ready = await client.get("/readyz")
-    assert (ready.status, (await ready.json())["parts"]) == (200, {"memory": "ok"})
+    assert (ready.status, (await ready.json())["parts"]) == (200, parts)
     assert (await ready.json())["status"] == "serving"
-    node.serving = (True, {"disk": "degraded: it is full"})
+    disk.last_error = "it is full"
     degraded = await client.get("/readyz")
     assert (degraded.status, (await degraded.json())["status"]) == (200, "degraded")
-    node.serving = (False, {"disk": "degraded"})
+    await node.leave()
     not_ready = await client.get("/readyz")
     assert (not_ready.status, not_ready.headers["Retry-After"]) == (503, "1")
-    assert (await not_ready.json())["parts"] == {"disk": "degraded"}
+    assert (await not_ready.json())["parts"] == parts | {"node": "leaving", "disk": "degraded: it is full"}
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/", "/v1/stats", "/v1/nothing"])
@@ -95,10 +97,10 @@ async def test_every_response_has_server_and_nosniff_headers(client: Client, pat
     assert headers["Server"] == "edgecache"
 
 
-async def test_metrics_report_current_counters(client: Client, node: FakeNode) -> None:
+async def test_metrics_report_current_counters(cluster, client: Client, node: LocalNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     await client.post("/v1/features", data=PHOTO)
-    node.other_members = [{"id": "2", "name": "gone", "state": "dead"}]
+    await cluster.add_dead_peer(node)
     answer = await client.get("/metrics")
     samples = {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
@@ -117,10 +119,12 @@ async def test_metrics_report_current_counters(client: Client, node: FakeNode) -
     assert samples[("edgecache_http_request_seconds_count", posted)] == 2
 
 
-async def test_stats_and_metrics_cover_every_existing_tier(client: Client, node: FakeNode, serve: Serve) -> None:
+async def test_stats_and_metrics_cover_every_existing_tier(
+    cluster, client: Client, node: LocalNode, serve: Serve
+) -> None:
     assert (await (await client.get("/v1/stats")).json())["tiers"] == {}
     disk = FakeTier(capacity_bytes=1000)
-    client = await serve(FakeNode(disk=disk))
+    client = await serve(await cluster.start(disk=disk))
     await client.post("/v1/features", data=PHOTO)
     body = (await (await client.get("/v1/stats")).json())["tiers"]["disk"]
     assert (body["items"], body["puts"], body["used_bytes"], body["capacity_bytes"]) == (1, 1, disk.used_bytes, 1000)
@@ -130,7 +134,7 @@ async def test_stats_and_metrics_cover_every_existing_tier(client: Client, node:
     assert 'tier="cloud"' not in text
 
 
-async def test_numbers_that_can_fall_are_gauges(node: FakeNode, serve: Serve) -> None:
+async def test_numbers_that_can_fall_are_gauges(node: LocalNode, serve: Serve) -> None:
     node.counters = lambda: {"encode_ms": 20, "tombstones": 1, "cloud_pending": 1, "added_later": 1, "requests": 1}
     text = await (await (await serve(node)).get("/metrics")).text()
     assert re.findall(r"^edgecache_(\w+)_total ", text, re.M) == ["requests"]
@@ -144,7 +148,7 @@ async def test_unknown_paths_add_no_metric_labels(client: Client) -> None:
     assert 'count{method="other",route="none",status="404"} 3.0' in text
 
 
-async def test_openapi_describes_exactly_the_existing_routes(client: Client, node: FakeNode) -> None:
+async def test_openapi_describes_exactly_the_existing_routes(client: Client, node: LocalNode) -> None:
     described = await (await client.get("/openapi.json")).json()
     routes = {
         (route.resource.canonical, route.method.lower())

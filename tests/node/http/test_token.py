@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 if TYPE_CHECKING:
-    from tests.fakes import FakeNode
+    from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
@@ -20,7 +20,7 @@ PATHS = ["/v1/cluster", "/v1/stats", "/metrics", "/openapi.json", "/", "/v1/noth
 
 
 @pytest.fixture
-async def client(node: FakeNode, serve: Serve) -> Any:
+async def client(node: LocalNode, serve: Serve) -> Any:
     """An HTTP client of a node that has a key."""
     return await serve(node, tokens=[TOKEN])
 
@@ -51,7 +51,7 @@ async def test_other_machines_need_the_token_for_every_call(path: str, client: C
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-async def test_remote_browser_gets_the_login_page(client: Client, node: FakeNode) -> None:
+async def test_remote_browser_gets_the_login_page(client: Client, node: LocalNode) -> None:
     answer = await client.get("/", headers={"Accept": "text/html,*/*;q=0.8"})
     page = await answer.text()
     assert (answer.status, answer.content_type) == (200, "text/html")
@@ -61,13 +61,13 @@ async def test_remote_browser_gets_the_login_page(client: Client, node: FakeNode
 
 @pytest.mark.usefixtures("from_elsewhere")
 @pytest.mark.parametrize("host", ["10.0.0.8:7440", "edgecache.default.svc.cluster.local"])
-async def test_unauthenticated_probe_gets_only_the_status(host: str, client: Client, node: FakeNode) -> None:
+async def test_unauthenticated_probe_gets_only_the_status(host: str, client: Client, node: LocalNode) -> None:
     for path, word in (("/healthz", "alive"), ("/readyz", "serving")):
         answer = await client.get(path, headers={"Host": host})
         assert (answer.status, await answer.json()) == (200, {"status": word})
     with_token = await client.get("/readyz", headers={"Host": host, "Authorization": f"Bearer {TOKEN}"})
-    assert (await with_token.json())["parts"] == {"memory": "ok"}
-    node.serving = (False, {"disk": "degraded"})
+    assert (await with_token.json())["parts"] == {"node": "serving", "encoder": "known", "members": "1", "disk": "none"}
+    await node.leave()
     not_ready = await client.get("/readyz")
     assert (not_ready.status, "parts" in await not_ready.json()) == (503, False)
 
@@ -83,7 +83,7 @@ async def test_a_request_with_the_token_may_use_any_host_name(headers: dict[str,
     "given",
     ["", TOKEN, f"Basic {TOKEN}", "Bearer", "Bearer ", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN}x", "Bearer \xff", "é"],
 )
-async def test_a_wrong_token_is_refused(given: str, client: Client, node: FakeNode) -> None:
+async def test_a_wrong_token_is_refused(given: str, client: Client, node: LocalNode) -> None:
     answer = await client.post("/v1/features", data=PHOTO, headers={"Authorization": given})
     assert answer.status == 401
     assert answer.headers["WWW-Authenticate"] == 'Bearer realm="edgecache", error="invalid_token"'
@@ -99,7 +99,7 @@ async def test_token_authorizes_every_endpoint(scheme: str, client: Client) -> N
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-async def test_both_tokens_work_during_key_rotation(node: FakeNode, serve: Serve) -> None:
+async def test_both_tokens_work_during_key_rotation(node: LocalNode, serve: Serve) -> None:
     client = await serve(node, tokens=["new-token", TOKEN])
     for token, status in ((TOKEN, 200), ("new-token", 200), ("new-token," + TOKEN, 401)):
         answer = await client.get("/v1/cluster", headers={"Authorization": f"Bearer {token}"})
@@ -121,7 +121,7 @@ async def test_a_proxy_on_this_machine_needs_the_token(header: str, client: Clie
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-async def test_without_a_cluster_key_no_token_is_needed(node: FakeNode, serve: Serve) -> None:
+async def test_without_a_cluster_key_no_token_is_needed(node: LocalNode, serve: Serve) -> None:
     assert (await (await serve(node)).get("/v1/cluster")).status == 200
 
 

@@ -2,84 +2,92 @@
 
 from __future__ import annotations
 
-import time
-
-import numpy as np
 import pytest
 from edgecache.compat import aio
-from edgecache.node.lookup.results import FoundFeatures, LookupScope
-from edgecache.node.lookup.search import RemoteSearch, SearchState
+from edgecache.node.lookup.results import LookupScope
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey, digest_of
+from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.fakes import OWN, FakeNode, FakeTier
+from tests.cluster import LocalCluster, LocalNode, wait_until
+from tests.fakes import OWN, FakeTier, features_of
 
-MADE = payloads.encode(np.ones((4, 8), np.float32), FeatureKey(digest_of(b"image"), OWN))
-KEY = MADE.key.packed
-
-
-def searching(node: FakeNode) -> RemoteSearch:
-    return RemoteSearch(node.selector, node.leases, node.store, name=node.name, now=time.monotonic)
-
-
-def question(reach: LookupScope = LookupScope.ANY) -> SearchState:
-    return SearchState(MADE.key, lambda payload: True, reach, time.monotonic())
+IMAGE = b"image"
+KEY = FeatureKey(digest_of(IMAGE), OWN)
+PAYLOAD = payloads.encode(features_of(IMAGE), KEY)
 
 
-def others(node: FakeNode) -> tuple[list[str], str]:
-    """The holders of the key among five members, and one that is none."""
-    node.peers.entries = {name: {} for name in "abcde"}
-    holders = node.selector.holders(KEY)
-    return holders, next(name for name in node.peers.entries if name not in holders)
-
-
-async def make() -> FoundFeatures:
-    return FoundFeatures(MADE, Source.ENCODER, "here")
+async def start_six(cluster: LocalCluster, **options) -> tuple[LocalNode, list[LocalNode], LocalNode]:
+    """Return a node to query, the replicas of `KEY` among its five peers, and a peer that is not a replica."""
+    node = await cluster.start(**options)
+    peers = {peer.id: peer for peer in [await cluster.start(name) for name in "abcde"]}
+    await cluster.join(node, *peers.values())
+    replicas = [peers.pop(holder) for holder in node.peer_selector.holders(KEY.packed) if holder != node.id]
+    return node, replicas, peers.popitem()[1]
 
 
 @pytest.mark.parametrize("is_holder", [True, False])
-async def test_a_key_is_found_on_a_holder_or_another_node_that_lists_it(node: FakeNode, is_holder: bool) -> None:
-    holders, another = others(node)
-    at = holders[-1] if is_holder else another
-    node.peers.entries[at][KEY] = MADE
-    assert await searching(node).find(question()) == FoundFeatures(MADE, Source.PEER, f"the {at}")
-    assert await searching(node).find_holder(KEY) == at
+@in_virtual_time
+async def test_a_key_is_found_on_a_holder_or_another_node_that_lists_it(is_holder: bool) -> None:
+    async with LocalCluster() as cluster:
+        node, replicas, other = await start_six(cluster)
+        peer = replicas[-1] if is_holder else other
+        peer.store.put(PAYLOAD)
+        if not is_holder:
+            await wait_until(lambda: node.peers.reported_holders(KEY.packed))
+        assert await node.lookup.locate(KEY) == (Source.PEER, peer.name)
+        found = await node.lookup.get(KEY)
+        assert (found.payload.data, found.source, found.node) == (PAYLOAD.data, Source.PEER, peer.name)
 
 
+@in_virtual_time
+async def test_a_key_is_found_on_a_node_whose_key_list_has_not_arrived() -> None:
+    async with LocalCluster() as cluster:
+        node, _, other = await start_six(cluster)
+        other.store.put(PAYLOAD)
+        assert other.id in node.peers.unsynced_peers()
+        assert await node.lookup.locate(KEY) == (Source.PEER, other.name)
+        assert (await node.lookup.get(KEY)).node == other.name
+
+
+@in_virtual_time
 async def test_cloud_is_queried_last_and_only_if_allowed() -> None:
-    cloud = FakeTier()
-    node = FakeNode(cloud=cloud)
-    others(node)
-    cloud.entries[KEY] = bytes(MADE.data)
-    assert await searching(node).find(question(LookupScope.CLUSTER)) is None
-    assert cloud.reads == []
-    found = await searching(node).find(question())
-    assert found is not None
-    assert (found.source, found.node) == (Source.CLOUD, node.name)
+    async with LocalCluster() as cluster:
+        node, _, _ = await start_six(cluster, cloud=(cloud := FakeTier()))
+        cloud.entries[KEY.packed] = bytes(PAYLOAD.data)
+        assert await node.lookup.get(KEY, scope=LookupScope.CLUSTER) is None
+        assert cloud.reads == []
+        found = await node.lookup.get(KEY)
+        assert (found.source, found.node) == (Source.CLOUD, node.name)
 
 
-async def test_unacceptable_payload_is_ignored(node: FakeNode) -> None:
-    holders, _ = others(node)
-    node.peers.entries[holders[0]][KEY] = MADE
-    asked = SearchState(MADE.key, lambda payload: False, LookupScope.ANY, time.monotonic())
-    assert await searching(node).find(asked) is None
+@in_virtual_time
+async def test_unacceptable_payload_is_ignored() -> None:
+    async with LocalCluster() as cluster:
+        node, replicas, _ = await start_six(cluster)
+        replicas[0].store.put(PAYLOAD)
+        assert await node.lookup.get(KEY, min_fidelity=1.0) is None
+        assert await node.lookup.get(KEY) is not None
 
 
-async def test_a_node_with_an_encoder_encodes_if_no_node_has_the_features(node: FakeNode) -> None:
-    others(node)
-    async with aio.timeout(10.0):
-        found = await searching(node).find_or_compute(question(), make)
-    assert found.source is Source.ENCODER
+@in_virtual_time
+async def test_a_node_with_an_encoder_encodes_if_no_node_has_the_features() -> None:
+    async with LocalCluster() as cluster:
+        node, _, _ = await start_six(cluster)
+        async with aio.timeout(10.0):
+            found = await node.lookup.get(KEY, IMAGE)
+        assert (found.source, node.encoder.images) == (Source.ENCODER, [IMAGE])
 
 
-async def test_unused_lease_is_released(node: FakeNode) -> None:
-    """This node alone is the owner: it grants the lease to itself, and the encoder fails."""
+async def test_unused_lease_is_released(node: LocalNode) -> None:
+    """A lone node owns every key, so it grants the lease to itself."""
 
-    async def fail() -> FoundFeatures:
-        assert node.leases.is_leased(KEY)
-        raise RuntimeError("no such luck")
+    async def fail(image: bytes) -> None:
+        assert node.leases.is_leased(KEY.packed)
+        raise RuntimeError("the encoder failed")
 
-    with pytest.raises(RuntimeError, match="no such luck"):
-        await searching(node).find_or_compute(question(), fail)
-    assert not node.leases.is_leased(KEY)
+    node.encoder.encode = fail
+    with pytest.raises(RuntimeError, match="the encoder failed"):
+        await node.lookup.get(KEY, IMAGE)
+    assert not node.leases.is_leased(KEY.packed)

@@ -18,9 +18,7 @@ from tests.fakes import OWN, FakeEncoder
 
 @pytest.fixture
 def worker() -> FakeEncoder:
-    worker = FakeEncoder()
-    worker.status, worker.known = {"state": "ready"}, None
-    return worker
+    return FakeEncoder(is_loaded=False)
 
 
 def test_load_failure_lasts_until_the_encoder_is_ready(worker: FakeEncoder) -> None:

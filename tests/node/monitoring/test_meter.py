@@ -14,7 +14,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.monitoring import INFERENCE_TIMES_MAX, compute_note, read_compute_s
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalNode
 
 MINE = EncoderIdentity.declared("mine", "1").digest
 
@@ -61,7 +61,7 @@ def test_fills_of_a_batch_share_its_time(filled_at: float, expected_s: float | N
     assert meter.times.get(MINE) == expected_s
 
 
-async def test_borrowed_time_follows_the_member_that_measures_it(node: FakeNode, bare_node: FakeNode) -> None:
+async def test_borrowed_time_follows_the_member_that_measures_it(node: LocalNode, bare_node: LocalNode) -> None:
     bare_node.monitor.meter.on_hit(entry(1))
     for started, ended, mean_s in ((0, 9, 9), (10, 11, 5)):
         node.monitor.meter.times.record(MINE, started, ended)
@@ -69,7 +69,7 @@ async def test_borrowed_time_follows_the_member_that_measures_it(node: FakeNode,
         assert bare_node.monitor.meter.times.get(MINE) == mean_s
 
 
-async def test_search_does_not_count_as_a_hit(node: FakeNode, client) -> None:
+async def test_search_does_not_count_as_a_hit(node: LocalNode, client) -> None:
     digest = (await client.post("/v1/features", data=b"1")).headers["EdgeCache-Digest"]
     assert (await client.get(f"/v1/features/{digest}/similar")).ok
     assert node.stats.hit_ratio() == 0
@@ -94,7 +94,7 @@ def test_implausible_compute_time_is_ignored(text: object) -> None:
     assert read_compute_s({"compute_us": text}) is None
 
 
-async def test_inference_times_survive_a_restart_and_replace_a_corrupt_file(node: FakeNode, tmp_path: Path) -> None:
+async def test_inference_times_survive_a_restart_and_replace_a_corrupt_file(node: LocalNode, tmp_path: Path) -> None:
     (path := tmp_path / "times").write_bytes(b"\xc1")
     monitor = Monitor(node.stats, node.store, time.monotonic, path=path)
     monitor.meter.times.record(MINE, 0, 0.25)

@@ -5,16 +5,32 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 
 import pytest
 from edgecache.common.network.circuit_breaker import COOLDOWN_INITIAL_S, FAILURES_MAX
+from edgecache.node.members.ring import Ring
 from edgecache.node.peers.cost_model import PEERS_MAX, CostModel
 from edgecache.node.peers.peer_selector import LATE_FACTOR, UNSYNCED_PEERS_MAX, PeerSelector
 from edgecache.node.peers.peers import Reply
 
-from tests.fakes import FakePeers, FakeRings
-
 KEY = b"k" * 64
+
+
+class StubPeers:
+    """Healthy peers whose key lists are unknown. Tests assign `get`."""
+
+    def __init__(self, ids: list[str]) -> None:
+        self.ids = ids
+
+    def unsynced_peers(self) -> list[str]:
+        return self.ids
+
+    def is_healthy(self, node: str) -> bool:
+        return True
+
+    def is_sending(self, node: str) -> bool:
+        return False
 
 
 class SelectorHarness:
@@ -22,12 +38,12 @@ class SelectorHarness:
 
     def __init__(self) -> None:
         self.now = 100.0
-        self.peers = FakePeers()
-        self.peers.entries = {"a": {}, "b": {}, "c": {}}
+        self.peers = StubPeers(["a", "b", "c"])
+        ring = Ring(dict.fromkeys(["me", *self.peers.ids], 1 << 30), replicas=2)
         self.known = PeerSelector(
             "me",
             peers=self.peers,
-            rings=FakeRings("me", self.peers),
+            rings=SimpleNamespace(ring=lambda: ring),
             costs=CostModel(),
             rng=random.Random(1),
             now=lambda: self.now,
@@ -37,7 +53,7 @@ class SelectorHarness:
         async def get(node: str, key: bytes, timeout_s: float) -> Reply | None:
             return await answer()
 
-        self.peers.get = get  # type: ignore[method-assign]
+        self.peers.get = get
 
     async def fail(self, node: str, times: int) -> None:
         self.answers(nothing)
@@ -130,7 +146,7 @@ async def test_owner_is_first_available_holder(harness: SelectorHarness) -> None
 
 
 def test_queried_unsynced_peers_are_bounded(harness: SelectorHarness) -> None:
-    harness.peers.entries = {f"{number}": {} for number in range(3 * UNSYNCED_PEERS_MAX)}
+    harness.peers.ids = [f"{number}" for number in range(3 * UNSYNCED_PEERS_MAX)]
     assert len(harness.known.unsynced_peers(exclude=["0"])) == UNSYNCED_PEERS_MAX
     assert "0" not in harness.known.unsynced_peers(exclude=["0"])
 

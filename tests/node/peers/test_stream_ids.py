@@ -11,10 +11,9 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 
-from tests.fakes import OWN, FakeNode, FakeTier, features_of
+from tests.cluster import HOUR
+from tests.fakes import OWN, FakeTier, features_of
 from tests.fixtures import Serve
-
-HOUR = 9  # that of a `FakeNode`
 
 
 class RecordingPolicy(LRU[bytes]):
@@ -52,9 +51,9 @@ def test_new_stream_reuses_least_recently_active_id() -> None:
     assert streams.assign("camera 0") == numbers[0]
 
 
-async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -> None:
+async def test_the_policy_gets_stream_and_hour_from_every_source(cluster, serve: Serve) -> None:
     policy = RecordingPolicy()
-    node = FakeNode(policy=policy, disk=FakeTier(), cloud=FakeTier())
+    node = await cluster.start(policy=policy, disk=FakeTier(), cloud=FakeTier())
     assert node.store.disk is not None
     assert node.store.cloud is not None
     made = {image: stored(image) for image in (b"on disk", b"in the cloud", b"at a peer", b"in a batch")}
@@ -64,7 +63,7 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -
         (b"in a batch", node.store.disk),
     ):
         tier.tier.put(made[image].key.packed, made[image].data)
-    node.peers.entries = {"neighbour": {made[b"at a peer"].key.packed: made[b"at a peer"]}}
+    (await cluster.add_peer(node)).store.put(made[b"at a peer"])
     client: Any = await serve(node)
     await client.post("/v1/features?stream=gate", data=b"\xff\xd8\xff encoded")
     await client.get(f"{url(b'on disk')}?stream=yard")
@@ -87,8 +86,8 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -
     assert heard(b"uploaded") == (yard, HOUR, False)
 
 
-async def test_the_policy_gets_only_the_hour_of_a_peers_copy() -> None:
+async def test_the_policy_gets_only_the_hour_of_a_peers_copy(cluster) -> None:
     policy = RecordingPolicy()
-    node = FakeNode(policy=policy)
-    assert node.writer.store_replica(stored(b"brought"), age_s=0.0)
+    node = await cluster.start(policy=policy)
+    assert node.local_writer.store_replica(stored(b"brought"), age_s=0.0)
     assert list(policy.hints.values()) == [EvictionHints(hour=HOUR)]

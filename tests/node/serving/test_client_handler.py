@@ -5,87 +5,67 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Iterable
+from functools import partial
 
 import numpy as np
 import pytest
 from edgecache.common.network.peer_protocol import PeerProtocol
-from edgecache.node.catalog.versions import Versions
-from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
+from edgecache.node.eviction.policies import DEFAULT_POLICY
 from edgecache.node.serving import client_handler as module
-from edgecache.node.serving.client_handler import ClientHandler, is_client
+from edgecache.node.serving.client_handler import is_client
 from edgecache.protocol import messages, payload
 from edgecache.protocol.connection import Connection
 from edgecache.protocol.frames import FrameWriter
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
-from tests.fakes import FakeNode
+from tests.cluster import LocalNode
+from tests.fakes import OWN, FakeTier
 from tests.python_calls import calls_of
 
 CALLS_MAX = 30, 65  # of Python, for one hit and for a batch of 32
 DIGEST = bytes(32)
-OWN, MINE = EncoderIdentity("own", "1", bytes(32)), EncoderIdentity.declared("mine", "1")
-PROGRAM = messages.Hello(1, "c", "id", "boot", "p", "", 0, "", 0, 0, messages.PAYLOAD_2 | messages.CLIENT_GETS)
+MINE = EncoderIdentity.declared("mine", "1")
+PROGRAM = messages.Hello(1, "test", "id", "boot", "p", "", 0, "", 0, 0, messages.PAYLOAD_2 | messages.CLIENT_GETS)
 
 
-class Memory:
-    """A fake `Lookup` that is also its own `MemoryReader`."""
-
-    def __init__(self, *encoders) -> None:
-        keys = [FeatureKey(DIGEST, encoder) for encoder in encoders]
-        self.held = {key.packed: payload.encode(np.ones((1, 4), np.float32), key) for key in keys}
-        self.streams = []
-
-    def memory_reader(self, access_log):
-        return self
-
-    def cache_parsed(self, template, parsed):
-        pass
-
-    def record_hits(self, keys, stream=None):
-        self.streams.append(stream)
-
-    def peek(self, key):
-        return self.held.get(key)
-
-    def peek_many(self, keys):
-        return [self.held.get(key) for key in keys]
+def store(node: LocalNode, *encoders: EncoderIdentity) -> None:
+    for encoder in encoders:
+        node.store.put(payload.encode(np.ones((4, 8), np.float32), FeatureKey(DIGEST, encoder)))
 
 
-def answered(versions, memory, *names, fidelity=-1.0):
-    answer = ClientHandler(memory, versions, lambda: PROGRAM).respond(
-        PROGRAM, "host", messages.ClientGet(DIGEST, *names, fidelity)
-    )
-    return payload.parse(bytes(answer.blob[0])).key.encoder if answer.blob else answer.message
+def look_up(node: LocalNode, *names: str) -> EncoderIdentity | messages.Message:
+    """Return the encoder of the features in the response, or the response's message if it has none."""
+    response = node.client_handler.respond(PROGRAM, "host", messages.ClientGet(DIGEST, *names, -1.0))
+    return payload.parse(bytes(response.blob[0])).key.encoder if response.blob else response.message
 
 
-def test_encoder_names_resolve_as_over_http() -> None:
-    versions, memory = Versions(own=OWN), Memory(OWN, MINE)
-    versions.registry.register(MINE)
-    assert answered(versions, memory, "", "") == OWN
-    assert answered(versions, memory, "mine", "") == answered(versions, memory, "mine", "1") == MINE
-    assert answered(versions, memory, "mine", "2") == answered(versions, memory, "other", "") == messages.Missing()
-    assert set(memory.streams) == {"host"}
+async def test_encoder_names_resolve_as_over_http(node: LocalNode, streams: list[str]) -> None:
+    node.versions.registry.register(MINE)
+    store(node, OWN, MINE)
+    assert look_up(node, "", "") == OWN
+    assert look_up(node, "mine", "") == look_up(node, "mine", "1") == MINE
+    assert look_up(node, "mine", "2") == look_up(node, "other", "") == messages.Missing()
+    await node.lookup.get(FeatureKey(DIGEST, OWN), stream="last")  # This reports the pending hits first.
+    assert streams == [*["host"] * 3, "last"]
 
 
-def test_without_a_name_nothing_is_found_until_the_own_encoder_is_known() -> None:
-    versions = Versions()
-    versions.registry.register(MINE)
-    assert answered(versions, Memory(MINE), "", "") == messages.Missing()
+async def test_without_a_name_nothing_is_found_until_the_own_encoder_is_known(bare_node: LocalNode) -> None:
+    bare_node.versions.registry.register(MINE)
+    store(bare_node, MINE)
+    assert look_up(bare_node, "", "") == messages.Missing()
 
 
-def test_a_batch_contains_the_features_in_memory() -> None:
-    versions, memory = Versions(own=OWN), Memory(OWN)
-    ask = ClientHandler(memory, versions, lambda: PROGRAM).respond
-    size = next(iter(memory.held.values())).nbytes
-    assert ask(PROGRAM, "", messages.ClientBatchGet([DIGEST, b"\1" * 32])).message == messages.Batch(
-        [size, messages.NOT_STORED]
-    )
-    assert ask(PROGRAM, "", messages.ClientBatchGet([DIGEST], "who")).message == messages.Batch([messages.NOT_STORED])
+async def test_a_batch_contains_the_features_in_memory(node: LocalNode) -> None:
+    store(node, OWN)
+    respond = partial(node.client_handler.respond, PROGRAM, "")
+    size = node.store.peek(FeatureKey(DIGEST, OWN).packed).nbytes
+    assert respond(messages.ClientBatchGet([DIGEST, b"\1" * 32])).message == messages.Batch([size, messages.NOT_STORED])
+    assert respond(messages.ClientBatchGet([DIGEST], "who")).message == messages.Batch([messages.NOT_STORED])
     with pytest.raises(Exception, match="513 digests in one request; the limit is 512"):
-        ask(PROGRAM, "", messages.ClientBatchGet([DIGEST] * 513))
+        respond(messages.ClientBatchGet([DIGEST] * 513))
 
 
-def test_connection_limit_closes_the_oldest_client(monkeypatch) -> None:
+async def test_connection_limit_closes_the_oldest_client(node: LocalNode, monkeypatch) -> None:
     monkeypatch.setattr(module, "CLIENTS_MAX", 2)
     closed = []
 
@@ -95,11 +75,11 @@ def test_connection_limit_closes_the_oldest_client(monkeypatch) -> None:
         def close(self) -> None:
             closed.append(self)
 
-    programs, protocols = ClientHandler(Memory(), Versions(), lambda: PROGRAM), [Protocol() for _ in range(4)]
+    protocols = [Protocol() for _ in range(4)]
     for protocol in protocols:
-        programs.add_connection(protocol)
-        for gone in closed:
-            programs.remove_connection(gone)
+        node.client_handler.add_connection(protocol)
+        for each in closed:
+            node.client_handler.remove_connection(each)
     assert closed == protocols[:2]
 
 
@@ -118,6 +98,9 @@ class Written(asyncio.Transport):
 
     def is_closing(self) -> bool:
         return False
+
+    def close(self) -> None:
+        pass
 
     def set_write_buffer_limits(self, high=None, low=None) -> None:
         pass
@@ -143,16 +126,16 @@ def frames(*asked: tuple[int, messages.Message]) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_fast_path_matches_the_regular_response(seed: int, monkeypatch) -> None:
+async def test_fast_path_matches_the_regular_response(cluster, seed: int, monkeypatch) -> None:
     chance, digests = random.Random(seed), [bytes([number]) * 32 for number in range(8)]
-    node = FakeNode(own=OWN, capacity=1 << 24)
+    node = await cluster.start(memory_bytes=1 << 24)
     for number, digest in enumerate(digests[:-1]):
         shape = [(1, 768), (1, 4), (300, 768), (90, 768)][number % 4]  # the third is more than a frame holds
         values = np.random.default_rng(number).standard_normal(shape, np.float32)
         made = payload.encode(values, FeatureKey(digest, chance.choice([OWN, MINE])))
         node.store.put(made.with_buffer(np.frombuffer(made.data, np.uint8)))  # as in a node's arena
     node.versions.registry.register(MINE)
-    programs, outputs, at_once = ClientHandler(node.lookup, node.versions, lambda: PROGRAM), [Written(), Written()], []
+    programs, outputs, at_once = node.client_handler, [Written(), Written()], []
     answer = programs.try_fast_path
     monkeypatch.setattr(programs, "try_fast_path", lambda *asked: at_once.append(found := answer(*asked)) or found)
     protocols = [programs.create_protocol(), programs.create_protocol()]
@@ -163,7 +146,7 @@ async def test_fast_path_matches_the_regular_response(seed: int, monkeypatch) ->
     for stream in range(1, 200):
         look = messages.ClientGet(
             chance.choice(digests),
-            chance.choice(["", "own", "mine"]),
+            chance.choice(["", OWN.name, "mine"]),
             chance.choice(["", "1"]),
             chance.choice([-1.0, 1.0]),
         )
@@ -178,24 +161,22 @@ async def test_fast_path_matches_the_regular_response(seed: int, monkeypatch) ->
     assert sum(map(bool, at_once)) > 5
 
 
-async def test_invalid_stream_id_is_always_rejected() -> None:
-    node = FakeNode(own=OWN)
+async def test_invalid_stream_id_is_always_rejected(node: LocalNode) -> None:
     node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(DIGEST, OWN)))
-    protocol = ClientHandler(node.lookup, node.versions, lambda: PROGRAM).create_protocol()
+    protocol = node.client_handler.create_protocol()
     protocol.connection_made(Written())
     give(protocol, frames((0, PROGRAM)) + frames((1, messages.ClientGet(DIGEST))))
-    protocol._transport.close = lambda: None
     give(protocol, frames((0, messages.ClientGet(DIGEST))))
     assert protocol.had_protocol_error
 
 
-async def test_hit_stays_within_the_python_call_budget() -> None:
+async def test_hit_stays_within_the_python_call_budget(cluster) -> None:
     """From the request to the answer, with all that the usual eviction policy does for it then or later."""
-    node = FakeNode(own=OWN, policy=POLICIES[DEFAULT_POLICY](1 << 20))
+    node = await cluster.start(eviction=DEFAULT_POLICY)
     digests = [bytes([number]) * 32 for number in range(32)]
     for digest in digests:
         node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(digest, OWN)))
-    here = ClientHandler(node.lookup, node.versions, lambda: PROGRAM).create_protocol()
+    here = node.client_handler.create_protocol()
     here.connection_made(Written())
 
     def say_all(requests: Iterable[messages.Message]) -> None:
@@ -210,20 +191,20 @@ async def test_hit_stays_within_the_python_call_budget() -> None:
     assert many <= CALLS_MAX[1]
 
 
-async def test_pipelined_lookups_are_declined_while_responses_are_unread(monkeypatch) -> None:
+async def test_pipelined_lookups_are_declined_while_responses_are_unread(cluster, monkeypatch) -> None:
     size = 100_000
     monkeypatch.setattr(module, "PENDING_BYTES_MAX", size)
 
-    class Api:
-        async def look_up(self, request, stream):
-            return module.PeerResponse(messages.Located("disk", "n"), (bytes(size),), size)
-
-    node = FakeNode()
-    handler = ClientHandler(node.lookup, node.versions, lambda: PROGRAM, api=Api(), admits=lambda _: True)
+    node = await cluster.start(disk=FakeTier())
+    key = FeatureKey(DIGEST, MINE)
+    node.versions.registry.register(MINE)
+    values = np.random.default_rng(0).standard_normal((size // 400, 100), np.float32)
+    node.store.disk.tier.put(key.packed, payload.encode(values, key, exact=True).data)
+    handler = node.client_handler
     protocol = handler.create_protocol()
     protocol.connection_made(Written())
     give(protocol, frames((0, PROGRAM)))
     protocol.pause_writing()
-    give(protocol, frames(*((stream, messages.ClientLookup(DIGEST)) for stream in range(1, 11))))
+    give(protocol, frames(*((stream, messages.ClientLookup(DIGEST, "mine", "1")) for stream in range(1, 11))))
     await handler.drain()
     assert size < protocol.connection.pending_bytes < 3 * size

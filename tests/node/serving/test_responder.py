@@ -5,13 +5,8 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 import pytest
-from edgecache.node.members.gossip import Gossip
-from edgecache.node.members.journal import Journal
-from edgecache.node.members.membership import Membership
-from edgecache.node.members.rumor_queue import RumorQueue
 from edgecache.node.serving import responder as limits
 from edgecache.node.serving import response as answers
-from edgecache.node.serving.responder import Responder
 from edgecache.node.serving.response import PeerResponse
 from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import CorruptPayload, RemoteProtocolError
@@ -20,40 +15,20 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import DID_NOT_FIT, HOLDS, KEYS_MAX, NOT_STORED, RUNS
 from edgecache.protocol.payload import Payload
 
-from tests.fakes import OWN, FakeNode, FakeTier
+from tests.cluster import LocalNode
+from tests.fakes import OWN, FakeTier
 
 MINE = EncoderIdentity.declared("mine", "1")
 PEER = messages.Hello(1, "home", "peer", "boot", "peer", "10.0.0.9", 7441, "", 0, 2**30)
 
 
 class Room:
-    """A responder, and what it answers from."""
+    """Sends requests directly to a node's responder."""
 
-    def __init__(self, *, is_cloud: bool = False) -> None:
-        self.disk = FakeTier()
-        self.node = FakeNode(disk=self.disk)
-        self.store, self.stats, self.versions = self.node.store, self.node.stats, self.node.versions
-        rumors = RumorQueue()
-        self.membership = Membership(self.node.id, "boot", rumors)
-        self.gossip = Gossip(self.membership, self.versions, self.node.order, rumors)
-        self.journal = Journal("boot", self.store.__contains__)
-        self.store.add_change_listener(self.journal.mark_dirty)
-        self.heard: list[messages.State] = []
-        self.responder = Responder(
-            store=self.store,
-            writer=self.node.writer,
-            leases=self.node.leases,
-            gossip=self.gossip,
-            journal=self.journal,
-            versions=self.versions,
-            stats=self.stats,
-            now=lambda: 5.0,
-            on_state=self.heard.append,
-            activity=lambda: messages.Activity("", 0, 0, 0, 0, 0, 0, 0),
-            similarity=self.node.similarity.index,
-            is_cloud=is_cloud,
-            sync=None,
-        )
+    def __init__(self, node: LocalNode) -> None:
+        self.node = node
+        self.responder, self.store, self.stats, self.versions = node.responder, node.store, node.stats, node.versions
+        self.disk = node.store.disk.tier
 
     def ask(self, request: messages.Message, blob: bytes | memoryview = b"") -> PeerResponse:
         answer = self.responder.respond(PEER, request, memoryview(blob))
@@ -68,20 +43,20 @@ class Room:
     def holds(self, *images: bytes) -> list[Payload]:
         made = [features(image) for image in images]
         assert all(self.store.put(payload) for payload in made)
-        return made
+        return [self.store.peek(payload.key.packed) for payload in made]
 
 
 def features(image: bytes, encoder: EncoderIdentity = OWN) -> Payload:
-    array = np.full((2, 8), float(len(image)), np.float32)
+    array = np.full((4, 8), float(len(image)), np.float32)
     return payload.encode(array, FeatureKey(digest_of(image), encoder))
 
 
 @pytest.fixture
-def room() -> Room:
-    return Room()
+async def room(cluster) -> Room:
+    return Room(await cluster.start(disk=FakeTier()))
 
 
-def test_a_payload_in_memory_is_sent_without_a_copy(room: Room) -> None:
+async def test_a_payload_in_memory_is_sent_without_a_copy(room: Room) -> None:
     (held,) = room.holds(b"a")
     message, blob, blob_bytes = room.ask(messages.Get(held.key.packed))
     assert (message, blob_bytes) == (messages.Found(), held.nbytes)
@@ -90,7 +65,7 @@ def test_a_payload_in_memory_is_sent_without_a_copy(room: Room) -> None:
     assert room.stats.bytes_out == held.nbytes
 
 
-def test_peers_of_the_first_release_get_payloads_that_they_can_read(room: Room) -> None:
+async def test_peers_of_the_first_release_get_payloads_that_they_can_read(room: Room) -> None:
     unequal = np.random.default_rng(1).standard_normal((40, 64)) * np.geomspace(1, 1e4, 64)
     newer = payload.encode(unequal, FeatureKey(digest_of(b"a"), OWN))
     noted = payload.encode(unequal, FeatureKey(digest_of(b"b"), OWN), note={"prompt": "?"})
@@ -113,7 +88,7 @@ def test_peers_of_the_first_release_get_payloads_that_they_can_read(room: Room) 
         assert bytes(answer.blob[0]) == bytes(held.data)
 
 
-def test_partial_transfer_is_resumed(room: Room) -> None:
+async def test_partial_transfer_is_resumed(room: Room) -> None:
     (held,) = room.holds(b"a")
     same = bytes(held.data[: payload.PAYLOAD_TAG_BYTES])
     for ask in (
@@ -133,20 +108,20 @@ def test_partial_transfer_is_resumed(room: Room) -> None:
 
 
 @pytest.mark.parametrize("key", [b"", bytes(63), bytes(64), bytes(65), b"../../etc/passwd"])
-def test_absent_key_returns_missing(room: Room, key: bytes) -> None:
+async def test_absent_key_returns_missing(room: Room, key: bytes) -> None:
     room.holds(b"a")
     assert room.ask(messages.Get(key)) == PeerResponse(messages.Missing())
 
 
-def test_batch_sizes_follow_request_order(room: Room) -> None:
+async def test_batch_sizes_follow_request_order(room: Room) -> None:
     a, b = room.holds(b"a", b"bb")
     answer = room.ask(messages.BatchGet([b.key.packed, bytes(64), a.key.packed, b.key.packed]))
     assert answer.message == messages.Batch([b.nbytes, NOT_STORED, a.nbytes, b.nbytes])
-    assert list(answer.blob) == [b.data, a.data, b.data]
+    assert [bytes(part) for part in answer.blob] == [bytes(each.data) for each in (b, a, b)]
     assert answer.blob_bytes == room.stats.bytes_out == a.nbytes + 2 * b.nbytes
 
 
-def test_a_batch_marks_the_payloads_that_did_not_fit(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_batch_marks_the_payloads_that_did_not_fit(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b, c = room.holds(b"a", b"bb", b"ccc")
     for module in (limits, answers):
         monkeypatch.setattr(module, "BATCH_BYTES_MAX", a.nbytes + b.nbytes)
@@ -191,14 +166,14 @@ async def test_batch_stops_reading_when_the_response_is_full(room: Room, monkeyp
     assert len(room.disk.reads) == 3
 
 
-def test_has_returns_a_flag_per_key(room: Room) -> None:
+async def test_has_returns_a_flag_per_key(room: Room) -> None:
     held, on_disk = room.holds(b"a", b"bb")
     room.store.memory.remove(on_disk.key.packed)
     asked = messages.Has([bytes(64), held.key.packed, on_disk.key.packed])
     assert room.ask(asked) == PeerResponse(messages.HasResult(b"\0\1\1"))
 
 
-def test_a_node_names_the_encoders_that_it_runs_or_may_have_features_of(room: Room) -> None:
+async def test_a_node_names_the_encoders_that_it_runs_or_may_have_features_of(room: Room) -> None:
     asked = messages.Has([bytes(64)], encoders=[OWN.digest, MINE.digest, bytes(32)])
     assert room.ask(asked) == PeerResponse(messages.HasResult(bytes([0, RUNS, 0, 0])))
     room.store.put(features(b"a", MINE))
@@ -208,7 +183,7 @@ def test_a_node_names_the_encoders_that_it_runs_or_may_have_features_of(room: Ro
     assert room.ask(asked) == PeerResponse(messages.HasResult(bytes([RUNS | HOLDS, HOLDS, HOLDS])))
 
 
-def test_put_stores_the_payload_and_registers_its_encoder(room: Room) -> None:
+async def test_put_stores_the_payload_and_registers_its_encoder(room: Room) -> None:
     theirs = EncoderIdentity("theirs", "3", bytes(32))
     given = features(b"a", theirs)
     assert room.ask(messages.Put(10), given.data) == PeerResponse(messages.Done(1))
@@ -219,26 +194,26 @@ def test_put_stores_the_payload_and_registers_its_encoder(room: Room) -> None:
     assert room.stats.bytes_in == given.nbytes
 
 
-def test_put_that_predates_a_delete_is_dropped(room: Room) -> None:
+async def test_put_that_predates_a_delete_is_dropped(room: Room) -> None:
     given = features(b"a")
     room.ask(messages.Drop([given.key.digest]))
     assert room.ask(messages.Put(60_000), given.data) == PeerResponse(messages.Done(0))
     assert len(room.store.memory) == 0
 
 
-def test_put_of_an_outdated_version_is_dropped(room: Room) -> None:
+async def test_put_of_an_outdated_version_is_dropped(room: Room) -> None:
     given = features(b"a", EncoderIdentity("theirs", "1", bytes(32)))
     room.versions.table.make_current("theirs", "2")
     assert room.ask(messages.Put(0), given.data) == PeerResponse(messages.Done(0))
 
 
 @pytest.mark.parametrize("age_ms", [-(2**63), 2**63])
-def test_a_put_of_an_absurd_age_does_no_harm(room: Room, age_ms: int) -> None:
+async def test_a_put_of_an_absurd_age_does_no_harm(room: Room, age_ms: int) -> None:
     assert room.ask(messages.Put(age_ms), features(b"a").data) == PeerResponse(messages.Done(1))
     room.store.check()
 
 
-def test_a_damaged_put_is_counted_and_refused(room: Room) -> None:
+async def test_a_damaged_put_is_counted_and_refused(room: Room) -> None:
     damaged = bytes(features(b"a").data)[:-1] + b"\xff"
     with pytest.raises(CorruptPayload, match="checksum"):
         room.ask(messages.Put(0), damaged)
@@ -246,7 +221,7 @@ def test_a_damaged_put_is_counted_and_refused(room: Room) -> None:
     assert len(room.store.memory) == 0
 
 
-def test_keys_and_images_are_deleted(room: Room) -> None:
+async def test_keys_and_images_are_deleted(room: Room) -> None:
     a, b, _ = room.holds(b"a", b"bb", b"ccc")
     by_another = features(b"bb", EncoderIdentity("theirs", "1", bytes(32)))
     room.store.put(by_another)
@@ -266,21 +241,21 @@ async def test_all_features_of_an_encoder_are_deleted(room: Room, monkeypatch: p
 
 
 @pytest.mark.parametrize("encoder", [b"", bytes(31), bytes(64)])
-def test_wrong_length_encoder_digests_are_rejected(room: Room, encoder: bytes) -> None:
+async def test_wrong_length_encoder_digests_are_rejected(room: Room, encoder: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match=f"key of {len(encoder)} bytes: 32 expected"):
         room.ask(messages.Drop([], [encoder]))
 
 
 @pytest.mark.parametrize("request_", [messages.GetKeys(0), messages.State([], [], []), messages.Leave()])
-def test_a_cloud_node_refuses_messages_about_members(request_: messages.Message) -> None:
-    room = Room(is_cloud=True)
+async def test_a_cloud_node_refuses_messages_about_members(cluster, request_: messages.Message) -> None:
+    room = Room(await cluster.start(disk=FakeTier(), is_cloud=True))
     with pytest.raises(RemoteProtocolError, match="this is a cloud node, which has no members"):
         room.ask(request_)
     assert room.ask(messages.Has([bytes(64)])) == PeerResponse(messages.HasResult(b"\0"))
 
 
 @pytest.mark.parametrize("name", [b"", bytes(31), bytes(33), bytes(63), bytes(65)])
-def test_wrong_length_keys_are_rejected(room: Room, name: bytes) -> None:
+async def test_wrong_length_keys_are_rejected(room: Room, name: bytes) -> None:
     for request in (messages.BatchGet([name]), messages.Has([name]), messages.Drop([bytes(64), name])):
         with pytest.raises(RemoteProtocolError, match=f"key of {len(name)} bytes"):
             room.ask(request)
@@ -288,32 +263,35 @@ def test_wrong_length_keys_are_rejected(room: Room, name: bytes) -> None:
         room.ask(messages.Has([bytes(32)]))
 
 
-def test_too_many_names_are_refused(room: Room) -> None:
+async def test_too_many_names_are_refused(room: Room) -> None:
     names = [bytes(64)] * (KEYS_MAX + 1)
     for request in (messages.BatchGet(names), messages.Has(names), messages.Drop(names)):
         with pytest.raises(RemoteProtocolError, match=f"{KEYS_MAX + 1} keys in one request; the limit is {KEYS_MAX}"):
             room.ask(request)
 
 
-def test_a_ping_returns_the_digest_and_the_stored_bytes(room: Room) -> None:
+async def test_a_ping_returns_the_digest_and_the_stored_bytes(room: Room) -> None:
     room.holds(b"a")
     assert room.ask(messages.Ping(bytes(16), 0)) == PeerResponse(
-        messages.Ack(room.gossip.digest(), room.store.used_bytes)
+        messages.Ack(room.node.roster.gossip.digest(), room.store.used_bytes)
     )
 
 
-def test_gossip_state_is_sent_and_received(room: Room) -> None:
+async def test_gossip_state_is_sent_and_received(room: Room) -> None:
     reply = room.ask(messages.GetState()).message
-    assert reply == messages.State([], [messages.Encoder(OWN.name, OWN.version, OWN.fingerprint)], [])
-    assert isinstance(reply, messages.State)
-    assert room.ask(reply) == PeerResponse(messages.Done(1))
-    assert room.heard == [reply]
+    assert [member.id for member in reply.members] == [room.node.id]
+    assert [(each.name, each.version, each.fingerprint) for each in reply.encoders] == [
+        (OWN.name, OWN.version, OWN.fingerprint)
+    ]
+    state = messages.State([], [messages.Encoder(MINE.name, MINE.version, MINE.fingerprint)], [])
+    assert room.ask(state) == PeerResponse(messages.Done(1))
+    assert MINE in room.versions.registry.known()
 
 
-def test_a_state_of_many_members_with_long_names_fits_a_message(room: Room) -> None:
+async def test_a_state_of_many_members_with_long_names_fits_a_message(room: Room) -> None:
     for number in range(256):
         hello = messages.Hello(1, "home", f"{number:064}", "b" * 64, "ä" * 255, "h" * 255, 7441, "", 0, 1)
-        assert room.membership.handle_handshake(0.0, hello, (hello.peer_host, hello.peer_port), ("", 0))
+        assert room.node.membership.handle_handshake(0.0, hello, (hello.peer_host, hello.peer_port), ("", 0))
     state = room.ask(messages.GetState()).message
     assert isinstance(state, messages.State)
     assert len(state.members) > 60
@@ -322,7 +300,7 @@ def test_a_state_of_many_members_with_long_names_fits_a_message(room: Room) -> N
 
 
 @pytest.mark.parametrize("message", [messages.Found(), messages.Cancel(), messages.Refused("no"), PEER])
-def test_non_request_messages_are_rejected(room: Room, message: messages.Message) -> None:
+async def test_non_request_messages_are_rejected(room: Room, message: messages.Message) -> None:
     with pytest.raises(RemoteProtocolError, match="is not a request"):
         room.ask(message)
 

@@ -8,7 +8,8 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 
-from tests.fakes import OWN, FakeNode
+from tests.cluster import LocalNode
+from tests.fakes import OWN
 
 SHAPE = (4, 8)
 
@@ -18,43 +19,42 @@ def made(image: bytes = b"image", encoder: EncoderIdentity = OWN, tokens: int = 
 
 
 @pytest.mark.parametrize("is_image", [False, True])
-async def test_features_deleted_in_flight_are_not_stored(node: FakeNode, is_image: bool) -> None:
+async def test_features_deleted_in_flight_are_not_stored(node: LocalNode, is_image: bool) -> None:
     payload = made()
     name = payload.key.digest if is_image else payload.key.packed
-    assert node.writer.store_replica(payload, age_s=0.0)
-    assert node.writer.delete_unstamped([name]) == 1
-    assert not node.writer.store_replica(payload, age_s=5.0)
+    assert node.local_writer.store_replica(payload, age_s=0.0)
+    assert node.local_writer.delete_unstamped([name]) == 1
+    assert not node.local_writer.store_replica(payload, age_s=5.0)
     assert payload.key.packed not in node.store
-    assert node.writer.store_replica(payload, age_s=-5.0)  # made after that
+    assert node.local_writer.store_replica(payload, age_s=-5.0)  # made after that
 
 
-async def test_tombstone_rejects_later_features_from_unaware_nodes(node: FakeNode) -> None:
+async def test_tombstone_rejects_later_features_from_unaware_nodes(node: LocalNode) -> None:
     payload = made()
-    assert node.writer.store_replica(payload, age_s=0.0)
-    applied = node.writer.apply_legacy_delete([payload.key.digest], 7, "")
+    assert node.local_writer.store_replica(payload, age_s=0.0)
+    applied = node.local_writer.apply_legacy_delete([payload.key.digest], 7, "")
     assert applied.count == 1
-    assert not node.writer.store_replica(payload, age_s=-5.0)
-    assert node.writer.store_replica(payload.with_stamp(applied.stamp), age_s=-5.0)
+    assert not node.local_writer.store_replica(payload, age_s=-5.0)
+    assert node.local_writer.store_replica(payload.with_stamp(applied.stamp), age_s=-5.0)
 
 
-async def test_only_current_versions_with_the_right_shape_are_stored(node: FakeNode) -> None:
-    node.versions.registry.set_local(OWN, SHAPE)
-    assert not node.writer.store_replica(made(tokens=5), age_s=0.0)
-    assert node.writer.store_replica(made(), age_s=0.0)
+async def test_only_current_versions_with_the_right_shape_are_stored(node: LocalNode) -> None:
+    assert not node.local_writer.store_replica(made(tokens=5), age_s=0.0)
+    assert node.local_writer.store_replica(made(), age_s=0.0)
     node.versions.table.make_current(OWN.name, "2")
-    assert not node.writer.store_replica(made(b"another"), age_s=0.0)
+    assert not node.local_writer.store_replica(made(b"another"), age_s=0.0)
 
 
-async def test_substitute_replica_is_queued_for_handoff(node: FakeNode) -> None:
-    node.peers.entries = {"a": {}, "b": {}, "c": {}}
+async def test_substitute_replica_is_queued_for_handoff(cluster) -> None:
+    node, *_ = await cluster.start_many(4)
     payloads_here = [made(bytes([number])) for number in range(40)]
     for payload in payloads_here:
-        assert node.writer.store_replica(payload, age_s=0.0)
+        assert node.local_writer.store_replica(payload, age_s=0.0)
     owed = set(node.replicator.backlog.next_attempts())
     expected = {
         (holder, payload.key.packed)
         for payload in payloads_here
-        if node.id not in (holders := node.rings.ring().holders(payload.key.packed))
+        if node.id not in (holders := node.ring().holders(payload.key.packed))
         for holder in holders
     }
     assert owed == expected
@@ -62,18 +62,19 @@ async def test_substitute_replica_is_queued_for_handoff(node: FakeNode) -> None:
 
 
 async def test_legacy_delete_does_not_block_a_stamped_put(node):
-    node.writer.delete_unstamped([made().key.packed, bytes(32)])
-    assert node.writer.apply_put(made().with_stamp(7), 0).count == 1
+    node.local_writer.delete_unstamped([made().key.packed, bytes(32)])
+    assert node.local_writer.apply_put(made().with_stamp(7), 0).count == 1
 
 
 @pytest.mark.parametrize(("may_be_put", "tokens"), [(True, 2), (False, 1)])
 async def test_equal_stamp_replaces_a_put_only_if_it_comes_from_an_older_release(node, may_be_put, tokens):
-    node.writer.apply_put(made(tokens=1).with_stamp(7), 0)
-    assert node.writer.store_replica(made(tokens=2).with_stamp(7), 0.0, may_be_put=may_be_put)
-    assert node.store.peek(made().key.packed).tokens == tokens
+    first, second = (made(encoder=EncoderIdentity.declared("mine", "1"), tokens=count) for count in (1, 2))
+    node.local_writer.apply_put(first.with_stamp(7), 0)
+    assert node.local_writer.store_replica(second.with_stamp(7), 0.0, may_be_put=may_be_put)
+    assert node.store.peek(first.key.packed).tokens == tokens
 
 
 async def test_delete_from_an_older_release_is_raised_above_the_last_put(node):
-    node.writer.apply_put(made().with_stamp(70), 0)
-    applied = node.writer.apply_legacy_delete([made().key.digest], 7, "")
+    node.local_writer.apply_put(made().with_stamp(70), 0)
+    applied = node.local_writer.apply_legacy_delete([made().key.digest], 7, "")
     assert (applied.count, applied.stamp) == (1, 71)
