@@ -25,7 +25,7 @@ PHOTO = b"\xff\xd8\xff a photograph"
 DIGEST = digest_of(PHOTO)
 ARRAY = np.linspace(-1, 1, 24, dtype=np.float32).reshape(3, 8)
 MINE: Any = {"encoder": "mine", "version": "1"}
-NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
 
 
 def mine(image: Any) -> Any:
@@ -36,20 +36,20 @@ async def nobody(timeout_s: float) -> list[tuple[str, str]]:
     return []
 
 
-# -- what it returns --------------------------------------------------------------------------------------------
+# -- results ----------------------------------------------------------------------------------------------------
 
 
 async def test_image_is_encoded_once_then_found_by_digest(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
-    made = await cache.encode(PHOTO)
-    assert (made.source, made.node, made.codec) == (Source.ENCODER, "camera-1", "int8")
-    assert (made.array.dtype.name, made.array.shape, made.array.flags.writeable) == ("float32", (4, 8), False)
-    assert made.key == FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
+    encoded = await cache.encode(PHOTO)
+    assert (encoded.source, encoded.node, encoded.codec) == (Source.ENCODER, "camera-1", "int8")
+    assert (encoded.array.dtype.name, encoded.array.shape, encoded.array.flags.writeable) == ("float32", (4, 8), False)
+    assert encoded.key == FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
     for digest in (DIGEST, DIGEST.hex(), format_digest(DIGEST)):
-        got = await cache.get(digest)
-        assert got is not None
-        assert got.source is Source.MEMORY
-        assert np.array_equal(got.array, made.array)
+        fetched = await cache.get(digest)
+        assert fetched is not None
+        assert fetched.source is Source.MEMORY
+        assert np.array_equal(fetched.array, encoded.array)
     assert node.encoder.images == [PHOTO]
 
 
@@ -75,10 +75,10 @@ async def test_miss_returns_none(connect: Connect, node: LocalNode) -> None:
 async def test_put_then_forget(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     assert await cache.put(DIGEST.hex(), ARRAY, **MINE) == 1
-    got = await cache.get(DIGEST, **MINE)
-    assert got is not None
-    assert str(got.key.encoder) == "mine@1"
-    np.testing.assert_allclose(got.array, ARRAY, atol=0.01)
+    fetched = await cache.get(DIGEST, **MINE)
+    assert fetched is not None
+    assert str(fetched.key.encoder) == "mine@1"
+    np.testing.assert_allclose(fetched.array, ARRAY, atol=0.01)
     assert await cache.has(DIGEST, **MINE)
     assert await cache.forget(DIGEST)
     assert not await cache.has(DIGEST, **MINE)
@@ -87,9 +87,9 @@ async def test_put_then_forget(connect: Connect, node: LocalNode) -> None:
 async def test_vector_is_stored_as_one_token(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     await cache.put(DIGEST, [1.0, -1.0, 1.0], **MINE)
-    got = await cache.get(DIGEST, **MINE)
-    assert got is not None
-    assert got.array.tolist() == [[1.0, -1.0, 1.0]]
+    fetched = await cache.get(DIGEST, **MINE)
+    assert fetched is not None
+    assert fetched.array.tolist() == [[1.0, -1.0, 1.0]]
 
 
 async def test_get_many_uses_the_callers_digests_as_keys(
@@ -98,11 +98,11 @@ async def test_get_many_uses_the_callers_digests_as_keys(
     monkeypatch.setattr("edgecache.client.arguments.BATCH_DIGESTS_MAX", 2)
     cache = await connect(node)
     images = [PHOTO + bytes([number]) for number in range(5)]
-    made = {format_digest(digest_of(image)): await cache.encode(image) for image in images}
-    asked = [*made, "00" * 32, digest_of(images[0]).hex()]
-    many = await cache.get_many(asked)
-    assert list(many) == [*made, digest_of(images[0]).hex()]
-    assert all(np.array_equal(many[digest].array, made[digest].array) for digest in made)
+    encoded = {format_digest(digest_of(image)): await cache.encode(image) for image in images}
+    requested = [*encoded, "00" * 32, digest_of(images[0]).hex()]
+    many = await cache.get_many(requested)
+    assert list(many) == [*encoded, digest_of(images[0]).hex()]
+    assert all(np.array_equal(many[digest].array, encoded[digest].array) for digest in encoded)
     assert {(features.source, features.node) for features in many.values()} == {(Source.MEMORY, "camera-1")}
     assert list(await cache.get_many([digest_of(images[1])])) == [digest_of(images[1])]
 
@@ -139,24 +139,24 @@ async def test_cluster_and_stats(connect: Connect, node: LocalNode) -> None:
     assert (await cache.stats())["requests"] == 0
 
 
-# -- its own encoder --------------------------------------------------------------------------------------------
+# -- client-side encoders ---------------------------------------------------------------------------------------
 
 
 async def test_miss_is_encoded_locally_and_stored(connect: Connect, node: LocalNode) -> None:
-    seen: list[Any] = []
+    received: list[Any] = []
 
     def encode(image: Any) -> Any:
-        seen.append(image)
+        received.append(image)
         return ARRAY
 
     cache = await connect(node, encode=encode, **MINE)
-    made = await cache.encode(PHOTO)
-    assert (made.source, made.fidelity, str(made.key.encoder)) == (Source.ENCODER, 1.0, "mine@1")
-    assert np.array_equal(made.array, ARRAY)
-    assert not made.array.flags.writeable
+    encoded = await cache.encode(PHOTO)
+    assert (encoded.source, encoded.fidelity, str(encoded.key.encoder)) == (Source.ENCODER, 1.0, "mine@1")
+    assert np.array_equal(encoded.array, ARRAY)
+    assert not encoded.array.flags.writeable
     again = await cache.encode(PHOTO)
     assert again.source is Source.MEMORY
-    assert seen == [PHOTO]
+    assert received == [PHOTO]
     assert node.encoder.images == []
 
 
@@ -165,8 +165,8 @@ async def test_per_call_encoder_may_be_async(connect: Connect, node: LocalNode) 
         return ARRAY[0]
 
     cache = await connect(node)
-    made = await cache.encode(PHOTO, encode=encode, **MINE)
-    assert made.array.shape == (1, 8)
+    encoded = await cache.encode(PHOTO, encode=encode, **MINE)
+    assert encoded.array.shape == (1, 8)
     assert await cache.has(DIGEST, **MINE)
 
 
@@ -181,8 +181,8 @@ async def test_local_encoder_works_without_a_node(url: str | None, monkeypatch: 
     monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
     monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", nobody)
     async with Client(url, encode=mine, **MINE) as cache:
-        made = await cache.encode(PHOTO)
-        assert np.array_equal(made.array, ARRAY)
+        encoded = await cache.encode(PHOTO)
+        assert np.array_equal(encoded.array, ARRAY)
         assert await cache.get(DIGEST) is None
         assert await cache.get_many([DIGEST]) == {}
         assert await cache.put(DIGEST, ARRAY) == 0
@@ -204,7 +204,7 @@ async def test_encoder_exception_propagates(connect: Connect, node: LocalNode) -
         await cache.encode(PHOTO)
 
 
-# -- what it never believes -------------------------------------------------------------------------------------
+# -- response validation ----------------------------------------------------------------------------------------
 
 
 def stored(digest: bytes = DIGEST, encoder: EncoderIdentity | None = None) -> bytearray:
@@ -230,34 +230,34 @@ def flipped(data: bytearray) -> bytearray:
     ids=["another image", "another encoder", "flipped bit", "cut", "empty", "json"],
 )
 async def test_mismatched_response_is_rejected(body: bytes) -> None:
-    async def lie(request: web.Request) -> web.Response:
+    async def respond_wrongly(request: web.Request) -> web.Response:
         return web.Response(body=bytes(body), headers={"EdgeCache-Source": "memory", "EdgeCache-Node": "liar"})
 
     app = web.Application()
-    app.router.add_route("*", "/{any:.*}", lie)
+    app.router.add_route("*", "/{any:.*}", respond_wrongly)
     async with TestServer(app) as server, Client(str(server.make_url("/"))) as cache:
         for call in (cache.get(DIGEST, **MINE), cache.encode(PHOTO, **MINE), cache.get_many([DIGEST], **MINE)):
             with pytest.raises(NoNodeAnswers):
                 await call
-        made = await cache.encode(PHOTO, encode=mine, **MINE)
-        assert np.array_equal(made.array, ARRAY)
+        encoded = await cache.encode(PHOTO, encode=mine, **MINE)
+        assert np.array_equal(encoded.array, ARRAY)
 
 
 async def test_unbounded_response_is_aborted() -> None:
-    async def pour(request: web.Request) -> web.StreamResponse:
+    async def stream_forever(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
         while True:
             await response.write(bytes(1 << 20))
 
     app = web.Application()
-    app.router.add_get("/v1/cluster", pour)
+    app.router.add_get("/v1/cluster", stream_forever)
     async with TestServer(app) as server, Client(str(server.make_url("/"))) as cache:
         with pytest.raises(NoNodeAnswers, match="exceeds the limit"):
             await cache.cluster()
 
 
-# -- what it is given -------------------------------------------------------------------------------------------
+# -- arguments --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -340,9 +340,9 @@ async def test_unnamed_encoder_does_not_overwrite_unnamed_entries(connect: Conne
     await plain.encode(PHOTO)
     assert (await cache.get(DIGEST), await cache.get_many([DIGEST]), await cache.has(DIGEST)) == (None, {}, False)
     assert await cache.put(DIGEST, ARRAY) == 1
-    got = await cache.get(DIGEST)
-    assert got is not None
-    assert (got.array.shape, got.key.encoder.name) == (ARRAY.shape, "unnamed")
+    fetched = await cache.get(DIGEST)
+    assert fetched is not None
+    assert (fetched.array.shape, fetched.key.encoder.name) == (ARRAY.shape, "unnamed")
     assert list(await cache.get_many([DIGEST])) == [DIGEST]
     assert await cache.has(DIGEST)
     assert (await plain.encode(PHOTO)).key.encoder.name == "edgecache/tiny"

@@ -7,7 +7,7 @@ import pytest
 from edgecache import Refused
 
 from tests.client.video.films import CORRIDOR
-from tests.client.video.test_stream import MINE, seen
+from tests.client.video.test_stream import MINE, capture
 
 NAMED = {"encoder": "mine", "version": "1"}
 FRAME, EARLIER = "ab" * 32, "cd" * 32
@@ -43,7 +43,7 @@ async def test_deleting_a_frame_deletes_its_thumbnail(connect, node, scope, is_p
 
     cache = await connect(node, **MINE)
     stream = cache.stream("door")
-    frame = await stream.encode(seen(CORRIDOR))
+    frame = await stream.encode(capture(CORRIDOR))
     await (stream.close() if is_published else stream._shared._publish_tasks.close())
     assert has_pixels() == is_published
     await cache.forget(frame.key.digest, **scope)

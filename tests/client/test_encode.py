@@ -29,7 +29,7 @@ MINE: Any = {"encoder": "mine", "version": "1"}
 
 
 def mean(image: Any) -> NDArray[np.float32]:
-    """An encoder that looks at all values."""
+    """An encoder whose output depends on every pixel."""
     return np.array([[np.asarray(image, np.float32).mean(), 1]], np.float32)
 
 
@@ -114,7 +114,7 @@ async def test_encoder_name_collision_logs_a_warning(
     cache = await connect(await cluster.start(strict_width=True), **MINE)
     await cache.encode(b"one", encode=lambda image: [1.0, 2.0])
     with caplog.at_level(logging.WARNING, "edgecache"):
-        for image in (b"two", b"three", b"one"):  # and does not take the other's for its own
+        for image in (b"two", b"three", b"one"):  # The other encoder's entry for "one" must not be used.
             assert (await cache.encode(image, encode=lambda image: [1.0, 2.0, 3.0])).array.shape == (1, 3)
     (warning,) = (record.message for record in caplog.records if "was not cached" in record.message)
     assert "mine@1: its features have dimension 2, but these have 3: put them as another version" in warning
@@ -134,17 +134,17 @@ async def test_encoder_version_is_optional(connect: Connect, node: LocalNode) ->
     for source in (Source.ENCODER, Source.MEMORY):
         features = await cache.encode(wall(1))
         assert (features.source, str(features.key.encoder)) == (source, "mine@3")
-    assert (await cache.encode(wall(1), encoder="yours")).array[0, 0] == 1000  # which no node has heard of
+    assert (await cache.encode(wall(1), encoder="yours")).array[0, 0] == 1000  # No node knows this encoder.
 
 
-# -- what a node is sent ----------------------------------------------------------------------------------------------
+# -- uploads ----------------------------------------------------------------------------------------------------------
 
 
 async def test_upload_is_identical_for_every_input_type(connect: Connect, node: LocalNode) -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     array = np.random.default_rng(3).integers(0, 256, (300, 200, 3), np.uint8)
     cache = await connect(node)
-    keys = [(await cache.encode(given)).key for given in (array, image.fromarray(array), encode_bmp(array))]
+    keys = [(await cache.encode(form)).key for form in (array, image.fromarray(array), encode_bmp(array))]
     assert keys[0] == keys[1] == keys[2]
     assert node.encoder.images == [encode_bmp(array)]
 
@@ -167,8 +167,8 @@ async def test_client_switches_to_bmp_if_node_rejects_tiff() -> None:
     app.router.add_route("*", "/{any:.*}", old)
     async with TestServer(app) as server, Client(str(server.make_url("/"))) as cache:
         grey = [image.new("L", (300, 200), value) for value in (7, 9)]
-        for picture in grey:
-            await cache.encode(picture)
+        for gray_image in grey:
+            await cache.encode(gray_image)
         expected = [encode_bmp(np.full((200, 300, 3), value, np.uint8)) for value in (7, 9)]
         assert [body[:2] for body in sent] == [b"II", b"BM", b"BM"]
         assert sent[1:] == expected

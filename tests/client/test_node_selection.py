@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 from .test_client import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
 
-# -- which node it asks -----------------------------------------------------------------------------------------------
+# -- node selection ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("url", [NOWHERE, None])
@@ -100,7 +100,7 @@ async def test_omitted_arguments_default_to_the_environment(
     assert await call(partial(cache.has, DIGEST))
     await call(cache.close)
     monkeypatch.setenv("EDGECACHE_URL", NOWHERE)
-    cache = kind(url, namespace="another-secret-altogether")  # what the program says comes first
+    cache = kind(url, namespace="another-secret-altogether")  # Arguments override the environment.
     assert not await call(partial(cache.has, DIGEST))
     await call(cache.close)
     cache = kind(url, token="another")
@@ -115,7 +115,7 @@ async def test_unreadable_key_or_namespace_file_in_environment(
     monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")))
     monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(tmp_path / "gone"))
     async with Client() as cache:
-        assert (await cache.encode(PHOTO)).node == "camera-1"  # on this device it needs none
+        assert (await cache.encode(PHOTO)).node == "camera-1"  # A local client needs no key.
     assert "Ignoring EDGECACHE_CLUSTER_KEY: cluster key" in caplog.text
     monkeypatch.setenv("EDGECACHE_NAMESPACE", str(tmp_path / "gone"))
     with pytest.raises(InvalidValue, match=r"EDGECACHE_NAMESPACE .*gone.*: No such file"):
@@ -140,10 +140,10 @@ async def test_client_with_both_keys_authenticates_during_rotation(
 async def test_token_is_sent_only_to_the_configured_node(
     serve: Serve, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[tuple[int | None, str | None]] = []
+    requests: list[tuple[int | None, str | None]] = []
 
     async def redirect(request: web.Request) -> web.StreamResponse:
-        asked.append((request.url.port, request.headers.get("Authorization")))
+        requests.append((request.url.port, request.headers.get("Authorization")))
         raise web.HTTPTemporaryRedirect(thief_url)
 
     application = web.Application()
@@ -162,7 +162,7 @@ async def test_token_is_sent_only_to_the_configured_node(
         async with Client(str(named.make_url("/")), token="secret") as cache:
             with pytest.raises(NoNodeAnswers, match="is not an edgecache node"):
                 await cache.cluster()
-        assert set(asked) == {(named.port, "Bearer secret")}  # a busy machine may ask it twice
+        assert set(requests) == {(named.port, "Bearer secret")}  # A busy machine may send the request twice.
 
 
 @pytest.mark.parametrize("token", ["", "two words", "line\r\nX-Header: 1", "é"])
@@ -243,7 +243,7 @@ async def test_hung_node_delays_only_one_call(node: LocalNode, monkeypatch: pyte
             await cache.get(DIGEST)
         with pytest.raises(NoNodeAnswers, match="was skipped after a recent timeout"):
             await cache.get(DIGEST)
-    assert accepted == 2  # the question, and whether it is alive
+    assert accepted == 2  # The request and the health check.
 
 
 async def test_connection_errors_explain_the_cause() -> None:
@@ -254,38 +254,38 @@ async def test_connection_errors_explain_the_cause() -> None:
         writer.write(greetings[0])
         writer.close()
 
-    async def why(url: str, timeout_s: float = 5.0) -> str:
+    async def error_message(url: str, timeout_s: float = 5.0) -> str:
         async with Client(url, timeout_s=timeout_s) as cache:
             with pytest.raises(NoNodeAnswers) as caught:
                 await cache.get(DIGEST)
         return str(caught.value)
 
     refused = "http://127.0.0.1:1: Connection refused; start a node there with edgecache-node"
-    assert await why("http://127.0.0.1:1") == refused
+    assert await error_message("http://127.0.0.1:1") == refused
     server = await asyncio.start_server(greet, "127.0.0.1", 0)
     async with server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         http_is_at = "nodes serve HTTP on port 7440 unless --listen sets another"
-        assert await why(url) == f"{url}: not an HTTP server; {http_is_at}"
+        assert await error_message(url) == f"{url}: not an HTTP server; {http_is_at}"
         del greetings[0]
-        assert await why(url) == f"{url}: the server closed the connection; {http_is_at}"
-    assert await why("http://127.0.0.1:1", timeout_s=1e-9) == "http://127.0.0.1:1: no response within 1e-09 s"
+        assert await error_message(url) == f"{url}: the server closed the connection; {http_is_at}"
+    assert await error_message("http://127.0.0.1:1", timeout_s=1e-9) == "http://127.0.0.1:1: no response within 1e-09 s"
 
 
 async def test_last_node_gets_the_full_encode_timeout(
     cache_of_bare_node: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    given: list[tuple[str, float]] = []
+    timeouts: list[tuple[str, float]] = []
     send = client_nodes.HttpTransport._send
 
-    async def noted(self: Any, method: str, url: Any, headers: Any, body: Any, timeout_s: float, *others: Any) -> Any:
-        given.append((method, timeout_s))
+    async def record(self: Any, method: str, url: Any, headers: Any, body: Any, timeout_s: float, *others: Any) -> Any:
+        timeouts.append((method, timeout_s))
         return await send(self, method, url, headers, body, timeout_s, *others)
 
-    monkeypatch.setattr(client_nodes.HttpTransport, "_send", noted)
+    monkeypatch.setattr(client_nodes.HttpTransport, "_send", record)
     await cache_of_bare_node.encode(PHOTO)
-    first, last = (timeout_s for method, timeout_s in given if method == "POST")
-    assert first == 20.0  # another could encode it, too, in the other half
+    first, last = (timeout_s for method, timeout_s in timeouts if method == "POST")
+    assert first == 20.0  # Half of the timeout is reserved for the next node.
     assert 20.0 < last <= 40.0
 
 
@@ -300,8 +300,8 @@ def test_only_reachable_urls_of_live_members_are_used() -> None:
         {"http": "", "state": "alive"},
         {"state": "alive"},
     ]
-    learnt = list_member_urls({"members": members}, "http://192.168.1.2:7440")
-    assert learnt == ["http://192.168.1.2:7440", "http://192.168.1.3:7440"]
+    urls = list_member_urls({"members": members}, "http://192.168.1.2:7440")
+    assert urls == ["http://192.168.1.2:7440", "http://192.168.1.3:7440"]
     over_tls = [{"http": "https://192.168.1.6:443", "state": "alive"}, *members]
     assert list_member_urls({"members": over_tls}, "https://192.168.1.2") == ["https://192.168.1.6"]
     assert list_member_urls({"members": [{"http": 7}]}, "http://192.168.1.2:7440") == []
@@ -313,7 +313,7 @@ async def test_image_is_not_sent_elsewhere_if_delegation_is_forbidden(
 ) -> None:
     weak = await cluster.start("kitchen", encoder=None, delegate=DelegationPolicy.NEVER)
     cache = await connect(weak, node)
-    await cache.cluster()  # now it knows both
+    await cache.cluster()  # The client discovers both nodes.
     with pytest.raises(Refused, match="--delegate never keeps images on this node"):
         await cache.encode(PHOTO)
     assert node.encoder.images == []

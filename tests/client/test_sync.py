@@ -38,35 +38,35 @@ def test_both_clients_have_the_same_signatures() -> None:
 async def test_both_clients_return_the_same_results(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
-    def story() -> None:
+    def scenario() -> None:
         with SyncClient(url) as cache:
-            made = cache.encode(PHOTO)
-            assert made.source is Source.ENCODER
-            got = cache.get(DIGEST)
-            assert got is not None
-            assert np.array_equal(got.array, made.array)
+            encoded = cache.encode(PHOTO)
+            assert encoded.source is Source.ENCODER
+            fetched = cache.get(DIGEST)
+            assert fetched is not None
+            assert np.array_equal(fetched.array, encoded.array)
             assert list(cache.get_many([DIGEST.hex()])) == [DIGEST.hex()]
             assert cache.has(DIGEST)
-            assert cache.put(DIGEST, made.array, **MINE) == 1
+            assert cache.put(DIGEST, encoded.array, **MINE) == 1
             assert cache.invalidate("mine", "2") == 1
             assert cache.forget(DIGEST)
             assert cache.get(DIGEST) is None
             assert cache.cluster()["node"]["name"] == "camera-1"
             assert cache.stats()["encodes"] == 1
 
-    await asyncio.to_thread(story)
+    await asyncio.to_thread(scenario)
 
 
 async def test_threads_can_share_a_client(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
-    def story() -> list[Source]:
+    def scenario() -> list[Source]:
         with SyncClient(url) as cache, ThreadPoolExecutor(8) as threads:
             images = [PHOTO + bytes([number]) for number in range(8)]
             list(threads.map(cache.encode, images))
             return [features.source for features in threads.map(cache.encode, images)]
 
-    assert await asyncio.to_thread(story) == [Source.MEMORY] * 8
+    assert await asyncio.to_thread(scenario) == [Source.MEMORY] * 8
 
 
 def test_unreachable_cluster_raises_or_uses_local_encoder() -> None:
@@ -120,16 +120,16 @@ def test_close_stops_the_background_thread() -> None:
 
 
 def test_close_cancels_other_threads_calls() -> None:
-    began = threading.Event()
+    started = threading.Event()
 
     async def forever(image: Any) -> Any:
-        began.set()
+        started.set()
         await asyncio.sleep(3600)
 
     cache = SyncClient(NOWHERE)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(cache.encode, PHOTO, encode=forever)
-        assert began.wait(10)
+        assert started.wait(10)
         cache.close()
         with pytest.raises(RuntimeError, match="closed by another thread"):
             waiting.result(10)
@@ -138,32 +138,32 @@ def test_close_cancels_other_threads_calls() -> None:
 def test_call_from_async_encoder_raises_instead_of_deadlocking() -> None:
     with SyncClient(NOWHERE) as cache:
 
-        async def ask(image: Any) -> Any:
+        async def request(image: Any) -> Any:
             with pytest.raises(RuntimeError, match="plain function"):
                 cache.get(DIGEST)
             with pytest.raises(RuntimeError, match="cannot be closed"):
                 cache.close()
             return np.ones((1, 2))
 
-        assert cache.encode(PHOTO, encode=ask).array.shape == (1, 2)
+        assert cache.encode(PHOTO, encode=request).array.shape == (1, 2)
 
 
 async def test_client_and_features_can_be_pickled(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
-    def story() -> None:
+    def scenario() -> None:
         with SyncClient(url, **MINE) as cache:
             cache.put(DIGEST, np.ones((2, 3)))
-            with copy.deepcopy(cache) as there:  # by the same steps as pickle
-                found = copy.deepcopy(there.get(DIGEST))
+            with copy.deepcopy(cache) as copied:  # This takes the same steps as pickling.
+                found = copy.deepcopy(copied.get(DIGEST))
             assert (found.shape, str(found.key.encoder)) == ((2, 3), "mine@1")
 
-    await asyncio.to_thread(story)
+    await asyncio.to_thread(scenario)
 
 
 async def test_forked_child_opens_its_own_connections(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
-    story = f"""
+    scenario = f"""
 import os, signal
 from edgecache import SyncClient
 with SyncClient({url!r}) as cache:
@@ -174,15 +174,15 @@ with SyncClient({url!r}) as cache:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     assert cache.has({DIGEST!r})
 """
-    ended = await asyncio.create_subprocess_exec(sys.executable, "-c", story)
-    assert await ended.wait() == 0
+    child = await asyncio.create_subprocess_exec(sys.executable, "-c", scenario)
+    assert await child.wait() == 0
 
 
 async def test_process_exits_quietly_with_an_open_client(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
-    program = f"import edgecache; cache = edgecache.SyncClient({url!r}); print(cache.stats()['requests'])"
+    script = f"import edgecache; cache = edgecache.SyncClient({url!r}); print(cache.stats()['requests'])"
     done = await asyncio.to_thread(
-        subprocess.run, [sys.executable, "-c", program], capture_output=True, text=True, timeout=60
+        subprocess.run, [sys.executable, "-c", script], capture_output=True, text=True, timeout=60
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "0\n", "")
 
@@ -190,12 +190,12 @@ async def test_process_exits_quietly_with_an_open_client(node: LocalNode, serve:
 async def test_garbage_collection_stops_the_background_thread(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
-    def story() -> threading.Thread:
+    def scenario() -> threading.Thread:
         cache = SyncClient(url)
         assert cache.stats()
         return cache._thread
 
-    thread = await asyncio.to_thread(story)
+    thread = await asyncio.to_thread(scenario)
     gc.collect()
     await asyncio.to_thread(thread.join, 5)
     assert not thread.is_alive()

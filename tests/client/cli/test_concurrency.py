@@ -15,27 +15,27 @@ if TYPE_CHECKING:
     from edgecache import Client
 
 
-class Node:
-    """Answers what a test says, or raises it; and whether it lives."""
+class StubClient:
+    """Returns or raises the given outcomes in order. `is_alive` decides whether its node responds to a probe."""
 
-    def __init__(self, *answers: str | Exception, lives: bool = True) -> None:
-        self.answers = list(answers)
-        self.lives = lives
+    def __init__(self, *outcomes: str | Exception, is_alive: bool = True) -> None:
+        self.outcomes = list(outcomes)
+        self.is_alive = is_alive
 
-    async def ask(self) -> str:
-        answer = self.answers.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+    async def request(self) -> str:
+        outcome = self.outcomes.pop(0)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     async def cluster(self) -> None:
-        if not self.lives:
+        if not self.is_alive:
             raise NoNodeAnswers("dead")
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> tuple[Callable[[Node], RetryPolicy], list[float]]:
-    """Makes a Patience, whose pauses are noted and take no time."""
+def retrying(monkeypatch: pytest.MonkeyPatch) -> tuple[Callable[[StubClient], RetryPolicy], list[float]]:
+    """Return a factory of retry policies and a list that records their pauses, which take no time."""
     pauses: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -43,80 +43,80 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> tuple[Callable[[Node], RetryPoli
 
     monkeypatch.setattr("edgecache.client.cli.concurrency.asyncio.sleep", sleep)
 
-    def make(node: Node) -> RetryPolicy:
+    def create_policy(node: StubClient) -> RetryPolicy:
         client: Client = node  # type: ignore[assignment]
         return RetryPolicy(client)
 
-    return make, pauses
+    return create_policy, pauses
 
 
 async def test_results_are_ordered_and_concurrency_is_bounded() -> None:
-    under_way = most = 0
+    in_flight = in_flight_max = 0
 
     async def work(number: int) -> int:
-        nonlocal under_way, most
-        under_way += 1
-        most = max(most, under_way)
+        nonlocal in_flight, in_flight_max
+        in_flight += 1
+        in_flight_max = max(in_flight_max, in_flight)
         for _ in range(20 - number % 20):
             await asyncio.sleep(0)
-        under_way -= 1
+        in_flight -= 1
         return number
 
-    assert [made async for made in map_concurrently(work, range(50))] == list(range(50))
-    assert most == IN_FLIGHT_MAX
+    assert [result async for result in map_concurrently(work, range(50))] == list(range(50))
+    assert in_flight_max == IN_FLIGHT_MAX
 
 
 async def test_first_error_cancels_work_in_flight() -> None:
-    ended = 0
+    finished = 0
 
     async def work(number: int) -> None:
-        nonlocal ended
+        nonlocal finished
         try:
             if number == 0:
                 raise NoNodeAnswers("dead")
             await asyncio.Event().wait()
         finally:
-            ended += 1
+            finished += 1
 
-    async with aclosing(map_concurrently(work, range(100))) as answers:
+    async with aclosing(map_concurrently(work, range(100))) as outcomes:
         with pytest.raises(NoNodeAnswers):
-            await anext(answers)
-    assert ended == IN_FLIGHT_MAX
+            await anext(outcomes)
+    assert finished == IN_FLIGHT_MAX
 
 
 async def test_busy_node_is_retried_after_the_requested_delay(
-    patient: tuple[Callable[[Node], RetryPolicy], list[float]],
+    retrying: tuple[Callable[[StubClient], RetryPolicy], list[float]],
 ) -> None:
-    make, pauses = patient
-    node = Node(Refused(503, "its process ended", 2.0), Refused(429, "no room", 1.0), "features")
-    assert await make(node).run(node.ask) == "features"
+    create_policy, pauses = retrying
+    node = StubClient(Refused(503, "its process ended", 2.0), Refused(429, "no capacity", 1.0), "features")
+    assert await create_policy(node).run(node.request) == "features"
     assert pauses == [2.0, 1.0]
-    node = Node(*[Refused(503, "its process ended", 2.0)] * 3, "too late")
+    node = StubClient(*[Refused(503, "its process ended", 2.0)] * 3, "too late")
     with pytest.raises(Refused, match="its process ended"):
-        await make(node).run(node.ask)
-    assert node.answers == ["too late"]
+        await create_policy(node).run(node.request)
+    assert node.outcomes == ["too late"]
 
 
 @pytest.mark.parametrize("refusal", [Refused(422, "no image"), Refused(503, "no encoder here", 60.0)])
 async def test_permanent_refusal_is_not_retried(
-    patient: tuple[Callable[[Node], RetryPolicy], list[float]], refusal: Refused
+    retrying: tuple[Callable[[StubClient], RetryPolicy], list[float]], refusal: Refused
 ) -> None:
-    make, pauses = patient
-    node = Node(refusal)
+    create_policy, pauses = retrying
+    node = StubClient(refusal)
     with pytest.raises(Refused):
-        await make(node).run(node.ask)
+        await create_policy(node).run(node.request)
     assert pauses == []
 
 
 async def test_timeout_on_a_live_node_is_retried(
-    patient: tuple[Callable[[Node], RetryPolicy], list[float]],
+    retrying: tuple[Callable[[StubClient], RetryPolicy], list[float]],
 ) -> None:
-    make, _ = patient
+    create_policy, _ = retrying
     late = NoNodeAnswers("no answer within 30 s")
-    assert await make(node := Node(late, "features")).run(node.ask) == "features"
-    node = Node(late, late, late)
+    assert await create_policy(node := StubClient(late, "features")).run(node.request) == "features"
+    node = StubClient(late, late, late)
     with pytest.raises(Refused, match=r"no answer within 30 s \(504\)"):
-        await make(node).run(node.ask)
-    node = Node(late, lives=False)
+        await create_policy(node).run(node.request)
+    node = StubClient(late, is_alive=False)
     with pytest.raises(NoNodeAnswers, match="30 s"):
-        await make(node).run(node.ask)
+        await create_policy(node).run(node.request)

@@ -72,20 +72,20 @@ def test_reports_degraded_components_of_older_releases() -> None:
 
 
 @pytest.mark.parametrize(
-    ("hits", "ok", "said"),
+    ("hits", "ok", "message"),
     [("memory", True, "shared memory"), ("socket", None, "socket"), ("network", None, "network"), ("", None, "HTTP")],
 )
-def test_reports_the_client_transport(hits: str, ok: bool | None, said: str) -> None:
+def test_reports_the_client_transport(hits: str, ok: bool | None, message: str) -> None:
     (check,) = check_transport(ALONE, hits)
     assert (check.ok, bool(check.hint)) == (ok, hits == "socket")
-    assert said in check.detail
+    assert message in check.detail
     assert check_transport("no answer", "") == []
 
 
 NEAR = replace(OWN, address=("127.0.0.1", 7441), received_on=LO)
 
 
-def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterInfo:
+def cluster_info(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterInfo:
     return ClusterInfo(
         NodeInfo(OWN.id, "kitchen", cluster="home", peer=listens, secured=secured, listens=listens, mdns=mdns),
         ALONE.members,
@@ -95,26 +95,26 @@ def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterIn
 @pytest.mark.parametrize(
     ("node", "places", "claims", "ok", "advice"),
     [
-        (seen("127.0.0.1:7441"), [LO], [NEAR], None, "--cluster-key FILE --listen 0.0.0.0:7440, or"),
+        (cluster_info("127.0.0.1:7441"), [LO], [NEAR], None, "--cluster-key FILE --listen 0.0.0.0:7440, or"),
         (
-            seen("127.0.0.1:7441", secured=True),
+            cluster_info("127.0.0.1:7441", secured=True),
             [LO],
             [NEAR],
             None,
             "start it with --listen 0.0.0.0:7440 in addition to",
         ),
-        (seen("0.0.0.0:7441", secured=True), [LO], [NEAR], False, "has no IPv4 address except loopback"),
-        (seen("0.0.0.0:7441"), [LO, ETH], [NEAR], False, "UDP port 5353"),
-        (seen("0.0.0.0:7441"), [LO, ETH], [OTHER], False, "UDP port 5353"),
+        (cluster_info("0.0.0.0:7441", secured=True), [LO], [NEAR], False, "has no IPv4 address except loopback"),
+        (cluster_info("0.0.0.0:7441"), [LO, ETH], [NEAR], False, "UDP port 5353"),
+        (cluster_info("0.0.0.0:7441"), [LO, ETH], [OTHER], False, "UDP port 5353"),
         (
-            seen("192.168.1.9:7441"),
+            cluster_info("192.168.1.9:7441"),
             [LO, ETH],
             [],
             False,
             "listens on 192.168.1.9, which is not assigned to any interface",
         ),
-        (seen("0.0.0.0:7441", mdns=False), [LO, ETH], [], None, ""),
-        (seen("0.0.0.0:7441"), [LO, ETH], [NEAR, OWN], True, ""),
+        (cluster_info("0.0.0.0:7441", mdns=False), [LO, ETH], [], None, ""),
+        (cluster_info("0.0.0.0:7441"), [LO, ETH], [NEAR, OWN], True, ""),
         (ClusterInfo(NodeInfo(OWN.id)), [LO], [NEAR], None, "--listen 0.0.0.0:7440"),  # an earlier release
     ],
 )
@@ -128,15 +128,18 @@ def test_explains_missing_announcement(
 
 
 def test_reports_whether_a_cluster_key_is_in_use() -> None:
-    def judged(peer: str, *, secured: bool) -> Check:
+    def key_check(peer: str, *, secured: bool) -> Check:
         (check,) = check_key(ClusterInfo(NodeInfo(OWN.id, "kitchen", cluster="home", peer=peer, secured=secured)))
         return check
 
-    assert judged("192.168.1.20:7441", secured=True).ok
-    assert judged("127.0.0.1:7441", secured=True).ok
-    assert (judged("127.0.0.1:7441", secured=False).ok, judged("127.0.0.1:7441", secured=False).hint) == (None, "")
-    assert judged("192.168.1.20:7441", secured=False).ok is None
-    assert "edgecache key new FILE" in judged("192.168.1.20:7441", secured=False).hint
+    assert key_check("192.168.1.20:7441", secured=True).ok
+    assert key_check("127.0.0.1:7441", secured=True).ok
+    assert (key_check("127.0.0.1:7441", secured=False).ok, key_check("127.0.0.1:7441", secured=False).hint) == (
+        None,
+        "",
+    )
+    assert key_check("192.168.1.20:7441", secured=False).ok is None
+    assert "edgecache key new FILE" in key_check("192.168.1.20:7441", secured=False).hint
     assert check_key("no answer") == []
 
 
@@ -146,7 +149,7 @@ def test_unjoined_node_suggests_key_mismatch() -> None:
     assert "the same --cluster-key FILE" in check.hint
     assert check_unjoined_nodes(BOTH, [OTHER]) == check_unjoined_nodes("no answer", [OTHER]) == []
     assert check_unjoined_nodes(ALONE, [replace(OTHER, cluster="office")]) == []
-    for state in ("left", "dead"):  # and is back with another key
+    for state in ("left", "dead"):  # The member has returned with another key.
         assert check_unjoined_nodes(with_other(state), [OTHER])[0].ok is False
 
 
@@ -157,7 +160,7 @@ def with_other(state: str) -> ClusterInfo:
 
 
 async def test_token_is_sent_to_a_remote_node() -> None:
-    async with node_that_answers(b'{"node": {"id": "1", "secured": true}}', token="token") as url:
+    async with stub_node(b'{"node": {"id": "1", "secured": true}}', token="token") as url:
         assert await fetch_cluster(url, ["former", "token"]) == ClusterInfo(NodeInfo("1", secured=True))
         refused = await fetch_cluster(url)
     assert isinstance(refused, str)
@@ -176,10 +179,12 @@ def test_multicast_failure_suggests_the_firewall() -> None:
 def test_empty_discovery_fails_only_without_members() -> None:
     assert check_discovery(ALONE, [OTHER]).ok
     assert check_discovery(ALONE, []).ok is False
-    kept_here = check_discovery(seen("127.0.0.1:7441"), [])  # as everybody's first node
-    assert kept_here.ok is None
-    assert "only nodes on this device" in kept_here.hint
-    assert check_discovery(seen("0.0.0.0:7441", mdns=False), []).hint.startswith("mDNS is disabled; pass --seed")
+    loopback_only = check_discovery(cluster_info("127.0.0.1:7441"), [])  # A user's first node listens only on loopback.
+    assert loopback_only.ok is None
+    assert "only nodes on this device" in loopback_only.hint
+    assert check_discovery(cluster_info("0.0.0.0:7441", mdns=False), []).hint.startswith(
+        "mDNS is disabled; pass --seed"
+    )
     found_by_a_seed = check_discovery(BOTH, [])
     assert found_by_a_seed.ok is None
     assert found_by_a_seed.hint.startswith("the members are already known")
@@ -222,7 +227,7 @@ async def test_a_connection_is_timed() -> None:
 
 
 @asynccontextmanager
-async def node_that_answers(body: bytes, status: int = 200, token: str | None = None) -> AsyncIterator[str]:
+async def stub_node(body: bytes, status: int = 200, token: str | None = None) -> AsyncIterator[str]:
     async def cluster(request: web.Request) -> web.Response:
         if token is not None and request.headers.get("Authorization") != f"Bearer {token}":
             return web.Response(status=401)
@@ -245,7 +250,7 @@ async def node_that_answers(body: bytes, status: int = 200, token: str | None = 
         await runner.cleanup()
 
 
-ANSWER = json.dumps(
+CLUSTER_BODY = json.dumps(
     {
         "node": {"id": OWN.id, "name": "kitchen", "cluster": "home", "used_bytes": 0},
         "members": [{"id": OWN.id, "name": "kitchen", "peer": "192.168.1.20:7441", "state": "alive", "boot": "a"}],
@@ -255,15 +260,16 @@ ANSWER = json.dumps(
 
 
 async def test_fetch_cluster_parses_the_response() -> None:
-    async with node_that_answers(ANSWER) as url:
+    async with stub_node(CLUSTER_BODY) as url:
         assert await fetch_cluster(url) == ALONE
 
 
 @pytest.mark.parametrize(
-    ("body", "status"), [(b"", 200), (b"[]", 200), (b'{"members": 3}', 200), (ANSWER, 503), (b" " * 5_000_000, 200)]
+    ("body", "status"),
+    [(b"", 200), (b"[]", 200), (b'{"members": 3}', 200), (CLUSTER_BODY, 503), (b" " * 5_000_000, 200)],
 )
 async def test_reports_invalid_response(body: bytes, status: int) -> None:
-    async with node_that_answers(body, status) as url:
+    async with stub_node(body, status) as url:
         assert isinstance(await fetch_cluster(url), str)
 
 
@@ -275,7 +281,7 @@ async def test_reports_unreachable_url(url: str) -> None:
 async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.MonkeyPatch) -> None:
     searched = []
 
-    async def hear_nodes(seconds: float, *, available: Sequence[InterfaceAddress]) -> list[ServiceRecord]:
+    async def discover_nodes(seconds: float, *, available: Sequence[InterfaceAddress]) -> list[ServiceRecord]:
         searched.extend(available)
         return [OTHER]
 
@@ -286,7 +292,7 @@ async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.Monk
         return 0.002
 
     monkeypatch.setattr(doctor, "list_interface_addresses", lambda: [LO, ETH])
-    monkeypatch.setattr(doctor, "browse_nodes", hear_nodes)
+    monkeypatch.setattr(doctor, "browse_nodes", discover_nodes)
     monkeypatch.setattr(doctor, "probe_multicast", no_echo)
     monkeypatch.setattr(doctor, "dial", dial)
     checks = {check.name: check for check in await run_checks("http://127.0.0.1:1")}
@@ -299,7 +305,7 @@ async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.Monk
 async def test_checks_cover_node_and_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "LISTEN_S", 0.1)
     monkeypatch.setattr(doctor, "list_interface_addresses", lambda: [LO])
-    async with node_that_answers(ANSWER) as url:
+    async with stub_node(CLUSTER_BODY) as url:
         checks = await run_checks(url)
     assert [check.ok for check in checks if check.name in ("node answers", "multicast on lo")] == [True, True]
     assert "announced by mDNS" in [check.name for check in checks]

@@ -27,17 +27,17 @@ if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Run, Serve
 
-NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
 COMMAND = [sys.executable, "-m", "edgecache.client.cli.main"]
 
 
 def photo(name: str) -> bytes:
-    """What begins as a JPEG does, and is all that the stand-in for an encoder needs."""
+    """Return bytes with a JPEG signature, which is all that the fake encoder needs."""
     return b"\xff\xd8\xff\0" + name.encode()
 
 
-class Choosy(FakeEncoder):
-    """Takes no image that says it is broken, and waits for `gate` with those that say they are slow."""
+class SelectiveEncoder(FakeEncoder):
+    """Rejects images that contain "broken", and waits for `gate` for those that contain "slow"."""
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
         if b"broken" in image:
@@ -49,15 +49,15 @@ class Choosy(FakeEncoder):
 
 
 @pytest.fixture
-def choosy(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> Choosy:
-    encoder = Choosy()
+def selective(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> SelectiveEncoder:
+    encoder = SelectiveEncoder()
     monkeypatch.setattr(node.encoder, "encode", encoder.encode)
     return encoder
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the test is: three pictures, and more that are none."""
+    """The working directory, which contains three images and several other files."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "photos" / "deep").mkdir(parents=True)
     for name in ("1.jpg", "2.jpg", "deep/3.jpg"):
@@ -82,16 +82,16 @@ edgecache: 3 images done, 3 failed
 """
 
 
-@pytest.mark.usefixtures("choosy", "folder")
+@pytest.mark.usefixtures("selective", "folder")
 async def test_invalid_image_does_not_affect_the_others(run: Run) -> None:
     status, output, errors = await run("put", "photos")
     assert (status, digests(output), errors) == (1, GOOD, FAULTS)
     status, output, errors = await run("put", *(f"photos/{name}" for name in sorted(os.listdir("photos"))))
     assert (status, digests(output)) == (1, GOOD)
-    assert "photos/Thumbs.db: cut off" in errors  # it was named
+    assert "photos/Thumbs.db: cut off" in errors  # The file was named explicitly.
 
 
-@pytest.mark.usefixtures("choosy", "folder")
+@pytest.mark.usefixtures("selective", "folder")
 async def test_json_includes_failures(run: Run) -> None:
     status, output, errors = await run("put", "photos", "--json")
     rows: list[dict[str, Any]] = json.loads(output)
@@ -104,34 +104,34 @@ async def test_json_includes_failures(run: Run) -> None:
     }
 
 
-@pytest.mark.usefixtures("choosy", "folder")
+@pytest.mark.usefixtures("selective", "folder")
 @pytest.mark.parametrize("command", ["similar", "put --name porch"])
 async def test_rejection_of_a_single_image_names_the_file(run: Run, command: str) -> None:
-    answered = await run(*command.split(), "photos/broken.jpg")
-    assert answered == (1, "", "edgecache: photos/broken.jpg: cut off (422)\n")
+    result = await run(*command.split(), "photos/broken.jpg")
+    assert result == (1, "", "edgecache: photos/broken.jpg: cut off (422)\n")
 
 
 async def test_images_with_the_same_name_get_separate_files(run: Run, folder: Path) -> None:
     (folder / "photos" / "deep" / "1.png").write_bytes(photo("another"))
-    status, output, errors = await run("encode", "photos/1.jpg", "photos/deep", "-o", "made")
-    other = f"made/1-{digest_of(photo('another')).hex()[:16]}.npy"
+    status, output, errors = await run("encode", "photos/1.jpg", "photos/deep", "-o", "out")
+    other = f"out/1-{digest_of(photo('another')).hex()[:16]}.npy"
     assert (status, errors.partition(" in ")[0]) == (0, "3 images")
     assert [line.endswith(f" ms, in {other}") for line in output.splitlines()] == [False, True, False]
     assert np.allclose(np.load(other), features_of(photo("another")), atol=0.05)
-    assert np.allclose(np.load("made/1.npy"), features_of(photo("1.jpg")), atol=0.05)
-    assert (folder / "made" / "3.npy").exists()
+    assert np.allclose(np.load("out/1.npy"), features_of(photo("1.jpg")), atol=0.05)
+    assert (folder / "out" / "3.npy").exists()
 
 
 async def test_file_names_are_escaped(run: Run, folder: Path) -> None:
     for name in (b"two words.jpg", b"two\nlines.jpg", b"caf\xe9.jpg", b"\x1b[31m.jpg"):
         (folder / "photos" / "deep" / os.fsdecode(name)).write_bytes(b"\xff\xd8\xff\0" + name)
-    status, output, errors = await run("encode", "photos/deep", "-o", "made")
+    status, output, errors = await run("encode", "photos/deep", "-o", "out")
     assert (status, errors.partition(" in ")[0]) == (0, "5 images")
     assert [line.split("  ")[1] for line in output.splitlines()] == [
         f"photos/deep/{name}"
         for name in ("\\x1b[31m.jpg", "3.jpg", "caf\\xe9.jpg", "two\\x0alines.jpg", "two words.jpg")
     ]
-    assert b"caf\xe9.npy" in os.listdir(b"made")
+    assert b"caf\xe9.npy" in os.listdir(b"out")
     for command in ("has", "rm", "has"):
         _, output, _ = await run(command, "photos/deep")
         assert [line.isprintable() for line in output.splitlines()] == [True] * 5
@@ -147,7 +147,7 @@ async def test_put_of_a_directory_prints_only_a_summary_on_a_terminal(run, folde
 
 
 @pytest.mark.parametrize(
-    ("named", "status", "said"),
+    ("named", "status", "message"),
     [
         (["empty"], 1, "edgecache: empty: no images found\n"),
         (["photos/gone.jpg"], 1, "edgecache: photos/gone.jpg: broken symlink to /nowhere/gone.jpg\n"),
@@ -156,11 +156,11 @@ async def test_put_of_a_directory_prints_only_a_summary_on_a_terminal(run, folde
     ],
 )  # fmt: skip
 async def test_put_reports_missing_images_in_one_line(
-    run: Run, folder: Path, named: list[str], status: int, said: str
+    run: Run, folder: Path, named: list[str], status: int, message: str
 ) -> None:
     (folder / "empty").mkdir()
     np.save("x.npy", np.ones((2, 3)))
-    assert await run("put", *named) == (status, "", said)
+    assert await run("put", *named) == (status, "", message)
 
 
 async def test_dead_node_aborts_with_one_line(run: Run, folder: Path) -> None:
@@ -209,8 +209,8 @@ async def test_image_is_read_from_standard_input(node: LocalNode) -> None:
 
 
 @pytest.mark.usefixtures("run")
-async def test_ctrl_c_prints_the_totals(choosy: Choosy, node: LocalNode, folder: Path) -> None:
-    choosy.gate.clear()
+async def test_ctrl_c_prints_the_totals(selective: SelectiveEncoder, node: LocalNode, folder: Path) -> None:
+    selective.gate.clear()
     (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
     command = [*COMMAND, "put", "photos/deep", "--url", node.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
@@ -221,23 +221,23 @@ async def test_ctrl_c_prints_the_totals(choosy: Choosy, node: LocalNode, folder:
     assert (process.returncode, output, errors) == (130, b"", b"edgecache: interrupted: 1 image done\n")
 
 
-@pytest.mark.usefixtures("run", "choosy", "folder")
+@pytest.mark.usefixtures("run", "selective", "folder")
 async def test_progress_bar_is_shown_on_a_terminal(node: LocalNode) -> None:
     ours, terminal = pty.openpty()
     command = [*COMMAND, "put", "photos", "--url", node.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=terminal)
     os.close(terminal)
     output, _ = await process.communicate()
-    seen = b""
+    received = b""
     while True:
         try:
-            seen += os.read(ours, 4096)
+            received += os.read(ours, 4096)
         except OSError:  # the other end is closed
             break
     os.close(ours)
     assert digests(output.decode()) == GOOD
-    assert b"| 1/6 [00:0" in seen
-    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\redgecache: 3 images done, 3 failed", seen)
+    assert b"| 1/6 [00:0" in received
+    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\redgecache: 3 images done, 3 failed", received)
 
 
 async def test_exact_features_are_lossless(run: Run, folder: Path) -> None:

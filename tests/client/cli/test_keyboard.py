@@ -15,15 +15,15 @@ from edgecache.client.cli.keyboard import capture_keys
 async def test_keys_are_captured_without_enter_only_in_the_foreground(
     is_in_background: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    here, there = pty.openpty()
-    before = termios.tcgetattr(there)
+    controller, device = pty.openpty()
+    before = termios.tcgetattr(device)
     monkeypatch.setattr(os, "tcgetpgrp", lambda _terminal: os.getpgrp() + is_in_background)
-    with os.fdopen(there) as terminal:
+    with os.fdopen(device) as terminal:
         monkeypatch.setattr(sys, "stdin", terminal)
         with capture_keys() as pressed:
-            assert (termios.tcgetattr(there) == before) is is_in_background
+            assert (termios.tcgetattr(device) == before) is is_in_background
             if not is_in_background:
-                os.write(here, b"q")
+                os.write(controller, b"q")
                 assert await pressed.get() == "q"
-        assert termios.tcgetattr(there) == before
-    os.close(here)
+        assert termios.tcgetattr(device) == before
+    os.close(controller)

@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from tests.fixtures import Run, Serve
 
 PHOTO = b"\xff\xd8\xff a photograph"
-WHERE = "memory of camera-1 by edgecache/tiny@1"
+ROOT = "memory of camera-1 by edgecache/tiny@1"
 DIGEST = format_digest(digest_of(PHOTO))
-NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
 
 
 @pytest.fixture
@@ -65,8 +65,8 @@ async def test_encode_writes_to_the_given_file(run: Run, photo: Path, tmp_path: 
 
 
 async def test_encode_writes_npy_files(run: Run, photo: Path, tmp_path: Path) -> None:
-    assert (await run("encode", photo, "-o", tmp_path / "made" / "here"))[0] == 0
-    array = np.load(tmp_path / "made" / "here" / "photo.npy")
+    assert (await run("encode", photo, "-o", tmp_path / "out" / "here"))[0] == 0
+    array = np.load(tmp_path / "out" / "here" / "photo.npy")
     assert (array.dtype.name, array.shape) == ("float32", (4, 8))
 
 
@@ -97,7 +97,7 @@ async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node
 async def test_has_and_rm_set_the_exit_status(run: Run, photo: Path) -> None:
     assert await run("has", DIGEST) == (1, f"{DIGEST}  no\n", "")
     await run("put", photo)
-    assert await run("has", DIGEST) == (0, f"{DIGEST}  yes  {WHERE}\n", "")
+    assert await run("has", DIGEST) == (0, f"{DIGEST}  yes  {ROOT}\n", "")
     assert await run("rm", DIGEST) == (0, f"{DIGEST}  forgotten\n", "")
     assert await run("rm", DIGEST) == (1, "", f"edgecache: {DIGEST}: no features to delete\n")
 
@@ -118,26 +118,26 @@ async def test_put_stores_precomputed_features_by_image_or_digest(run: Run, phot
 async def test_invalidate_explains_a_version_that_no_node_runs(
     run: Run, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked = []
+    calls = []
 
     async def invalidate(name: str, version: str, *, immediately: bool, by: str) -> InvalidationResult:
-        asked.append((name, version, immediately, by))
+        calls.append((name, version, immediately, by))
         return InvalidationResult(version, immediately, 0 if not immediately else 812, {"edgecache/tiny@1": 812})
 
     monkeypatch.setattr(node.invalidator, "invalidate", invalidate)
     command = ["invalidate", "--encoder", "edgecache/tiny", "--version", "11"]
     status, output, _ = await run(*command)
     assert status == 0
-    for words in (
+    for parts in (
         "no node runs version 11 yet",
         "edgecache/tiny@1 (812 on this node) remain valid",
         "--now",
     ):
-        assert words in output
+        assert parts in output
     assert json.loads((await run(*command, "--json"))[1])["current"] is False
     status, output, _ = await run(*command, "--now")
     assert (status, output.startswith("edgecache/tiny: deleted 812 outdated feature(s)")) == (0, True)
-    assert asked[-1] == ("edgecache/tiny", "11", True, "127.0.0.1 at camera-1")
+    assert calls[-1] == ("edgecache/tiny", "11", True, "127.0.0.1 at camera-1")
 
 
 @pytest.mark.parametrize(
@@ -161,12 +161,12 @@ async def test_invalidate_rejects_a_mistyped_encoder_with_suggestions(
 async def test_invalidate_accepts_an_encoder_known_only_to_the_cloud(
     run: Run, node: LocalNode, monkeypatch: pytest.MonkeyPatch, is_in_cloud: bool | None
 ) -> None:
-    async def ask_cloud_for(name: str | None, version: str | None) -> bool | None:
+    async def fetch_cloud_encoders(name: str | None, version: str | None) -> bool | None:
         if is_in_cloud:
             node.versions.registry.register(EncoderIdentity.declared("edgecache/tinny", "1"))
         return is_in_cloud
 
-    monkeypatch.setattr(node.encoders, "fetch_cloud_encoders", ask_cloud_for)
+    monkeypatch.setattr(node.encoders, "fetch_cloud_encoders", fetch_cloud_encoders)
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
     assert node.versions.table.current()["edgecache/tinny"].version == "2"
 
@@ -187,19 +187,25 @@ async def test_invalidate_falls_back_for_older_nodes(
 
 
 async def test_json_output_is_machine_readable(run: Run, photo: Path, tmp_path: Path, node: LocalNode) -> None:
-    (made,) = json.loads((await run("encode", photo, "--json", "-o", tmp_path))[1])
-    assert made["image"] == str(photo)
-    assert made["file"] == str(tmp_path / "photo.npy")
-    got, missing = json.loads((await run("get", DIGEST, "00" * 32, "--json"))[1])
-    assert (got["found"], got["digest"], got["source"], got["tokens"], got["dim"]) == (True, DIGEST, "memory", 4, 8)
+    (encoded,) = json.loads((await run("encode", photo, "--json", "-o", tmp_path))[1])
+    assert encoded["image"] == str(photo)
+    assert encoded["file"] == str(tmp_path / "photo.npy")
+    fetched, missing = json.loads((await run("get", DIGEST, "00" * 32, "--json"))[1])
+    assert (fetched["found"], fetched["digest"], fetched["source"], fetched["tokens"], fetched["dim"]) == (
+        True,
+        DIGEST,
+        "memory",
+        4,
+        8,
+    )
     assert missing == {"asked": "00" * 32, "found": False}
-    (held,) = json.loads((await run("has", DIGEST, "--json"))[1])
-    assert (held["found"], held["source"], held["node"]) == (True, "memory", "camera-1")
+    (located,) = json.loads((await run("has", DIGEST, "--json"))[1])
+    assert (located["found"], located["source"], located["node"]) == (True, "memory", "camera-1")
     assert json.loads((await run("rm", DIGEST, "--json"))[1]) == [{"asked": DIGEST, "forgotten": True}]
     assert json.loads((await run("status", "--json"))[1])["cluster"]["node"]["name"] == "camera-1"
     assert json.loads((await run("peers", "--json"))[1])[0]["id"] == node.id
-    answer = json.loads((await run("invalidate", "--encoder", "mine", "--version", "1", "--json"))[1])
-    assert answer == {"encoder": "mine", "version": "1", "forgotten": 0}
+    result = json.loads((await run("invalidate", "--encoder", "mine", "--version", "1", "--json"))[1])
+    assert result == {"encoder": "mine", "version": "1", "forgotten": 0}
 
 
 async def test_status_and_peers_print_readable_text(cluster, run: Run, node: LocalNode) -> None:
@@ -236,8 +242,8 @@ async def test_status_reports_disk_and_cloud(node: LocalNode) -> None:
 
 async def test_full_disk_on_stdout_is_reported_in_one_line(node: LocalNode, run: Run) -> None:
     command = f"{sys.executable} -m edgecache.client.cli.main status --url {node.url} > /dev/full"
-    ended = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
-    assert (ended.returncode, ended.stderr) == (2, "edgecache: No space left on device\n")
+    result = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
+    assert (result.returncode, result.stderr) == (2, "edgecache: No space left on device\n")
 
 
 async def test_options_may_precede_the_command(run: Run) -> None:
@@ -245,11 +251,11 @@ async def test_options_may_precede_the_command(run: Run) -> None:
     assert (await run("--url", NOWHERE, "peers"))[0] == 3
 
 
-# -- what goes wrong --------------------------------------------------------------------------------------------
+# -- errors -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["put", "/nowhere/missing.jpg"], "/nowhere/missing.jpg: No such file or directory"),
         (["get", "../../etc/passwd"], "64 hexadecimal digits"),
@@ -265,12 +271,12 @@ async def test_options_may_precede_the_command(run: Run) -> None:
     ],
 )
 async def test_usage_error_prints_one_line_and_exits_2(
-    run: Run, arguments: list[str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, arguments: list[str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     status, output, errors = await run(*arguments)
     assert (status, output, errors.count("\n")) == (2, "", 1)
-    assert said in errors
+    assert message in errors
 
 
 @pytest.mark.parametrize(
@@ -330,14 +336,14 @@ async def test_a_new_key_is_written_once_and_its_token_is_printed_for_curl(run: 
 )
 async def test_a_shell_completes_commands_and_options(run: Run, typed: str, completed: set[str]) -> None:
     status, script, _ = await run("completion")
-    words = typed.split(" ")
-    shown = f"COMP_WORDS=({' '.join(word or chr(39) * 2 for word in words)}); COMP_CWORD={len(words) - 1}; _edgecache"
+    parts = typed.split(" ")
+    shown = f"COMP_WORDS=({' '.join(word or chr(39) * 2 for word in parts)}); COMP_CWORD={len(parts) - 1}; _edgecache"
     command = ["bash", "-c", f'{script}\n{shown}; echo "${{COMPREPLY[@]}}"']
-    answer = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-    assert (status, answer.stderr) == (0, "")
-    assert completed <= set(answer.stdout.split())
-    assert all(word.startswith(words[-1]) for word in answer.stdout.split())
-    assert bool(answer.stdout.strip()) == bool(completed)
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    assert (status, result.stderr) == (0, "")
+    assert completed <= set(result.stdout.split())
+    assert all(word.startswith(parts[-1]) for word in result.stdout.split())
+    assert bool(result.stdout.strip()) == bool(completed)
 
 
 async def test_common_flags_may_precede_a_subcommand(run: Run, tmp_path: Path) -> None:
@@ -391,23 +397,23 @@ async def test_top_without_a_terminal_prints_one_table(run: Run) -> None:
 
 async def test_top_fits_the_terminal_and_quits_on_q(node: LocalNode, run: Run) -> None:
     assert (await run("status"))[0] == 0
-    here, there = pty.openpty()
-    fcntl.ioctl(there, termios.TIOCSWINSZ, struct.pack("HHHH", 20, 60, 0, 0))
+    controller, device = pty.openpty()
+    fcntl.ioctl(device, termios.TIOCSWINSZ, struct.pack("HHHH", 20, 60, 0, 0))
     arguments = ["edgecache", "--url", node.url, "top", "--interval", "0.1"]
     code = (
         f"import sys; from edgecache.client.cli import start; sys.argv = {arguments!r}; sys.exit(start.client_main())"
     )
     environment = {name: value for name, value in os.environ.items() if name != "COLUMNS"}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, stdin=there, stdout=there, stderr=there, env=environment
+        sys.executable, "-c", code, stdin=device, stdout=device, stderr=device, env=environment
     )
-    os.close(there)
+    os.close(device)
     shown = b""
     while b"USED" not in shown:
-        shown += await asyncio.to_thread(os.read, here, 4096)
-    os.write(here, b"q")
+        shown += await asyncio.to_thread(os.read, controller, 4096)
+    os.write(controller, b"q")
     assert await process.wait() == 0
-    os.close(here)
+    os.close(controller)
     lines = re.sub(rb"\x1b\[[0-9]*[A-Z]", b"", shown).decode().splitlines()
     assert "press q to quit" in lines[0]
     assert max(map(len, lines)) <= 60
@@ -416,10 +422,10 @@ async def test_top_fits_the_terminal_and_quits_on_q(node: LocalNode, run: Run) -
 async def test_top_json_has_no_rates_for_an_unresponsive_member(cluster, run: Run, node: LocalNode) -> None:
     await cluster.add_dead_peer(node, "gone")
     status, output, _ = await run("top", "--json", "--interval", "0.1")
-    answer = json.loads(output)
-    assert (status, [member["name"] for member in answer]) == (0, ["camera-1", "gone"])
-    assert (answer[0]["requests_per_s"], answer[0]["items"]) == (0.0, 0)
-    assert (answer[1]["requests_per_s"], answer[1]["items"], answer[1]["used_bytes"]) == (None, None, None)
+    result = json.loads(output)
+    assert (status, [member["name"] for member in result]) == (0, ["camera-1", "gone"])
+    assert (result[0]["requests_per_s"], result[0]["items"]) == (0.0, 0)
+    assert (result[1]["requests_per_s"], result[1]["items"], result[1]["used_bytes"]) == (None, None, None)
 
 
 @pytest.mark.parametrize("interval", ["0", "-1", "nan", "1e9"])
@@ -437,13 +443,13 @@ async def test_top_and_bench_report_an_unreachable_node(run: Run) -> None:
 async def test_bench_measures_encodes_and_hits_and_leaves_nothing_behind(run: Run, node: LocalNode) -> None:
     status, output, errors = await run("bench", "--count", "3", "--json")
     assert (status, errors) == (0, "")
-    answer = json.loads(output)
-    assert answer["features"] == [4, 8]
-    assert {source: row["requests"] for source, row in answer["answers"].items()} == {"memory": 12, "encoder": 3}
-    assert 0 < answer["answers"]["memory"]["p50_ms"] <= answer["answers"]["memory"]["p95_ms"]
-    assert "no other member" in answer["note"]
+    result = json.loads(output)
+    assert result["features"] == [4, 8]
+    assert {source: row["requests"] for source, row in result["answers"].items()} == {"memory": 12, "encoder": 3}
+    assert 0 < result["answers"]["memory"]["p50_ms"] <= result["answers"]["memory"]["p95_ms"]
+    assert "no other member" in result["note"]
     assert len(node.store.memory) == 0
-    assert len(node.encoder.images) == 4  # one to warm up
+    assert len(node.encoder.images) == 4  # This includes one warm-up image.
 
 
 async def test_bench_measures_hits_where_no_encoder_runs(
@@ -479,8 +485,8 @@ async def test_a_namespace_is_read_from_a_file(run: Run, photo: Path, tmp_path: 
 
 
 def test_help_loads_neither_numpy_nor_aiohttp() -> None:
-    program = "from edgecache.client.cli.start import client_main; client_main()"
-    command = [sys.executable, "-X", "importtime", "-c", program, "--help"]
+    entry_point = "from edgecache.client.cli.start import client_main; client_main()"
+    command = [sys.executable, "-X", "importtime", "-c", entry_point, "--help"]
     imported = subprocess.run(command, capture_output=True, text=True, check=True).stderr.split()
     assert "edgecache.client.cli.main" in imported
     assert not {"numpy", "aiohttp"} & set(imported)

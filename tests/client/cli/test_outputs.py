@@ -25,24 +25,24 @@ def features(image: bytes) -> Features:
 
 
 def test_images_with_the_same_name_get_separate_files(tmp_path: Path) -> None:
-    files = DirectoryWriter(str(tmp_path / "made"))
+    files = DirectoryWriter(str(tmp_path / "out"))
     written = [files.write(name, features(image)) for name, image in
                (("a/x.jpg", b"1"), ("b/x.png", b"2"), ("c/x.jpg", b"1"), ("y.jpg", b"3"), ("-", b"4"))]  # fmt: skip
     other = f"x-{digest_of(b'2').hex()[:16]}.npy"
-    assert [(path.name, is_usual) for path, is_usual in written] == [
+    assert [(path.name, is_default) for path, is_default in written] == [
         ("x.npy", True),
         (other, False),
-        ("x.npy", True),  # the same picture once more
+        ("x.npy", True),  # The same image again.
         ("y.npy", True),
         ("stdin.npy", True),
     ]
-    assert np.array_equal(np.load(tmp_path / "made" / "x.npy"), features(b"1").array)
-    assert np.array_equal(np.load(tmp_path / "made" / other), features(b"2").array)
-    assert len(list((tmp_path / "made").iterdir())) == 4
+    assert np.array_equal(np.load(tmp_path / "out" / "x.npy"), features(b"1").array)
+    assert np.array_equal(np.load(tmp_path / "out" / other), features(b"2").array)
+    assert len(list((tmp_path / "out").iterdir())) == 4
 
 
 def test_names_collide_on_a_case_insensitive_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Path, "exists", lambda _: True)  # as the probe's name in other letters is there
+    monkeypatch.setattr(Path, "exists", lambda _: True)  # This simulates a case-insensitive file system.
     files = DirectoryWriter(str(tmp_path))
     assert files.write("IMG_1.JPG", features(b"1"))[1]
     assert not files.write("img_1.jpg", features(b"2"))[1]
@@ -74,13 +74,13 @@ def test_full_disk_leaves_no_partial_file(
 
 def test_features_are_streamed_into_one_file(tmp_path: Path) -> None:
     path = tmp_path / "many"
-    made = {f"sha256:{digest_of(bytes([number])).hex()}": features(bytes([number])) for number in range(40)}
+    encoded = {f"sha256:{digest_of(bytes([number])).hex()}": features(bytes([number])) for number in range(40)}
     with open_safetensors(str(path), 100) as add:
-        for name, one in made.items():
+        for name, one in encoded.items():
             add(name, one)
     loaded = load_file(path)
-    assert sorted(loaded) == sorted(made)
-    assert all(np.array_equal(loaded[name], one.array) for name, one in made.items())
+    assert sorted(loaded) == sorted(encoded)
+    assert all(np.array_equal(loaded[name], one.array) for name, one in encoded.items())
 
 
 def test_existing_file_survives_a_failed_open(tmp_path: Path) -> None:

@@ -44,21 +44,21 @@ def test_member_stats_are_passed_through() -> None:
 
 
 def test_unresponsive_or_restarted_member_has_no_rates() -> None:
-    silent = compute_rates(reading(0.0, a=stats(5)), reading(1.0, a=None))
+    unresponsive = compute_rates(reading(0.0, a=stats(5)), reading(1.0, a=None))
     restarted = compute_rates(reading(0.0, a=stats(5)), reading(1.0, a=stats(2)))
     new = compute_rates(reading(0.0), reading(1.0, a=stats(2)))
-    for (row,) in (silent, restarted, new):
+    for (row,) in (unresponsive, restarted, new):
         assert row["requests_per_s"] is None
         assert "-" in format_table([row])[1]
 
 
 def test_missing_key_is_distinguished_from_offline_members() -> None:
-    silent, off = reading(0.0, b=stats(0), a=None), reading(0.0, b=stats(0), a=None)
+    unresponsive, off = reading(0.0, b=stats(0), a=None), reading(0.0, b=stats(0), a=None)
     off.cluster["members"][1]["state"] = "dead"
-    assert not needs_key(silent), "a cluster without a key"
-    for seen in (silent, off):
-        seen.cluster["node"]["secured"] = True
-    assert needs_key(silent)
+    assert not needs_key(unresponsive), "a cluster without a key"
+    for sample in (unresponsive, off):
+        sample.cluster["node"]["secured"] = True
+    assert needs_key(unresponsive)
     assert not needs_key(off)
 
 

@@ -66,8 +66,8 @@ async def test_noise_that_prevents_reuse_is_reported_once(run: Run, tmp_path: Pa
     ],
 )
 async def test_bad_input_is_reported_in_one_line(run: Run, arguments: list[str], status: int, error: str) -> None:
-    ended, printed, errors = await run("watch", *arguments)
-    assert (ended, printed, errors.count("\n")) == (status, "", 1)
+    exit_status, printed, errors = await run("watch", *arguments)
+    assert (exit_status, printed, errors.count("\n")) == (status, "", 1)
     assert errors.startswith(f"edgecache: {error}")
 
 
@@ -81,7 +81,7 @@ async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: LocalNode, ser
 
     Image.fromarray(CORRIDOR).save(tmp_path / "shots" / "1.png")
 
-    def story() -> tuple[int, str]:
+    def scenario() -> tuple[int, str]:
         command = [sys.executable, "-m", "edgecache.client.cli.main", "--url", url, "watch"]
         with subprocess.Popen([*command, str(tmp_path / "shots"), "--out", str(out)], stderr=subprocess.PIPE) as watch:
             while not (out.exists() and out.read_text()):
@@ -90,7 +90,7 @@ async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: LocalNode, ser
             _, errors = watch.communicate(timeout=20)
             return watch.returncode, errors.decode()
 
-    status, errors = await asyncio.to_thread(story)
+    status, errors = await asyncio.to_thread(scenario)
     assert status == 130
     assert errors.startswith("edgecache: interrupted: 1 frame: ")
     assert errors.count("\n") == 1
@@ -112,7 +112,7 @@ def test_full_disk_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.Mo
     lines.write({"time": 1})
 
     class Full:
-        """Takes half of it."""
+        """A file that runs out of space halfway through a write."""
 
         def __init__(self, file: object) -> None:
             self.file, self.is_full = file, False

@@ -15,7 +15,7 @@ CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1)
 
 
 def bmp(pixels: Any) -> bytes:
-    """A picture's file, as a client sends it."""
+    """Return the BMP file that a client would send for `pixels`."""
     height, width = pixels.shape[:2]
     return b"".join(iter_bmp_chunks(width, height, lambda start, end: pack_bmp_rows(pixels[start:end])))
 
@@ -31,9 +31,9 @@ def film(
     waits_s: int = 0,
     **options: str,
 ) -> Path:
-    """A film with one frame for each of `scenes`; `times` counts in frames.
+    """Write a video with one frame for each of `scenes`. `times` is measured in frames.
 
-    With `waits_s`, `path` is an rtmp:// address, and the film goes to who calls there within that time.
+    With `waits_s`, `path` is an rtmp:// address, and the video is served to a client that connects in that time.
     """
     import av
 

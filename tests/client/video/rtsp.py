@@ -9,11 +9,11 @@ import struct
 from pathlib import Path
 
 _SDP = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=camera\r\nt=0 0\r\nm=video 0 RTP/AVP 33\r\na=control:video\r\n"
-_CHUNK = 7 * 188  # packets of MPEG-TS in one of RTP (RFC 2250)
+_CHUNK = 7 * 188  # The MPEG-TS packets in one RTP packet (RFC 2250).
 
 
 class RtspCamera:
-    """Plays a film of MPEG-TS again and again to each client with the password. `cut` breaks all connections."""
+    """Plays an MPEG-TS video in a loop to each client that has the password. `cut` breaks all connections."""
 
     def __init__(self, film: Path, password: str) -> None:
         self._data = film.read_bytes()
@@ -22,7 +22,7 @@ class RtspCamera:
         self.plays = 0
 
     async def start(self) -> int:
-        """Listen; the port."""
+        """Start listening and return the port."""
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         port: int = self._server.sockets[0].getsockname()[1]
         return port

@@ -20,8 +20,8 @@ async def test_detects_center_crop_or_whole_image(part: float | None) -> None:
         height, width = pixels.shape[:2]
         side = height if part is None else round(height * part)
         top, left = (height - side) // 2, 0 if part is None else (width - side) // 2
-        seen = pixels[top : top + side, left : width - left].astype(np.float32)
-        return SimpleNamespace(array=seen.mean(2)[::9, ::9] - 127)
+        visible = pixels[top : top + side, left : width - left].astype(np.float32)
+        return SimpleNamespace(array=visible.mean(2)[::9, ::9] - 127)
 
     assert await detect_crop(encode) == part
 
@@ -36,6 +36,6 @@ async def test_tiny_model_uses_the_full_central_square() -> None:
 
 
 def test_probe_images_are_stable_across_releases() -> None:
-    """Or nodes would encode them again."""
+    """Otherwise, nodes would encode the probe images again."""
     digests = [digest_of(make_probe_image(part).tobytes()).hex()[:8] for part in (None, 7 / 8, 1.0)]
     assert digests == ["39fcad6d", "f81efdfc", "8030de0a"]

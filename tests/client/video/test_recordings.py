@@ -1,4 +1,4 @@
-"""Tests that video files give the pictures that a player shows."""
+"""Tests that video files yield the images that a player shows."""
 
 from __future__ import annotations
 

@@ -13,11 +13,11 @@ from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
 from tests.client.video.films import CORRIDOR, STREET
-from tests.client.video.test_stream import NOWHERE, seen
+from tests.client.video.test_stream import NOWHERE, capture
 
 
 def encode(image: Any) -> Any:
-    """Features that only the picture decides, as good as."""
+    """Return features that depend on the image's content and hardly on its noise."""
     small = Image.fromarray(np.asarray(image)).resize((6, 4), Image.Resampling.BOX)
     return np.asarray(small, np.float32).reshape(6, -1) - 127
 
@@ -29,16 +29,18 @@ async def test_jittering_box_is_stabilized() -> None:
     rng = np.random.default_rng(1)
     async with Client(NOWHERE, **MINE) as cache:
         person = cache.stream("cam1").region("person 7")
-        made = []
+        results = []
         for _ in range(40):
-            made.append(await person.encode(seen(CORRIDOR), tuple(np.array([20, 10, 80, 90]) + rng.integers(-1, 2, 4))))
-        assert person.stats.reused == sum(features.reused_from is not None for features in made) >= 30
-        held = person.box
-        assert held is not None
-        await person.encode(Image.fromarray(seen(CORRIDOR)), (80, 10, 140, 90))  # walks away
+            results.append(
+                await person.encode(capture(CORRIDOR), tuple(np.array([20, 10, 80, 90]) + rng.integers(-1, 2, 4)))
+            )
+        assert person.stats.reused == sum(features.reused_from is not None for features in results) >= 30
+        previous_box = person.box
+        assert previous_box is not None
+        await person.encode(Image.fromarray(capture(CORRIDOR)), (80, 10, 140, 90))  # walks away
         assert person.box == (80, 10, 140, 90)
-        await person.encode(seen(CORRIDOR), (20, 10, 80, 90))  # and comes back
-        assert person.box == held
+        await person.encode(capture(CORRIDOR), (20, 10, 80, 90))  # and comes back
+        assert person.box == previous_box
 
 
 async def test_only_changed_tiles_are_encoded() -> None:
@@ -54,9 +56,9 @@ async def test_only_changed_tiles_are_encoded() -> None:
             await camera.tiles(CORRIDOR)
         before, frame = len(calls), CORRIDOR.copy()
         frame[:60, :80] = STREET[:60, :80]
-        made = await camera.tiles(frame)
+        results = await camera.tiles(frame)
         assert calls[before:] == [(60, 80, 3)]
-        assert [features.reused_from is None for features in made] == [True, False, False, False]
+        assert [features.reused_from is None for features in results] == [True, False, False, False]
 
 
 def test_tiles_cover_the_image() -> None:
@@ -79,13 +81,13 @@ async def test_invalid_regions_are_rejected() -> None:
 
 
 async def test_sync_regions_behave_like_async() -> None:
-    def story() -> None:
+    def scenario() -> None:
         with SyncClient(NOWHERE, **MINE) as cache:
             camera = cache.stream("cam1")
             region = camera.region("door")
-            made = [region.encode(seen(CORRIDOR), (10, 10, 90, 90)) for _ in range(10)]
-            assert region.stats.reused == sum(features.reused_from is not None for features in made) > 0
+            results = [region.encode(capture(CORRIDOR), (10, 10, 90, 90)) for _ in range(10)]
+            assert region.stats.reused == sum(features.reused_from is not None for features in results) > 0
             assert region.box == (10, 10, 90, 90)
             assert len(camera.tiles(CORRIDOR, 3)) == 9
 
-    await asyncio.to_thread(story)
+    await asyncio.to_thread(scenario)

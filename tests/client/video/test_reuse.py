@@ -14,73 +14,73 @@ OTHERS = np.random.default_rng(3).standard_normal((16, 8)).astype(np.float32)
 
 
 def frame(changed: float = 0.0, kind: object = "720p", scene: np.ndarray = SCENE) -> Thumbnail:
-    """The scene with one block of it `changed` by so much."""
+    """Return the scene with one block offset by `changed`."""
     pixels = scene.copy()
     pixels[:, 32:64, 32:64] += round(127 * changed)
     return Thumbnail(pixels, kind)
 
 
-def shown(
+def present(
     rule: ReusePolicy[int], thumbnail: Thumbnail, number: int = 0, features: np.ndarray = FEATURES
 ) -> ReuseDecision[int]:
-    """Show a frame, and have it encoded if the rule says so."""
-    look = rule.decide(thumbnail)
-    if look.reused is None:
-        rule.learn(look, features, number)
-    return look
+    """Present a frame to the rule, and encode it if the rule requires that."""
+    decision = rule.decide(thumbnail)
+    if decision.reused is None:
+        rule.learn(decision, features, number)
+    return decision
 
 
 def settled(promise: float = 0.99) -> ReusePolicy[int]:
-    """A rule that has seen the scene for a while."""
+    """Return a rule that has observed the scene for a while."""
     rule: ReusePolicy[int] = ReusePolicy(promise)
     for _ in range(4 * CHECK_INTERVAL_MAX):
-        shown(rule, frame())
+        present(rule, frame())
     return rule
 
 
 def test_the_first_frame_is_encoded_and_a_still_scene_reuses_it() -> None:
     rule: ReusePolicy[int] = ReusePolicy()
-    assert shown(rule, frame()).reused is None
-    looks = [shown(rule, frame(), number) for number in range(1, 200)]
-    assert sum(look.reused is None for look in looks) < 20
-    assert all(look.is_check for look in looks if look.reused is None)
+    assert present(rule, frame()).reused is None
+    decisions = [present(rule, frame(), number) for number in range(1, 200)]
+    assert sum(decision.reused is None for decision in decisions) < 20
+    assert all(decision.is_check for decision in decisions if decision.reused is None)
     assert rule.stats.broken == 0
     assert rule.stats.frames == 200
 
 
 def test_changed_frame_is_encoded() -> None:
     rule = settled()
-    assert shown(rule, frame(0.3)).reused is None
+    assert present(rule, frame(0.3)).reused is None
 
 
 def test_recurring_scene_reuses_its_key_frame() -> None:
     rule = settled()
-    shown(rule, frame(0.5), 7, OTHERS)
-    assert shown(rule, frame(0.5), 7, OTHERS).reused == 7
-    assert shown(rule, frame(), 1).reused == 0
+    present(rule, frame(0.5), 7, OTHERS)
+    assert present(rule, frame(0.5), 7, OTHERS).reused == 7
+    assert present(rule, frame(), 1).reused == 0
 
 
 def test_gradual_drift_triggers_encoding() -> None:
-    """Each frame is as good as the one before it, but not as the last that was encoded."""
+    """Each frame is close to its predecessor, but drifts away from the last encoded frame."""
     rule = settled()
-    looks = [shown(rule, frame(step / 100)) for step in range(100)]
-    assert sum(look.reused is None and not look.is_check for look in looks) >= 4
-    assert max(look.distance for look in looks if look.reused is not None) <= 1
+    decisions = [present(rule, frame(step / 100)) for step in range(100)]
+    assert sum(decision.reused is None and not decision.is_check for decision in decisions) >= 4
+    assert max(decision.distance for decision in decisions if decision.reused is not None) <= 1
 
 
 def test_frame_of_a_different_size_is_encoded() -> None:
     rule = settled()
-    assert shown(rule, frame(kind="360p")).distance == float("inf")
+    assert present(rule, frame(kind="360p")).distance == float("inf")
 
 
 def test_first_check_detects_a_sensitive_encoder() -> None:
-    """Its features of one still scene differ each time, so nothing is reused."""
+    """The encoder's features for a still scene differ each time, so nothing is reused."""
     rule: ReusePolicy[int] = ReusePolicy()
     rng = np.random.default_rng(4)
     reused = 0
     for _ in range(100):
         features = rng.standard_normal((16, 8)).astype(np.float32)
-        reused += shown(rule, frame(rng.random() / 50), features=features).reused is not None
+        reused += present(rule, frame(rng.random() / 50), features=features).reused is not None
     assert reused == 0
     assert rule.stats.broken == rule.stats.checks > 0
 
@@ -98,20 +98,20 @@ def test_invalid_promise_is_rejected(promise: float) -> None:
 def test_encoder_change_resets_the_policy() -> None:
     rule = settled()
     rule.reset()
-    assert shown(rule, frame()).reused is None
+    assert present(rule, frame()).reused is None
 
 
 def test_features_of_a_different_shape_are_not_compared() -> None:
     rule = settled()
-    shown(rule, frame(0.5), features=np.ones((3, 8), np.float32))
+    present(rule, frame(0.5), features=np.ones((3, 8), np.float32))
     assert rule.stats.broken == 0
 
 
 def test_key_frames_are_bounded() -> None:
     rule = settled()
     for step in range(1, KEY_FRAMES + 1):
-        shown(rule, frame(scene=np.roll(SCENE, (step, 1), (1, 2))), step, OTHERS)
-    assert shown(rule, frame()).reused is None
+        present(rule, frame(scene=np.roll(SCENE, (step, 1), (1, 2))), step, OTHERS)
+    assert present(rule, frame()).reused is None
 
 
 def test_violation_bound_falls_with_each_check() -> None:
@@ -119,7 +119,7 @@ def test_violation_bound_falls_with_each_check() -> None:
     assert rule.stats.broken_share_max == 1
     shares = []
     for _ in range(500):
-        shown(rule, frame())
+        present(rule, frame())
         shares.append(rule.stats.broken_share_max)
     assert shares == sorted(shares, reverse=True)
     assert shares[-1] < 0.2

@@ -12,7 +12,7 @@ from edgecache.client.video.distance import SIDE, Thumbnail
 from edgecache.client.video.shared_key_frames import KEYS_MAX, KeyFrame, entry_name, merge_records, select_comparable
 
 from tests.client.video.films import CORRIDOR, STREET
-from tests.client.video.test_stream import MINE, NOWHERE, encode, seen
+from tests.client.video.test_stream import MINE, NOWHERE, capture, encode
 
 if TYPE_CHECKING:
     from edgecache.client.video.stream import Stream
@@ -24,9 +24,9 @@ SCENES = [np.roll(scene, shift, 1) for scene in (CORRIDOR, STREET) for shift in 
 
 
 async def watched(camera: Stream, count: int = 5) -> list[str]:
-    """How each frame got its features, while the scenes come by one after the other."""
-    made = [await camera.encode(seen(scene)) for scene in SCENES for _ in range(count)]
-    return ["encoded" if features.reused_from is None else "reused" for features in made]
+    """Encode the scenes in order, and return how each frame got its features."""
+    results = [await camera.encode(capture(scene)) for scene in SCENES for _ in range(count)]
+    return ["encoded" if features.reused_from is None else "reused" for features in results]
 
 
 async def test_second_device_reuses_shared_key_frames(connect: Connect, node: LocalNode) -> None:
@@ -47,12 +47,12 @@ async def test_reused_features_belong_to_the_reported_frame(connect: Connect, no
     camera = second.stream("corridor")
     for scene in SCENES:
         for _ in range(5):
-            given = await camera.encode(seen(scene))
-            assert np.abs(given.array - encode(scene)).max() < 5
-            if given.reused_from is not None:
-                named = await second.get(given.reused_from)
+            result = await camera.encode(capture(scene))
+            assert np.abs(result.array - encode(scene)).max() < 5
+            if result.reused_from is not None:
+                named = await second.get(result.reused_from)
                 assert named is not None
-                assert np.allclose(named.array, given.array, atol=1)
+                assert np.allclose(named.array, result.array, atol=1)
 
 
 async def test_concurrent_devices_exchange_key_frames(
@@ -63,18 +63,18 @@ async def test_concurrent_devices_exchange_key_frames(
     encoded = [0, 0]
     for scene in SCENES:
         for number, camera in enumerate(cameras):
-            encoded[number] += (await camera.encode(seen(scene))).reused_from is None
+            encoded[number] += (await camera.encode(capture(scene))).reused_from is None
             await camera.close()
     assert encoded[0] == len(SCENES)
     assert encoded[1] <= 3
 
 
 async def test_first_check_detects_a_false_record(connect: Connect, node: LocalNode) -> None:
-    """It says that the corridor's picture has the features of the street."""
+    """The shared record claims that the corridor's image has the features of the street."""
     cache = await connect(node, **MINE)
     street = await cache.encode(STREET)
     camera = cache.stream("corridor")
-    await camera.encode(seen(CORRIDOR))
+    await camera.encode(capture(CORRIDOR))
     part = camera._shared
     assert part is not None
     part._pending = {
@@ -83,16 +83,16 @@ async def test_first_check_detects_a_false_record(connect: Connect, node: LocalN
     await part.close()
     other = (await connect(node, **MINE)).stream("corridor")
     for _ in range(20):
-        given = await other.encode(seen(CORRIDOR))
-        assert np.abs(given.array - encode(CORRIDOR)).max() < 5
+        result = await other.encode(capture(CORRIDOR))
+        assert np.abs(result.array - encode(CORRIDOR)).max() < 5
 
 
 async def test_deleted_features_are_encoded_again(connect: Connect, node: LocalNode) -> None:
     first, second = await connect(node, **MINE), await connect(node, **MINE)
     camera = first.stream("corridor")
-    made = [await camera.encode(seen(scene)) for scene in SCENES]
+    results = [await camera.encode(capture(scene)) for scene in SCENES]
     await first.close()
-    for features in made:
+    for features in results:
         await second.forget(features.key.digest)
     assert (await watched(second.stream("corridor"))).count("encoded") >= len(SCENES)
 

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Connect, Serve
 
-NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
 RNG = np.random.default_rng(5)
 CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1))).astype(np.uint8) for _ in range(2))
 
 
-def seen(scene: NDArray[np.uint8], noise: int = 2) -> NDArray[np.uint8]:
-    """The scene as a camera sees it: never twice the same."""
+def capture(scene: NDArray[np.uint8], noise: int = 2) -> NDArray[np.uint8]:
+    """Return `scene` with fresh sensor noise."""
     return np.clip(scene.astype(int) + RNG.integers(-noise, noise + 1, scene.shape), 0, 255).astype(np.uint8)
 
 
 def encode(image: Any) -> Any:
-    """Features that only the scene decides, as good as."""
+    """Return features that depend on the scene and hardly on its noise."""
     means = np.asarray(image).reshape(6, 20, 8, 20, 3).mean((1, 3)).reshape(6, 24)
     return (means - 127).astype(np.float32)
 
@@ -42,25 +42,27 @@ MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
 async def test_static_scene_is_encoded_only_initially_and_for_checks() -> None:
     async with Client(NOWHERE, **MINE) as cache:
         camera = cache.stream("cam1", promise=0.99)
-        made = [await camera.encode(seen(CORRIDOR)) for _ in range(50)]
-        own = {features.key.digest.hex() for features in made if features.reused_from is None}
-        reused = [features for features in made if features.reused_from is not None]
+        results = [await camera.encode(capture(CORRIDOR)) for _ in range(50)]
+        own = {features.key.digest.hex() for features in results if features.reused_from is None}
+        reused = [features for features in results if features.reused_from is not None]
         assert len(reused) >= 40
         assert {features.reused_from for features in reused} <= own
         assert all(features.key.digest.hex() == features.reused_from for features in reused)
         assert {features.source for features in reused} == {Source.MEMORY}
         assert (camera.stats.frames, camera.stats.reused, camera.stats.broken) == (50, len(reused), 0)
         assert camera.stats.checks > 0
-        assert (await camera.encode(seen(STREET))).reused_from is None
+        assert (await camera.encode(capture(STREET))).reused_from is None
 
 
 async def test_reused_features_are_not_stored(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node, **MINE)
     camera = cache.stream("cam1")
-    made = [await camera.encode(seen(CORRIDOR)) for _ in range(20)]
+    results = [await camera.encode(capture(CORRIDOR)) for _ in range(20)]
     await cache.close()
     assert (
-        node.store.count_of(made[0].key.encoder.digest) == sum(features.reused_from is None for features in made) < 10
+        node.store.count_of(results[0].key.encoder.digest)
+        == sum(features.reused_from is None for features in results)
+        < 10
     )
 
 
@@ -70,7 +72,7 @@ async def test_same_name_returns_the_same_stream(monkeypatch: pytest.MonkeyPatch
         first = cache.stream("cam1")
         assert cache.stream("cam2") is not first
         assert cache.stream("cam1") is first
-        assert cache.stream("cam3") is not first  # cam2 goes, which was asked for the longest ago
+        assert cache.stream("cam3") is not first  # This evicts cam2, the least recently used stream.
         assert cache.stream("cam1") is first
 
 
@@ -78,10 +80,10 @@ async def test_new_version_stops_reuse_of_older_features() -> None:
     async with Client(NOWHERE, **MINE) as cache:
         camera = cache.stream("cam1")
         for _ in range(20):
-            await camera.encode(seen(CORRIDOR))
+            await camera.encode(capture(CORRIDOR))
         cache._options.version = "2"
-        made = [await camera.encode(seen(CORRIDOR)) for _ in range(40)]
-        versions = [features.key.encoder.version for features in made]
+        results = [await camera.encode(capture(CORRIDOR)) for _ in range(40)]
+        versions = [features.key.encoder.version for features in results]
         assert versions == sorted(versions)
         assert versions[-1] == "2"
 
@@ -118,14 +120,14 @@ async def test_invalid_promise_is_rejected() -> None:
 async def test_sync_stream_behaves_like_async(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
-    def story() -> None:
+    def scenario() -> None:
         with SyncClient(url, **MINE) as cache:
-            made = [cache.stream("cam1").encode(seen(CORRIDOR)) for _ in range(30)]
-            assert sum(features.reused_from is not None for features in made) >= 20
+            results = [cache.stream("cam1").encode(capture(CORRIDOR)) for _ in range(30)]
+            assert sum(features.reused_from is not None for features in results) >= 20
             stream = cache.stream("cam1")
             assert stream.stats.frames == 30
             with pytest.raises(InvalidValue):
                 cache.stream("cam1", promise=0)
         assert stream.stats.frames == 30
 
-    await asyncio.to_thread(story)
+    await asyncio.to_thread(scenario)

@@ -37,7 +37,7 @@ NOWHERE = f"http://{REFUSING}"
 
 
 def encode(image: Any) -> Any:
-    """Features that only the scene decides."""
+    """Return features that depend only on the scene."""
     return np.asarray(image)[10::20, 10::20, :].reshape(6, -1).astype(np.float32) - 127
 
 
@@ -159,7 +159,7 @@ async def test_invalid_video_raises_a_clear_error(tmp_path: Path, monkeypatch: p
 
 
 async def test_sync_watch_is_iterable(corridor: Path) -> None:
-    def story() -> None:
+    def scenario() -> None:
         with SyncClient(NOWHERE, **MINE) as cache:
             watched = cache.watch(corridor, fps=5)
             assert len(list(watched)) == watched.stats.frames == 55
@@ -168,7 +168,7 @@ async def test_sync_watch_is_iterable(corridor: Path) -> None:
             again.close()
             assert list(again) == []
 
-    await asyncio.to_thread(story)
+    await asyncio.to_thread(scenario)
 
 
 async def test_first_frame_raises_without_a_node(corridor: Path) -> None:
@@ -183,13 +183,13 @@ async def test_new_files_in_a_directory_are_delivered(tmp_path: Path, monkeypatc
     shots.mkdir()
     for name in ("1.png", "2.png"):
         Image.fromarray(CORRIDOR).save(shots / name)
-    (shots / "notes.txt").write_text("no picture")
+    (shots / "notes.txt").write_text("not an image")
     async with Client(NOWHERE, encode=lambda data: encode(Image.open(_file(data))), encoder="mine") as cache:
         watched = cache.watch(shots)
         first = [await anext(watched), await anext(watched)]
         Image.fromarray(STREET).save(shots / "0.png")
         first.append(await anext(watched))
-        shutil.copy(shots / "0.png", shots / "1.png")  # a camera that writes over its last picture
+        shutil.copy(shots / "0.png", shots / "1.png")  # The camera overwrites its last image.
         first.append(await anext(watched))
         assert [Path(frame.file or "").name for frame in first] == ["1.png", "2.png", "0.png", "1.png"]
         assert first[2].digest == digest_of((shots / "0.png").read_bytes()).hex()
@@ -208,7 +208,7 @@ def _file(data: bytes) -> Any:
 
 
 class Camera:
-    """Sends pictures over HTTP, as many cameras do, until it is cut off."""
+    """Sends images over HTTP, as many cameras do, until it is cut off."""
 
     def __init__(self) -> None:
         self.scene = CORRIDOR
@@ -220,16 +220,16 @@ class Camera:
         import io
 
         self.calls += 1
-        answer = web.StreamResponse(headers={"Content-Type": "multipart/x-mixed-replace; boundary=frame"})
-        await answer.prepare(request)
+        response = web.StreamResponse(headers={"Content-Type": "multipart/x-mixed-replace; boundary=frame"})
+        await response.prepare(request)
         while not self.is_cut.is_set():
             jpeg = io.BytesIO()
             Image.fromarray(self.scene).save(jpeg, "JPEG", quality=95)
             head = f"--frame\r\nContent-Type: image/jpeg\r\nContent-Length: {jpeg.tell()}\r\n\r\n"
-            await answer.write(head.encode() + jpeg.getvalue() + b"\r\n")
+            await response.write(head.encode() + jpeg.getvalue() + b"\r\n")
             await asyncio.sleep(self.pause_s)
         self.is_cut.clear()
-        return answer
+        return response
 
 
 @pytest.fixture
@@ -308,14 +308,14 @@ async def test_waits_for_an_unreachable_node(
     caplog.set_level(logging.WARNING)
     async with Client(NOWHERE, **MINE) as cache:
         stream, calls = cache.stream("door"), 0
-        usual = stream._encode
+        original = stream._encode
 
         async def sometimes(image: Any) -> Any:
             nonlocal calls
             calls += 1
             if calls in (2, 3):
                 raise NoNodeAnswers("nobody there")
-            return await usual(image)
+            return await original(image)
 
         stream._encode = sometimes  # type: ignore[method-assign]
         assert len([frame async for frame in cache.watch(corridor, name="door")]) == 55
@@ -344,7 +344,7 @@ async def test_watch_survives_an_interruption_of_rtsp(
     await camera.close()
 
 
-# A process of its own, since PyAV lets no other thread run while it waits for a caller.
+# This needs its own process, because PyAV blocks all other threads while it waits for a client.
 SERVER = """
 import sys
 from tests.client.video.films import CORRIDOR, film
@@ -366,7 +366,7 @@ async def test_an_rtmp_stream_is_watched_through_an_interruption(
         frame = None
         while frame is None:
             watched = cache.watch(url, fps=50)
-            with suppress(Unreadable):  # the server has not begun to listen
+            with suppress(Unreadable):  # The server is not listening yet.
                 frame = await anext(watched)
         assert frame.image.shape == CORRIDOR.shape
         while "trying again" not in caplog.text:

@@ -27,8 +27,8 @@ async def test_whole_frame_shows_the_corners_to_the_encoder(crop: float | None, 
     def encode(pixels: Any) -> Any:
         height, width = pixels.shape[:2]
         top, left = (0 if crop is None else round((side - crop * height) / 2) for side in (height, width))
-        seen = Image.fromarray(pixels[top : height - top, left : width - left])
-        return np.asarray(seen.resize((32, 32)), np.float32).reshape(32, -1) - 127
+        visible = Image.fromarray(pixels[top : height - top, left : width - left])
+        return np.asarray(visible.resize((32, 32)), np.float32).reshape(32, -1) - 127
 
     changed = CORRIDOR.copy()
     changed[:6, :4] ^= 128

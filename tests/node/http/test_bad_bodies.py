@@ -45,16 +45,16 @@ async def test_expect_100_continue_refuses_a_body_before_it_is_sent(
     client: Client, query: str, headers: str, status: bytes
 ) -> None:
     request = f"POST /v1/features{query} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n{headers}\r\n\r\n"
-    answer = await raw(client, request.encode())
-    assert answer.startswith(b"HTTP/1.1 " + status)
-    # Without the body, the next request on this connection would count as that.
-    assert (b"\r\nConnection: close\r\n" in answer) == (status != b"100")
+    response = await raw(client, request.encode())
+    assert response.startswith(b"HTTP/1.1 " + status)
+    # The body was not sent, so the next request on this connection would be mistaken for it.
+    assert (b"\r\nConnection: close\r\n" in response) == (status != b"100")
 
 
 async def test_a_chunked_body_over_the_limit_leaves_memory_flat(
     node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgecache.node.http.server.SHUTDOWN_TIMEOUT_S", 0.05)  # the rest of the body never comes
+    monkeypatch.setattr("edgecache.node.http.server.SHUTDOWN_TIMEOUT_S", 0.05)  # The body never completes.
     limit = 1 << 20
     client = await serve(node, body_bytes_max=limit)
 
@@ -64,8 +64,8 @@ async def test_a_chunked_body_over_the_limit_leaves_memory_flat(
 
     tracemalloc.start()
     try:
-        answer = await client.post("/v1/features", data=endless())
-        assert str(limit) in await problem(answer, 413)
+        response = await client.post("/v1/features", data=endless())
+        assert str(limit) in await problem(response, 413)
         assert tracemalloc.get_traced_memory()[1] < 16 * limit
     finally:
         tracemalloc.stop()
@@ -79,15 +79,15 @@ async def test_json_may_begin_with_a_byte_order_mark(client: Client) -> None:
 
 @pytest.mark.parametrize("path", ["/v1/features:batchGet", "/v1/invalidations"])
 async def test_json_bodies_have_a_separate_size_limit(client: Client, path: str) -> None:
-    answer = await client.post(path, data=b" " * 300_000, headers={"Content-Type": "application/json"})
-    assert "262144" in await problem(answer, 413)
+    response = await client.post(path, data=b" " * 300_000, headers={"Content-Type": "application/json"})
+    assert "262144" in await problem(response, 413)
 
 
 async def test_oversized_batch_error_states_the_limit(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("edgecache.node.http.responses.BATCH_BYTES_MAX", 127)
     await client.post("/v1/features", data=PHOTO)  # 4 × 8 float32 are 128 bytes
-    answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
-    assert "the limit is 127" in await problem(answer, 413)
+    response = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
+    assert "the limit is 127" in await problem(response, 413)
 
 
 async def test_exhausted_body_budget_returns_429_with_retry_after(
@@ -157,8 +157,8 @@ async def test_empty_body_is_rejected(client: Client) -> None:
 
 
 async def test_a_compressed_body_is_415(client: Client) -> None:
-    answer = await client.post("/v1/features", data=PHOTO, headers={"Content-Encoding": "gzip"})
-    await problem(answer, 415)
+    response = await client.post("/v1/features", data=PHOTO, headers={"Content-Encoding": "gzip"})
+    await problem(response, 415)
 
 
 @pytest.mark.parametrize(
@@ -216,8 +216,8 @@ HOSTILE_NPY = {
 @pytest.mark.parametrize("body", HOSTILE_NPY.values(), ids=HOSTILE_NPY.keys())
 @pytest.mark.parametrize("kind", ["application/x-npy", "application/octet-stream"])
 async def test_a_hostile_npy_is_422(client: Client, node: LocalNode, kind: str, body: bytes) -> None:
-    answer = await client.put(URL, data=body, params=MINE, headers={"Content-Type": kind})
-    await problem(answer, 422)
+    response = await client.put(URL, data=body, params=MINE, headers={"Content-Type": kind})
+    await problem(response, 422)
     assert len(node.store.memory) == 0
 
 
@@ -262,8 +262,8 @@ def stored(digest: bytes, encoder: EncoderIdentity) -> bytearray:
 )
 async def test_a_payload_of_another_encoder_is_422(client: Client, node: LocalNode, encoder: EncoderIdentity) -> None:
     node.versions.registry.register(EncoderIdentity.declared("mine", "1"))
-    answer = await client.put(URL, data=bytes(stored(DIGEST, encoder)), params=MINE)
-    await problem(answer, 422)
+    response = await client.put(URL, data=bytes(stored(DIGEST, encoder)), params=MINE)
+    await problem(response, 422)
 
 
 async def test_mismatched_or_corrupt_payload_returns_422(client: Client, node: LocalNode) -> None:

@@ -31,9 +31,9 @@ def vector_of(file: bytes) -> NDArray[np.float32]:
 
 
 async def vectors(client: Client, **body: Any) -> list[Any]:
-    answer = await client.post("/v1/embeddings", json=body)
-    body = await answer.json()
-    assert answer.status == 200, body
+    response = await client.post("/v1/embeddings", json=body)
+    body = await response.json()
+    assert response.status == 200, body
     assert [one["index"] for one in body["data"]] == list(range(len(body["data"])))
     assert (body["object"], body["data"][0]["object"]) == ("list", "embedding")
     assert body["usage"] == {"prompt_tokens": 0, "total_tokens": 0}
@@ -41,9 +41,9 @@ async def vectors(client: Client, **body: Any) -> list[Any]:
 
 
 async def refusal(client: Client, status: int = 400, **body: Any) -> str:
-    answer = await client.post("/v1/embeddings", json=body)
-    body = await answer.json()
-    assert answer.status == status, body
+    response = await client.post("/v1/embeddings", json=body)
+    body = await response.json()
+    assert response.status == status, body
     assert body["error"]["type"] == ("server_error" if status >= 500 else "invalid_request_error")
     return str(body["error"]["message"])
 
@@ -108,7 +108,7 @@ async def test_encoder_error_names_the_input_index(client: Client, node: LocalNo
 
 
 @pytest.mark.parametrize(
-    ("body", "says"),
+    ("body", "message"),
     [
         ({}, "input 0: expected a text, or an image as data:"),
         ({"input": []}, "a list of 0, expected 1 to 2048"),
@@ -136,14 +136,14 @@ async def test_encoder_error_names_the_input_index(client: Client, node: LocalNo
         ({"input": URL, "model": "\n"}, "encoder name"),
     ],
 )
-async def test_errors_use_the_openai_format(client: Client, body: dict[str, Any], says: str) -> None:
-    assert says in await refusal(client, **body)
+async def test_errors_use_the_openai_format(client: Client, body: dict[str, Any], message: str) -> None:
+    assert message in await refusal(client, **body)
 
 
 async def test_raw_image_body_error_includes_an_example(client: Client) -> None:
-    answer = await client.post("/v1/embeddings", data=PHOTO, headers={"Content-Type": ""})
-    assert answer.status == 400
-    assert 'expected {"input": "data:image/jpeg;base64,..."}' in (await answer.json())["error"]["message"]
+    response = await client.post("/v1/embeddings", data=PHOTO, headers={"Content-Type": ""})
+    assert response.status == 400
+    assert 'expected {"input": "data:image/jpeg;base64,..."}' in (await response.json())["error"]["message"]
 
 
 async def test_unknown_model_returns_404(client: Client) -> None:

@@ -29,12 +29,12 @@ MINE = {"encoder": "mine", "version": "1"}
 ARRAY = np.linspace(-1, 1, 24, dtype=np.float32).reshape(3, 8)
 
 
-async def problem(answer: Any, status: int) -> str:
-    """The detail of `answer`, after checking that it is a problem as RFC 9457 wants it."""
-    body = json.loads(await answer.read())
-    assert (answer.status, body["status"]) == (status, status), body
-    assert answer.headers["Content-Type"] == "application/problem+json"
-    assert answer.headers["X-Content-Type-Options"] == "nosniff"
+async def problem(response: Any, status: int) -> str:
+    """Check that `response` is an RFC 9457 problem with `status`, and return its detail."""
+    body = json.loads(await response.read())
+    assert (response.status, body["status"]) == (status, status), body
+    assert response.headers["Content-Type"] == "application/problem+json"
+    assert response.headers["X-Content-Type-Options"] == "nosniff"
     assert set(body) >= {"type", "title", "status", "detail"}
     assert body["detail"]
     detail: str = body["detail"]
@@ -42,7 +42,7 @@ async def problem(answer: Any, status: int) -> str:
 
 
 async def raw(client: Client, request: bytes, *, until: bytes = b"\r\n\r\n") -> bytes:
-    """The answer's first bytes to a request that no HTTP library would send."""
+    """Send a request that no HTTP library would produce, and return the first bytes of the response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", client.server.port)
     try:
         writer.write(request)
@@ -70,13 +70,13 @@ def npy(array: Any) -> bytes:
 async def test_a_malformed_digest_is_400(client: Client, digest: str, method: str) -> None:
     from yarl import URL as Url
 
-    answer = await client.request(method, Url(f"/v1/features/{digest}", encoded=True))
-    assert "64 hexadecimal digits" in await problem(answer, 400)
+    response = await client.request(method, Url(f"/v1/features/{digest}", encoded=True))
+    assert "64 hexadecimal digits" in await problem(response, 400)
 
 
 async def test_a_path_with_dots_is_400_and_not_resolved(client: Client) -> None:
-    answer = await raw(client, b"GET /v1/features/../../etc/passwd HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    assert answer.startswith(b"HTTP/1.1 400 ")
+    response = await raw(client, b"GET /v1/features/../../etc/passwd HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    assert response.startswith(b"HTTP/1.1 400 ")
 
 
 @pytest.mark.parametrize(
@@ -106,8 +106,8 @@ async def test_a_query_parameter_out_of_range_is_400(client: Client, query: str,
     from yarl import URL as Url
 
     url = Url(f"{URL}?{query}", encoded=True)
-    answer = await client.request(method, url, data=b"x" if method == "PUT" else None)
-    assert named in await problem(answer, 400)
+    response = await client.request(method, url, data=b"x" if method == "PUT" else None)
+    assert named in await problem(response, 400)
 
 
 @pytest.mark.parametrize(
@@ -119,13 +119,13 @@ async def test_a_query_parameter_out_of_range_is_400(client: Client, query: str,
 )  # fmt: skip
 @pytest.mark.parametrize("path", ["/v1/features:batchGet", "/v1/invalidations"])
 async def test_unexpected_json_is_400(client: Client, path: str, body: bytes) -> None:
-    answer = await client.post(path, data=body, headers={"Content-Type": "application/json"})
-    await problem(answer, 400)
+    response = await client.post(path, data=body, headers={"Content-Type": "application/json"})
+    await problem(response, 400)
 
 
 async def test_too_many_digests_error_states_the_limit(client: Client) -> None:
-    answer = await client.post("/v1/features:batchGet", json={"digests": ["0" * 64] * 1025})
-    assert "1024" in await problem(answer, 400)
+    response = await client.post("/v1/features:batchGet", json={"digests": ["0" * 64] * 1025})
+    assert "1024" in await problem(response, 400)
 
 
 @pytest.mark.parametrize(
@@ -171,8 +171,8 @@ async def test_further_host_names_can_be_allowed(node: LocalNode, serve: Serve) 
 
 @pytest.mark.parametrize("host_lines", [b"", b"Host: localhost\r\nHost: evil.example\r\n"], ids=["none", "two"])
 async def test_exactly_one_host_header_is_required(client: Client, host_lines: bytes) -> None:
-    answer = await raw(client, b"GET /healthz HTTP/1.1\r\n" + host_lines + b"\r\n")
-    assert b" 400 " in answer
+    response = await raw(client, b"GET /healthz HTTP/1.1\r\n" + host_lines + b"\r\n")
+    assert b" 400 " in response
 
 
 async def test_http_1_0_needs_no_host(client: Client) -> None:
@@ -195,9 +195,9 @@ async def test_http_1_0_needs_no_host(client: Client) -> None:
 )
 async def test_cross_origin_requests_are_rejected(client: Client, origin: str, method: str, path: str) -> None:
     headers = {"Host": "localhost:7440", "Origin": origin}
-    answer = await client.request(method, path, headers=headers, data=b"{}" if method != "GET" else None)
-    await problem(answer, 403)
-    assert not [name for name in answer.headers if name.lower().startswith("access-control")]
+    response = await client.request(method, path, headers=headers, data=b"{}" if method != "GET" else None)
+    await problem(response, 403)
+    assert not [name for name in response.headers if name.lower().startswith("access-control")]
 
 
 async def test_same_origin_requests_are_accepted(client: Client) -> None:
@@ -221,14 +221,14 @@ async def test_missing_features_are_404(client: Client, path: str) -> None:
      ("OPTIONS", "/v1/features", "POST")],
 )  # fmt: skip
 async def test_unsupported_method_returns_405_with_allow(client: Client, method: str, path: str, allowed: str) -> None:
-    answer = await client.request(method, path)
-    await problem(answer, 405)
-    assert answer.headers["Allow"] == allowed
+    response = await client.request(method, path)
+    await problem(response, 405)
+    assert response.headers["Allow"] == allowed
 
 
 async def test_outdated_version_returns_409(client: Client) -> None:
-    answer = await client.get(URL, params={"encoder": "edgecache/tiny", "version": "0"})
-    assert "1 is current" in await problem(answer, 409)
+    response = await client.get(URL, params={"encoder": "edgecache/tiny", "version": "0"})
+    assert "1 is current" in await problem(response, 409)
 
 
 # -- 5xx --------------------------------------------------------------------------------------------------------
@@ -236,17 +236,17 @@ async def test_outdated_version_returns_409(client: Client) -> None:
 
 async def test_unavailable_encoder_returns_503(client: Client, node: LocalNode) -> None:
     node.encoder.error = EncoderUnavailable("its worker died", retry_after_s=2.5)
-    answer = await client.post("/v1/features", data=PHOTO)
-    assert answer.headers["Retry-After"] == "3"
-    assert await problem(answer, 503) == "its worker died; no reachable member runs the encoder"
+    response = await client.post("/v1/features", data=PHOTO)
+    assert response.headers["Retry-After"] == "3"
+    assert await problem(response, 503) == "its worker died; no reachable member runs the encoder"
 
 
 async def test_missing_encoder_is_reported(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     for _ in ("no encoder is known", "one is known, of a user"):
-        answer = await client.post("/v1/features", data=PHOTO + b"2")
-        assert answer.headers["Retry-After"] == "60"
-        await problem(answer, 503)
+        response = await client.post("/v1/features", data=PHOTO + b"2")
+        assert response.headers["Retry-After"] == "60"
+        await problem(response, 503)
         await client.put(URL, data=npy(ARRAY), params=MINE)
     assert (await client.post("/v1/features", data=PHOTO)).status == 200
     await problem(await client.post("/v1/features", data=PHOTO, params={"encoder": "unheard-of", "version": "1"}), 404)
@@ -274,8 +274,8 @@ async def test_hits_are_served_while_the_encoder_fails_to_load(cluster, serve: S
 
 async def test_a_request_beyond_timeout_ms_is_504(client: Client, node: LocalNode) -> None:
     node.encoder.gate.clear()
-    answer = await client.post("/v1/features", data=PHOTO, params={"timeout_ms": "10"})
-    assert "10 ms" in await problem(answer, 504)
+    response = await client.post("/v1/features", data=PHOTO, params={"timeout_ms": "10"})
+    assert "10 ms" in await problem(response, 504)
     node.encoder.gate.set()
 
 
@@ -314,5 +314,5 @@ async def test_names_cannot_inject_headers(cluster, client: Client, node: LocalN
     key = FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
     (await cluster.add_peer(node)).store.put(payloads.encode(features_of(PHOTO), key))
     node.membership.all()[0].name = "kitchen\r\nX-Evil: ü"  # The handshake would refuse this name.
-    answer = await client.get(URL)
-    assert answer.headers["EdgeCache-Node"] == "kitchen%0D%0AX-Evil: %C3%BC"
+    response = await client.get(URL)
+    assert response.headers["EdgeCache-Node"] == "kitchen%0D%0AX-Evil: %C3%BC"

@@ -67,12 +67,12 @@ FAST_PATH_REQUESTS = {
 SLOW_PATH_REQUESTS = {
     "missing": get("?source=local", digest=UNKNOWN),
     "cut in its head": get()[:100],
-    "two at once": get() + get(),
+    "two pipelined requests": get() + get(),
     "one and a part": get() + get()[:40],
     "a change of protocols": get(headers="Connection: Upgrade\r\nUpgrade: websocket\r\n"),
     "a body": get(headers="Content-Length: 5\r\n") + "photo",
     "a chunked body": get(headers="Transfer-Encoding: chunked\r\n") + "5\r\nphoto\r\n0\r\n\r\n",
-    "known already": get(headers="If-None-Match: *\r\n"),
+    "a conditional request": get(headers="If-None-Match: *\r\n"),
     "a line that ends early": get(headers="Accept: */*\n"),
     "a head within a head": get(headers=f"Accept: */*\n\n{get()}"),
     "two hosts": get(headers=HOST),
@@ -82,12 +82,12 @@ SLOW_PATH_REQUESTS = {
     "HEAD": get().replace("GET", "HEAD"),
     "an unknown parameter": get("?encoders=x"),
     "no such type": get(headers="Accept: image/png\r\n"),
-    "not that good": get("?min_fidelity=1&source=local"),
+    "too high a fidelity": get("?min_fidelity=1&source=local"),
     "a longer digest": get(digest=f"{DIGEST}0"),
     "spaces in a digest": get(digest=f"{DIGEST[:32]} {DIGEST[33:]}"),
     "a path below": get("/similar"),
     "a batch with one that is missing": batch(DIGEST, UNKNOWN, query="?source=local"),
-    "a batch that asks for too good ones": batch(DIGEST, query="?min_fidelity=1&source=local"),
+    "a batch with too high a fidelity": batch(DIGEST, query="?min_fidelity=1&source=local"),
     "a batch of nothing": batch(),
     "a batch cut in its body": batch(DIGEST)[:-1],
     "a batch and more": batch(DIGEST) + "GET",
@@ -103,29 +103,29 @@ class ServerHarness:
     def __init__(self, app: web.Application, address: tuple[str, int]) -> None:
         self.address = address
         self.hits: list[RawResponse | None] = []
-        answer = app[FAST_PATH].respond
+        respond = app[FAST_PATH].respond
 
-        def watched(*asked: Any) -> RawResponse | None:
-            self.hits.append(answer(*asked))
+        def watched(*arguments: Any) -> RawResponse | None:
+            self.hits.append(respond(*arguments))
             return self.hits[-1]
 
         app[FAST_PATH].respond = watched  # type: ignore[method-assign]
 
     async def exchange(self, *pieces: bytes) -> bytes:
-        """All that comes back until the server closes the connection."""
+        """Send `pieces` and return everything that arrives until the server closes the connection."""
         reader, writer = await asyncio.open_connection(*self.address)
         reading = asyncio.ensure_future(reader.read())
         for piece in pieces:
             if not reading.done():
                 writer.write(piece)
                 await turns()
-        answer = await reading
+        response = await reading
         writer.close()
-        return re.sub(rb"dur=[0-9.]+|Date: [^\r]+", b"", answer)
+        return re.sub(rb"dur=[0-9.]+|Date: [^\r]+", b"", response)
 
 
 async def turns() -> None:
-    """Let the server, which runs on the same loop, do all that it can at once."""
+    """Yield to the server, which runs on the same loop, until it has no immediate work left."""
     for turn in range(20):
         await asyncio.sleep(0 if turn % 10 else 0.0001)
 
@@ -135,13 +135,13 @@ Open = Callable[..., Awaitable[ServerHarness]]
 
 @pytest.fixture
 def is_each_alone() -> bool:
-    """These tests connect themselves."""
+    """These tests open their own connections."""
     return False
 
 
 @pytest.fixture
-async def way(node: LocalNode) -> AsyncIterator[Open]:
-    """`await way(with_hits=...)`: a server of `node`, which has the features of PHOTO."""
+async def start_server(node: LocalNode) -> AsyncIterator[Open]:
+    """Provide `await start_server(with_hits=...)`, which serves `node` with the features of `PHOTO` cached."""
     runners = []
 
     async def start(*, with_hits: bool = True, **options: Any) -> ServerHarness:
@@ -163,19 +163,19 @@ async def way(node: LocalNode) -> AsyncIterator[Open]:
 
 
 @pytest.mark.parametrize(
-    "said", [*FAST_PATH_REQUESTS.values(), *SLOW_PATH_REQUESTS.values()], ids=[*FAST_PATH_REQUESTS, *SLOW_PATH_REQUESTS]
+    "sent", [*FAST_PATH_REQUESTS.values(), *SLOW_PATH_REQUESTS.values()], ids=[*FAST_PATH_REQUESTS, *SLOW_PATH_REQUESTS]
 )
-async def test_fast_path_responses_match_aiohttp(way: Open, said: str) -> None:
-    here, there = await way(tokens=[TOKEN]), await way(with_hits=False, tokens=[TOKEN])
-    answers = [await one.exchange(said.encode(), END.encode()) for one in (here, there)]
-    assert answers[0] == answers[1] != b""
-    assert any(here.hits[:1]) == (said in FAST_PATH_REQUESTS.values())
+async def test_fast_path_responses_match_aiohttp(start_server: Open, sent: str) -> None:
+    fast, regular = await start_server(tokens=[TOKEN]), await start_server(with_hits=False, tokens=[TOKEN])
+    responses = [await one.exchange(sent.encode(), END.encode()) for one in (fast, regular)]
+    assert responses[0] == responses[1] != b""
+    assert any(fast.hits[:1]) == (sent in FAST_PATH_REQUESTS.values())
 
 
-async def test_fast_path_resumes_after_slow_path_requests(streams, way: Open, node: LocalNode) -> None:
-    here = await way()
+async def test_fast_path_resumes_after_slow_path_requests(streams, start_server: Open, node: LocalNode) -> None:
+    fast = await start_server()
     requests, hits = node.stats.requests, node.stats.hits[Source.MEMORY]
-    reader, writer = await asyncio.open_connection(*here.address)
+    reader, writer = await asyncio.open_connection(*fast.address)
     post = POST.replace(b"Content-Length", b"Connection: Upgrade\r\nUpgrade: h2c\r\nContent-Length")
     for pieces in ([get().encode()], [batch(DIGEST).encode()], [post[:-4], post[-4:]], [get().encode()]):
         for piece in pieces:
@@ -186,7 +186,7 @@ async def test_fast_path_resumes_after_slow_path_requests(streams, way: Open, no
         await reader.readexactly(int(re.findall(rb"Content-Length: ([0-9]+)", head)[0]))
         await turns()
     writer.close()
-    assert [hit is not None for hit in here.hits] == [True, True, True]  # nobody looks for a posted picture there
+    assert [hit is not None for hit in fast.hits] == [True, True, True]  # A posted image skips the fast path.
     assert node.stats.requests == requests + 4
     assert node.stats.hits[Source.MEMORY] == hits + 4
     await node.lookup.get(FeatureKey(digest_of(PHOTO), OWN), stream="last")  # This reports the pending hits first.
@@ -194,71 +194,71 @@ async def test_fast_path_resumes_after_slow_path_requests(streams, way: Open, no
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_responses_do_not_depend_on_packet_boundaries(way: Open, seed: int) -> None:
+async def test_responses_do_not_depend_on_packet_boundaries(start_server: Open, seed: int) -> None:
     rng = random.Random(seed)
-    said = b"".join(rng.choices([get().encode(), POST, get(digest=UNKNOWN).encode()], k=6)) + END.encode()
+    sent = b"".join(rng.choices([get().encode(), POST, get(digest=UNKNOWN).encode()], k=6)) + END.encode()
     cuts = (
-        sorted(rng.sample(range(len(said)), 4)) if seed % 2 else [at for at in range(len(said)) if is_start(said, at)]
+        sorted(rng.sample(range(len(sent)), 4)) if seed % 2 else [at for at in range(len(sent)) if is_start(sent, at)]
     )
-    pieces = [said[start:end] for start, end in itertools.pairwise([0, *cuts, len(said)])]
-    here, there = await way(), await way(with_hits=False)
-    assert await here.exchange(*pieces) == await there.exchange(*pieces) != b""
+    pieces = [sent[start:end] for start, end in itertools.pairwise([0, *cuts, len(sent)])]
+    fast, regular = await start_server(), await start_server(with_hits=False)
+    assert await fast.exchange(*pieces) == await regular.exchange(*pieces) != b""
 
 
-def is_start(said: bytes, at: int) -> bool:
-    """Whether a request begins there."""
-    return at > 0 and said[at:].startswith((b"GET /", b"POST /"))
+def is_start(sent: bytes, at: int) -> bool:
+    """Return whether a request begins at the offset `at`."""
+    return at > 0 and sent[at:].startswith((b"GET /", b"POST /"))
 
 
-async def test_hits_are_logged_measured_and_limited(way: Open, tmp_path: Path) -> None:
+async def test_hits_are_logged_measured_and_limited(start_server: Open, tmp_path: Path) -> None:
     log = AccessLog(tmp_path / "log.csv", "camera-1")
-    here = await way(access_log=log)
-    await here.exchange(get(headers="Connection: close\r\n").encode())
-    metrics = await here.exchange(END.replace("healthz", "metrics").encode())
+    fast = await start_server(access_log=log)
+    await fast.exchange(get(headers="Connection: close\r\n").encode())
+    metrics = await fast.exchange(END.replace("healthz", "metrics").encode())
     assert (
         b'edgecache_http_request_seconds_count{method="GET",route="/v1/features/{digest}",status="200"} 1.0' in metrics
     )
     log.write()
     assert (tmp_path / "log.csv").read_text().count(DIGEST) == 2
-    full = await way(in_flight_max=0)
+    full = await start_server(in_flight_max=0)
     assert b" 503 " in await full.exchange(get().encode(), END.encode())
 
 
-async def test_version_change_invalidates_parsed_requests(way: Open, node: LocalNode) -> None:
-    here = await way()
-    assert b" 200 " in await here.exchange(get().encode(), END.encode())
+async def test_version_change_invalidates_parsed_requests(start_server: Open, node: LocalNode) -> None:
+    fast = await start_server()
+    assert b" 200 " in await fast.exchange(get().encode(), END.encode())
     await node.invalidator.invalidate("edgecache/tiny", "1", immediately=True, by="a test")
     node.store.remove_image(bytes.fromhex(DIGEST))
-    assert b" 404 " in await here.exchange(get("?source=local").encode(), END.encode())
+    assert b" 404 " in await fast.exchange(get("?source=local").encode(), END.encode())
 
 
-async def test_client_that_does_not_read_gets_backpressure(way: Open) -> None:
-    here = await way()
+async def test_client_that_does_not_read_gets_backpressure(start_server: Open) -> None:
+    fast = await start_server()
     features, mine = npy(np.ones((196, 768), np.float32)), "?encoder=mine&version=1"
     put = f"PUT /v1/features/{DIGEST}{mine} HTTP/1.1\r\n{HOST}Content-Length: {len(features)}\r\n\r\n".encode()
-    await here.exchange(put + features, END.encode())
-    here.hits.clear()
-    _, writer = await asyncio.open_connection(*here.address)
-    for _ in range(60):  # 36 MB of answers
+    await fast.exchange(put + features, END.encode())
+    fast.hits.clear()
+    _, writer = await asyncio.open_connection(*fast.address)
+    for _ in range(60):  # 36 MB of responses
         writer.write(get(mine).encode())
         await turns()
     writer.close()
-    assert 0 < sum(hit is not None for hit in here.hits) < 60
+    assert 0 < sum(hit is not None for hit in fast.hits) < 60
 
 
-async def test_idle_connection_closes_after_its_last_hit(way: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_closes_after_its_last_hit(start_server: Open, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "KEEPALIVE_TIMEOUT_S", 0.05)
-    here = await way()
-    reader, writer = await asyncio.open_connection(*here.address)
+    fast = await start_server()
+    reader, writer = await asyncio.open_connection(*fast.address)
     writer.write(get().encode())
-    assert (await reader.read()).startswith(b"HTTP/1.1 200 OK")  # and then the end
+    assert (await reader.read()).startswith(b"HTTP/1.1 200 OK")  # The connection then closes.
     writer.close()
 
 
 async def test_oversized_batch_is_rejected_without_a_traceback(
-    way: Open, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    start_server: Open, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("edgecache.node.http.responses.BATCH_BYTES_MAX", 127)
-    here = await way()
-    assert b" 413 " in await here.exchange(batch(DIGEST).encode(), END.encode())
+    fast = await start_server()
+    assert b" 413 " in await fast.exchange(batch(DIGEST).encode(), END.encode())
     assert "fast path failed" not in caplog.text

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
-    Answer = Any  # aiohttp's ClientResponse
+    Response = Any  # aiohttp's ClientResponse
 
 PHOTO = b"\xff\xd8\xff a photograph"
 DIGEST = digest_of(PHOTO)
@@ -44,13 +44,17 @@ def stored(array: NDArray[np.float32] = ARRAY, encoder: EncoderIdentity = MINE) 
 
 
 async def test_an_image_is_encoded_once_and_then_found_by_its_digest(client: Client, node: LocalNode) -> None:
-    made = await client.post("/v1/features", data=PHOTO)
+    encoded = await client.post("/v1/features", data=PHOTO)
     again = await client.post("/v1/features", data=PHOTO)
-    got = await client.get(URL)
-    assert [answer.headers["EdgeCache-Source"] for answer in (made, again, got)] == ["encoder", "memory", "memory"]
-    assert await made.read() == await again.read() == await got.read()
+    fetched = await client.get(URL)
+    assert [response.headers["EdgeCache-Source"] for response in (encoded, again, fetched)] == [
+        "encoder",
+        "memory",
+        "memory",
+    ]
+    assert await encoded.read() == await again.read() == await fetched.read()
     assert node.encoder.images == [PHOTO]
-    array = np.load(io.BytesIO(await got.read()))
+    array = np.load(io.BytesIO(await fetched.read()))
     assert (array.dtype, array.shape, array.flags.c_contiguous) == (np.float32, (4, 8), True)
 
 
@@ -89,36 +93,36 @@ async def test_a_digest_may_be_in_the_form_of_sha256sum(client: Client, spelling
 )
 async def test_the_media_type_is_the_one_that_accept_prefers(client: Client, accept: str | None, expected: str) -> None:
     headers = {} if accept is None else {"Accept": accept}
-    answer = await client.post("/v1/features", data=PHOTO, headers=headers)
-    assert (answer.status, answer.headers["Content-Type"]) == (200, expected)
+    response = await client.post("/v1/features", data=PHOTO, headers=headers)
+    assert (response.status, response.headers["Content-Type"]) == (200, expected)
 
 
 @pytest.mark.parametrize(
     "accept", ["text/html", "application/x-npy;q=0", "*/*;q=0", "image/*", "application/x-npy;q=x"]
 )
 async def test_without_an_acceptable_media_type_it_is_406(client: Client, accept: str) -> None:
-    answer = await client.post("/v1/features", data=PHOTO, headers={"Accept": accept})
-    assert answer.status == 406
-    assert "application/x-npy" in (await answer.json())["detail"]
+    response = await client.post("/v1/features", data=PHOTO, headers={"Accept": accept})
+    assert response.status == 406
+    assert "application/x-npy" in (await response.json())["detail"]
 
 
 async def test_every_media_type_contains_the_same_array(client: Client) -> None:
     from safetensors.numpy import load
 
-    made = await client.post("/v1/features", data=PHOTO)
-    array = np.load(io.BytesIO(await made.read()))
+    encoded = await client.post("/v1/features", data=PHOTO)
+    array = np.load(io.BytesIO(await encoded.read()))
     tensors = await client.get(URL, headers={"Accept": "application/vnd.safetensors"})
     payload = await client.get(URL, headers={"Accept": "application/vnd.edgecache.payload"})
     assert np.array_equal(load(await tensors.read())["features"], array)
     assert np.array_equal(payloads.parse(await payload.read()).array(), array)
-    assert len({answer.headers["ETag"] for answer in (made, tensors, payload)}) == 3
+    assert len({response.headers["ETag"] for response in (encoded, tensors, payload)}) == 3
 
 
 async def test_matching_etag_returns_304(client: Client) -> None:
     tag = (await client.post("/v1/features", data=PHOTO)).headers["ETag"]
     for known in (tag, f"W/{tag}", f'"other", {tag}', "*"):
-        answer = await client.get(URL, headers={"If-None-Match": known})
-        assert (answer.status, answer.headers["ETag"], await answer.read()) == (304, tag, b"")
+        response = await client.get(URL, headers={"If-None-Match": known})
+        assert (response.status, response.headers["ETag"], await response.read()) == (304, tag, b"")
     assert (await client.get(URL, headers=[("If-None-Match", '"other"'), ("If-None-Match", tag)])).status == 304
     assert (await client.get(URL, headers={"If-None-Match": '"other"'})).status == 200
     other_form = {"If-None-Match": tag, "Accept": "application/vnd.safetensors"}
@@ -128,8 +132,8 @@ async def test_matching_etag_returns_304(client: Client) -> None:
 async def test_features_from_a_peer_name_that_peer(cluster, client: Client, node: LocalNode) -> None:
     payload = stored(features_of(PHOTO), OWN)
     (await cluster.add_peer(node, "kitchen")).store.put(payload)
-    answer = await client.get(URL)
-    assert (answer.headers["EdgeCache-Source"], answer.headers["EdgeCache-Node"]) == ("peer", "kitchen")
+    response = await client.get(URL)
+    assert (response.headers["EdgeCache-Source"], response.headers["EdgeCache-Node"]) == ("peer", "kitchen")
 
 
 async def test_source_local_skips_peers(cluster, client: Client, node: LocalNode) -> None:
@@ -154,27 +158,29 @@ async def test_min_fidelity_skips_a_low_fidelity_replica(client: Client, node: L
 async def test_head_finds_features_without_fetching_them(cluster, client: Client, node: LocalNode) -> None:
     assert (await client.head(URL)).status == 404
     await client.post("/v1/features", data=PHOTO)
-    head, got = await client.head(URL), await client.get(URL)
+    head, fetched = await client.head(URL), await client.get(URL)
     assert head.status == 200
     timing = 'lookup;desc="memory";dur='
-    assert all(answer.headers["Server-Timing"].startswith(timing) for answer in (head, got))
-    assert _lasting(head) == _lasting(got)
-    assert (await client.head(URL, headers={"If-None-Match": got.headers["ETag"]})).status == 304
+    assert all(response.headers["Server-Timing"].startswith(timing) for response in (head, fetched))
+    assert stable_headers(head) == stable_headers(fetched)
+    assert (await client.head(URL, headers={"If-None-Match": fetched.headers["ETag"]})).status == 304
     payload = stored(features_of(PHOTO), OWN)
     node.local_writer.delete_unstamped([DIGEST])
     (await cluster.add_peer(node, "kitchen")).store.put(payload)
     head = await client.head(URL)
     assert len(node.store.memory) == 0
-    got = await client.get(URL)
+    fetched = await client.get(URL)
     assert head.headers["EdgeCache-Node"] == "kitchen"
     assert head.headers["Server-Timing"].startswith('lookup;desc="peer";dur=')
-    only_features_tell = {"Etag", "EdgeCache-Codec", "EdgeCache-Fidelity", "Content-Length"}
-    assert _lasting(head) == {name: value for name, value in _lasting(got).items() if name not in only_features_tell}
+    payload_headers = {"Etag", "EdgeCache-Codec", "EdgeCache-Fidelity", "Content-Length"}
+    assert stable_headers(head) == {
+        name: value for name, value in stable_headers(fetched).items() if name not in payload_headers
+    }
 
 
-def _lasting(answer: Answer) -> dict[str, str]:
-    """The headers of an answer that do not change with time."""
-    return {name: value for name, value in answer.headers.items() if name not in ("Date", "Server-Timing")}
+def stable_headers(response: Response) -> dict[str, str]:
+    """Return the headers of `response` that do not change over time."""
+    return {name: value for name, value in response.headers.items() if name not in ("Date", "Server-Timing")}
 
 
 # -- put --------------------------------------------------------------------------------------------------------
@@ -195,7 +201,7 @@ def bfloat16(array: NDArray[np.float32]) -> bytes:
     return struct.pack("<Q", len(header)) + header + values
 
 
-EXACT = np.array([[1, -1, 1], [0.5, 0.5, -0.5]], np.float32)  # INT8 and bfloat16 keep these as they are
+EXACT = np.array([[1, -1, 1], [0.5, 0.5, -0.5]], np.float32)  # These are exact in INT8 and bfloat16.
 
 
 @pytest.mark.parametrize("declared", [True, False], ids=["declared", "sniffed"])
@@ -218,31 +224,31 @@ EXACT = np.array([[1, -1, 1], [0.5, 0.5, -0.5]], np.float32)  # INT8 and bfloat1
 async def test_client_computed_features_can_be_stored(client: Client, kind: str, body: bytes, declared: bool) -> None:
     headers = {"Content-Type": kind if declared else "application/octet-stream"}
     query = {"encoder": "mine", "version": "1"}
-    answer = await client.put(URL, data=body, params=query, headers=headers)
-    body = await answer.json()
-    assert answer.status == 201
+    response = await client.put(URL, data=body, params=query, headers=headers)
+    body = await response.json()
+    assert response.status == 201
     assert (body["digest"], body["tokens"], body["dim"], body["copies"]) == (format_digest(DIGEST), 2, 3, 1)
-    assert answer.headers["EdgeCache-Encoder"] == "mine@1"
-    assert answer.headers["EdgeCache-Copies"] == "1"
-    got = await client.get(answer.headers["Location"])
-    assert got.headers["EdgeCache-Encoder"] == "mine@1"
-    assert np.array_equal(np.load(io.BytesIO(await got.read())), EXACT)
+    assert response.headers["EdgeCache-Encoder"] == "mine@1"
+    assert response.headers["EdgeCache-Copies"] == "1"
+    fetched = await client.get(response.headers["Location"])
+    assert fetched.headers["EdgeCache-Encoder"] == "mine@1"
+    assert np.array_equal(np.load(io.BytesIO(await fetched.read())), EXACT)
 
 
 async def test_put_registers_its_encoder(bare_node: LocalNode, serve: Serve) -> None:
     client = await serve(bare_node)
     await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
-    assert (await client.get(URL)).status == 200  # the only encoder that this node has heard of
+    assert (await client.get(URL)).status == 200  # The node knows only this encoder.
 
 
 async def test_a_put_waits_until_the_nodes_own_encoder_is_known(cluster, serve: Serve) -> None:
     client = await serve(await cluster.start(encoder=FakeEncoder(is_loaded=False)))
-    answer = await client.put(URL, data=npy(features_of(PHOTO)), params={"encoder": "edgecache/tiny", "version": "1"})
-    assert answer.status == 201
+    response = await client.put(URL, data=npy(features_of(PHOTO)), params={"encoder": "edgecache/tiny", "version": "1"})
+    assert response.status == 201
     assert (await client.get(URL)).status == 200
 
 
-# -- forget -----------------------------------------------------------------------------------------------------
+# -- delete -----------------------------------------------------------------------------------------------------
 
 
 async def test_durable_waits_for_the_disk_or_gets_507(cluster, serve: Serve) -> None:
@@ -252,30 +258,30 @@ async def test_durable_waits_for_the_disk_or_gets_507(cluster, serve: Serve) -> 
     assert (await client.put(URL + query, data=npy(ARRAY))).status == 201
     assert (await client.post("/v1/features?durable=true", data=PHOTO)).status == 200
     assert len(disk.entries) == 2
-    disk.entries.clear()  # evicted there, and still in memory
+    disk.entries.clear()  # The entry is evicted from disk but remains in memory.
     assert (await client.post("/v1/features?durable=true", data=PHOTO)).status == 200
     assert len(disk.entries) == 1
     disk.is_durable = False
-    for answer in (
+    for response in (
         await client.put(URL + query, data=npy(ARRAY)),
         await client.post("/v1/features?durable=true", data=PHOTO),
         await client.delete(URL + query),
     ):
-        assert answer.status == 507
-        assert "disk" in (await answer.json())["detail"]
+        assert response.status == 507
+        assert "disk" in (await response.json())["detail"]
 
 
 @pytest.mark.parametrize("text", ["1", "yes", "", "True"])
 async def test_durable_is_true_or_false(client: Client, text: str) -> None:
-    answer = await client.put(f"{URL}?encoder=mine&version=1&durable={text}", data=npy(ARRAY))
-    assert answer.status == 400
-    assert "expected true or false" in (await answer.json())["detail"]
+    response = await client.put(f"{URL}?encoder=mine&version=1&durable={text}", data=npy(ARRAY))
+    assert response.status == 400
+    assert "expected true or false" in (await response.json())["detail"]
 
 
 async def test_reads_do_not_take_durable(client: Client) -> None:
-    answer = await client.get(f"{URL}?durable=true")
-    assert answer.status == 400
-    assert "durable" in (await answer.json())["detail"]
+    response = await client.get(f"{URL}?durable=true")
+    assert response.status == 400
+    assert "durable" in (await response.json())["detail"]
 
 
 async def test_delete_applies_to_one_or_all_encoders(client: Client) -> None:
@@ -293,36 +299,36 @@ async def test_delete_applies_to_one_or_all_encoders(client: Client) -> None:
 
 async def test_an_invalidation_outdates_other_versions(client: Client) -> None:
     await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
-    answer = await client.post("/v1/invalidations", json={"encoder": "mine", "version": "2"})
-    assert await answer.json() == {"encoder": "mine", "version": "2", "forgotten": 1}
+    response = await client.post("/v1/invalidations", json={"encoder": "mine", "version": "2"})
+    assert await response.json() == {"encoder": "mine", "version": "2", "forgotten": 1}
     assert (await client.get(URL, params={"encoder": "mine", "version": "1"})).status == 409
     put = await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
     assert put.status == 409
 
 
 async def test_misspelled_encoder_gets_a_suggestion(client: Client) -> None:
-    answer = await client.post("/v1/invalidations", json={"encoder": "edgecache/tyni", "version": 2})
-    assert (await answer.json())["detail"].endswith("no encoder of that name; did you mean edgecache/tiny?")
+    response = await client.post("/v1/invalidations", json={"encoder": "edgecache/tyni", "version": 2})
+    assert (await response.json())["detail"].endswith("no encoder of that name; did you mean edgecache/tiny?")
 
 
 async def test_numeric_version_is_treated_as_a_string(client: Client) -> None:
-    answer = await client.post("/v1/invalidations", json={"encoder": "mine", "version": 2})
-    assert await answer.json() == {"encoder": "mine", "version": "2", "forgotten": 0}
+    response = await client.post("/v1/invalidations", json={"encoder": "mine", "version": 2})
+    assert await response.json() == {"encoder": "mine", "version": "2", "forgotten": 0}
 
 
 async def test_invalidation_defaults_to_the_current_version(client: Client) -> None:
-    answer = await client.post("/v1/invalidations", json={"encoder": "edgecache/tiny"})
-    assert (await answer.json())["version"] == "1"
+    response = await client.post("/v1/invalidations", json={"encoder": "edgecache/tiny"})
+    assert (await response.json())["version"] == "1"
 
 
 async def test_invalidation_deletes_images_by_digest(client: Client) -> None:
     await client.post("/v1/features", data=PHOTO)
-    answer = await client.post("/v1/invalidations", json={"digests": [DIGEST.hex(), "00" * 32]})
-    assert await answer.json() == {"digests": 2, "forgotten": 1}
+    response = await client.post("/v1/invalidations", json={"digests": [DIGEST.hex(), "00" * 32]})
+    assert await response.json() == {"digests": 2, "forgotten": 1}
     assert (await client.get(URL)).status == 404
 
 
-# -- many at once -----------------------------------------------------------------------------------------------
+# -- batches ----------------------------------------------------------------------------------------------------
 
 
 async def test_a_batch_names_each_tensor_as_in_the_request(client: Client) -> None:
@@ -331,11 +337,11 @@ async def test_a_batch_names_each_tensor_as_in_the_request(client: Client) -> No
     for image in (PHOTO, PHOTO + b"2"):
         await client.post("/v1/features", data=image)
     second = format_digest(digest_of(PHOTO + b"2"))
-    asked = [DIGEST.hex().upper(), second, "00" * 32, DIGEST.hex().upper()]
-    answer = await client.post("/v1/features:batchGet", json={"digests": asked})
-    body = await answer.read()
+    requested = [DIGEST.hex().upper(), second, "00" * 32, DIGEST.hex().upper()]
+    response = await client.post("/v1/features:batchGet", json={"digests": requested})
+    body = await response.read()
     header = msgspec.json.decode(body[8 : 8 + int.from_bytes(body[:8], "little")])
-    assert answer.headers["Content-Type"] == "application/vnd.safetensors"
+    assert response.headers["Content-Type"] == "application/vnd.safetensors"
     assert set(load(body)) == {DIGEST.hex().upper(), second}
     assert json.loads(header["__metadata__"]["missing"]) == ["00" * 32]
     assert header["__metadata__"]["encoder"] == "edgecache/tiny@1"
@@ -347,16 +353,16 @@ async def test_a_batch_of_payloads_contains_the_stored_bytes(client: Client) -> 
 
     await client.post("/v1/features", data=PHOTO)
     accept = {"Accept": "application/vnd.edgecache.payloads"}
-    answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]}, headers=accept)
-    (data,) = load(await answer.read()).values()
+    response = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]}, headers=accept)
+    (data,) = load(await response.read()).values()
     assert payloads.parse(data.tobytes()).key.digest == DIGEST
 
 
 async def test_a_batch_of_missing_features_is_an_empty_file(client: Client) -> None:
     from safetensors.numpy import load
 
-    answer = await client.post("/v1/features:batchGet", json={"digests": ["00" * 32]})
-    assert (answer.status, load(await answer.read())) == (200, {})
+    response = await client.post("/v1/features:batchGet", json={"digests": ["00" * 32]})
+    assert (response.status, load(await response.read())) == (200, {})
 
 
 async def test_converted_features_name_their_original_encoder(cluster, serve: Serve) -> None:
@@ -366,18 +372,18 @@ async def test_converted_features_name_their_original_encoder(cluster, serve: Se
     node = await cluster.start(conversions=[Conversion(old, OWN, weight, bias, 0.97, 0.99, 20)])
     node.store.put(stored(array, old))
     client = await serve(node)
-    answer = await client.get(URL)
-    assert answer.status == 200
-    assert answer.headers["EdgeCache-Converted-From"] == "edgecache/tiny@0"
-    assert answer.headers["EdgeCache-Encoder"] == "edgecache/tiny@1"
-    assert 0.9 < float(answer.headers["EdgeCache-Fidelity"]) <= 0.97
-    assert np.allclose(np.load(io.BytesIO(await answer.read())), 2 * array, atol=0.1)
+    response = await client.get(URL)
+    assert response.status == 200
+    assert response.headers["EdgeCache-Converted-From"] == "edgecache/tiny@0"
+    assert response.headers["EdgeCache-Encoder"] == "edgecache/tiny@1"
+    assert 0.9 < float(response.headers["EdgeCache-Fidelity"]) <= 0.97
+    assert np.allclose(np.load(io.BytesIO(await response.read())), 2 * array, atol=0.1)
     assert (await client.get(URL, params={"min_fidelity": "0.98"})).status == 404
     batch = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
     assert b"missing" in await batch.read()
     assert (await (await client.get("/v1/stats")).json())["converted"] == 1
-    made = await client.post("/v1/features", data=PHOTO, params={"min_fidelity": "0.98"})
-    assert "EdgeCache-Converted-From" not in made.headers
+    encoded = await client.post("/v1/features", data=PHOTO, params={"min_fidelity": "0.98"})
+    assert "EdgeCache-Converted-From" not in encoded.headers
 
 
 async def test_access_log_records_each_access_once(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
@@ -386,8 +392,8 @@ async def test_access_log_records_each_access_once(node: LocalNode, serve: Serve
     client = await serve(node, access_log=log)
     other = "ab" * 32
     assert (await client.get(f"/v1/features/{digest_of(b'image').hex()}")).status == 404
-    assert (await client.post("/v1/features", data=b"image")).status == 200  # for the same need
+    assert (await client.post("/v1/features", data=b"image")).status == 200  # This is the same access as the miss.
     await client.post("/v1/features:batchGet", json={"digests": [digest_of(b"image").hex(), other]})
     log.write()
-    asked = [line.rpartition(",")[2] for line in path.read_text().splitlines()[1:]]
-    assert asked == [digest_of(b"image").hex()] * 2 + [other]
+    requested = [line.rpartition(",")[2] for line in path.read_text().splitlines()[1:]]
+    assert requested == [digest_of(b"image").hex()] * 2 + [other]

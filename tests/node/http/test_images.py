@@ -37,8 +37,8 @@ def works(client: Client) -> str:
     ],
 )
 async def test_wrong_media_type_is_rejected_with_a_hint(client: Client, kind: str, body: bytes) -> None:
-    answer = await client.post("/v1/features", data=body, headers={"Content-Type": kind})
-    assert works(client) in await problem(answer, 415)
+    response = await client.post("/v1/features", data=body, headers={"Content-Type": kind})
+    assert works(client) in await problem(response, 415)
 
 
 @pytest.mark.parametrize(
@@ -92,11 +92,11 @@ async def test_plausible_image_reaches_the_encoder(client: Client, start: bytes)
 
 async def test_an_image_put_in_place_of_features_is_refused_with_advice(client: Client) -> None:
     for kind, status in (("image/jpeg", 415), ("application/octet-stream", 422)):
-        answer = await client.put(URL, data=PHOTO, params=MINE, headers={"Content-Type": kind})
-        assert "to encode an image, use POST: curl --data-binary" in await problem(answer, status)
+        response = await client.put(URL, data=PHOTO, params=MINE, headers={"Content-Type": kind})
+        assert "to encode an image, use POST: curl --data-binary" in await problem(response, status)
 
 
 async def test_a_client_that_accepts_only_json_still_gets_the_error(client: Client) -> None:
-    """As curl --json asks."""
+    """`curl --json` sends this Accept header."""
     headers = {"Content-Type": "application/json", "Accept": "application/json"}
     assert works(client) in await problem(await client.post("/v1/features", data=b"{}", headers=headers), 415)

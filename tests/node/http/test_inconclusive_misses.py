@@ -39,7 +39,7 @@ def stored(digest: str, encoder: EncoderIdentity) -> payloads.Payload:
 
 
 @pytest.fixture(autouse=True)
-def _short_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 0.05)
 
 
@@ -59,52 +59,54 @@ async def outage(cluster, kitchen: LocalNode, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.fixture
-async def apart(node: LocalNode, serve: Serve, outage: ExitStack) -> Client:
+async def degraded_client(node: LocalNode, serve: Serve, outage: ExitStack) -> Client:
     """An HTTP client of `node`, whose only peer is unresponsive."""
     return await serve(node)
 
 
 @pytest.mark.parametrize("params", [{}, MINE, {"timeout_ms": "100"}, {"source": "cluster"}])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_unresponsive_replica_returns_504(apart: Client, method: str, params: dict[str, str]) -> None:
-    answer = await apart.request(method, f"/v1/features/{DIGEST}", params=params)
-    assert (answer.status, int(answer.headers["Retry-After"]) > 0) == (504, True)
+async def test_unresponsive_replica_returns_504(degraded_client: Client, method: str, params: dict[str, str]) -> None:
+    response = await degraded_client.request(method, f"/v1/features/{DIGEST}", params=params)
+    assert (response.status, int(response.headers["Retry-After"]) > 0) == (504, True)
     if method == "GET":
-        assert "kitchen did not respond" in (await answer.json())["detail"]
+        assert "kitchen did not respond" in (await response.json())["detail"]
 
 
-async def test_source_local_ignores_unresponsive_nodes(apart: Client) -> None:
-    answer = await apart.get(f"/v1/features/{DIGEST}", params={"source": "local"})
-    assert answer.status == 404
-    assert "camera-1 does not hold" in (await answer.json())["detail"]
+async def test_source_local_ignores_unresponsive_nodes(degraded_client: Client) -> None:
+    response = await degraded_client.get(f"/v1/features/{DIGEST}", params={"source": "local"})
+    assert response.status == 404
+    assert "camera-1 does not hold" in (await response.json())["detail"]
 
 
-async def test_recovered_replica_ends_the_wait(apart: Client, kitchen: LocalNode, outage: ExitStack) -> None:
-    made = stored(DIGEST, OWN)
-    kitchen.store.put(made)
-    asking = asyncio.ensure_future(apart.get(f"/v1/features/{DIGEST}", params={"timeout_ms": "10000"}))
+async def test_recovered_replica_ends_the_wait(degraded_client: Client, kitchen: LocalNode, outage: ExitStack) -> None:
+    payload = stored(DIGEST, OWN)
+    kitchen.store.put(payload)
+    pending = asyncio.ensure_future(degraded_client.get(f"/v1/features/{DIGEST}", params={"timeout_ms": "10000"}))
     await asyncio.sleep(0.05)
     outage.close()
-    assert (await asking).status == 200
+    assert (await pending).status == 200
 
 
-async def test_image_is_encoded_despite_an_unresponsive_node(apart: Client) -> None:
-    assert (await apart.post("/v1/features", data=b"\xff\xd8\xff a photograph")).status == 200
+async def test_image_is_encoded_despite_an_unresponsive_node(degraded_client: Client) -> None:
+    assert (await degraded_client.post("/v1/features", data=b"\xff\xd8\xff a photograph")).status == 200
 
 
-async def test_unnamed_features_are_found_despite_an_unresponsive_replica(apart: Client, node: LocalNode) -> None:
+async def test_unnamed_features_are_found_despite_an_unresponsive_replica(
+    degraded_client: Client, node: LocalNode
+) -> None:
     unnamed = stored(DIGEST, EncoderIdentity.declared("unnamed", "1"))
     node.versions.registry.register(unnamed.key.encoder)
     node.store.put(unnamed)
-    assert (await apart.get(f"/v1/features/{DIGEST}")).status == 200
+    assert (await degraded_client.get(f"/v1/features/{DIGEST}")).status == 200
 
 
-async def test_batch_lists_inconclusive_digests(apart: Client, node: LocalNode) -> None:
-    answer = await apart.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
-    assert answer.status == 504
+async def test_batch_lists_inconclusive_digests(degraded_client: Client, node: LocalNode) -> None:
+    response = await degraded_client.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
+    assert response.status == 504
     node.store.put(stored(DIGEST, OWN))
-    answer = await apart.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
-    body = await answer.read()
+    response = await degraded_client.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
+    body = await response.read()
     output = json.loads(body[8 : 8 + int.from_bytes(body[:8], "little")])
     assert DIGEST in output
     assert (json.loads(output["__metadata__"]["missing"]), json.loads(output["__metadata__"]["unanswered"])) == (
@@ -114,11 +116,11 @@ async def test_batch_lists_inconclusive_digests(apart: Client, node: LocalNode) 
 
 
 async def test_delete_succeeds_despite_an_unresponsive_member(
-    apart: Client, node: LocalNode, outage: ExitStack
+    degraded_client: Client, node: LocalNode, outage: ExitStack
 ) -> None:
-    assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 204
+    assert (await degraded_client.delete(f"/v1/features/{DIGEST}")).status == 204
     outage.close()
-    assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 404
+    assert (await degraded_client.delete(f"/v1/features/{DIGEST}")).status == 404
 
 
 async def test_a_request_does_not_wait_for_a_cloud_that_is_down(
@@ -130,14 +132,14 @@ async def test_a_request_does_not_wait_for_a_cloud_that_is_down(
     cloud.is_degraded = True
     client = await serve(await cluster.start(cloud=cloud))
     async with aio.timeout(10.0):
-        answer = await client.get(f"/v1/features/{DIGEST}")
-    assert answer.status == 504
-    assert "the cloud did not respond" in (await answer.json())["detail"]
+        response = await client.get(f"/v1/features/{DIGEST}")
+    assert response.status == 504
+    assert "the cloud did not respond" in (await response.json())["detail"]
     assert (await client.get(f"/v1/features/{DIGEST}", params={"source": "cluster"})).status == 404
 
 
 async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: LocalNode, serve: Serve) -> None:
-    bare_node.reachability.miss_error = lambda: InconclusiveMiss("no other node answers", is_persistent=True)
+    bare_node.reachability.miss_error = lambda: InconclusiveMiss("no other node responds", is_persistent=True)
     client = await serve(bare_node)
     for params in ({}, {"encoder": "mine"}, MINE):
         assert (await client.get(f"/v1/features/{DIGEST}", params=params)).status == 504
@@ -148,7 +150,7 @@ async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: Local
 
 @pytest.fixture
 async def cache(node: LocalNode, connect: Connect, outage: ExitStack) -> Cache:
-    """A client of `node`, whose only peer `kitchen` does not answer."""
+    """A client of `node`, whose only peer is unresponsive."""
     return await connect(node)
 
 
@@ -169,9 +171,9 @@ async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
 ) -> None:
     monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 30.0)
     async with aio.timeout(10.0):
-        made = await cache.encode(b"an image", encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
-        assert made.node == ""
-        assert len(node.store.memory) == 1, "and it is kept"
+        encoded = await cache.encode(b"an image", encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
+        assert encoded.node == ""
+        assert len(node.store.memory) == 1, "the features were not stored"
         large = b"\xff\xd8\xff" + bytes(2 * EAGER_UPLOAD_BYTES_MAX)
         assert (await cache.encode(large)).source is Source.ENCODER
 

@@ -65,7 +65,7 @@ async def test_filters_apply_to_each_label_before_the_shortlist_is_cut(cache, mo
     assert filtered[0].cosine == pytest.approx(plain[0].cosine, abs=1e-3)
 
 
-async def test_concurrent_labels_are_all_kept(cache):
+async def test_concurrent_labels_are_all_stored(cache):
     await asyncio.gather(*(cache.label(KITTEN, name=f"{number}.jpg") for number in range(5)))
     assert len((await cache.similar(CAT))[0].labels) == 6
 

@@ -24,14 +24,14 @@ URL = f"/v1/features/{DIGEST.hex()}"
 
 
 async def test_links_are_followed_only_with_the_reuse_parameter(client: Client) -> None:
-    made = await client.post("/v1/features", data=FIRST)
+    encoded = await client.post("/v1/features", data=FIRST)
     put = await client.put(URL, params={"reused_from": EARLIER.hex(), "reuse": "0.99"})
     assert (put.status, (await put.json())["copies"]) == (201, 1)
     assert (await client.get(URL)).status == 404
     assert (await client.head(URL)).status == 404
     assert (await client.get(URL, params={"reuse": "0.995"})).status == 404
     found = await client.get(URL, params={"reuse": "0.99"})
-    assert await found.read() == await made.read()
+    assert await found.read() == await encoded.read()
     assert found.headers["EdgeCache-Reused-From"] == format_digest(EARLIER)
     assert found.headers["EdgeCache-Digest"] == format_digest(DIGEST)
     own = await client.post("/v1/features", data=SECOND)
@@ -56,14 +56,14 @@ async def test_incomplete_link_is_rejected(client: Client, query: dict[str, str]
 
 async def test_client_stores_and_follows_links(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
-    made = await cache.encode(FIRST)
+    encoded = await cache.encode(FIRST)
     assert await cache.link(DIGEST, EARLIER, promise=0.99) == 1
     assert await cache.get(DIGEST) is None
     assert await cache.get(DIGEST, reuse=0.999) is None
     found = await cache.get(DIGEST, reuse=0.99)
     assert found is not None
-    assert (found.reused_from, found.key) == (EARLIER.hex(), made.key)
-    assert np.array_equal(found.array, made.array)
+    assert (found.reused_from, found.key) == (EARLIER.hex(), encoded.key)
+    assert np.array_equal(found.array, encoded.array)
     with pytest.raises(InvalidValue, match="reuse 2: expected a number from 0 to 1"):
         await cache.get(DIGEST, reuse=2)
 

@@ -48,8 +48,8 @@ async def test_every_endpoint_accepts_a_name(client: Client, file: bytes) -> Non
 
 
 async def test_a_slash_must_be_written_as_2f(client: Client) -> None:
-    answer = await client.get("/v1/features/name:shelf-17/2026-12-17")
-    assert (answer.status, "write each / of a name as %2F" in (await answer.json())["detail"]) == (400, True)
+    response = await client.get("/v1/features/name:shelf-17/2026-12-17")
+    assert (response.status, "write each / of a name as %2F" in (await response.json())["detail"]) == (400, True)
 
 
 async def test_name_in_a_namespace_requires_the_secret(client: Client, file: bytes) -> None:
@@ -62,9 +62,9 @@ async def test_name_in_a_namespace_requires_the_secret(client: Client, file: byt
 async def test_client_accepts_a_name(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put(NAME, ARRAY, **MINE)
-    got = await cache.get(NAME, **MINE)
-    assert got is not None
-    assert got.key.digest == parse_digest(NAME)
+    fetched = await cache.get(NAME, **MINE)
+    assert fetched is not None
+    assert fetched.key.digest == parse_digest(NAME)
     assert list(await cache.get_many([NAME, "name:b"], **MINE)) == [NAME]
     assert await cache.has(NAME, **MINE)
     assert await cache.forget(NAME)
@@ -74,22 +74,22 @@ async def test_client_accepts_a_name(node: LocalNode, connect: Connect) -> None:
 
 async def test_encoded_features_can_be_stored_under_a_name(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
-    made = await cache.encode(b"a photograph")
-    await cache.put(NAME, made)
+    encoded = await cache.encode(b"a photograph")
+    await cache.put(NAME, encoded)
     named = await cache.get(NAME)
     assert named is not None
-    assert named.key.encoder == made.key.encoder
-    assert named.fidelity == pytest.approx(made.fidelity, abs=1e-5)
-    assert np.allclose(named.array, made.array, atol=1e-6)
-    assert (await cache.similar(b"another")).compared == 2  # a name is no picture
+    assert named.key.encoder == encoded.key.encoder
+    assert named.fidelity == pytest.approx(encoded.fidelity, abs=1e-5)
+    assert np.allclose(named.array, encoded.array, atol=1e-6)
+    assert (await cache.similar(b"another")).compared == 2  # Named entries are not searchable.
 
 
 async def test_putting_features_again_preserves_metadata_and_encoder(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put("name:a", ARRAY, **MINE, note={"grid": [1, 2]})
-    made = await cache.get("name:a", **MINE)
-    await cache.put("name:b", made)
-    await cache.put("name:c", made, note={"grid": "another"}, encoder="other", version="2")
+    encoded = await cache.get("name:a", **MINE)
+    await cache.put("name:b", encoded)
+    await cache.put("name:c", encoded, note={"grid": "another"}, encoder="other", version="2")
     b, c = await cache.get("name:b", **MINE), await cache.get("name:c", encoder="other", version="2")
     assert b is not None
     assert c is not None

@@ -31,20 +31,20 @@ MINE: Any = {"encoder": "mine", "version": "1"}
 
 
 async def batch(client: Client, headers: dict[str, str]) -> list[str]:
-    """Which images a batch get brings."""
-    answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]}, headers=headers)
-    body = await answer.read()
+    """Return the images that a batch get finds."""
+    response = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]}, headers=headers)
+    body = await response.read()
     head = json.loads(body[8 : 8 + int.from_bytes(body[:8], "little")])
     return [name for name in head if name != "__metadata__"]
 
 
 async def test_with_the_secret_every_call_finds_the_features(client: Client, node: LocalNode) -> None:
-    made = await client.post("/v1/features", data=PHOTO, headers=OURS)
-    got = await client.get(URL, headers=OURS)
-    assert (made.status, got.status) == (200, 200)
-    assert [answer.headers["EdgeCache-Source"] for answer in (made, got)] == ["encoder", "memory"]
-    assert {answer.headers["EdgeCache-Digest"] for answer in (made, got)} == {format_digest(DIGEST)}
-    assert "EdgeCache-Namespace" in got.headers["Vary"]
+    encoded = await client.post("/v1/features", data=PHOTO, headers=OURS)
+    fetched = await client.get(URL, headers=OURS)
+    assert (encoded.status, fetched.status) == (200, 200)
+    assert [response.headers["EdgeCache-Source"] for response in (encoded, fetched)] == ["encoder", "memory"]
+    assert {response.headers["EdgeCache-Digest"] for response in (encoded, fetched)} == {format_digest(DIGEST)}
+    assert "EdgeCache-Namespace" in fetched.headers["Vary"]
     assert (await client.head(URL, headers=OURS)).status == 200
     assert await batch(client, OURS) == [DIGEST.hex()]
     assert node.encoder.images == [PHOTO]
@@ -59,12 +59,12 @@ async def test_client_without_the_secret_cannot_read_or_delete(client: Client, n
         assert (await client.head(URL, headers=headers)).status == 404
         assert await batch(client, headers) == []
         assert (await client.delete(URL, headers=headers)).status == 404
-        forgotten = await client.post("/v1/invalidations", json={"digests": [DIGEST.hex()]}, headers=headers)
-        assert (await forgotten.json())["forgotten"] == 0
-    # That the image is encoded for them says that nobody has shown it to their part of the cluster: no more.
+        deleted = await client.post("/v1/invalidations", json={"digests": [DIGEST.hex()]}, headers=headers)
+        assert (await deleted.json())["forgotten"] == 0
+    # An encode reveals only that nobody has sent the image within the client's own namespace.
     for headers in STRANGERS:
-        made = await client.post("/v1/features", data=PHOTO, headers=headers)
-        assert made.headers["EdgeCache-Source"] == "encoder"
+        encoded = await client.post("/v1/features", data=PHOTO, headers=headers)
+        assert encoded.headers["EdgeCache-Source"] == "encoder"
     assert node.encoder.images == [PHOTO] * 3
     assert (await client.get(URL, headers=OURS)).status == 200
 
@@ -87,7 +87,7 @@ async def test_stored_keys_do_not_reveal_the_image(client: Client, node: LocalNo
     payload = await (await client.get(URL, params=MINE, headers=headers)).read()
     assert Namespace(SECRET).salt(DIGEST) in payload
     assert DIGEST not in payload
-    # As it came it can be put again, into its namespace and into no other.
+    # The unmodified payload can be put again, but only into its own namespace.
     as_payload = {"Content-Type": "application/vnd.edgecache.payload"}
     assert (await client.put(URL, data=payload, headers=OURS | as_payload)).status == 201
     assert (await client.put(URL, data=payload, headers=as_payload)).status == 422
@@ -95,9 +95,9 @@ async def test_stored_keys_do_not_reveal_the_image(client: Client, node: LocalNo
 
 @pytest.mark.parametrize("headers", [[("EdgeCache-Namespace", "short")], [*OURS.items(), *OURS.items()]])
 async def test_a_malformed_namespace_is_400_and_not_quoted(client: Client, headers: list[tuple[str, str]]) -> None:
-    answer = await client.get(URL, headers=headers)
-    assert answer.status == 400
-    detail = (await answer.json())["detail"]
+    response = await client.get(URL, headers=headers)
+    assert response.status == 400
+    detail = (await response.json())["detail"]
     assert "expected 16 to 128" in detail or "given 2 times" in detail
     assert headers[0][1] not in detail
 
@@ -105,11 +105,11 @@ async def test_a_malformed_namespace_is_400_and_not_quoted(client: Client, heade
 async def test_a_client_with_the_secret_gets_the_requested_digest_back(node: LocalNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
     async with Cache(url, namespace=SECRET) as ours, Cache(url) as stranger:
-        made = await ours.encode(PHOTO)
-        assert made.key.digest == DIGEST
-        got = await ours.get(DIGEST)
-        assert got is not None
-        assert (got.key.digest, got.source) == (DIGEST, Source.MEMORY)
+        encoded = await ours.encode(PHOTO)
+        assert encoded.key.digest == DIGEST
+        fetched = await ours.get(DIGEST)
+        assert fetched is not None
+        assert (fetched.key.digest, fetched.source) == (DIGEST, Source.MEMORY)
         assert list(await ours.get_many([DIGEST])) == [DIGEST]
         assert await ours.put(DIGEST, ARRAY, **MINE) == 1
         assert await ours.has(DIGEST, **MINE)

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
     Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
-QUESTION = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+REQUEST = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.fixture
 async def dial(node: LocalNode) -> AsyncIterator[Dial]:
-    """`await dial()`: a connection to a server that takes two of them."""
+    """Provide `await dial()`, which connects to a server with a limit of two connections."""
     runner = http_server.http_runner(http_app(node), connections_max=2)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -41,8 +41,8 @@ async def dial(node: LocalNode) -> AsyncIterator[Dial]:
     await runner.cleanup()
 
 
-async def asked(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
-    writer.write(QUESTION)
+async def status_line(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
+    writer.write(REQUEST)
     head = await reader.readuntil(b"\r\n\r\n")
     await reader.readuntil(b"}")
     return head.partition(b"\r\n")[0]
@@ -52,7 +52,7 @@ async def test_a_connection_beyond_the_limit_gets_503_and_harms_no_other(
     dial: Dial, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = await dial(), await dial()
-    assert await asked(*first) == await asked(*second) == b"HTTP/1.1 200 OK"
+    assert await status_line(*first) == await status_line(*second) == b"HTTP/1.1 200 OK"
     third, _ = await dial()
     refusal = await third.read()
     head, _, body = refusal.partition(b"\r\n\r\n")
@@ -60,32 +60,32 @@ async def test_a_connection_beyond_the_limit_gets_503_and_harms_no_other(
     assert b"Retry-After: 1" in head
     assert json.loads(body)["detail"] == "more than 2 connections"
     assert f"Content-Length: {len(body)}".encode() in head
-    assert await asked(*first) == b"HTTP/1.1 200 OK"
+    assert await status_line(*first) == b"HTTP/1.1 200 OK"
     second[1].close()
     await second[1].wait_closed()
-    assert await asked(*first) == b"HTTP/1.1 200 OK"  # by now the server has seen that too
-    assert await asked(*await dial()) == b"HTTP/1.1 200 OK"
+    assert await status_line(*first) == b"HTTP/1.1 200 OK"  # The server has now noticed the close.
+    assert await status_line(*await dial()) == b"HTTP/1.1 200 OK"
     gc.collect()
-    assert "never retrieved" not in caplog.text  # of the task that answers a connection
+    assert "never retrieved" not in caplog.text  # asyncio would log this for the connection's task.
 
 
-@pytest.mark.parametrize("said", [b"", b"GET / HTTP/1.1\r\nHost: loc"])
+@pytest.mark.parametrize("received", [b"", b"GET / HTTP/1.1\r\nHost: loc"])
 async def test_a_connection_without_a_request_is_closed(
-    dial: Dial, said: bytes, monkeypatch: pytest.MonkeyPatch
+    dial: Dial, received: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.02)
     reader, writer = await dial()
-    writer.write(said)
+    writer.write(received)
     assert await reader.read() == b""
 
 
 async def test_a_connection_stays_open_after_a_request(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.02)
-    patient = await dial()
-    assert await asked(*patient) == b"HTTP/1.1 200 OK"
-    silent, _ = await dial()
-    assert await silent.read() == b""  # that time is over for both
-    assert await asked(*patient) == b"HTTP/1.1 200 OK"
+    active = await dial()
+    assert await status_line(*active) == b"HTTP/1.1 200 OK"
+    idle, _ = await dial()
+    assert await idle.read() == b""  # The timeout has now passed for both connections.
+    assert await status_line(*active) == b"HTTP/1.1 200 OK"
 
 
 async def test_malformed_http_logs_no_traceback(dial: Dial, caplog: pytest.LogCaptureFixture) -> None:
@@ -97,7 +97,7 @@ async def test_malformed_http_logs_no_traceback(dial: Dial, caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize(
-    ("said", "answered"),
+    ("received", "responded"),
     [
         (b"FOO / HTTP/1.1\r\nHost: localhost\r\n\r\n", "Invalid method encountered: b'FOO / HTTP/1.1'"),
         (b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX: " + b"y" * 9000 + b"\r\n\r\n", "more than 8190 bytes"),
@@ -105,9 +105,9 @@ async def test_malformed_http_logs_no_traceback(dial: Dial, caplog: pytest.LogCa
         (b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nContent-Length: -5\r\n\r\n", "Content-Length"),
     ],
 )
-async def test_malformed_http_gets_problem_details(dial: Dial, said: bytes, answered: str) -> None:
+async def test_malformed_http_gets_problem_details(dial: Dial, received: bytes, responded: str) -> None:
     reader, writer = await dial()
-    writer.write(said)
+    writer.write(received)
     head, _, body = (await reader.read()).partition(b"\r\n\r\n")
     assert b" 400 " in head
     assert b"Content-Type: application/problem+json" in head
@@ -115,7 +115,7 @@ async def test_malformed_http_gets_problem_details(dial: Dial, said: bytes, answ
     assert b"aiohttp" not in head
     problem = json.loads(body)
     assert (problem["status"], problem["title"]) == (400, "Bad Request")
-    assert answered in problem["detail"]
+    assert responded in problem["detail"]
     assert len(problem["detail"]) < 300
 
 
@@ -125,12 +125,12 @@ async def test_disconnect_during_request_logs_no_traceback(dial: Dial, caplog: p
         writer.write(b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\npho")
         await writer.drain()
         other = await dial()
-        for _ in range(5):  # by then the server waits for the rest
-            assert await asked(*other) == b"HTTP/1.1 200 OK"
+        for _ in range(5):  # Let the server start waiting for the rest.
+            assert await status_line(*other) == b"HTTP/1.1 200 OK"
         writer.close()
         await writer.wait_closed()
-        for _ in range(5):  # and by then it has seen that there is none
-            assert await asked(*other) == b"HTTP/1.1 200 OK"
+        for _ in range(5):  # Let the server notice that nothing follows.
+            assert await status_line(*other) == b"HTTP/1.1 200 OK"
     assert "Traceback" not in caplog.text
 
 
@@ -145,8 +145,8 @@ async def test_disconnect_before_response_logs_no_traceback(
         writer.close()
         await writer.wait_closed()
         other = await dial()
-        assert await asked(*other) == b"HTTP/1.1 200 OK"  # by now the server has seen that
+        assert await status_line(*other) == b"HTTP/1.1 200 OK"  # The server has now noticed the close.
         node.encoder.gate.set()
-        for _ in range(5):  # and by then it has tried to answer
-            assert await asked(*other) == b"HTTP/1.1 200 OK"
+        for _ in range(5):  # Let the server try to respond.
+            assert await status_line(*other) == b"HTTP/1.1 200 OK"
     assert "Traceback" not in caplog.text

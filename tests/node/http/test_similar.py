@@ -63,32 +63,32 @@ def photos(node: LocalNode) -> None:
         node.store.put(payload(name))
 
 
-async def ask(client: Client, name: str = "cat", **query: Any) -> dict[str, Any]:
-    answer = await client.get(f"/v1/features/{digest(name).hex()}/similar", params=query)
-    assert answer.status == 200, await answer.text()
-    told: dict[str, Any] = await answer.json()
+async def search(client: Client, name: str = "cat", **query: Any) -> dict[str, Any]:
+    response = await client.get(f"/v1/features/{digest(name).hex()}/similar", params=query)
+    assert response.status == 200, await response.text()
+    result: dict[str, Any] = await response.json()
     names = {format_digest(digest(name)): name for name in NAMES}
-    told["names"] = [names[one["digest"]] for one in told["similar"]]
-    return told
+    result["names"] = [names[one["digest"]] for one in result["similar"]]
+    return result
 
 
 async def test_results_are_ranked_and_exclude_the_query_image(client: Client) -> None:
-    told = await ask(client)
-    assert told["names"] == ["kitten", "dog", "car"]
-    assert (told["compared"], told["unread"], told["encoder"]) == (4, 0, OWN.name)
+    result = await search(client)
+    assert result["names"] == ["kitten", "dog", "car"]
+    assert (result["compared"], result["unread"], result["encoder"]) == (4, 0, OWN.name)
     one, other = (features(name).mean(axis=0) for name in ("cat", "kitten"))
     expected = one @ other / np.linalg.norm(one) / np.linalg.norm(other)
-    assert told["similar"][0]["cosine"] == pytest.approx(expected, abs=1e-6)
-    assert (await ask(client, k=1))["names"] == ["kitten"]
+    assert result["similar"][0]["cosine"] == pytest.approx(expected, abs=1e-6)
+    assert (await search(client, k=1))["names"] == ["kitten"]
 
 
 async def test_index_tracks_added_and_deleted_entries(client: Client, node: LocalNode) -> None:
-    await ask(client)
+    await search(client)
     node.store.remove(payload("kitten").key.packed)
-    assert (await ask(client))["names"] == ["dog", "car"]
+    assert (await search(client))["names"] == ["dog", "car"]
     node.store.put(payloads.encode(features("cat"), SearchableKey(digest("car"), OWN), exact=True))
     node.store.put(payload("kitten"))
-    assert (await ask(client))["names"] == ["car", "kitten", "dog"]
+    assert (await search(client))["names"] == ["car", "kitten", "dog"]
 
 
 async def test_images_on_disk_are_searched(cluster, serve: Serve) -> None:
@@ -96,19 +96,19 @@ async def test_images_on_disk_are_searched(cluster, serve: Serve) -> None:
     node = await cluster.start(disk=disk)
     for name in NAMES:
         disk.entries[payload(name).key.packed] = bytes(payload(name).data)
-    told = await ask(await serve(node))
-    assert (told["names"], told["compared"]) == (["kitten", "dog", "car"], 4)
-    assert node.store.peek(payload("dog").key.packed) is None  # the question moved only its own picture up
+    result = await search(await serve(node))
+    assert (result["names"], result["compared"]) == (["kitten", "dog", "car"], 4)
+    assert node.store.peek(payload("dog").key.packed) is None  # The search promoted only the query image.
 
 
 async def test_namespaced_images_are_never_returned(client: Client, node: LocalNode) -> None:
     secret = {"EdgeCache-Namespace": "the-secret-of-camera-1"}
-    node.store.put(payload("kitten", FeatureKey))  # as a payload of an older node, which does not tell
-    assert (await ask(client))["names"] == ["dog", "car"]
+    node.store.put(payload("kitten", FeatureKey))  # An older node's payload lacks the searchable flag.
+    assert (await search(client))["names"] == ["dog", "car"]
     assert (await client.post("/v1/features", data=b"mine", headers=secret)).status == 200
     assert (await client.post("/v1/features", data=b"open")).status == 200
-    told = await (await client.get(f"/v1/features/{digest_of(b'open').hex()}/similar")).json()
-    assert told["compared"] == 4  # cat, dog, car, open
+    result = await (await client.get(f"/v1/features/{digest_of(b'open').hex()}/similar")).json()
+    assert result["compared"] == 4  # cat, dog, car, open
     refused = await client.get(f"/v1/features/{digest('cat').hex()}/similar", headers=secret)
     assert (refused.status, "in a namespace" in (await refused.json())["detail"]) == (400, True)
 
@@ -120,13 +120,13 @@ async def test_put_entries_are_searchable_unless_named(client: Client, connect: 
     await cache.put("name:cat", features("cat"), encoder=OWN.name)
     for path in ("2" * 64, "name:another-cat"):
         assert (await client.put(f"/v1/features/{path}?encoder={OWN.name}", data=file.getvalue())).status == 201
-    assert (await ask_all(client)) == {(b"1" * 32).hex(), "2" * 64}
+    assert (await search_for_new_digests(client)) == {(b"1" * 32).hex(), "2" * 64}
 
 
-async def ask_all(client: Client) -> set[str]:
-    """What is found besides the pictures of every test."""
-    answer = await client.get(f"/v1/features/{digest('cat').hex()}/similar")
-    found = {one["digest"].removeprefix("sha256:") for one in (await answer.json())["similar"]}
+async def search_for_new_digests(client: Client) -> set[str]:
+    """Return the digests that a search finds, except for those in `NAMES`."""
+    response = await client.get(f"/v1/features/{digest('cat').hex()}/similar")
+    found = {one["digest"].removeprefix("sha256:") for one in (await response.json())["similar"]}
     return found - {digest(name).hex() for name in NAMES}
 
 
@@ -141,26 +141,26 @@ async def test_response_counts_participating_members(cluster, run: Run, node: Lo
     disk.error = OSError("unreadable")
     with cluster.refusing_connections(unresponsive):
         status, output, errors = await run("similar", digest("cat").hex(), "-k", "2", "--json")
-    told = json.loads(output)
-    assert (status, [one["digest"] for one in told["similar"]]) == (
+    result = json.loads(output)
+    assert (status, [one["digest"] for one in result["similar"]]) == (
         0,
         ["sha256:" + "39" * 32, format_digest(digest("kitten"))],
     )
-    assert (told["compared"], told["unread"], told["asked"], told["answered"]) == (11, 1, 2, 1)
+    assert (result["compared"], result["unread"], result["asked"], result["answered"]) == (11, 1, 2, 1)
     assert "1 of 2 other members responded" in errors
 
 
 async def test_index_is_bounded_and_reports_skipped_entries(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MEMORY_SHARE", 150 / (1 << 20))
-    told = await ask(client)
-    assert (told["compared"], told["unread"]) == (2, 2)
-    assert "increase --memory" in told["warning"]
+    result = await search(client)
+    assert (result["compared"], result["unread"]) == (2, 2)
+    assert "increase --memory" in result["warning"]
 
 
 @pytest.mark.parametrize("k", ["0", "1001", "x", "-1"])
 async def test_a_wrong_count_is_refused_with_the_limit(client: Client, k: str) -> None:
-    answer = await client.get(f"/v1/features/{digest('cat').hex()}/similar", params={"k": k})
-    assert (answer.status, "from 1 to 1000" in (await answer.json())["detail"]) == (400, True)
+    response = await client.get(f"/v1/features/{digest('cat').hex()}/similar", params={"k": k})
+    assert (response.status, "from 1 to 1000" in (await response.json())["detail"]) == (400, True)
 
 
 async def test_client_searches_by_digest_or_image(node: LocalNode, connect: Connect) -> None:
@@ -197,8 +197,8 @@ async def test_namespaced_client_searches_among_given_candidates(
     assert (found.compared, found.unread) == (4, 0)
     for at, width in enumerate((2, 3, 3)):
         await private.put(bytes([at]) * 32, np.ones((1, width)), encoder="unnamed")
-    alike = await private.similar(bytes(32), among=[b"\1" * 32, b"\2" * 32], encoder="unnamed")
-    assert alike == []  # nothing to compare with
+    matches = await private.similar(bytes(32), among=[b"\1" * 32, b"\2" * 32], encoder="unnamed")
+    assert matches == []  # nothing to compare with
     with pytest.raises(Refused, match="no node holds"):
         await private.similar("name:unknown", among=known)
     with pytest.raises(InvalidValue, match="k 0"):
@@ -212,9 +212,9 @@ async def test_namespaced_client_searches_among_given_candidates(
     assert [line.rpartition("/")[2] for line in output.splitlines()] == ["kitten.jpg", "dog.jpg"]
 
 
-@pytest.mark.parametrize("words", [["a cup of tea"], ["a", "cup", "of", "tea"]])
-async def test_cli_accepts_quoted_and_unquoted_text(run: Run, node: LocalNode, words: list[str]) -> None:
-    assert (await run("similar", "--text", *words, "-k", "1"))[0] == 0
+@pytest.mark.parametrize("message", [["a cup of tea"], ["a", "cup", "of", "tea"]])
+async def test_cli_accepts_quoted_and_unquoted_text(run: Run, node: LocalNode, message: list[str]) -> None:
+    assert (await run("similar", "--text", *message, "-k", "1"))[0] == 0
     assert node.encoder.images[-1] == wrap_text("a cup of tea")
 
 
@@ -225,8 +225,8 @@ async def test_cli_labels_results_with_file_names(run: Run, tmp_path: Path) -> N
     assert (status, errors) == (0, "")
     assert [line.rpartition("/")[2] for line in output.splitlines()] == ["kitten.jpg", "dog.jpg"]
     assert output.startswith(f"0.95  sha256:{digest('kitten').hex()}  ")
-    told = json.loads((await run("similar", digest("cat").hex(), "--json"))[1])
-    assert (len(told["similar"]), told["compared"]) == (3, 4)
+    result = json.loads((await run("similar", digest("cat").hex(), "--json"))[1])
+    assert (len(result["similar"]), result["compared"]) == (3, 4)
     assert (await run("similar", str(tmp_path / "gone.jpg")))[0] == 2
     assert (await run("similar", digest("cat").hex(), "--names", str(tmp_path / "gone")))[0] == 2
 
@@ -235,21 +235,21 @@ async def test_terminal_output_names_images_in_the_same_folder(node: LocalNode, 
     assert (await run("status"))[0] == 0
     for name in NAMES:
         (tmp_path / f"{name}.jpg").write_text(name)
-    here, there = pty.openpty()
+    controller, device = pty.openpty()
     command = [sys.executable, "-m", "edgecache.client.cli.main", "similar", "cat.jpg", "-k", "1", "--url", node.url]
-    process = await asyncio.create_subprocess_exec(*command, stdout=there, cwd=tmp_path)
+    process = await asyncio.create_subprocess_exec(*command, stdout=device, cwd=tmp_path)
     assert await process.wait() == 0
-    assert os.read(here, 4096).decode().endswith(f"{digest('kitten').hex()}  ./kitten.jpg\r\n")
-    os.close(here)
-    os.close(there)
+    assert os.read(controller, 4096).decode().endswith(f"{digest('kitten').hex()}  ./kitten.jpg\r\n")
+    os.close(controller)
+    os.close(device)
 
 
 def test_older_node_without_similarity_search_is_reported() -> None:
-    answer = HttpResponse(
+    response = HttpResponse(
         400, {"Content-Type": "application/problem+json"}, b'{"detail": "digest \'00/similar\': expected 64"}'
     )
     with pytest.raises(Refused, match="runs an older release"):
-        responses.parse_similar(answer)
+        responses.parse_similar(response)
 
 
 async def test_client_logs_every_partial_result(

@@ -101,13 +101,13 @@ async def test_metrics_report_current_counters(cluster, client: Client, node: Lo
     await client.post("/v1/features", data=PHOTO)
     await client.post("/v1/features", data=PHOTO)
     await cluster.add_dead_peer(node)
-    answer = await client.get("/metrics")
+    response = await client.get("/metrics")
     samples = {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(await answer.text())
+        for family in text_string_to_metric_families(await response.text())
         for sample in family.samples
     }
-    assert answer.headers["Content-Type"].startswith("text/plain; version=")
+    assert response.headers["Content-Type"].startswith("text/plain; version=")
     assert samples[("edgecache_requests_total", ())] == 2
     assert samples[("edgecache_hits_total", (("source", "memory"),))] == 1
     assert samples[("edgecache_encodes_total", ())] == 1
@@ -173,8 +173,8 @@ async def test_openapi_describes_exactly_the_existing_routes(client: Client, nod
 )
 async def test_openapi_accepts_the_parameters_that_the_node_accepts(client: Client, name: str, text: str) -> None:
     pattern = document()["components"]["parameters"][name]["schema"]["pattern"]
-    answer = await client.get(f"/v1/features/{'0' * 64}", params={"encoder": "mine", "version": "1"} | {name: text})
-    assert (re.search(pattern, text) is None) == (answer.status == 400)
+    response = await client.get(f"/v1/features/{'0' * 64}", params={"encoder": "mine", "version": "1"} | {name: text})
+    assert (re.search(pattern, text) is None) == (response.status == 400)
 
 
 def test_openapi_has_no_dangling_references() -> None:
@@ -203,10 +203,10 @@ def test_openapi_has_no_dangling_references() -> None:
 
 
 async def test_dashboard_loads_no_external_resources(client: Client) -> None:
-    answer = await client.get("/")
-    page = await answer.text()
-    policy = answer.headers["Content-Security-Policy"]
-    assert answer.content_type == "text/html"
+    response = await client.get("/")
+    page = await response.text()
+    policy = response.headers["Content-Security-Policy"]
+    assert response.content_type == "text/html"
     assert policy.startswith("default-src 'none'; script-src 'sha256-")
     assert "unsafe" not in policy
     assert not re.search(r"https?://|//\w+\.\w|innerHTML|insertAdjacentHTML|document\.write", page)
@@ -226,11 +226,11 @@ def test_logs_shorten_digests_and_escape_control_characters(text: str, shown: st
 
 def test_saved_time_of_older_releases_falls_back_to_the_encode_time_of_peers() -> None:
     rows = [{"id": name} for name in ("quick", "slow", "bare", "old")]
-    said = {
+    activities = {
         "quick": Activity("edgecache/tiny@1", 5, 4, 1, 1, 0, 0, 20),
         "slow": Activity("edgecache/tiny@1", 5, 0, 5, 5, 0, 0, 200),
         "bare": Activity("", 3, 3, 0, 0, 0, 0, 0),
     }
-    quick, slow, bare, old = describe_members(rows, said)
+    quick, slow, bare, old = describe_members(rows, activities)
     assert (quick["saved_ms"], slow["saved_ms"], bare["saved_ms"], old["saved_ms"]) == (80, 0, 600, None)
     assert (bare["encoder"], bare["encode_ms"], old["requests"]) == (None, None, None)

@@ -18,6 +18,6 @@ async def test_stream_defaults_to_the_client_address(client: Any, streams: list[
 
 @pytest.mark.parametrize("text", ["", "x" * 65, "a%0Ab"])
 async def test_stream_name_length_is_limited(client: Any, text: str) -> None:
-    answer = await client.get(f"/v1/features/{'0' * 64}?stream={text}")
-    assert answer.status == 400
-    assert "stream" in (await answer.json())["detail"]
+    response = await client.get(f"/v1/features/{'0' * 64}?stream={text}")
+    assert response.status == 400
+    assert "stream" in (await response.json())["detail"]

@@ -41,20 +41,20 @@ async def test_local_clients_need_no_token(address: str, client: Client, monkeyp
 @pytest.mark.usefixtures("from_elsewhere")
 @pytest.mark.parametrize("path", PATHS)
 async def test_other_machines_need_the_token_for_every_call(path: str, client: Client) -> None:
-    answer = await client.get(path)
-    problem = await answer.json()
-    assert (answer.status, problem["status"]) == (401, 401)
-    assert answer.headers["Content-Type"] == "application/problem+json"
-    assert answer.headers["WWW-Authenticate"] == 'Bearer realm="edgecache"'
+    response = await client.get(path)
+    problem = await response.json()
+    assert (response.status, problem["status"]) == (401, 401)
+    assert response.headers["Content-Type"] == "application/problem+json"
+    assert response.headers["WWW-Authenticate"] == 'Bearer realm="edgecache"'
     assert TOKEN not in str(problem)
     assert (await client.get(path, headers={"Authorization": f"Bearer {TOKEN}"})).status in (200, 404)
 
 
 @pytest.mark.usefixtures("from_elsewhere")
 async def test_remote_browser_gets_the_login_page(client: Client, node: LocalNode) -> None:
-    answer = await client.get("/", headers={"Accept": "text/html,*/*;q=0.8"})
-    page = await answer.text()
-    assert (answer.status, answer.content_type) == (200, "text/html")
+    response = await client.get("/", headers={"Accept": "text/html,*/*;q=0.8"})
+    page = await response.text()
+    assert (response.status, response.content_type) == (200, "text/html")
     assert "edgecache key token FILE" in page
     assert node.id not in page
 
@@ -63,8 +63,8 @@ async def test_remote_browser_gets_the_login_page(client: Client, node: LocalNod
 @pytest.mark.parametrize("host", ["10.0.0.8:7440", "edgecache.default.svc.cluster.local"])
 async def test_unauthenticated_probe_gets_only_the_status(host: str, client: Client, node: LocalNode) -> None:
     for path, word in (("/healthz", "alive"), ("/readyz", "serving")):
-        answer = await client.get(path, headers={"Host": host})
-        assert (answer.status, await answer.json()) == (200, {"status": word})
+        response = await client.get(path, headers={"Host": host})
+        assert (response.status, await response.json()) == (200, {"status": word})
     with_token = await client.get("/readyz", headers={"Host": host, "Authorization": f"Bearer {TOKEN}"})
     assert (await with_token.json())["parts"] == {"node": "serving", "encoder": "known", "members": "1", "disk": "none"}
     await node.leave()
@@ -84,10 +84,10 @@ async def test_a_request_with_the_token_may_use_any_host_name(headers: dict[str,
     ["", TOKEN, f"Basic {TOKEN}", "Bearer", "Bearer ", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN}x", "Bearer \xff", "é"],
 )
 async def test_a_wrong_token_is_refused(given: str, client: Client, node: LocalNode) -> None:
-    answer = await client.post("/v1/features", data=PHOTO, headers={"Authorization": given})
-    assert answer.status == 401
-    assert answer.headers["WWW-Authenticate"] == 'Bearer realm="edgecache", error="invalid_token"'
-    assert "does not contain the token" in (await answer.json())["detail"]
+    response = await client.post("/v1/features", data=PHOTO, headers={"Authorization": given})
+    assert response.status == 401
+    assert response.headers["WWW-Authenticate"] == 'Bearer realm="edgecache", error="invalid_token"'
+    assert "does not contain the token" in (await response.json())["detail"]
     assert not node.encoder.images
 
 
@@ -102,8 +102,8 @@ async def test_token_authorizes_every_endpoint(scheme: str, client: Client) -> N
 async def test_both_tokens_work_during_key_rotation(node: LocalNode, serve: Serve) -> None:
     client = await serve(node, tokens=["new-token", TOKEN])
     for token, status in ((TOKEN, 200), ("new-token", 200), ("new-token," + TOKEN, 401)):
-        answer = await client.get("/v1/cluster", headers={"Authorization": f"Bearer {token}"})
-        assert answer.status == status
+        response = await client.get("/v1/cluster", headers={"Authorization": f"Bearer {token}"})
+        assert response.status == status
 
 
 @pytest.mark.usefixtures("from_elsewhere")

@@ -56,14 +56,14 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(cluster, serve:
     node = await cluster.start(policy=policy, disk=FakeTier(), cloud=FakeTier())
     assert node.store.disk is not None
     assert node.store.cloud is not None
-    made = {image: stored(image) for image in (b"on disk", b"in the cloud", b"at a peer", b"in a batch")}
+    entries = {image: stored(image) for image in (b"on disk", b"in the cloud", b"at a peer", b"in a batch")}
     for image, tier in (
         (b"on disk", node.store.disk),
         (b"in the cloud", node.store.cloud),
         (b"in a batch", node.store.disk),
     ):
-        tier.tier.put(made[image].key.packed, made[image].data)
-    (await cluster.add_peer(node)).store.put(made[b"at a peer"])
+        tier.tier.put(entries[image].key.packed, entries[image].data)
+    (await cluster.add_peer(node)).store.put(entries[b"at a peer"])
     client: Any = await serve(node)
     await client.post("/v1/features?stream=gate", data=b"\xff\xd8\xff encoded")
     await client.get(f"{url(b'on disk')}?stream=yard")
@@ -73,17 +73,17 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(cluster, serve:
     npy = {"Content-Type": "application/vnd.edgecache.payload"}
     await client.put(f"{url(b'uploaded')}?stream=yard", data=bytes(stored(b"uploaded").data), headers=npy)
 
-    def heard(image: bytes) -> tuple[int | None, int | None, bool]:
-        facts = policy.hints[FeatureKey(digest_of(image), OWN).packed]
-        return facts.stream, facts.hour, facts.cost_ms is not None
+    def recorded_hints(image: bytes) -> tuple[int | None, int | None, bool]:
+        hints = policy.hints[FeatureKey(digest_of(image), OWN).packed]
+        return hints.stream, hints.hour, hints.cost_ms is not None
 
     gate, yard = 0, 1
-    assert heard(b"\xff\xd8\xff encoded") == (gate, HOUR, True)
-    assert heard(b"on disk") == (yard, HOUR, True)
-    assert heard(b"in the cloud") == (gate, HOUR, True)
-    assert heard(b"at a peer") == (yard, HOUR, True)
-    assert heard(b"in a batch") == (gate, HOUR, True)
-    assert heard(b"uploaded") == (yard, HOUR, False)
+    assert recorded_hints(b"\xff\xd8\xff encoded") == (gate, HOUR, True)
+    assert recorded_hints(b"on disk") == (yard, HOUR, True)
+    assert recorded_hints(b"in the cloud") == (gate, HOUR, True)
+    assert recorded_hints(b"at a peer") == (yard, HOUR, True)
+    assert recorded_hints(b"in a batch") == (gate, HOUR, True)
+    assert recorded_hints(b"uploaded") == (yard, HOUR, False)
 
 
 async def test_the_policy_gets_only_the_hour_of_a_peers_copy(cluster) -> None:

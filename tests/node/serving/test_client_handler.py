@@ -22,10 +22,10 @@ from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 from tests.python_calls import calls_of
 
-CALLS_MAX = 30, 65  # of Python, for one hit and for a batch of 32
+CALLS_MAX = 30, 65  # Python calls for one hit and for a batch of 32.
 DIGEST = bytes(32)
 MINE = EncoderIdentity.declared("mine", "1")
-PROGRAM = messages.Hello(1, "test", "id", "boot", "p", "", 0, "", 0, 0, messages.PAYLOAD_2 | messages.CLIENT_GETS)
+CLIENT = messages.Hello(1, "test", "id", "boot", "p", "", 0, "", 0, 0, messages.PAYLOAD_2 | messages.CLIENT_GETS)
 
 
 def store(node: LocalNode, *encoders: EncoderIdentity) -> None:
@@ -35,7 +35,7 @@ def store(node: LocalNode, *encoders: EncoderIdentity) -> None:
 
 def look_up(node: LocalNode, *names: str) -> EncoderIdentity | messages.Message:
     """Return the encoder of the features in the response, or the response's message if it has none."""
-    response = node.client_handler.respond(PROGRAM, "host", messages.ClientGet(DIGEST, *names, -1.0))
+    response = node.client_handler.respond(CLIENT, "host", messages.ClientGet(DIGEST, *names, -1.0))
     return payload.parse(bytes(response.blob[0])).key.encoder if response.blob else response.message
 
 
@@ -57,7 +57,7 @@ async def test_without_a_name_nothing_is_found_until_the_own_encoder_is_known(ba
 
 async def test_a_batch_contains_the_features_in_memory(node: LocalNode) -> None:
     store(node, OWN)
-    respond = partial(node.client_handler.respond, PROGRAM, "")
+    respond = partial(node.client_handler.respond, CLIENT, "")
     size = node.store.peek(FeatureKey(DIGEST, OWN).packed).nbytes
     assert respond(messages.ClientBatchGet([DIGEST, b"\1" * 32])).message == messages.Batch([size, messages.NOT_STORED])
     assert respond(messages.ClientBatchGet([DIGEST], "who")).message == messages.Batch([messages.NOT_STORED])
@@ -70,7 +70,7 @@ async def test_connection_limit_closes_the_oldest_client(node: LocalNode, monkey
     closed = []
 
     class Protocol:
-        connection = Connection(PROGRAM, 0.0, is_dialer=False)
+        connection = Connection(CLIENT, 0.0, is_dialer=False)
 
         def close(self) -> None:
             closed.append(self)
@@ -84,13 +84,13 @@ async def test_connection_limit_closes_the_oldest_client(node: LocalNode, monkey
 
 
 def test_node_handshake_is_not_a_client() -> None:
-    assert is_client(PROGRAM)
+    assert is_client(CLIENT)
     assert not is_client(messages.Hello(1, "c", "id", "boot", "n", "", 7441, "", 0, 0, messages.CLIENT_GETS))
     assert not is_client(messages.Hello(1, "c", "id", "boot", "an edge node", "", 0, "", 0, 0, messages.PAYLOAD_2))
 
 
-class Written(asyncio.Transport):
-    """Keeps all that is written."""
+class RecordingTransport(asyncio.Transport):
+    """Records everything that is written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -106,11 +106,11 @@ class Written(asyncio.Transport):
         pass
 
     def write(self, data) -> None:
-        if data:  # as transports ask, which numpy's arrays do not answer
+        if data:  # Real transports test truthiness too, which raises for a numpy array.
             self.data += data
 
 
-def give(protocol: PeerProtocol, data: bytes) -> None:
+def feed(protocol: PeerProtocol, data: bytes) -> None:
     while data:
         buffer = protocol.get_buffer(-1)
         count = min(len(buffer), len(data))
@@ -118,74 +118,76 @@ def give(protocol: PeerProtocol, data: bytes) -> None:
         protocol.buffer_updated(count)
 
 
-def frames(*asked: tuple[int, messages.Message]) -> bytes:
+def frames(*requests: tuple[int, messages.Message]) -> bytes:
     writer = FrameWriter(1 << 20)
-    for stream, message in asked:
+    for stream, message in requests:
         writer.send(message.kind, stream, messages.encode(message))
     return b"".join(writer.take(1 << 20))
 
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_fast_path_matches_the_regular_response(cluster, seed: int, monkeypatch) -> None:
-    chance, digests = random.Random(seed), [bytes([number]) * 32 for number in range(8)]
+    rng, digests = random.Random(seed), [bytes([number]) * 32 for number in range(8)]
     node = await cluster.start(memory_bytes=1 << 24)
     for number, digest in enumerate(digests[:-1]):
-        shape = [(1, 768), (1, 4), (300, 768), (90, 768)][number % 4]  # the third is more than a frame holds
+        shape = [(1, 768), (1, 4), (300, 768), (90, 768)][number % 4]  # The third exceeds one frame.
         values = np.random.default_rng(number).standard_normal(shape, np.float32)
-        made = payload.encode(values, FeatureKey(digest, chance.choice([OWN, MINE])))
-        node.store.put(made.with_buffer(np.frombuffer(made.data, np.uint8)))  # as in a node's arena
+        entry = payload.encode(values, FeatureKey(digest, rng.choice([OWN, MINE])))
+        node.store.put(entry.with_buffer(np.frombuffer(entry.data, np.uint8)))  # as in a node's arena
     node.versions.registry.register(MINE)
-    programs, outputs, at_once = node.client_handler, [Written(), Written()], []
-    answer = programs.try_fast_path
-    monkeypatch.setattr(programs, "try_fast_path", lambda *asked: at_once.append(found := answer(*asked)) or found)
-    protocols = [programs.create_protocol(), programs.create_protocol()]
+    handler, outputs, fast_responses = node.client_handler, [RecordingTransport(), RecordingTransport()], []
+    try_fast_path = handler.try_fast_path
+    monkeypatch.setattr(
+        handler, "try_fast_path", lambda *requests: fast_responses.append(found := try_fast_path(*requests)) or found
+    )
+    protocols = [handler.create_protocol(), handler.create_protocol()]
     protocols[1]._fast_path = None
     for protocol, output in zip(protocols, outputs, strict=True):
         protocol.connection_made(output)
-        give(protocol, frames((0, PROGRAM)))
+        feed(protocol, frames((0, CLIENT)))
     for stream in range(1, 200):
-        look = messages.ClientGet(
-            chance.choice(digests),
-            chance.choice(["", OWN.name, "mine"]),
-            chance.choice(["", "1"]),
-            chance.choice([-1.0, 1.0]),
+        request = messages.ClientGet(
+            rng.choice(digests),
+            rng.choice(["", OWN.name, "mine"]),
+            rng.choice(["", "1"]),
+            rng.choice([-1.0, 1.0]),
         )
-        data = frames((stream, look), *[(1000 + stream, look)] * (chance.random() < 0.1))
-        cut = chance.randrange(len(data)) if chance.random() < 0.2 else 0
-        if chance.random() < 0.02:  # the same request means another encoder from now on
+        data = frames((stream, request), *[(1000 + stream, request)] * (rng.random() < 0.1))
+        cut = rng.randrange(len(data)) if rng.random() < 0.2 else 0
+        if rng.random() < 0.02:  # The same request now resolves to another encoder.
             node.versions.registry.register(EncoderIdentity.declared("mine", str(stream)))
         for protocol in protocols:
-            give(protocol, data[:cut])
-            give(protocol, data[cut:])
+            feed(protocol, data[:cut])
+            feed(protocol, data[cut:])
         assert outputs[0].data == outputs[1].data
-    assert sum(map(bool, at_once)) > 5
+    assert sum(map(bool, fast_responses)) > 5
 
 
 async def test_invalid_stream_id_is_always_rejected(node: LocalNode) -> None:
     node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(DIGEST, OWN)))
     protocol = node.client_handler.create_protocol()
-    protocol.connection_made(Written())
-    give(protocol, frames((0, PROGRAM)) + frames((1, messages.ClientGet(DIGEST))))
-    give(protocol, frames((0, messages.ClientGet(DIGEST))))
+    protocol.connection_made(RecordingTransport())
+    feed(protocol, frames((0, CLIENT)) + frames((1, messages.ClientGet(DIGEST))))
+    feed(protocol, frames((0, messages.ClientGet(DIGEST))))
     assert protocol.had_protocol_error
 
 
 async def test_hit_stays_within_the_python_call_budget(cluster) -> None:
-    """From the request to the answer, with all that the usual eviction policy does for it then or later."""
+    """The budget covers the whole request, including the default eviction policy's deferred work."""
     node = await cluster.start(eviction=DEFAULT_POLICY)
     digests = [bytes([number]) * 32 for number in range(32)]
     for digest in digests:
         node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(digest, OWN)))
-    here = node.client_handler.create_protocol()
-    here.connection_made(Written())
+    protocol = node.client_handler.create_protocol()
+    protocol.connection_made(RecordingTransport())
 
-    def say_all(requests: Iterable[messages.Message]) -> None:
+    def send_all(requests: Iterable[messages.Message]) -> None:
         for stream, request in enumerate(requests, start=1):
-            give(here, frames((stream, request)))
+            feed(protocol, frames((stream, request)))
 
-    give(here, frames((0, PROGRAM)))
-    one = calls_of(lambda: say_all(map(messages.ClientGet, digests))) / 32
-    many = calls_of(lambda: say_all([messages.ClientBatchGet(digests)] * 32)) / 32
+    feed(protocol, frames((0, CLIENT)))
+    one = calls_of(lambda: send_all(map(messages.ClientGet, digests))) / 32
+    many = calls_of(lambda: send_all([messages.ClientBatchGet(digests)] * 32)) / 32
     assert node.stats.requests == 32 + 32 * 32
     assert one <= CALLS_MAX[0]
     assert many <= CALLS_MAX[1]
@@ -202,9 +204,9 @@ async def test_pipelined_lookups_are_declined_while_responses_are_unread(cluster
     node.store.disk.tier.put(key.packed, payload.encode(values, key, exact=True).data)
     handler = node.client_handler
     protocol = handler.create_protocol()
-    protocol.connection_made(Written())
-    give(protocol, frames((0, PROGRAM)))
+    protocol.connection_made(RecordingTransport())
+    feed(protocol, frames((0, CLIENT)))
     protocol.pause_writing()
-    give(protocol, frames(*((stream, messages.ClientLookup(DIGEST, "mine", "1")) for stream in range(1, 11))))
+    feed(protocol, frames(*((stream, messages.ClientLookup(DIGEST, "mine", "1")) for stream in range(1, 11))))
     await handler.drain()
     assert size < protocol.connection.pending_bytes < 3 * size

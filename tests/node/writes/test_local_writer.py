@@ -14,23 +14,23 @@ from tests.fakes import OWN
 SHAPE = (4, 8)
 
 
-def made(image: bytes = b"image", encoder: EncoderIdentity = OWN, tokens: int = SHAPE[0]) -> Payload:
+def make_payload(image: bytes = b"image", encoder: EncoderIdentity = OWN, tokens: int = SHAPE[0]) -> Payload:
     return payloads.encode(np.ones((tokens, SHAPE[1]), np.float32), FeatureKey(digest_of(image), encoder))
 
 
 @pytest.mark.parametrize("is_image", [False, True])
 async def test_features_deleted_in_flight_are_not_stored(node: LocalNode, is_image: bool) -> None:
-    payload = made()
+    payload = make_payload()
     name = payload.key.digest if is_image else payload.key.packed
     assert node.local_writer.store_replica(payload, age_s=0.0)
     assert node.local_writer.delete_unstamped([name]) == 1
     assert not node.local_writer.store_replica(payload, age_s=5.0)
     assert payload.key.packed not in node.store
-    assert node.local_writer.store_replica(payload, age_s=-5.0)  # made after that
+    assert node.local_writer.store_replica(payload, age_s=-5.0)  # This one was encoded after the delete.
 
 
 async def test_tombstone_rejects_later_features_from_unaware_nodes(node: LocalNode) -> None:
-    payload = made()
+    payload = make_payload()
     assert node.local_writer.store_replica(payload, age_s=0.0)
     applied = node.local_writer.apply_legacy_delete([payload.key.digest], 7, "")
     assert applied.count == 1
@@ -39,42 +39,42 @@ async def test_tombstone_rejects_later_features_from_unaware_nodes(node: LocalNo
 
 
 async def test_only_current_versions_with_the_right_shape_are_stored(node: LocalNode) -> None:
-    assert not node.local_writer.store_replica(made(tokens=5), age_s=0.0)
-    assert node.local_writer.store_replica(made(), age_s=0.0)
+    assert not node.local_writer.store_replica(make_payload(tokens=5), age_s=0.0)
+    assert node.local_writer.store_replica(make_payload(), age_s=0.0)
     node.versions.table.make_current(OWN.name, "2")
-    assert not node.local_writer.store_replica(made(b"another"), age_s=0.0)
+    assert not node.local_writer.store_replica(make_payload(b"another"), age_s=0.0)
 
 
 async def test_substitute_replica_is_queued_for_handoff(cluster) -> None:
     node, *_ = await cluster.start_many(4)
-    payloads_here = [made(bytes([number])) for number in range(40)]
-    for payload in payloads_here:
+    stored = [make_payload(bytes([number])) for number in range(40)]
+    for payload in stored:
         assert node.local_writer.store_replica(payload, age_s=0.0)
-    owed = set(node.replicator.backlog.next_attempts())
+    hints = set(node.replicator.backlog.next_attempts())
     expected = {
         (holder, payload.key.packed)
-        for payload in payloads_here
+        for payload in stored
         if node.id not in (holders := node.ring().holders(payload.key.packed))
         for holder in holders
     }
-    assert owed == expected
+    assert hints == expected
     assert expected
 
 
 async def test_legacy_delete_does_not_block_a_stamped_put(node):
-    node.local_writer.delete_unstamped([made().key.packed, bytes(32)])
-    assert node.local_writer.apply_put(made().with_stamp(7), 0).count == 1
+    node.local_writer.delete_unstamped([make_payload().key.packed, bytes(32)])
+    assert node.local_writer.apply_put(make_payload().with_stamp(7), 0).count == 1
 
 
 @pytest.mark.parametrize(("may_be_put", "tokens"), [(True, 2), (False, 1)])
 async def test_equal_stamp_replaces_a_put_only_if_it_comes_from_an_older_release(node, may_be_put, tokens):
-    first, second = (made(encoder=EncoderIdentity.declared("mine", "1"), tokens=count) for count in (1, 2))
+    first, second = (make_payload(encoder=EncoderIdentity.declared("mine", "1"), tokens=count) for count in (1, 2))
     node.local_writer.apply_put(first.with_stamp(7), 0)
     assert node.local_writer.store_replica(second.with_stamp(7), 0.0, may_be_put=may_be_put)
     assert node.store.peek(first.key.packed).tokens == tokens
 
 
 async def test_delete_from_an_older_release_is_raised_above_the_last_put(node):
-    node.local_writer.apply_put(made().with_stamp(70), 0)
-    applied = node.local_writer.apply_legacy_delete([made().key.digest], 7, "")
+    node.local_writer.apply_put(make_payload().with_stamp(70), 0)
+    applied = node.local_writer.apply_legacy_delete([make_payload().key.digest], 7, "")
     assert (applied.count, applied.stamp) == (1, 71)
