@@ -54,7 +54,7 @@ class AdaptiveTimeout:
 
     def timeout_s(self, size: int) -> float:
         """Return the budget for an input of `size`, which is `FETCH_TIMEOUT_S` before any measurement."""
-        return FETCH_TIMEOUT_S if self._unit_s is None else size * self._unit_s / 2
+        return FETCH_TIMEOUT_S if self._unit_s is None else max(FETCH_TIMEOUT_MIN_S, size * self._unit_s / 2)
 
 
 class ReadThroughCache:

@@ -111,7 +111,7 @@ class Node:
         """Create the components in dependency order. Nothing runs until `start` is called."""
         now = asyncio.get_running_loop().time
         self.name, self.id, self.boot = settings.name, identity.id, identity.boot
-        self.stats = machine.stats
+        self.stats, self.access_log = machine.stats, machine.access_log
         self._settings = settings
         self._machine = machine
         self._data_dir = identity.data_dir

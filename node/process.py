@@ -109,7 +109,6 @@ async def _serve(
             bodies_bytes_max=limits.budget_bytes,
             host_names=names,
             tokens=tokens,
-            access_log=access_log,
         )
         runner = http_runner(app)
         await runner.setup()

@@ -22,6 +22,7 @@ from unittest.mock import patch
 
 from edgecache.common.discovery.candidates import PeerCandidate
 from edgecache.compat import aio
+from edgecache.node.access_log import AccessLog
 from edgecache.node.eviction.policy import EvictionPolicy
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
@@ -89,6 +90,7 @@ class LocalCluster:
         policy: EvictionPolicy[bytes] | None = None,
         conversions: Sequence[Conversion] = (),
         link: Link | None = None,
+        access_log: AccessLog | None = None,
         **settings: Any,
     ) -> LocalNode:
         """Start a node without peers, and return it once it serves requests.
@@ -120,6 +122,7 @@ class LocalCluster:
                 disk=disk,
                 cloud=cloud,
                 conversions=conversions,
+                access_log=access_log,
             ),
             http_socket,
         )

@@ -172,9 +172,8 @@ class ModuleCall:
         return hash_value([self._context, labels, self._policy.normalize(arguments)])
 
     def _load(self, digests: Sequence[bytes]) -> dict[bytes, CachedResult]:
+        """Look up `digests`. Even after the deadline, the minimum budget lets the local node's hits arrive."""
         state, timeout_s = self._state, self._deadline - time.perf_counter()
-        if timeout_s <= 0:
-            return {}
         return state.cache.load([*dict.fromkeys(digests)], state.encoder, self._model.version, timeout_s, self._device)
 
     def _store(self, results: Mapping[bytes, object], compute_s: float) -> None:

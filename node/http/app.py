@@ -21,7 +21,6 @@ from .status_api import StatusApi
 from .writes import WritesApi
 
 if TYPE_CHECKING:
-    from ..access_log import AccessLog
     from ..node import Node
 
 
@@ -33,7 +32,6 @@ def http_app(
     in_flight_max: int = IN_FLIGHT_MAX,
     host_names: Iterable[str] = (),
     tokens: Sequence[str] = (),
-    access_log: AccessLog | None = None,
 ) -> web.Application:
     """Create the HTTP application for `node`.
 
@@ -43,13 +41,12 @@ def http_app(
         in_flight_max: The maximum number of concurrent requests.
         host_names: Host headers to accept in addition to the node's name, the machine's names and IP addresses.
         tokens: If given, requests from other machines must carry one of these bearer tokens.
-        access_log: The log that records which images are requested.
     """
     metrics = Metrics(node.counters, node.cluster, node.stats)
     guard, shedder = AccessGuard([node.name, *host_names], tokens), LoadShedder(in_flight_max)
     app = web.Application(middlewares=[metrics.middleware(), handle_errors, guard.middleware(), shedder.middleware()])
-    app[FAST_PATH] = HttpFastPath(node, guard, shedder, metrics, access_log)
-    features = FeaturesApi(node, body_bytes_max, bodies_bytes_max, access_log)
+    app[FAST_PATH] = HttpFastPath(node, guard, shedder, metrics)
+    features = FeaturesApi(node, body_bytes_max, bodies_bytes_max)
     app.add_routes(SimilarApi(node, features).routes())
     app.add_routes(features.routes())
     app.add_routes(WritesApi(node, features).routes())

@@ -38,7 +38,6 @@ from .responses import (
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from ..access_log import AccessLog
     from ..lookup.memory_reader import MemoryReader
     from ..node import Node
     from .access_guard import AccessGuard
@@ -100,14 +99,12 @@ class RawResponse(NamedTuple):
 class HttpFastPath:
     """Builds responses to raw HTTP requests directly from the memory tier."""
 
-    def __init__(
-        self, node: Node, guard: AccessGuard, shedder: LoadShedder, metrics: Metrics, access_log: AccessLog | None
-    ) -> None:
+    def __init__(self, node: Node, guard: AccessGuard, shedder: LoadShedder, metrics: Metrics) -> None:
         self._node = node
         self._guard = guard
         self._shedder = shedder
         self._metrics = metrics
-        self._memory: MemoryReader[ParsedRequest] = node.lookup.memory_reader(access_log)
+        self._memory: MemoryReader[ParsedRequest] = node.lookup.memory_reader(node.access_log)
         self._date = 0, b""
 
     def respond(self, connection: web.RequestHandler, data: bytes) -> RawResponse | None:

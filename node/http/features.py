@@ -55,7 +55,6 @@ from .responses import (
 if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.payload import Payload
-    from ..access_log import AccessLog
     from ..node import Node
     from ..requests.reads import ReadResult
 
@@ -75,10 +74,8 @@ class FeaturesApi:
         node: Node,
         body_bytes_max: int = BODY_BYTES_MAX,
         bodies_bytes_max: int = BUDGET_BYTES_MAX,
-        access_log: AccessLog | None = None,
     ) -> None:
         self._node = node
-        self._access_log = access_log
         self.bodies = BodyReader(body_bytes_max, bodies_bytes_max)
 
     def routes(self) -> list[web.RouteDef]:
@@ -165,8 +162,8 @@ class FeaturesApi:
         self, request: web.Request, image: bytes, digest: bytes, query: FeatureQuery
     ) -> FoundFeatures:
         """Return the features of `image`, encoding it on a miss. `image` may also contain a text."""
-        if self._access_log is not None:
-            self._access_log.record_upload(query.storage_digest(digest))
+        if self._node.access_log is not None:
+            self._node.access_log.record_upload(query.storage_digest(digest))
         encoder = await self._node.encoder_selector.resolve_for_image(query)
         key = FeatureKey(query.storage_digest(digest), encoder) if is_text(image) else query.key(digest, encoder)
         try:
@@ -205,7 +202,8 @@ class FeaturesApi:
         inconclusive = [name for name, digest in digests.items() if digest in result.unanswered]
         payloads = {name: entry.payload for name, entry in found.items()}
         encoder_names = {name: self._format_encoder(payload.key.encoder) for name, payload in payloads.items()}
-        encoders = list(dict.fromkeys(encoder_names.values())) or [self._format_encoder(result.encoder)]
+        preferred = self._format_encoder(result.encoder)
+        encoders = sorted(dict.fromkeys(encoder_names.values()), key=preferred.__ne__) or [preferred]
         # A response can mix features of the node's own encoder with unnamed features.
         metadata = {"encoders": json.dumps(encoder_names)} if len(encoders) > 1 else {}
         if inconclusive:

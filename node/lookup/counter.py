@@ -7,14 +7,12 @@ from typing import TYPE_CHECKING
 from ...protocol.features import Source
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from ...common.stats import Stats
     from .results import FoundFeatures
 
 
 class RequestCounter:
-    """The only writer of a node's request, hit and miss counters."""
+    """Updates a node's request, hit and miss counters. The fast paths add their memory hits inline (`MemoryReader`)."""
 
     def __init__(self, stats: Stats) -> None:
         self._stats = stats
@@ -40,10 +38,3 @@ class RequestCounter:
                 observer.on_miss(key)
             else:
                 observer.on_encoded()
-
-    def record_memory_hits(self, keys: Sequence[bytes], count: int) -> None:
-        """Count `count` hits on a fast path. `keys` may be a sample of them."""
-        stats = self._stats
-        stats.requests += count
-        stats.hits[Source.MEMORY] += count
-        stats.observer.on_memory_hits(keys, count)

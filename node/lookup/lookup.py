@@ -162,12 +162,17 @@ class Lookup:
         return found
 
     async def get_many(
-        self, keys: Sequence[FeatureKey], *, wait_s: float | None = None
+        self,
+        keys: Sequence[FeatureKey],
+        *,
+        scope: LookupScope = LookupScope.ANY,
+        min_fidelity: float = -1.0,
+        wait_s: float | None = None,
     ) -> dict[FeatureKey, FoundFeatures]:
         """Call `find_many` for a request that needs only this one lookup, count it and return the hits."""
         found: dict[FeatureKey, FoundFeatures] = {}
         try:
-            await self.find_many(keys, LookupOptions(Deadline(self._now, wait_s)), found)
+            await self.find_many(keys, LookupOptions(Deadline(self._now, wait_s), scope, min_fidelity), found)
         finally:
             for key in dict.fromkeys(keys):
                 self.counter.record(key.packed, found.get(key))
@@ -273,7 +278,7 @@ class Lookup:
 
     def memory_reader(self, access_log: AccessLog | None = None) -> MemoryReader[Any]:
         """Create a reader through which a fast path serves memory hits without calling `find`."""
-        return MemoryReader(self._store, self._versions, self.counter, self._feed, access_log)
+        return MemoryReader(self._store, self._versions, self._stats, self._feed, access_log)
 
     async def _load(
         self,

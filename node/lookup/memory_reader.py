@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from ...protocol.features import Source
 from ...protocol.keys import DIGEST_BYTES
+from .counter import RequestCounter
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
 
+    from ...common.stats import Stats
     from ..access_log import AccessLog
     from ..catalog.versions import Versions
     from ..prefetch.feed import PrefetchFeed
     from ..store.tiered_store import TieredStore
-    from .counter import RequestCounter
 
 PARSED_REQUESTS_MAX = 1024
 LOCAL_STREAM = "127.0.0.1"
@@ -33,14 +35,15 @@ class MemoryReader(Generic[_ParsedT]):
         self,
         store: TieredStore,
         versions: Versions,
-        counter: RequestCounter,
+        stats: Stats,
         feed: PrefetchFeed,
         access_log: AccessLog | None = None,
     ) -> None:
         self.peek, self.peek_many = store.peek, store.peek_many
         self._store = store
         self._versions = versions
-        self._counter = counter
+        self._stats = stats
+        self._counter = RequestCounter(stats)
         self._feed = feed
         self._access_log = access_log
         self._parsed: dict[Hashable, _ParsedT] = {}
@@ -66,7 +69,10 @@ class MemoryReader(Generic[_ParsedT]):
 
         If `stream` is given, the hits also train the prefetcher.
         """
-        self._counter.record_memory_hits(keys, len(keys))
+        count = len(keys)
+        self._stats.requests += count
+        self._stats.hits[Source.MEMORY] += count
+        self._stats.observer.on_memory_hits(keys, count)
         self._store.memory.accesses.record_unchecked(keys)
         if stream is not None:
             for key in keys:
@@ -92,6 +98,8 @@ class MemoryReader(Generic[_ParsedT]):
 
     def record_shared_hits(self, count: int, recent_keys: Sequence[bytes]) -> None:
         """Record `count` reads that clients made through shared memory. `recent_keys` may have been evicted since."""
-        self._counter.record_memory_hits(recent_keys, count)
+        self._stats.requests += count
+        self._stats.hits[Source.MEMORY] += count
+        self._stats.observer.on_memory_hits(recent_keys, count)
         self._store.memory.accesses.record(recent_keys)
         self._feed.report(LOCAL_STREAM, recent_keys)

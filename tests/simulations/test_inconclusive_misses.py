@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from edgecache.node.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
-from edgecache.node.lookup.batch import InconclusiveBatch
+from edgecache.node.inconclusive import WAIT_DEFAULT_S, InconclusiveBatch, InconclusiveMiss
+from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.members.isolation_detector import CONTACT_TIMEOUT_S
 from edgecache.node.node import HOUSEKEEPING_S, Node
@@ -85,7 +85,7 @@ async def test_restarted_node_serves_its_disk_entries(reach: LookupScope) -> Non
             node.lookup.get(made.key, scope=reach),
             node.lookup.get(made.key, b"an image that it cannot encode", scope=reach),
             node.lookup.get_many([made.key], scope=reach),
-            node.lookup.locate(made.key, scope=reach),
+            node.lookup.locate(made.key, node.lookup.options(FeatureQuery(scope=reach), None)),
         )
         assert None not in (found, with_image)
         assert list(many) == [made.key]
@@ -125,9 +125,13 @@ async def test_hung_replica_is_awaited_until_request_timeout() -> None:
         await asker.writes.put(made)
         asker.local_writer.delete_unstamped([made.key.packed])
         cluster.network.freeze(holder.name)
-        for ask in (asker.lookup.get, asker.lookup.locate, lambda key, **more: asker.lookup.get_many([key], **more)):
+        for lookup in (
+            lambda: asker.lookup.get(made.key, wait_s=0.5),
+            lambda: asker.lookup.get_many([made.key], wait_s=0.5),
+            lambda: asker.lookup.locate(made.key, asker.lookup.options(FeatureQuery(), 0.5)),
+        ):
             with pytest.raises(InconclusiveMiss, match=f"^{holder.name} did not respond"):
-                await ask(made.key, wait_s=0.5)
+                await lookup()
         asking = asyncio.ensure_future(asker.lookup.get(made.key, wait_s=20.0))
         await asyncio.sleep(1)
         cluster.network.thaw(holder.name)
@@ -143,11 +147,12 @@ async def test_batch_returns_partial_results_by_deadline() -> None:
         here = features(b"here")
         asker.store.put(here)
         cluster.network.freeze(holder.name)
-        asking = asyncio.ensure_future(asker.lookup.get_many([made.key, here.key], wait_s=0.5))
+        found, options = {}, asker.lookup.options(FeatureQuery(), 0.5)
+        asking = asyncio.ensure_future(asker.lookup.find_many([made.key, here.key], options, found))
         assert await took(asking) < 0.55
         some = asking.exception()
         assert isinstance(some, InconclusiveBatch)
-        assert (list(some.found), some.inconclusive) == ([here.key], [made.key])
+        assert (list(found), some.inconclusive) == ([here.key], [made.key])
 
 
 @in_virtual_time

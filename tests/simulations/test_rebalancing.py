@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
-from edgecache.node.lookup.batch_search import BatchSearch
+from edgecache.node.lookup.deadline import Deadline
+from edgecache.node.lookup.peer_search import PeerSearch
 from edgecache.node.members.ring_history import REBALANCE_DELAY_S
 from edgecache.node.node import Node
 from edgecache.node.placement import rebalancer as limits
@@ -66,8 +67,9 @@ async def _read_continuously(cluster: Cluster, indices: Sequence[int]) -> None:
         node = cluster.nodes[indices[number % len(indices)]]
         entry = ENTRIES[number % len(ENTRIES)]
         if entry.key.packed not in node.store:
-            search = BatchSearch(node.peer_selector, accepts=lambda payload, min_fidelity: True, now=now)
-            found, _ = await search.find([entry.key], now() + 2.0)
+            found = []
+            search = PeerSearch(node.peer_selector, [entry.key.packed], Deadline(now), now)
+            await search.fetch(lambda _, payload, found=found: found.append(payload) or True)
             assert found, f"{entry.key} was not found by {node.name}"
         number += 7
         await asyncio.sleep(0.05)

@@ -64,13 +64,11 @@ async def test_transfer_resumes_from_another_replica_after_crash() -> None:
 @in_virtual_time
 async def test_timed_out_transfer_resumes_on_next_request() -> None:
     large = make_payload(1)
-    async with three_nodes(large) as (_, peers, first, second):
+    async with three_nodes(large) as (cluster, peers, first, second):
+        asyncio.get_running_loop().call_later(0.4, cluster.network.freeze, first.name)
         assert await peers.get(first.id, large.key.packed, 0.4) is None
         assert peers._partials.nbytes > large.nbytes / 8
-        for _ in range(4):
-            reply = await peers.get(second.id, large.key.packed, 0.35)
-            if reply is not None:
-                break
+        reply = await peers.get(second.id, large.key.packed, 0.35)
         assert reply is not None
         assert reply.payload is not None
         assert reply.payload.data == large.data
@@ -120,7 +118,7 @@ async def test_interrupted_batch_retains_complete_payloads() -> None:
     entries = [make_payload(image, rows=250) for image in range(8)]  # 1 MB each
     keys = [entry.key.packed for entry in entries]
     async with three_nodes(*entries) as (cluster, peers, first, second):
-        get_task = asyncio.ensure_future(peers.get_many(first.id, keys, 10.0))
+        get_task = asyncio.ensure_future(peers.get_many(first.id, keys, 10.0, {}))
         await asyncio.sleep(0.8)
         await cluster.crash(1)
         found = await get_task
@@ -128,6 +126,6 @@ async def test_interrupted_batch_retains_complete_payloads() -> None:
         assert 1 <= len(found) < 8
         assert all(found[entry.key.packed].data == entry.data for entry in entries if entry.key.packed in found)
         assert len(peers._partials) == 1  # The start of the next payload is also retained.
-        rest = await peers.get_many(second.id, [key for key in keys if key not in found], 10.0)
+        rest = await peers.get_many(second.id, [key for key in keys if key not in found], 10.0, {})
         assert rest is not None
         assert len(found) + len(rest) == 8

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 
 import pytest
-from edgecache.node.inconclusive import InconclusiveMiss
+from edgecache.node.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
 from edgecache.node.persistent_state import CATCH_UP_TIMEOUT_S
@@ -128,7 +128,7 @@ async def test_hung_cloud_barely_delays_encode_and_times_out_on_miss() -> None:
 
 
 @in_virtual_time
-async def test_a_hanging_disk_costs_a_peer_half_a_second() -> None:
+async def test_hung_disk_of_a_peer_is_unanswered_and_its_node_stays_a_member() -> None:
     devices = Devices(2)
     async with devices.cluster as cluster:
         node, other = cluster.nodes
@@ -137,10 +137,12 @@ async def test_a_hanging_disk_costs_a_peer_half_a_second() -> None:
         forget_in_memory([node, other])
         devices.disks[0].entries.clear()
         devices.disks[1].gate.clear()
-        request = asyncio.ensure_future(node.lookup.get(key, scope=LookupScope.CLUSTER))
-        await asyncio.sleep(10.0)
+        started = asyncio.get_running_loop().time()
+        with pytest.raises(InconclusiveMiss):
+            await node.lookup.get(key, scope=LookupScope.CLUSTER)
+        assert asyncio.get_running_loop().time() - started < WAIT_DEFAULT_S + 0.6
+        await asyncio.sleep(5.0)
         assert cluster.membership_converged()
-        assert await request is None
 
 
 @in_virtual_time

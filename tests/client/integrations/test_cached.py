@@ -163,19 +163,18 @@ def test_entry_with_an_unknown_layout_is_ignored() -> None:
 # -- nodes that fail -------------------------------------------------------------------------------------------
 
 
-def test_a_node_may_die_in_the_middle_of_a_batch() -> None:
+def test_model_outlives_its_node_and_uses_it_again() -> None:
     plain, shelf = tiny("llava"), Shelf()
     question = asked(plain, [CAT, DOG, CAR])
     expected = Watched(plain).answer(question)
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
     model.answer(question)
-    shelf.dies_after = 2
+    shelf.dies_after = 0
     model.runs = 0
     assert torch.equal(model.answer(question), expected)
     assert torch.equal(model.answer(question), expected)
     assert model.runs == 2
-    shelf.dies_after = 1 << 30  # it is back, which the next call finds out behind its back
-    model.answer(question)
+    shelf.dies_after = 1 << 30
     model.runs = 0
     assert torch.equal(model.answer(question), expected)
     assert model.runs == 0

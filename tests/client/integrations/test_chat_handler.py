@@ -173,8 +173,12 @@ def test_chat_works_without_a_node(tower: Path) -> None:
 def test_node_failure_loses_no_image(tower: Path) -> None:
     shelf = Shelf()
     edgecache.cached(Handler(tower), client=shelf).chat(DOG)
-    shelf.dies_after = 2  # one is asked whether it is there, and one tile comes
     handler = edgecache.cached(Handler(tower), client=shelf)
+    settled()
+    shelf.stats()  # The probe has finished by now.
+    while len(shelf.held) > 1:
+        shelf.held.popitem()
+    shelf.dies_after = 1  # The lookup returns one tile, and storing the others fails.
     assert handler.chat(DOG) == Handler(tower).chat(DOG)
     assert handler.library.encodes == 2
 

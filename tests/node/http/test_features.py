@@ -386,10 +386,10 @@ async def test_converted_features_name_their_original_encoder(cluster, serve: Se
     assert "EdgeCache-Converted-From" not in encoded.headers
 
 
-async def test_access_log_records_each_access_once(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
+async def test_access_log_records_each_access_once(cluster, serve: Serve, tmp_path: Path) -> None:
     path = tmp_path / "access.csv"
     log = AccessLog(path, "cam", lambda: 1.0)
-    client = await serve(node, access_log=log)
+    client = await serve(await cluster.start(access_log=log))
     other = "ab" * 32
     assert (await client.get(f"/v1/features/{digest_of(b'image').hex()}")).status == 404
     assert (await client.post("/v1/features", data=b"image")).status == 200  # This is the same access as the miss.
