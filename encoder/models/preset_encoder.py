@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 
-from ...common.extras import install_command
-from ...protocol.errors import UnsupportedImage
 from ...protocol.pooling import SIGLIP_BASE
 from ..native.checkpoint import parse_shape, read_config
 from ..native.tensor_file import index_tensors
@@ -17,6 +14,7 @@ from ..runtimes import Array
 from .native_encoder import NativeEncoder
 from .preset_download import fetch_preset
 from .siglip import PoolingHead, TextTower
+from .tokenizer import OptionalTokenizer
 
 
 def load(preset: Preset, threads: int, on_progress: ProgressCallback | None = None) -> NativeEncoder:
@@ -35,17 +33,11 @@ class SiglipEncoder(NativeEncoder):
         tensors, config = index_tensors(directory / "model.safetensors"), read_config(directory)
         self._head = PoolingHead(tensors, parse_shape(config).heads)
         self._text_tower = TextTower(tensors, config["text_config"]["num_attention_heads"])
-        self._tokenizer = None
-        with suppress(ModuleNotFoundError):  # Images work without the text extra.
-            from .tokenizer import TextTokenizer
-
-            self._tokenizer = TextTokenizer(directory, "siglip", self._text_tower.tokens_max)
+        self._tokenizer = OptionalTokenizer(directory, "siglip", self._text_tower.tokens_max)
 
     def run_tower(self, pixels: Array) -> Array:
         tokens = super().run_tower(pixels)
         return np.concatenate([self._head(tokens), tokens])
 
     def encode_text(self, file: bytes) -> Array:
-        if self._tokenizer is None:
-            raise UnsupportedImage(f"text needs the tokenizers package: {install_command('text')} and restart the node")
         return self._text_tower(self._tokenizer.encode_file(file))

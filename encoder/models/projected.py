@@ -18,7 +18,7 @@ from ...protocol.errors import InvalidValue
 from ..description import Description
 from ..images.preprocessing import Preprocessing
 from ..native.checkpoint import read_config
-from .tokenizer import TextTokenizer
+from .tokenizer import OptionalTokenizer
 from .torch_encoder import ModuleEncoder, check_finite_weights
 
 FAMILIES = ("clip", "siglip")
@@ -29,7 +29,7 @@ class Projector(torch.nn.Module):
     """Embeds images and text in a shared space using a model's two towers."""
 
     def __init__(self, directory: Path) -> None:
-        """Load the model and tokenizer in `directory`. Raises `InvalidValue` if either is unusable."""
+        """Load the model and tokenizer in `directory`. Raises `InvalidValue` if the model is unusable."""
         super().__init__()
         transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
         transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -56,7 +56,7 @@ class Projector(torch.nn.Module):
         self.model.eval()
         text = self.model.config.text_config
         self.side = int(self.model.config.vision_config.image_size)
-        self._tokenizer = TextTokenizer(directory, str(family), int(text.max_position_embeddings))
+        self._tokenizer = OptionalTokenizer(directory, str(family), int(text.max_position_embeddings))
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:
         """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""
@@ -64,7 +64,7 @@ class Projector(torch.nn.Module):
         return embedding
 
     def embed_text(self, file: bytes) -> NDArray[np.float32]:
-        """Return the embedding (1, dim) of a wrapped text. Raises `ImageTooLarge` if it is too long."""
+        """Return the embedding (1, dim) of a wrapped text. Raises `ImageError` if it cannot be tokenized."""
         tokens = torch.tensor([self._tokenizer.encode_file(file)], device=self.model.device)
         with torch.inference_mode():
             embedding: NDArray[np.float32] = self.model.get_text_features(input_ids=tokens).pooler_output.cpu().numpy()

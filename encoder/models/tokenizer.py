@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import string
 import unicodedata
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from tokenizers import Regex, Tokenizer, normalizers
 
-from ...protocol.errors import ImageTooLarge, InvalidValue
+from ...common.extras import install_command
+from ...protocol.errors import ImageError, ImageTooLarge, InvalidValue, UnsupportedImage
 from ...protocol.texts import NO_TRUNCATION, read_truncation, unwrap_text
 
 TOKENIZER: Final = "tokenizer.json"
@@ -20,30 +21,69 @@ TEXT_CHARS_MAX: Final = 100_000
 
 _PUNCTUATION: Final = str.maketrans("▁", " ", string.punctuation)
 
+_log = logging.getLogger(__name__)
+
+
+class OptionalTokenizer:
+    """A `TextTokenizer` whose failures affect only texts, so that its encoder still accepts images."""
+
+    def __init__(self, directory: Path, family: str, tokens_max: int) -> None:
+        self._tokenizer: TextTokenizer | None = None
+        self._failure = ""
+        try:
+            self._tokenizer = TextTokenizer(directory, family, tokens_max)
+        except BaseException as error:
+            if not _is_failure(error):
+                raise
+            if isinstance(error, ModuleNotFoundError) and error.name == "tokenizers":
+                # This is normal without the text extra, so it is not logged.
+                self._failure = f"text needs the tokenizers package: {install_command('text')} and restart the node"
+            else:
+                self._failure = f"text is disabled: {_explain_load_failure(error)}"
+                _log.warning("%s", self._failure)
+
+    def encode_file(self, file: bytes) -> list[int]:
+        """Like `TextTokenizer.encode_file`, but raise `UnsupportedImage` if the tokenizer is unusable or fails."""
+        if self._tokenizer is None:
+            raise UnsupportedImage(self._failure)
+        try:
+            return self._tokenizer.encode_file(file)
+        except BaseException as error:
+            if isinstance(error, ImageError) or not _is_failure(error):
+                raise
+            raise UnsupportedImage(
+                f"cannot tokenize the text ({_describe(error)}). If other texts fail too, check the model's "
+                f"{TOKENIZER}, or run {_reinstall_command()} and restart the node."
+            ) from error
+
 
 class TextTokenizer:
     """Converts texts to the token IDs of one model. It is not thread-safe."""
 
     def __init__(self, directory: Path, family: str, tokens_max: int) -> None:
         """Load the tokenizer of a `clip` or `siglip` model. Raises `InvalidValue` if its files are unusable."""
+        from tokenizers import Regex, Tokenizer, normalizers  # Images must not depend on this import.
+
         if not (directory / TOKENIZER).exists():
-            raise InvalidValue(f"it lacks {TOKENIZER}, which is required to encode text")
+            raise InvalidValue(f"the model lacks {TOKENIZER}")
         try:
-            self._tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
+            tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
             path = directory / TOKENIZER_CONFIG
             config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
         except Exception as error:  # tokenizers raises plain exceptions for corrupt files.
-            raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
-        self._tokenizer.no_padding()
-        self._tokenizer.no_truncation()  # The file may ask for silent truncation.
+            raise InvalidValue(f"the tokenizer files in {directory.name} are unreadable: {_describe(error)}") from error
         self._tokens_max = tokens_max
         self._lowercase = family == "siglip"
         # SigLIP 2 checkpoints have the same model type, but use Gemma's tokenizer and keep punctuation.
         self._canonicalize = config.get("tokenizer_class") == "SiglipTokenizer"
-        if self._canonicalize and self._tokenizer.normalizer is not None:
+        if self._canonicalize and tokenizer.normalizer is not None:
             # Normalization turns invisible characters into spaces, which SentencePiece trims.
             trim = normalizers.Replace(Regex(" +$"), "")
-            self._tokenizer.normalizer = normalizers.Sequence([self._tokenizer.normalizer, trim])
+            tokenizer.normalizer = normalizers.Sequence([tokenizer.normalizer, trim])
+        # In tokenizers 1.0, a Tokenizer is only a specification, and its compiled form encodes.
+        self._is_compiled = hasattr(tokenizer, "compile")
+        self._tokenizer = tokenizer.compile() if self._is_compiled else tokenizer
+        self._special_count = len(self._tokenize("", None))
         # SigLIP was trained on text padded to a fixed length.
         self._padding = [self._find_pad_id(config)] if family == "siglip" else []
 
@@ -55,21 +95,32 @@ class TextTokenizer:
         """Return the token IDs of `text`, with the special tokens and the padding that the model expects.
 
         Raises:
-            ImageTooLarge: If the text is too long and `truncation` is off, or leaves no room for any of it.
+            ImageTooLarge: If the text is too long and `truncation` is off, or is too short to keep any of it.
         """
         if len(text) > TEXT_CHARS_MAX and truncation == NO_TRUNCATION:
             raise _too_long(len(text), "characters", TEXT_CHARS_MAX)
-        encoding = self._tokenizer.encode(self._normalize(text[:TEXT_CHARS_MAX]), add_special_tokens=False)
+        limit = None
         if truncation != NO_TRUNCATION:
             limit = min(truncation, self._tokens_max) if truncation > 0 else self._tokens_max
-            special = self._tokenizer.num_special_tokens_to_add(False)
-            if limit <= special:
+            if limit <= (special := self._special_count):
                 raise ImageTooLarge(f"cannot truncate a text to {limit} tokens; the minimum is {special + 1}")
-            encoding.truncate(limit - special)
-        tokens: list[int] = self._tokenizer.post_process(encoding).ids
+        tokens = self._tokenize(self._normalize(text[:TEXT_CHARS_MAX]), limit)
         if len(tokens) > self._tokens_max:
             raise _too_long(len(tokens), "tokens", self._tokens_max)
         return tokens + self._padding * (self._tokens_max - len(tokens))
+
+    def _tokenize(self, text: str, limit: int | None) -> list[int]:
+        """Return at most `limit` IDs, including special tokens. The file's own padding and truncation are ignored."""
+        if self._is_compiled:
+            from tokenizers import Truncation  # type: ignore[attr-defined,unused-ignore]
+
+            return list(self._tokenizer.encode(text, padding=None, truncation=Truncation(limit) if limit else None).ids)
+        self._tokenizer.no_padding()
+        if limit:
+            self._tokenizer.enable_truncation(limit)
+        else:
+            self._tokenizer.no_truncation()
+        return list(self._tokenizer.encode(text).ids)
 
     def _normalize(self, text: str) -> str:
         text = text.lower() if self._lowercase else text
@@ -85,6 +136,28 @@ class TextTokenizer:
         if (pad_id := self._tokenizer.token_to_id(token)) is None:
             raise InvalidValue(f"{TOKENIZER} has no token {token!a}, which {TOKENIZER_CONFIG} uses for padding")
         return int(pad_id)
+
+
+def _is_failure(error: BaseException) -> bool:
+    """Tell failures from cancellations. A Rust panic is a `BaseException` whose class cannot be imported."""
+    return isinstance(error, Exception) or type(error).__name__ == "PanicException"
+
+
+def _describe(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _explain_load_failure(error: BaseException) -> str:
+    if isinstance(error, InvalidValue):
+        return f"{error}. Restore the model's {TOKENIZER} and {TOKENIZER_CONFIG}, and restart the node."
+    return (
+        f"the tokenizers package failed ({_describe(error)}). Check the model's {TOKENIZER}, "
+        f"or run {_reinstall_command()} and restart the node."
+    )
+
+
+def _reinstall_command() -> str:
+    return f"{install_command('text')} --force-reinstall"
 
 
 def _too_long(length: int, unit: str, limit: int) -> ImageTooLarge:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ transformers = pytest.importorskip("transformers")
 
 from edgecache.encoder.images.preprocessing import parse_preprocessing, preprocess_image  # noqa: E402
 from edgecache.encoder.load import load_reference as load  # noqa: E402
-from edgecache.protocol.errors import ImageError, ImageTooLarge, InvalidValue  # noqa: E402
+from edgecache.protocol.errors import ImageError, ImageTooLarge, InvalidValue, UnsupportedImage  # noqa: E402
 from edgecache.protocol.texts import wrap_text  # noqa: E402
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors  # noqa: E402
 
@@ -26,7 +27,7 @@ WORDS = {"<pad>": 0, "<end>": 1, "?": 2, "a": 3, "photo": 4, "of": 5, "cat": 6, 
 
 
 def with_texts(kind: str, directory: Path) -> Path:
-    """A model of that kind that knows a few words and reads texts of up to 8 tokens."""
+    """Save a model with a vocabulary of a few words and a context of 8 tokens."""
     saved(kind, directory)
     text = {**SMALL, "vocab_size": 64, "max_position_embeddings": 8, "eos_token_id": 1, "bos_token_id": 2}
     t: Any = transformers
@@ -57,21 +58,22 @@ def unit(vector: NDArray[np.float32]) -> NDArray[np.float32]:
 
 
 def test_image_and_text_embeddings_match_transformers(model: Path) -> None:
-    picture, file = photograph()
+    image, file = photograph()
     encoder = load(f"hf:{model}?output=projected")
-    made = encoder.encode_batch([wrap_text("A photo of a cat"), file, wrap_text("a dog")])
-    assert [one.shape for one in made if isinstance(one, np.ndarray)] == [encoder.shape] * 3
-    whole = transformers.AutoModel.from_pretrained(model)
-    how = parse_preprocessing(transformers.AutoImageProcessor.from_pretrained(model).to_dict())
+    features = encoder.encode_batch([wrap_text("A photo of a cat"), file, wrap_text("a dog")])
+    assert [one.shape for one in features if isinstance(one, np.ndarray)] == [encoder.shape] * 3
+    reference = transformers.AutoModel.from_pretrained(model)
+    preprocessing = parse_preprocessing(transformers.AutoImageProcessor.from_pretrained(model).to_dict())
     ids = [[3, 4, 5, 3, 6, 1], [3, 7, 1]]
     for index, tokens in zip((0, 2), ids, strict=True):
         padded = tokens + [0] * (8 - len(tokens)) if model.name == "siglip" else tokens
         with torch.inference_mode():
-            expected = whole(
-                input_ids=torch.tensor([padded]), pixel_values=torch.from_numpy(preprocess_image(picture, how)[None])
+            expected = reference(
+                input_ids=torch.tensor([padded]),
+                pixel_values=torch.from_numpy(preprocess_image(image, preprocessing)[None]),
             )
-        assert np.allclose(unit(made[index])[0], unit(expected.text_embeds.numpy())[0], atol=1e-5)
-        assert np.allclose(unit(made[1])[0], unit(expected.image_embeds.numpy())[0], atol=1e-5)
+        assert np.allclose(unit(features[index])[0], unit(expected.text_embeds.numpy())[0], atol=1e-5)
+        assert np.allclose(unit(features[1])[0], unit(expected.image_embeds.numpy())[0], atol=1e-5)
 
 
 def test_the_output_is_part_of_the_identity(model: Path, tmp_path: Path) -> None:
@@ -94,10 +96,31 @@ def test_invalid_input_does_not_fail_batch(model: Path) -> None:
     assert isinstance(short, np.ndarray)
 
 
+@pytest.mark.parametrize("failure", ["import", "missing file", "corrupt file", "encode"])
+def test_tokenizer_failure_disables_only_texts(
+    model: Path, failure: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, file = photograph()
+    (expected,) = load(f"hf:{model}?output=projected").encode_batch([file])
+    path = Path(shutil.copytree(model, tmp_path / "own")) / "tokenizer.json"
+    if failure == "import":
+        monkeypatch.setitem(sys.modules, "tokenizers", None)
+    elif failure == "missing file":
+        path.unlink()
+    elif failure == "corrupt file":
+        path.write_text("{")
+    else:
+        path.write_text(path.read_text().replace('"unk_token": "?"', '"unk_token": "absent"'))
+    error, features = load(f"hf:{path.parent}?output=projected").encode_batch([wrap_text("a zebra"), file])
+    assert isinstance(error, UnsupportedImage)
+    assert "restart the node" in str(error)
+    assert np.array_equal(features, expected)
+
+
 def test_image_only_encoder_rejects_text(model: Path) -> None:
-    (refused,) = load(f"hf:{model}").encode_batch([wrap_text("a cat")])
-    assert isinstance(refused, ImageError)
-    assert "run CLIP or SigLIP as hf:ID?output=projected" in str(refused)
+    (error,) = load(f"hf:{model}").encode_batch([wrap_text("a cat")])
+    assert isinstance(error, ImageError)
+    assert "run CLIP or SigLIP as hf:ID?output=projected" in str(error)
 
 
 def test_missing_weights_are_rejected(model: Path, tmp_path: Path) -> None:
@@ -115,10 +138,6 @@ def test_missing_weights_are_rejected(model: Path, tmp_path: Path) -> None:
 def test_model_without_text_tower_is_rejected(tmp_path: Path) -> None:
     saved("dinov2", tmp_path)
     with pytest.raises(InvalidValue, match="a model of type 'dinov2' has no text tower: expected clip or siglip"):
-        load(f"hf:{tmp_path}?output=projected")
-    shutil.rmtree(tmp_path)
-    saved("clip", tmp_path)
-    with pytest.raises(InvalidValue, match="it lacks tokenizer"):
         load(f"hf:{tmp_path}?output=projected")
     with pytest.raises(InvalidValue, match=r"the suffix must be \?output=projected"):
         load(f"hf:{tmp_path}?output=logits")

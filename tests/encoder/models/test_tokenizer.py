@@ -1,24 +1,46 @@
+"""Tests for text tokenization. They pass with tokenizers both before and after 1.0."""
+
 import json
 import random
 import string
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from edgecache.encoder.models.tokenizer import TEXT_CHARS_MAX, TextTokenizer
-from edgecache.protocol.errors import ImageTooLarge, InvalidValue
+import tokenizers
+from edgecache.common.extras import install_command
+from edgecache.encoder.models.tokenizer import TEXT_CHARS_MAX, OptionalTokenizer, TextTokenizer
+from edgecache.protocol.errors import ImageTooLarge, InvalidValue, UnsupportedImage
 from edgecache.protocol.texts import TRUNCATE_TO_FIT, wrap_text
-from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
 WORDS = ["<pad>", "<end>", "?", "a", "b", "ab", "/"]
+VOCABULARY = {word: index for index, word in enumerate(WORDS)}
+TEMPLATE = [{"Sequence": {"id": "A", "type_id": 0}}, {"SpecialToken": {"id": "<end>", "type_id": 0}}]
+SPECIFICATION = {
+    "version": "1.0",
+    "added_tokens": [],
+    "model": {"type": "WordLevel", "vocab": VOCABULARY, "unk_token": "?"},
+    "pre_tokenizer": {"type": "Whitespace"},
+    "post_processor": {
+        "type": "TemplateProcessing",
+        "single": TEMPLATE,
+        "pair": [*TEMPLATE, {"Sequence": {"id": "B", "type_id": 1}}],
+        "special_tokens": {"<end>": {"id": "<end>", "ids": [1], "tokens": ["<end>"]}},
+    },
+    # These two must be ignored.
+    "truncation": {"max_length": 2, "strategy": "LongestFirst", "stride": 0, "direction": "Right"},
+    "padding": {"strategy": {"Fixed": 9}, "direction": "Left", "pad_id": 2, "pad_type_id": 0, "pad_token": "?"},
+}
+
+
+def write_files(directory, specification=SPECIFICATION, **config):
+    (directory / "tokenizer.json").write_text(json.dumps(specification))
+    (directory / "tokenizer_config.json").write_text(json.dumps({"pad_token": "<pad>", **config}))
 
 
 def make_tokenizer(directory, family="siglip", **config):
-    tokenizer = Tokenizer(models.WordLevel({word: index for index, word in enumerate(WORDS)}, unk_token="?"))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.post_processor = processors.TemplateProcessing(single="$A <end>", special_tokens=[("<end>", 1)])
-    tokenizer.enable_truncation(2)  # Must be ignored.
-    tokenizer.save(str(directory / "tokenizer.json"))
-    (directory / "tokenizer_config.json").write_text(json.dumps({"pad_token": "<pad>", **config}))
+    write_files(directory, **config)
     return TextTokenizer(directory, family, 4)
 
 
@@ -49,6 +71,109 @@ def test_limits_are_reported(tmp_path):
         tokenizer.encode("a", 1)
     with pytest.raises(InvalidValue, match="has no token 'other'"):
         make_tokenizer(tmp_path, pad_token="other")
+
+
+@pytest.mark.skipif(hasattr(tokenizers.Tokenizer, "compile"), reason="the other tests use the real interface")
+def test_interface_of_tokenizers_1_is_supported(tmp_path, monkeypatch):
+    """transformers keeps 1.0 out of the development environment. `make test-install` covers the real one."""
+    load = tokenizers.Tokenizer.from_file
+
+    def from_file(path):
+        def encode(text, *, padding, truncation):
+            assert padding is None
+            real.no_padding()
+            real.enable_truncation(truncation.max_length if truncation else sys.maxsize)
+            return real.encode(text)
+
+        real = load(path)
+        return SimpleNamespace(compile=lambda: SimpleNamespace(encode=encode, token_to_id=real.token_to_id))
+
+    monkeypatch.setattr(tokenizers, "Tokenizer", SimpleNamespace(from_file=from_file))
+    monkeypatch.setattr(tokenizers, "Truncation", lambda limit: SimpleNamespace(max_length=limit), raising=False)
+    tokenizer = make_tokenizer(tmp_path)
+    assert spell(tokenizer.encode("a b a", 3)) == "a b <end> <pad>"
+    assert spell(tokenizer.encode("a b a")) == "a b a <end>"
+
+
+def test_truncation_does_not_affect_later_texts(tmp_path):
+    tokenizer = make_tokenizer(tmp_path, "clip")
+    assert [spell(tokenizer.encode("a b", 2)), spell(tokenizer.encode("a b"))] == ["a <end>", "a b <end>"]
+
+
+def rejection(directory):
+    tokenizer = OptionalTokenizer(directory, "siglip", 4)
+    with pytest.raises(UnsupportedImage) as raised:
+        tokenizer.encode_file(wrap_text("a cat"))
+    return str(raised.value)
+
+
+def test_missing_package_is_reported_only_for_texts(tmp_path, monkeypatch, caplog):
+    write_files(tmp_path)
+    monkeypatch.setitem(sys.modules, "tokenizers", None)
+    assert install_command("text") in rejection(tmp_path)
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "raise OSError('invalid ELF header')",
+        "import a_missing_dependency",
+        "",
+        "Regex = Tokenizer = normalizers = type('T', (), {'from_file': str})",
+    ],
+    ids=["crashes", "lacks a dependency", "lacks names", "has another interface"],
+)
+def test_broken_package_is_logged_and_reported(tmp_path, monkeypatch, caplog, source):
+    write_files(tmp_path)
+    (tmp_path / "tokenizers.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "tokenizers")
+    message = rejection(tmp_path)
+    assert f"{install_command('text')} --force-reinstall" in message
+    assert message in caplog.text
+
+
+@pytest.mark.parametrize("name", ["tokenizer.json", "tokenizer_config.json"])
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("{")], ids=["missing", "corrupt"])
+def test_unusable_file_is_reported(tmp_path, name, damage):
+    write_files(tmp_path)
+    damage(tmp_path / name)
+    assert "Restore the model's tokenizer.json" in rejection(tmp_path)
+
+
+def test_rust_panic_is_reported(tmp_path):
+    write_files(tmp_path, SPECIFICATION | {"normalizer": {"type": "Precompiled", "precompiled_charsmap": "AA=="}})
+    assert "text is disabled" in rejection(tmp_path)
+
+
+def test_failure_to_encode_affects_only_that_text(tmp_path, monkeypatch):
+    def fail(*_arguments):
+        raise RuntimeError("no unknown token")
+
+    write_files(tmp_path)
+    tokenizer = OptionalTokenizer(tmp_path, "siglip", 4)
+    with monkeypatch.context() as patch:
+        patch.setattr(TextTokenizer, "_tokenize", fail)
+        with pytest.raises(UnsupportedImage, match=r"cannot tokenize.*no unknown token"):
+            tokenizer.encode_file(wrap_text("a"))
+    assert spell(tokenizer.encode_file(wrap_text("a"))) == "a <end> <pad> <pad>"
+    with pytest.raises(ImageTooLarge):
+        tokenizer.encode_file(wrap_text("a b a b"))
+
+
+@pytest.mark.parametrize("method", ["__init__", "encode_file"])
+def test_cancellation_is_not_a_failure(tmp_path, monkeypatch, method):
+    class Canceled(BaseException):
+        pass
+
+    def cancel(*_arguments):
+        raise Canceled
+
+    write_files(tmp_path)
+    monkeypatch.setattr(TextTokenizer, method, cancel)
+    with pytest.raises(Canceled):
+        OptionalTokenizer(tmp_path, "siglip", 4).encode_file(wrap_text("a"))
 
 
 @pytest.mark.soak
