@@ -38,7 +38,7 @@ $(BIN)/pip:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/encodes: $(BUILD_INPUTS) | $(BIN)/pip
-	$(BIN)/$(INSTALL) --editable '.[pictures]'
+	$(BIN)/$(INSTALL) --editable '.[images]'
 	@touch $@
 
 $(VENV)/ready: $(BUILD_INPUTS) | $(BIN)/pip

@@ -5,22 +5,23 @@ from __future__ import annotations
 import sys
 from importlib.util import find_spec
 
-_PICTURES = "huggingface-hub>=0.34 Pillow>=11.3" + (" pillow-heif>=1.8.1" if sys.maxsize > 2**32 else "")
-_ENCODER = f"torch>=2.6 {_PICTURES}"
+_IMAGES = "huggingface-hub>=0.34 Pillow>=11.3" + (" pillow-heif>=1.8.1" if sys.maxsize > 2**32 else "")
+_ENCODER = f"torch>=2.6 {_IMAGES}"
 REQUIREMENTS = {
     "aws": "boto3>=1.34 obstore>=0.11",
     "cloud": "obstore>=0.11",
     "dask": "distributed>=2024.8",
     "encoder": _ENCODER,
     "hf": f"transformers>=5.0 {_ENCODER}",
-    "onnx": f"onnxruntime>=1.20 {_PICTURES}",
-    "openvino": f"openvino>=2025.0 {_PICTURES}",
-    "pictures": _PICTURES,
+    "images": _IMAGES,
+    "onnx": f"onnxruntime>=1.20 {_IMAGES}",
+    "openvino": f"openvino>=2025.0 {_IMAGES}",
+    "pictures": _IMAGES,
     "simulations": "matplotlib>=3.9 pyarrow>=17",
-    "text": f"tokenizers>=0.22 {_PICTURES}",
+    "text": f"tokenizers>=0.22 {_IMAGES}",
     "timm": f"timm>=1.0 transformers>=5.0 {_ENCODER}",
     "tune": f"onnx>=1.17 onnxruntime>=1.20 matplotlib>=3.9 tomli-w>=1.0 {_ENCODER}",
-    "video": f"av>=17.1 {_PICTURES}",
+    "video": f"av>=17.1 {_IMAGES}",
 }
 """The packages of each extra in `pyproject.toml`."""
 

@@ -112,7 +112,7 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
 
 
 def _load_preset(name: str, threads: int, on_progress: ProgressCallback | None = None) -> Encoder:
-    with require_extra("pictures"):
+    with require_extra("images"):
         from .models import preset_encoder
         from .presets import PRESETS
     return preset_encoder.load(PRESETS[name], threads, on_progress)

@@ -218,7 +218,7 @@ def _choose_default_encoder() -> str | None:
     if missing:
         _log.warning(
             "no encoder: %s is not installed. To encode images, use --encoder dinov2-small, which needs only "
-            "%s", missing[0], install_command("pictures"),
+            "%s", missing[0], install_command("images"),
         )  # fmt: skip
         return None
     _log.info("using %s, a test model that sees 32 x 32 pixels. For photographs, use --encoder dinov2-small", TINY)

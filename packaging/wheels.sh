@@ -1,6 +1,6 @@
 #!/bin/sh
-# Makes dist/: wheels for x86-64 and arm64, one without the part in C for all other machines, and the source.
-# Zig compiles for both on either: `pip install build ziglang` comes first. PYTHON is whose packages are used.
+# Builds dist/: wheels for x86-64 and arm64, a pure Python wheel for other machines, and the sdist.
+# Zig cross-compiles the C extensions, so run `pip install build ziglang` first. PYTHON selects the interpreter.
 set -eu
 cd "$(dirname "$0")/.."
 python=${PYTHON:-python3}

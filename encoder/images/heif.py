@@ -68,7 +68,7 @@ def _open_heic(data: bytes) -> ImageFile:
 def _format_missing_decoder(name: str, package: str, data: bytes) -> str:
     """Return the error message for an image in format `name` whose decoder `package` is not installed."""
     return (
-        f"image of {len(data)} bytes is {name}, and this node lacks {package}: {install_command('pictures')} "
+        f"image of {len(data)} bytes is {name}, and this node lacks {package}: {install_command('images')} "
         "in the node's environment, or send a JPEG"
     )
 

@@ -41,7 +41,7 @@ def _add_command(commands: Commands, name: str, extra: str, summary: str, exampl
 
 def _add_download(commands: Commands) -> None:
     summary = "download and prepare a model, so that a node can start offline"
-    download = _add_command(commands, "download", "pictures", summary, "dinov2-small")
+    download = _add_command(commands, "download", "images", summary, "dinov2-small")
     download.add_argument("encoder", metavar="SPEC", help="dinov2-small, siglip-base or hf:ID")
 
 

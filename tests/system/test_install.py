@@ -31,7 +31,7 @@ def test_installed_node_shares_real_features(source, nodes, tmp_path):
     if source == "wheel":
         run(commands / "pip", "wheel", "--no-deps", url)
         url = next(tmp_path.glob("*-cp310-cp310-*.whl")).as_uri()
-    run(commands / "pip", "install", "--no-compile", f"edgecache[pictures] @ {url}")
+    run(commands / "pip", "install", "--no-compile", f"edgecache[images] @ {url}")
     extensions = "import edgecache.encoder.native._vit, edgecache.protocol._native as n; print(n.__file__)"
     assert Path(run(commands / "python", "-c", extensions)).is_relative_to(commands.parent)
     run(commands / "edgecache-encoder", "download", "dinov2-small")
