@@ -7,13 +7,13 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 
 import torch
-from edgecache.encoder.experimental import sensitivity
+from edgecache.encoder.experimental import head_scores, int4, masks, rms_norm, sensitivity
 from edgecache.encoder.experimental.gates import GatedVit, find_redundant_blocks, train_gates
 from edgecache.encoder.experimental.sampling import MixedResolutionVit
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.runtimes.torch_graph import TorchGraph
-from edgecache.encoder.shortcuts import factors, hybrid, structured_pruning, weight_compression
+from edgecache.encoder.shortcuts import hybrid, structured_pruning, weight_compression
 from edgecache.encoder.shortcuts.build import build
 from edgecache.encoder.shortcuts.exits import FidelityTarget
 from edgecache.encoder.shortcuts.options import PRECISIONS, Options
@@ -193,11 +193,9 @@ def weight_cases(best: Options, work: Workload) -> list[Case]:
             "pruning: heads, by gradient",
             heads,
             "2/3 of the heads",
-            heads_by(structured_pruning.score_heads_by_gradient),
+            heads_by(head_scores.score_heads_by_gradient),
         ),
-        changed(
-            "pruning: heads, by entropy", heads, "2/3 of the heads", heads_by(structured_pruning.score_heads_by_entropy)
-        ),
+        changed("pruning: heads, by entropy", heads, "2/3 of the heads", heads_by(head_scores.score_heads_by_entropy)),
     ]
     rank = "2 × at 1 point (convolutions; Denton et al., 2014)"
     cases += [slim("low-rank factors", rank, SlimOptions(rank=share)) for share in candidates.RANK_FRACTIONS]
@@ -206,14 +204,14 @@ def weight_cases(best: Options, work: Workload) -> list[Case]:
     cases.append(slim("a kernel for attention", kernel, SlimOptions(kernels=first)))
     if work.model.shape.norms_last and not work.model.shape.norms_first:
         rms = "7-64 % less time (Zhang and Sennrich, 2019)"
-        cases.append(changed("RMSNorm", rms, "same features", lambda m, _: factors.convert_to_rms_norm(m), plain))
+        cases.append(changed("RMSNorm", rms, "same features", lambda m, _: rms_norm.convert_to_rms_norm(m), plain))
     awq = "3 × on GPUs over 16 bits (AWQ, Lin et al., 2023)"
     cases.append(
         changed(
             "INT4 weights, in groups",
             awq,
             "groups of 32",
-            lambda m, _: _vit(weight_compression.quantize_int4(m)),
+            lambda m, _: _vit(int4.quantize_int4(m)),
             plain,
         )
     )
@@ -225,7 +223,7 @@ def weight_cases(best: Options, work: Workload) -> list[Case]:
             "zeros, 2 of 4",
             two,
             "50% zeros",
-            lambda m, _: _vit(weight_compression.apply_mask(m, weight_compression.two_of_four_mask)),
+            lambda m, _: _vit(masks.apply_mask(m, masks.two_of_four_mask)),
         )
     )
     cases.append(
@@ -233,7 +231,7 @@ def weight_cases(best: Options, work: Workload) -> list[Case]:
             "zeros, in blocks of 16 × 16",
             "no figure",
             "30% zeros",
-            lambda m, _: _vit(weight_compression.apply_mask(m, lambda w: weight_compression.block_mask(w, 0.3))),
+            lambda m, _: _vit(masks.apply_mask(m, lambda w: masks.block_mask(w, 0.3))),
         )
     )
     bert = "40 % smaller, 1.6 × as fast, 3 % worse (DistilBERT, Sanh et al., 2019)"
@@ -338,7 +336,7 @@ def _hybrid(error_max: float) -> Factory:
 
 def _sparse(share: float) -> Change:
     return lambda model, _: _vit(
-        weight_compression.apply_mask(model, lambda weight: weight_compression.magnitude_mask(weight, share))
+        masks.apply_mask(model, lambda weight: weight_compression.magnitude_mask(weight, share))
     )
 
 

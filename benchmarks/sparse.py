@@ -15,7 +15,8 @@ import warnings
 from collections.abc import Callable
 
 import torch
-from edgecache.encoder.shortcuts.weight_compression import block_mask, magnitude_mask, two_of_four_mask
+from edgecache.encoder.experimental.masks import block_mask, two_of_four_mask
+from edgecache.encoder.shortcuts.weight_compression import magnitude_mask
 from torch import Tensor
 
 from .report import Table

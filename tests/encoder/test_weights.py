@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 import torch
+from edgecache.encoder.experimental import head_scores, int4, masks
+from edgecache.encoder.experimental.rms_norm import RmsNorm, convert_to_rms_norm
 from edgecache.encoder.experimental.sensitivity import measure_sensitivity, select_float_blocks
 from edgecache.encoder.models.vit import Attention, Block, VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.shortcuts import structured_pruning, weight_compression
-from edgecache.encoder.shortcuts.factors import RmsNorm, convert_to_rms_norm, factorize_linear, factorize_mlps
+from edgecache.encoder.shortcuts.factors import factorize_linear, factorize_mlps
 from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from torch import Tensor, nn
@@ -18,7 +20,7 @@ from torch import Tensor, nn
 PLAIN = VitShape(stem=(), dim=24, depth=2, heads=4, class_tokens=1, registers=1, classes=0)
 
 
-def made(shape: VitShape) -> VisionTransformer:
+def random_model(shape: VitShape) -> VisionTransformer:
     torch.manual_seed(0)
     model = VisionTransformer(shape).eval()
     with torch.no_grad():
@@ -36,7 +38,7 @@ def cosine(a: Tensor, b: Tensor) -> float:
     [PLAIN, replace(PLAIN, scales_layers=True), replace(PLAIN, activation="swiglu"), VitShape(stem=(4, 6, 8), dim=24)],
 )
 def test_rms_norm_preserves_features(shape: VitShape) -> None:
-    model, pixels = made(shape), torch.randn(2, 3, 32, 32)
+    model, pixels = random_model(shape), torch.randn(2, 3, 32, 32)
     simpler = convert_to_rms_norm(model)
     assert not any(isinstance(module, nn.LayerNorm) for module in simpler.modules())
     assert any(isinstance(module, RmsNorm) for module in simpler.modules())
@@ -59,8 +61,8 @@ def test_factorization_error_matches_dropped_singular_values() -> None:
 def test_low_rank_mlps_trade_size_for_accuracy(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[:8])
     with torch.inference_mode():
-        near = [cosine(factorize_mlps(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
-    assert near[0] < near[1]
+        cosines = [cosine(factorize_mlps(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
+    assert cosines[0] < cosines[1]
     count = [sum(w.numel() for w in model.parameters()) for model in (factorize_mlps(tiny_model, 0.5), tiny_model)]
     assert count[0] < 0.8 * count[1]
 
@@ -70,24 +72,22 @@ def test_int4_is_eighth_size_with_half_step_error(shape: tuple[int, int]) -> Non
     torch.manual_seed(0)
     weight = torch.randn(shape)
     weight[0, :5] = 0
-    packed, scales = weight_compression.pack_int4(weight)
-    again = weight_compression.unpack_int4(packed, scales, shape)
-    flat = nn.functional.pad((again - weight).flatten(), (0, -weight.numel() % weight_compression.GROUP_SIZE)).view(
-        -1, weight_compression.GROUP_SIZE
+    packed, scales = int4.pack_int4(weight)
+    restored = int4.unpack_int4(packed, scales, shape)
+    flat = nn.functional.pad((restored - weight).flatten(), (0, -weight.numel() % int4.GROUP_SIZE)).view(
+        -1, int4.GROUP_SIZE
     )
     assert bool((flat.abs() <= 0.51 * scales[:, None].float()).all())
-    assert packed.numel() + 2 * scales.numel() <= -(-weight.numel() // weight_compression.GROUP_SIZE) * (
-        weight_compression.GROUP_SIZE / 2 + 2
-    )
+    assert packed.numel() + 2 * scales.numel() <= -(-weight.numel() // int4.GROUP_SIZE) * (int4.GROUP_SIZE / 2 + 2)
 
 
 def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, pictures: Array) -> None:
-    small = weight_compression.quantize_int4(tiny_model)
+    small = int4.quantize_int4(tiny_model)
     with torch.inference_mode():
         assert 0.97 < cosine(small(torch.from_numpy(pictures)), tiny_model(torch.from_numpy(pictures))) < 1 - 1e-6
     layer = small.blocks[0].mlp[0]  # type: ignore[index, union-attr]
-    held = sum(tensor.numel() * tensor.element_size() for tensor in (layer.packed, layer.scales))
-    assert held < 0.15 * 4 * 192 * 768
+    size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in (layer.packed, layer.scales))
+    assert size_bytes < 0.15 * 4 * 192 * 768
 
 
 def test_masks_keep_largest_weights() -> None:
@@ -96,29 +96,29 @@ def test_masks_keep_largest_weights() -> None:
     mask = weight_compression.magnitude_mask(weight, 0.3)
     assert float(mask.float().mean()) == pytest.approx(0.7, abs=0.001)
     assert weight.abs()[mask].min() > weight.abs()[~mask].max()
-    fours = weight_compression.two_of_four_mask(weight).view(32, 16, 4)
+    fours = masks.two_of_four_mask(weight).view(32, 16, 4)
     assert (fours.sum(dim=-1) == 2).all()
-    blocks = weight_compression.block_mask(weight, 0.5).view(2, 16, 4, 16).float().mean(dim=(1, 3))
+    blocks = masks.block_mask(weight, 0.5).view(2, 16, 4, 16).float().mean(dim=(1, 3))
     assert sorted(blocks.flatten().tolist()) == [0.0] * 4 + [1.0] * 4
     assert weight_compression.magnitude_mask(weight, 0.0).all()
-    zeroed = weight_compression.apply_mask(nn.Sequential(nn.Linear(8, 8)), weight_compression.two_of_four_mask)
+    zeroed = masks.apply_mask(nn.Sequential(nn.Linear(8, 8)), masks.two_of_four_mask)
     assert weight_compression.measure_sparsity(zeroed) == 0.5
 
 
 def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)
-    smooth = nn.functional.avg_pool2d(pixels, 3, 1, 1)  # others than were fitted on
-    near = {}
+    smooth = nn.functional.avg_pool2d(pixels, 3, 1, 1)  # images that were not used for fitting
+    cosines = {}
     for is_recovered in (False, True):
         slim = structured_pruning.prune_structured(tiny_model, pixels, heads=2 / 3, channels=0.6, refit=is_recovered)
         with torch.inference_mode():
-            near[is_recovered] = cosine(slim(smooth), tiny_model(smooth))
+            cosines[is_recovered] = cosine(slim(smooth), tiny_model(smooth))
     block = slim.blocks[0]
     assert isinstance(block, Block)
     assert block.attention.heads == 2
     assert block.attention.out.in_features == 128
     assert block.mlp[0].out_features == 461  # type: ignore[index]
-    assert near[True] > near[False] + 0.005
+    assert cosines[True] > cosines[False] + 0.005
 
 
 def test_keeping_all_weights_preserves_output(tiny_model: VisionTransformer, pictures: Array) -> None:
@@ -138,8 +138,8 @@ def test_structured_pruning_combines_with_shortcuts(tiny_model: VisionTransforme
     "importance",
     [
         structured_pruning.score_heads_by_norm,
-        structured_pruning.score_heads_by_gradient,
-        structured_pruning.score_heads_by_entropy,
+        head_scores.score_heads_by_gradient,
+        head_scores.score_heads_by_entropy,
     ],
 )
 def test_dead_head_has_lowest_importance(importance: structured_pruning.Importance) -> None:
