@@ -1,8 +1,12 @@
-"""What nodes of earlier releases have stored opens whole.
+"""Data that earlier releases stored reads back unchanged.
 
-`released/NAME.tar.xz` is what a node of that release left on its disk and in a directory that was its cloud: features
-in each codec and of its own encoder, a version that an invalidation left behind, and an image that was forgotten.
-`expected.json` has what the node answered, as the SHA-256 of each npy file; null for what must stay gone.
+`released/COMMIT.tar.xz` holds what a node of that release wrote, and `released/record.py` adds a new one.
+
+    data/, cloud/    the data directory and the cloud tier: every codec, an invalidated version and a deleted entry
+    expected.json    the SHA-256 of the response to each path, or null for an entry that must stay deleted
+    entries.json     since bdd5839: what a client saw of payload format 2, notes, names, namespaces and links
+    stale-cloud/     since 09a2fa1: the cloud tier before an overwrite and a delete, which the write log records
+    cached.json      since 09a2fa1: the results of `cached` functions and modules
 """
 
 from __future__ import annotations
@@ -12,24 +16,66 @@ import tarfile
 from hashlib import sha256
 from pathlib import Path
 
+import numpy as np
 import pytest
+from edgecache import SyncClient
 
-from tests.system.nodes import Nodes, until
+from tests.system.nodes import Nodes, RunningNode, until
+from tests.system.released.record import FLAGS, MINE, call_cached_functions, describe_entries, digest, features
 
-RELEASED = sorted((Path(__file__).parent / "released").glob("*.tar.xz"))
+ARCHIVES = Path(__file__).parent / "released"
+RELEASES = sorted(archive.name.partition(".")[0] for archive in ARCHIVES.glob("*.tar.xz"))
+WITH_WRITE_LOG = [release for release in RELEASES if release not in ("3417c24", "bdd5839")]
 
 
-@pytest.mark.parametrize("archive", RELEASED, ids=lambda archive: archive.name.partition(".")[0])
-@pytest.mark.parametrize("place", ["disk", "cloud"])
-def test_data_from_earlier_releases_opens_intact(archive: Path, place: str, tmp_path: Path, nodes: Nodes) -> None:
-    with tarfile.open(archive) as tar:
+@pytest.fixture
+def stored(release: str, tmp_path: Path) -> Path:
+    with tarfile.open(ARCHIVES / f"{release}.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
-    flags = ["--disk", "16MiB", "--data-dir", str(tmp_path / "data")]
-    if place == "cloud":
-        flags = ["--cloud", f"file://{tmp_path}/cloud"]
-    node = nodes.start("--cluster", "released", "--no-mdns", *flags)
+    return tmp_path
+
+
+def start(nodes: Nodes, data: Path | None = None, cloud: Path | None = None) -> RunningNode:
+    disk_flags = ["--disk", "16MiB", "--data-dir", str(data)] if data else []
+    node = nodes.start(*FLAGS, *disk_flags, *(["--cloud", f"file://{cloud}"] if cloud else []))
     until(lambda: node.get("/readyz").status == 200, "the node to serve")
-    for path, expected in json.loads((tmp_path / "expected.json").read_text()).items():
-        answer = node.get(path)
-        assert (sha256(answer.body).hexdigest() if answer.status == 200 else None) == expected, (path, answer.status)
-        assert expected is None or answer.headers["edgecache-source"] in ("memory", place)
+    return node
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("tier", ["disk", "cloud"])
+def test_data_from_earlier_releases_opens_intact(release: str, tier: str, stored: Path, nodes: Nodes) -> None:
+    node = start(nodes, data=stored / "data") if tier == "disk" else start(nodes, cloud=stored / "cloud")
+    for path, expected in json.loads((stored / "expected.json").read_text()).items():
+        response = node.get(path)
+        actual = sha256(response.body).hexdigest() if response.status == 200 else None
+        assert actual == expected, (path, response.status)
+        assert expected is None or response.headers["edgecache-source"] in ("memory", tier)
+    if release != "3417c24":
+        assert describe_entries(node.url) == json.loads((stored / "entries.json").read_text())
+
+
+@pytest.mark.parametrize("release", WITH_WRITE_LOG)
+def test_labels_and_cached_results_are_found(stored: Path, nodes: Nodes) -> None:
+    node = start(nodes, data=stored / "data")
+    with SyncClient(node.url) as cache:
+        (match,) = cache.similar(digest("int8"), camera="door", since=1_699_999_999, until=1_700_000_001, **MINE)
+    assert [(label.name, label.camera) for label in match.labels] == [("door/1.jpg", "door")]
+    results = call_cached_functions(node.url, stored)
+    for name, expected in json.loads((stored / "cached.json").read_text()).items():
+        if name in results or not name.startswith("module"):  # A module's key includes the version of torch.
+            assert results[name] == expected, name
+
+
+@pytest.mark.parametrize("release", WITH_WRITE_LOG)
+def test_recorded_writes_keep_their_order(stored: Path, nodes: Nodes) -> None:
+    node = start(nodes, data=stored / "data", cloud=stored / "stale-cloud")
+    with SyncClient(node.url) as cache:
+        assert cache.get(digest("deleted"), **MINE) is None
+        for name in ("overwritten", "deleted"):  # A deferred fill is dropped if its key has been written.
+            cache.put(digest(name), features(20), fill=True, deferred=True, **MINE)
+        assert cache.get(digest("deleted"), **MINE) is None
+        assert np.allclose(cache.get(digest("overwritten"), **MINE).array, features(11), atol=0.05)
+        for name in ("overwritten", "deleted"):
+            cache.put(digest(name), features(21), exact=True, **MINE)
+            assert np.array_equal(cache.get(digest(name), **MINE).array, features(21))
