@@ -19,9 +19,12 @@ unexport PYTHONDONTWRITEBYTECODE
 BUILD_INPUTS := pyproject.toml setup.py $(wildcard protocol/*.[ch] encoder/native/c/*.[ch])
 
 # On Linux, PyPI's torch brings several GB of CUDA libraries, even on Arm. Unless pip is already configured to find the CPU
-# build, it comes from PyTorch's index. The argument is the install command.
+# build, it comes from PyTorch's index. The arguments are the install command and any other packages to take from there.
 TORCH := torch==2.13.0
-install_torch = $(1) '$(TORCH)+cpu' 2>/dev/null || $(1) '$(TORCH)' --index-url https://download.pytorch.org/whl/cpu
+TORCH_INDEX := https://download.pytorch.org/whl/cpu
+install_torch = $(1) $(addsuffix +cpu,$(TORCH) $(2)) 2>/dev/null || $(1) $(TORCH) $(2) --index-url $(TORCH_INDEX)
+# timm needs torchvision, whose build on PyPI cannot be imported beside the CPU build of torch.
+TORCHVISION := torchvision==0.28.0
 
 # Fail before spending minutes installing torch.
 IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
@@ -49,7 +52,8 @@ $(VENV)/ready: $(BUILD_INPUTS) | $(BIN)/pip
 install:  ## install the commands in ~/.edgecache (PREFIX=DIR, EXTRAS=video,hf)
 	$(IS_RECENT)
 	$(PYTHON) -m venv $(PREFIX)
-	@case '$(EXTRAS)' in *encoder*|*hf*|*timm*|*tune*|*all*|*dev*) $(call install_torch,$(PREFIX)/bin/$(PIP));; esac
+	@case '$(EXTRAS)' in *encoder*|*hf*|*timm*|*tune*|*all*|*dev*) \
+	  $(call install_torch,$(PREFIX)/bin/$(PIP),$(if $(findstring timm,$(EXTRAS)),$(TORCHVISION)));; esac
 	$(PREFIX)/bin/$(PIP) '.[$(EXTRAS)]'
 	@echo 'Installed. Now, and in each new terminal: . $(PREFIX)/bin/activate'
 
@@ -72,8 +76,8 @@ $(CONDA_ENVS)/%/bin/pip:
 	$(CONDA) create --quiet --yes --prefix $(abspath $(CONDA_ENVS)/$*) --override-channels --channel conda-forge \
 	  python=$* pip pytorch-cpu
 
-test-install: $(VENV)/ready  ## install a wheel and the git URL on conda-forge's Python 3.10, and join a keyed cluster
-	CONDA=$(CONDA) $(BIN)/python -m pytest -m soak tests/system/test_install.py $(ARGS)
+test-install: $(VENV)/ready  ## install each extra alone and run its job; install a wheel and the git URL on Python 3.10
+	CONDA=$(CONDA) $(BIN)/python -m pytest -m soak tests/system/test_install.py tests/system/test_extra_installs.py $(ARGS)
 
 test-python%: $(CONDA_ENVS)/%/bin/pip
 	$(<D)/$(INSTALL) --editable '.[dev]'
