@@ -26,12 +26,24 @@ install_torch = $(1) $(addsuffix +cpu,$(TORCH) $(2)) 2>/dev/null || $(1) $(TORCH
 # timm needs torchvision, whose build on PyPI cannot be imported beside the CPU build of torch.
 TORCHVISION := torchvision==0.28.0
 
+# These start no processes and do not import torch. Check a candidate with `pytest --durations` before adding it.
+FAST_TESTS := tests/protocol \
+  tests/node/catalog tests/node/lookup tests/node/members tests/node/monitoring tests/node/peers tests/node/placement \
+  tests/node/prefetch tests/node/similarity tests/node/validity tests/node/writes tests/node/store/test_*.py \
+  tests/node/eviction/test_classical.py tests/simulations/machines/test_virtual_time.py \
+  tests/simulations/consistency/test_cloud.py tests/simulations/test_conversions.py \
+  tests/simulations/test_delegation.py tests/simulations/test_deletes.py tests/simulations/test_faults.py \
+  tests/simulations/test_identities.py tests/simulations/test_inconclusive_misses.py \
+  tests/simulations/test_pending_versions.py tests/simulations/test_restart.py \
+  tests/simulations/test_resumed_transfers.py tests/simulations/test_similar.py \
+  tests/simulations/test_single_flight.py tests/simulations/test_tiers.py
+
 # Fail before spending minutes installing torch.
 IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart clean
+.PHONY: help install demo test test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -64,6 +76,9 @@ demo: $(VENV)/encodes  ## run three local nodes that share features of real phot
 
 test: $(VENV)/ready  ## run the tests on all cores
 	$(BIN)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
+
+test-fast: $(VENV)/ready  ## run the tests of the protocol, the node's core logic and simulated clusters
+	$(BIN)/python -m pytest --numprocesses auto $(FAST_TESTS) $(ARGS)
 
 lint-platforms: $(VENV)/ready  ## type-check everything for macOS and the client for Windows
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
