@@ -26,6 +26,11 @@ install_torch = $(1) $(addsuffix +cpu,$(TORCH) $(2)) 2>/dev/null || $(1) $(TORCH
 # timm needs torchvision, whose build on PyPI cannot be imported beside the CPU build of torch.
 TORCHVISION := torchvision==0.28.0
 
+# The pinned versions are known to resolve on only one platform. `make CONSTRAINTS=` ignores them there too.
+CONSTRAINTS = $(shell $(BIN)/python -c 'import platform, sys; \
+  sys.exit((sys.implementation.cache_tag, sys.platform, platform.machine()) != ("cpython-311", "linux", "x86_64"))' \
+  2>/dev/null && echo --constraint constraints.txt)
+
 # These start no processes and do not import torch. Check a candidate with `pytest --durations` before adding it.
 FAST_TESTS := tests/protocol \
   tests/node/catalog tests/node/lookup tests/node/members tests/node/monitoring tests/node/peers tests/node/placement \
@@ -43,7 +48,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || 
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart clean
+.PHONY: help install demo test test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -56,9 +61,9 @@ $(VENV)/encodes: $(BUILD_INPUTS) | $(BIN)/pip
 	$(BIN)/$(INSTALL) --editable '.[images]'
 	@touch $@
 
-$(VENV)/ready: $(BUILD_INPUTS) | $(BIN)/pip
+$(VENV)/ready: $(BUILD_INPUTS) constraints.txt | $(BIN)/pip
 	$(call install_torch,$(BIN)/$(INSTALL) --no-deps)
-	$(BIN)/$(INSTALL) --editable '.[dev]' '$(TORCH)'
+	$(BIN)/$(INSTALL) --editable '.[dev]' '$(TORCH)' $(CONSTRAINTS)
 	@touch $@ $(VENV)/encodes
 
 install:  ## install the commands in ~/.edgecache (PREFIX=DIR, EXTRAS=video,hf)
@@ -132,6 +137,14 @@ bench-restart: $(VENV)/ready  ## measure the hit ratio across a restart (ARGS=--
 
 agreement: $(VENV)/ready  ## compare the simulator with five real nodes
 	$(BIN)/python -m benchmarks.agreement $(ARGS)
+
+constraints:  ## pin the newest versions for development in constraints.txt (on CPython 3.11 on x86-64 Linux)
+	rm -rf $(VENV)/newest
+	$(MAKE) VENV=$(VENV)/newest CONSTRAINTS= $(VENV)/newest/ready
+	$(VENV)/newest/bin/pip freeze --all --exclude-editable --exclude pip >$(VENV)/newest/frozen
+	{ grep '^#' constraints.txt; sed 's/+cpu$$//' $(VENV)/newest/frozen; } >$(VENV)/newest/constraints.txt
+	mv $(VENV)/newest/constraints.txt constraints.txt
+	rm -rf $(VENV)/newest
 
 clean:  ## remove .venv and build artifacts
 	rm -rf $(VENV) build dist *.egg-info protocol/*.so encoder/native/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis
