@@ -11,7 +11,7 @@ import yaml
 from edgecache.compat import parse_toml
 
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 NAMED = re.compile(r"`((?:benchmarks|client|common|docs|encoder|node|protocol|simulations|tests)/[\w./-]*)`")
 
 
@@ -42,7 +42,7 @@ def test_pages_are_linked_rather_than_quoted(page):
 
 def test_readme_lists_every_page_once():
     listed = re.findall(r"\(docs/([\w-]+\.md)\)", (ROOT / "README.md").read_text().partition("## Manual")[2])
-    assert sorted(listed) == [page.name for page in PAGES[2:]]
+    assert sorted(listed) == [page.name for page in PAGES[3:]]
 
 
 def test_nothing_suggests_installing_from_pypi():
