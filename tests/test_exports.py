@@ -20,7 +20,7 @@ def test_unknown_attribute_raises_attribute_error() -> None:
 
 
 def test_importing_an_error_class_does_not_load_the_client() -> None:
-    # A command comes by here before it can say what Ctrl-C is to do.
+    # Commands import the package before they can install a Ctrl-C handler.
     program = "import sys, edgecache; edgecache.InvalidValue; print('aiohttp' in sys.modules, 'torch' in sys.modules)"
     output = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert output.split() == ["False", "False"]

@@ -32,22 +32,25 @@ def _rows(page: str) -> dict[str, str]:
 
 def test_http_reference_matches_openapi() -> None:
     common = set(re.findall(r"\d{3}", re.search(r"Every call may answer .*", HTTP)[0]))
-    told = {f"GET {path}": (set(), set()) for path in re.findall(r"^\| `GET (\S+)`", HTTP, re.M)}
+    documented = {f"GET {path}": (set(), set()) for path in re.findall(r"^\| `GET (\S+)`", HTTP, re.M)}
     shared = re.search(r"^The common \[parameters.*", HTTP, re.M)[0]
-    for call, parameters, answers in re.findall(r"^\| `(\w+ \S+)` \| .* \| (.*) \| ([\d, ]+) \|$", HTTP, re.M):
-        told[call] = (set(re.findall(r"`(\w+)`", parameters.replace("Common", shared))), set(answers.split(", ")))
-    there = {}
+    for call, parameters, responses in re.findall(r"^\| `(\w+ \S+)` \| .* \| (.*) \| ([\d, ]+) \|$", HTTP, re.M):
+        documented[call] = (
+            set(re.findall(r"`(\w+)`", parameters.replace("Common", shared))),
+            set(responses.split(", ")),
+        )
+    actual = {}
     for path, methods in CALLS["paths"].items():
         for method, call in methods.items():
             if method == "parameters" or call["operationId"].endswith("Head"):
                 continue
             names = {one["$ref"].rpartition("/")[2] for one in call.get("parameters", [])}
-            answers = set(call["responses"]) - common if names else set()
-            there[f"{method.upper()} {path.replace('{digest}', 'DIGEST')}"] = (
+            responses = set(call["responses"]) - common if names else set()
+            actual[f"{method.upper()} {path.replace('{digest}', 'DIGEST')}"] = (
                 names - {"prefer", "namespace", "fill"},
-                answers,
+                responses,
             )
-    assert told == there
+    assert documented == actual
 
 
 def test_each_http_parameter_header_and_status_is_explained() -> None:
@@ -58,8 +61,8 @@ def test_each_http_parameter_header_and_status_is_explained() -> None:
             limits = [schema[name] for name in ("minimum", "maximum", "maxLength") if name in schema]
             for limit in [*schema.get("enum", ()), *(f"{limit:,}" for limit in limits)]:
                 assert limit in rows[parameter["name"]], parameter["name"]
-    answers = CALLS["paths"]["/v1/features"]["post"]["responses"]
-    assert [header for header in answers["200"]["headers"] if header not in rows] == []
+    responses = CALLS["paths"]["/v1/features"]["post"]["responses"]
+    assert [header for header in responses["200"]["headers"] if header not in rows] == []
     explained = re.findall(r"\b\d{3}\b", " ".join(re.findall(r"^\| (\d[\d, ]*) \|", HTTP, re.M)))
     assert CALLS["components"]["responses"].keys() <= set(explained)
 
@@ -74,7 +77,9 @@ def test_client_settings_are_documented() -> None:
     flags = {name for action in common._actions for name in action.option_strings}
     variables = set(re.findall(r"\bEDGECACHE_\w+", inspect.getsource(cli)))
     arguments = {
-        name for made in (edgecache.Client, edgecache.SyncClient) for name in inspect.signature(made).parameters
+        name
+        for client_type in (edgecache.Client, edgecache.SyncClient)
+        for name in inspect.signature(client_type).parameters
     }
     assert {name.partition(" ")[0] for name in rows} == flags | variables | arguments
 
@@ -87,9 +92,9 @@ def test_example_config_file_loads(tmp_path: Path) -> None:
 
 def test_every_command_is_documented() -> None:
     text = (DOCS / "command-line.md").read_text().partition("exit status")[0]
-    told = [re.match(r"[a-z-]+( [a-z][a-z-]*)*", name)[0] for name in _rows(text) if name.startswith("edgecache")]
+    documented = [re.match(r"[a-z-]+( [a-z][a-z-]*)*", name)[0] for name in _rows(text) if name.startswith("edgecache")]
     parsers = (config.build_parser(), cli.build_parser(), workbench.build_parser(), simulations._build_parser())
-    assert sorted(told) == sorted(name for parser in parsers for name in _commands(parser))
+    assert sorted(documented) == sorted(name for parser in parsers for name in _commands(parser))
 
 
 def _commands(parser: argparse.ArgumentParser) -> list[str]:

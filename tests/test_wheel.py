@@ -29,7 +29,7 @@ pytestmark = pytest.mark.xdist_group("processes")
 
 
 def git(*words: str) -> list[str]:
-    """What git says of this tree; nothing where there is no git, as in an unpacked archive on a new device."""
+    """Return the words that git prints, or nothing if git or the repository is missing."""
     if shutil.which("git") is None:
         return []
     return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False).stdout.split()
@@ -37,96 +37,96 @@ def git(*words: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return built(tmp_path_factory.mktemp("wheel"))
+    return build_wheel(tmp_path_factory.mktemp("wheel"))
 
 
-def built(out: Path, **environment: str) -> Path:
-    """The wheel that pip makes of this tree, in `out`."""
-    tree = out / "tree"  # a copy: what an older build left beside the sources must not get in
+def build_wheel(out: Path, **environment: str) -> Path:
+    """Build a wheel of this tree in `out`."""
+    tree = out / "tree"  # A copy, without the artifacts of earlier builds.
     others = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "*.so", "__pycache__")
     shutil.copytree(ROOT, tree, ignore=others)
     subprocess.run(
         [*PIP, "wheel", *WITHOUT_INDEX, "--wheel-dir", out, tree],
         check=True, capture_output=True, cwd=out, env={**os.environ, **environment},
     )  # fmt: skip
-    (made,) = out.glob("*.whl")
-    return made
+    (output,) = out.glob("*.whl")
+    return output
 
 
 def files_in(wheel: Path) -> set[str]:
     return {name for name in zipfile.ZipFile(wheel).namelist() if not name.startswith("edgecache-")}
 
 
-def belonging(files: Iterable[str]) -> set[str]:
-    """Those of the tree's files that a wheel must have, as it names them."""
+def wheel_paths(files: Iterable[str]) -> set[str]:
+    """Return the wheel's path for each of `files` that belongs in it."""
     parts = (file for file in files if file.startswith(tuple(f"{name}/" for name in PACKAGES)) or "/" not in file)
     return {f"edgecache/{file}" for file in parts if file.endswith(SUFFIXES) and file != "setup.py"}
 
 
 @pytest.fixture
 def repository() -> str:
-    """What pip installs this commit from."""
+    """The URL from which pip installs this commit."""
     if not git("rev-parse", "HEAD"):
-        pytest.skip("there is no git, or this tree is no repository: pip has nothing to install from")
+        pytest.skip("needs git and a clone")
     return f"git+file://{ROOT}"
 
 
 def test_build_leaves_the_source_tree_clean(wheel: Path) -> None:
-    tree = wheel.parent / "tree"  # else `sudo pip install .` would bar the way for everybody else
+    tree = wheel.parent / "tree"  # Files left by `sudo pip install .` would break other users' builds.
     assert {path.name for path in tree.iterdir()} <= {path.name for path in ROOT.iterdir()} - {"build"}
     assert not list(tree.glob("*.egg-info"))
 
 
 def test_wheel_contains_every_module_and_data_file(wheel: Path) -> None:
-    # An unlisted subpackage or data file would be left out in silence.
-    there = [*ROOT.glob("*"), *(path for name in PACKAGES for path in (ROOT / name).rglob("*"))]
-    files = git("ls-files") or [str(path.relative_to(ROOT)) for path in there]
-    assert files_in(wheel) - NATIVE == belonging(files)
+    # An unlisted subpackage or data file would be omitted silently.
+    paths = [*ROOT.glob("*"), *(path for name in PACKAGES for path in (ROOT / name).rglob("*"))]
+    files = git("ls-files") or [str(path.relative_to(ROOT)) for path in paths]
+    assert files_in(wheel) - NATIVE == wheel_paths(files)
 
 
 def test_wheel_tag_depends_on_the_c_extension(wheel: Path, tmp_path: Path) -> None:
     tag = f"-{ABI}-linux_" if files_in(wheel) >= NATIVE else "-py3-none-any"
     assert tag in wheel.name
-    without_compiler = built(tmp_path, CC=str(tmp_path / "cc"))
+    without_compiler = build_wheel(tmp_path, CC=str(tmp_path / "cc"))
     assert not NATIVE & files_in(without_compiler)
     assert without_compiler.name.endswith("-py3-none-any.whl")
 
 
 def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
-    made = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "setup.py", "--quiet", "sdist", "--dist-dir", tmp_path],
         cwd=wheel.parent / "tree", capture_output=True, check=False,
     )  # fmt: skip
-    assert made.returncode == 0, made.stderr
+    assert output.returncode == 0, output.stderr
     (source,) = tmp_path.glob("*.tar.gz")
     with tarfile.open(source) as files:
-        held = {name.partition("/")[2] for name in files.getnames()}
+        archived = {name.partition("/")[2] for name in files.getnames()}
     needed = {name.removeprefix("edgecache/") for name in files_in(wheel) - NATIVE}
     in_c = {str(path.relative_to(ROOT)) for name in PACKAGES for path in (ROOT / name).rglob("*.[ch]")}
-    assert held >= needed | in_c | {"pyproject.toml", "setup.py"}
+    assert archived >= needed | in_c | {"pyproject.toml", "setup.py"}
 
 
 def test_install_from_git_contains_every_file(repository: str, tmp_path: Path) -> None:
     command = [*PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", tmp_path, repository]
-    without_compiler = {**os.environ, "CC": str(tmp_path / "cc")}  # it takes most of the time
+    without_compiler = {**os.environ, "CC": str(tmp_path / "cc")}  # Compiling takes most of the time.
     subprocess.run(command, check=True, capture_output=True, env=without_compiler)
     files = {str(path.relative_to(tmp_path)) for path in (tmp_path / "edgecache").rglob("*") if path.is_file()}
-    assert files == belonging(git("ls-tree", "-r", "--name-only", "HEAD"))
+    assert files == wheel_paths(git("ls-tree", "-r", "--name-only", "HEAD"))
 
 
 def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_path: Path) -> None:
-    there, photos = tmp_path / "packages", tmp_path / "photos"
-    subprocess.run([*PIP, "install", *WITHOUT_INDEX, "--target", there, wheel], check=True, capture_output=True)
+    location, photos = tmp_path / "packages", tmp_path / "photos"
+    subprocess.run([*PIP, "install", *WITHOUT_INDEX, "--target", location, wheel], check=True, capture_output=True)
     photos.mkdir()
     (photos / "photo.jpg").write_bytes(photo(1))
 
     def run(*words: str) -> str:
         return subprocess.run(
             [sys.executable, *words],
-            cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(there)}, capture_output=True, text=True, check=True,
+            cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(location)}, capture_output=True, text=True, check=True,
         ).stdout  # fmt: skip
 
-    assert Path(run("-c", "import edgecache; print(edgecache.__file__)")).is_relative_to(there)
+    assert Path(run("-c", "import edgecache; print(edgecache.__file__)")).is_relative_to(location)
     shown = run("-m", "edgecache.client.cli.demo", "--exit", "--photos", str(photos))
     assert "2 of 2 lookups by digest returned bit-identical features" in shown
 
@@ -136,12 +136,12 @@ def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_pa
 def test_fresh_environment_installs_all_node_dependencies(repository: str, tmp_path: Path) -> None:
     commands = tmp_path / "fresh" / "bin"
     subprocess.run([sys.executable, "-m", "venv", commands.parent], check=True, capture_output=True)
-    asked = subprocess.run(
+    probe = subprocess.run(
         [commands / "pip", "download", "--no-deps", "--retries", "1", "--dest", tmp_path, "ifaddr"],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    if asked.returncode != 0:
-        pytest.skip(f"dependencies come from a package index, and none answers: {asked.stderr.splitlines()[-1]}")
+    if probe.returncode != 0:
+        pytest.skip(f"the package index is unreachable: {probe.stderr.splitlines()[-1]}")
     subprocess.run([commands / "pip", "install", "--quiet", repository], check=True, capture_output=True)
 
     def run(*words: str) -> str:

@@ -32,8 +32,8 @@ def exact(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None = None)
     return seen
 
 
-def error(made: Tensor, expected: Tensor) -> float:
-    return float((made - expected).norm() / expected.norm())
+def error(actual: Tensor, expected: Tensor) -> float:
+    return float((actual - expected).norm() / expected.norm())
 
 
 @pytest.mark.parametrize("extra", [0, 1, 3])
@@ -44,7 +44,7 @@ def test_window_attention_equals_masked_attention(extra: int, shift: int) -> Non
     mask = torch.zeros(extra + rows * rows, extra + rows * rows, dtype=torch.bool)
     mask[:, :extra] = mask[:extra] = True
     place = torch.arange(rows)
-    shifted = (place - shift) // side  # what is before the first window has number -1: a window of its own
+    shifted = (place - shift) // side  # Positions before the first window form window -1.
     same = shifted[:, None] == shifted[None]
     near = same[:, None, :, None] & same[None, :, None, :]  # (row, column, row, column)
     mask[extra:, extra:] = near.reshape(rows * rows, rows * rows)
@@ -55,7 +55,7 @@ def test_window_attention_equals_masked_attention(extra: int, shift: int) -> Non
 def test_linear_attention_matches_explicit_kernel(name: str) -> None:
     q, k, v = tensors()
     phi = KERNELS[name]
-    weights = phi(q) @ phi(k).transpose(-1, -2)  # quadratic, as it should not be computed
+    weights = phi(q) @ phi(k).transpose(-1, -2)  # The quadratic form, which the variant avoids.
     expected = weights / (weights.sum(dim=-1, keepdim=True) + 1e-6) @ v
     assert torch.allclose(approximate.linear_attention(q, k, v, phi), expected, atol=1e-4)
 
@@ -97,7 +97,7 @@ def test_linformer_without_a_reduction_is_exact_and_with_one_averages() -> None:
     assert torch.allclose(
         approximate.linformer_attention(q, k, v, approximate.make_pooling_matrix(64, 64)), exact(q, k, v), atol=1e-5
     )
-    k, v = (tensor[:, :, ::4].repeat_interleave(4, dim=2) for tensor in (k, v))  # neighbours are equal: nothing is lost
+    k, v = (tensor[:, :, ::4].repeat_interleave(4, dim=2) for tensor in (k, v))  # Equal neighbors lose nothing.
     assert torch.allclose(
         approximate.linformer_attention(q, k, v, approximate.make_pooling_matrix(64, 16)), exact(q, k, v), atol=1e-5
     )
@@ -127,15 +127,15 @@ def test_every_kind_of_attention_runs_in_a_copy_of_the_model(name: str) -> None:
     model, pixels = VisionTransformer(SHAPE).eval(), torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
         before = model(pixels)
-        made = ReducedVit(model, Shortcuts(attention=name))(pixels)
+        actual = ReducedVit(model, Shortcuts(attention=name))(pixels)
         assert torch.equal(model(pixels), before)
-    assert made.shape == before.shape
-    assert torch.isfinite(made).all()
-    assert not torch.equal(made, before)
+    assert actual.shape == before.shape
+    assert torch.isfinite(actual).all()
+    assert not torch.equal(actual, before)
 
 
 @pytest.mark.parametrize(
-    ("name", "says"),
+    ("name", "message"),
     [
         ("window", "expected window:SIDE"),
         ("window:3", "incompatible with a grid of 8 × 8"),
@@ -146,8 +146,8 @@ def test_every_kind_of_attention_runs_in_a_copy_of_the_model(name: str) -> None:
         ("magic:1", "incompatible with"),
     ],
 )
-def test_incompatible_attention_variant_is_rejected(name: str, says: str) -> None:
-    with pytest.raises(InvalidValue, match=says):
+def test_incompatible_attention_variant_is_rejected(name: str, message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
         make_attention(name, SHAPE, 0)
 
 

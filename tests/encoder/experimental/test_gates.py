@@ -52,18 +52,20 @@ def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, pictures: 
 def test_penalty_closes_gates_without_changing_model_weights(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[::4])
     with torch.no_grad():
-        wanted = tiny_model(pixels)
+        expected = tiny_model(pixels)
     before = {name: weight.clone() for name, weight in tiny_model.state_dict().items()}
     rates, cosines = [], []
     for price in (0.0, 10.0):
         gated = GatedVit(tiny_model)
-        losses = train_gates(gated, pixels, wanted, penalty=price, steps=20, generator=torch.Generator().manual_seed(0))
+        losses = train_gates(
+            gated, pixels, expected, penalty=price, steps=20, generator=torch.Generator().manual_seed(0)
+        )
         with torch.no_grad():
-            made = gated(pixels)
+            actual = gated(pixels)
         rates.append(gated.activation_rate)
-        cosines.append(float(F.cosine_similarity(made.flatten(1), wanted.flatten(1)).mean()))
+        cosines.append(float(F.cosine_similarity(actual.flatten(1), expected.flatten(1)).mean()))
         assert losses[-1] <= losses[0]
-    assert rates == [1.0, 0.25]  # for nothing all stay open; at ten times what any feature is worth all shut
+    assert rates == [1.0, 0.25]  # Gates stay open without a penalty, and close with a large one.
     assert cosines[0] > 0.999 > cosines[1]
     assert all(torch.equal(weight, before[name]) for name, weight in tiny_model.state_dict().items())
 

@@ -16,14 +16,14 @@ SHAPES = [PLAIN, replace(PLAIN, class_tokens=0, registers=0, stem=(4, 6, 8))]
 
 
 def busy_corner(side: int = 32) -> Array:
-    picture = np.zeros((side, side), np.float32)
-    picture[: side // 4, : side // 4] = np.random.default_rng(0).normal(size=(side // 4, side // 4))
-    return picture
+    image = np.zeros((side, side), np.float32)
+    image[: side // 4, : side // 4] = np.random.default_rng(0).normal(size=(side // 4, side // 4))
+    return image
 
 
 @pytest.mark.parametrize("score", SCORES)
-@pytest.mark.parametrize(("count", "made"), [(4, 4), (6, 4), (7, 7), (16, 16), (40, 40), (64, 64)])
-def test_patches_tile_image_within_budget(score: str, count: int, made: int) -> None:
+@pytest.mark.parametrize(("count", "expected_count"), [(4, 4), (6, 4), (7, 7), (16, 16), (40, 40), (64, 64)])
+def test_patches_tile_image_within_budget(score: str, count: int, expected_count: int) -> None:
     chance = np.random.default_rng(0).normal(size=(32, 32)).astype(np.float32)
     patches = split_quadtree(chance, 8, count, 4, SCORES[score])
     covered = np.zeros((8, 8), int)
@@ -31,7 +31,7 @@ def test_patches_tile_image_within_budget(score: str, count: int, made: int) -> 
         assert row % side == column % side == 0
         covered[row : row + side, column : column + side] += 1
     assert (covered == 1).all()
-    assert len(patches) == made
+    assert len(patches) == expected_count
 
 
 @pytest.mark.parametrize("score", SCORES)
@@ -47,8 +47,8 @@ def test_detailed_regions_get_small_patches(score: str) -> None:
 def test_native_patch_size_matches_baseline(shape: VitShape) -> None:
     model, pixels = VisionTransformer(shape).eval(), torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
-        made = MixedResolutionVit(model, 64, coarser=3)(pixels)
-        assert torch.allclose(made, model(pixels), atol=1e-5)
+        actual = MixedResolutionVit(model, 64, coarser=3)(pixels)
+        assert torch.allclose(actual, model(pixels), atol=1e-5)
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -56,25 +56,25 @@ def test_features_keep_their_shape_and_cells_under_one_patch_are_equal(shape: Vi
     model = VisionTransformer(shape).eval()
     pixels = torch.from_numpy(np.stack([np.stack([busy_corner()] * 3)] * 2))
     with torch.inference_mode():
-        made = MixedResolutionVit(model, 25, coarser=2)(pixels)
-    assert made.shape == (2, shape.extra_tokens + 64, 24)
-    grid = made[0, shape.extra_tokens :].view(8, 8, 24)
+        actual = MixedResolutionVit(model, 25, coarser=2)(pixels)
+    assert actual.shape == (2, shape.extra_tokens + 64, 24)
+    grid = actual[0, shape.extra_tokens :].view(8, 8, 24)
     assert torch.equal(grid[4, 4], grid[7, 7])
     assert not torch.equal(grid[0, 0], grid[0, 1])
-    assert torch.allclose(made[0], made[1], atol=1e-5)
+    assert torch.allclose(actual[0], actual[1], atol=1e-5)
 
 
 def test_subcell_patches_are_averaged() -> None:
     model, pixels = VisionTransformer(PLAIN).eval(), torch.randn(1, 3, 32, 32)
     sampled = MixedResolutionVit(model, 256, coarser=0, finer=1)
     with torch.inference_mode():
-        made = sampled(pixels)
+        actual = sampled(pixels)
         large = torch.nn.functional.interpolate(pixels, (64, 64), mode="bilinear", antialias=True)
         expected = model(large)[:, 3:].view(1, 8, 2, 8, 2, 24).mean(dim=(2, 4)).flatten(1, 2)
-    assert torch.allclose(made[:, 3:], expected, atol=1e-5)
+    assert torch.allclose(actual[:, 3:], expected, atol=1e-5)
 
 
 @pytest.mark.parametrize(("count", "coarser", "finer"), [(3, 2, 0), (65, 1, 0), (64, 4, 0), (64, -1, 0), (64, 0, 3)])
-def test_patches_that_do_not_tile_are_refused(count: int, coarser: int, finer: int) -> None:
+def test_patches_that_do_not_tile_are_rejected(count: int, coarser: int, finer: int) -> None:
     with pytest.raises(InvalidValue, match="patches"):
         MixedResolutionVit(VisionTransformer(PLAIN), count, coarser=coarser, finer=finer)

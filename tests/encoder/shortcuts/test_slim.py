@@ -33,9 +33,9 @@ def test_exported_slim_model_approximates_baseline(
     what: SlimOptions, nearest: float, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     built = build(tiny_model, replace(ON_ONNX, slim=what), pictures)
-    made = np.concatenate([built.tower(picture[None]) for picture in pictures[:8]])
-    wanted = run_batched(tiny_model, torch.from_numpy(pictures[:8]))
-    assert nearest < float(compute_cosines(torch.from_numpy(made), wanted).mean()) < 0.99999
+    actual = np.concatenate([built.tower(picture[None]) for picture in pictures[:8]])
+    expected = run_batched(tiny_model, torch.from_numpy(pictures[:8]))
+    assert nearest < float(compute_cosines(torch.from_numpy(actual), expected).mean()) < 0.99999
 
 
 def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures: Array) -> None:
@@ -47,7 +47,7 @@ def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures:
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         (Options(slim=SlimOptions(channels=0.0)), "channels 0: expected a fraction above 0 and at most 1"),
         (Options(slim=SlimOptions(rank=1.5)), "rank 1.5: expected a fraction above 0 and at most 1"),
@@ -57,9 +57,9 @@ def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures:
     ],
 )
 def test_invalid_slim_options_are_rejected(
-    options: Options, says: str, tiny_model: VisionTransformer, pictures: Array
+    options: Options, message: str, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
-    with pytest.raises(InvalidValue, match=says):
+    with pytest.raises(InvalidValue, match=message):
         build(tiny_model, options, pictures)
     with pytest.raises(InvalidValue, match=r"small_side 24 and kernels"):
         Options(slim=SlimOptions(kernels=(1,)), small_side=24)
