@@ -26,7 +26,7 @@ TYPES = st.sampled_from(["b1", "u1", "i1", "u2", "i2", "u4", "i4", "u8", "i8", "
     np.dtype
 )
 ARRAYS = npst.arrays(TYPES, npst.array_shapes(min_dims=0, max_dims=5, min_side=0, max_side=4))
-NAMES = st.text(st.characters(categories=["L", "N", "P"]), min_size=1, max_size=30)
+NAMES = st.text(st.characters(categories=["L", "N", "P"]), min_size=1, max_size=30).filter("__metadata__".__ne__)
 
 
 @given(st.dictionaries(NAMES, ARRAYS | st.text(max_size=50), max_size=6))
