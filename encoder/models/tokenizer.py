@@ -67,7 +67,7 @@ class TextTokenizer:
         if not (directory / TOKENIZER).exists():
             raise InvalidValue(f"the model lacks {TOKENIZER}")
         try:
-            tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
+            tokenizer: Any = Tokenizer.from_file(str(directory / TOKENIZER))  # Its interface depends on the release.
             path = directory / TOKENIZER_CONFIG
             config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
         except Exception as error:  # tokenizers raises plain exceptions for corrupt files.
