@@ -122,7 +122,7 @@ def search_by_text(installed):
     node = installed.start_node("--encoder", "siglip-base")
     assert vectors(embed(node, photos[0]))[0] == pytest.approx(images[0], abs=1e-3)
     response = embed(node, "a cat")
-    assert (response.status, b"--force-reinstall" in response.body) == (415, True), response.body
+    assert (response.status, b"--force-reinstall" in response.body) == (400, True), response.body
 
 
 def run_bundled_model(installed):
