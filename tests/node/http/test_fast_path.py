@@ -210,9 +210,9 @@ def is_start(sent: bytes, at: int) -> bool:
     return at > 0 and sent[at:].startswith((b"GET /", b"POST /"))
 
 
-async def test_hits_are_logged_measured_and_limited(start_server: Open, tmp_path: Path) -> None:
-    log = AccessLog(tmp_path / "log.csv", "camera-1")
-    fast = await start_server(access_log=log)
+async def test_hits_are_logged_measured_and_limited(node: LocalNode, start_server: Open, tmp_path: Path) -> None:
+    log = node.access_log = AccessLog(tmp_path / "log.csv", "camera-1")
+    fast = await start_server()
     await fast.exchange(get(headers="Connection: close\r\n").encode())
     metrics = await fast.exchange(END.replace("healthz", "metrics").encode())
     assert (
