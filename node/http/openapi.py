@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ...protocol import api
-from ...protocol.http import NAMESPACE_HEADER, TIMEOUT_MS_MAX, BatchMediaType, MediaType
+from ...protocol.http import NAMESPACE_HEADER, TIMEOUT_HEADER, TIMEOUT_MS_MAX, BatchMediaType, MediaType
 from ...protocol.keys import (
     UNNAMED,
 )
@@ -183,6 +183,12 @@ _PARAMETERS: _Json = {
         "schema": {"type": "string"},
         "example": "wait=0",
     },
+    "timeout": {
+        "name": TIMEOUT_HEADER,
+        "in": "header",
+        "description": "When to respond, in milliseconds. Unlike timeout_ms, it does not extend the wait for replicas",
+        "schema": {"type": "integer", "minimum": 1, "maximum": TIMEOUT_MS_MAX},
+    },
     "namespace": {
         "name": NAMESPACE_HEADER,
         "in": "header",
@@ -308,7 +314,7 @@ def _operation(
             {"$ref": f"#/components/parameters/{parameter}"}
             for parameter in (
                 *(("namespace",) if name not in ("findSimilar", "addLabel") else ()),
-                *(("prefer",) if name in _READS else ()),
+                *(("prefer", "timeout") if name in _READS else ()),
                 *(("fill",) if name == "putFeatures" else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
             )
