@@ -28,7 +28,7 @@ def tiny_model() -> VisionTransformer:
 
 
 @pytest.fixture(scope="session")
-def pictures() -> Array:
+def sample_images() -> Array:
     """24 preprocessed images for the bundled model: smooth patterns with low to high detail."""
     rng = np.random.default_rng(0)
     images = []

@@ -58,8 +58,8 @@ def test_factorization_error_matches_dropped_singular_values() -> None:
     assert torch.allclose(factorize_linear(layer, 20)(tokens), layer(tokens), atol=1e-5)
 
 
-def test_low_rank_mlps_trade_size_for_accuracy(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures[:8])
+def test_low_rank_mlps_trade_size_for_accuracy(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    pixels = torch.from_numpy(sample_images[:8])
     with torch.inference_mode():
         cosines = [cosine(factorize_mlps(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
     assert cosines[0] < cosines[1]
@@ -81,10 +81,14 @@ def test_int4_is_eighth_size_with_half_step_error(shape: tuple[int, int]) -> Non
     assert packed.numel() + 2 * scales.numel() <= -(-weight.numel() // int4.GROUP_SIZE) * (int4.GROUP_SIZE / 2 + 2)
 
 
-def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, sample_images: Array) -> None:
     small = int4.quantize_int4(tiny_model)
     with torch.inference_mode():
-        assert 0.97 < cosine(small(torch.from_numpy(pictures)), tiny_model(torch.from_numpy(pictures))) < 1 - 1e-6
+        assert (
+            0.97
+            < cosine(small(torch.from_numpy(sample_images)), tiny_model(torch.from_numpy(sample_images)))
+            < 1 - 1e-6
+        )
     layer = small.blocks[0].mlp[0]  # type: ignore[index, union-attr]
     size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in (layer.packed, layer.scales))
     assert size_bytes < 0.15 * 4 * 192 * 768
@@ -105,8 +109,10 @@ def test_masks_keep_largest_weights() -> None:
     assert weight_compression.measure_sparsity(zeroed) == 0.5
 
 
-def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures)
+def test_pruning_removes_weights_and_refit_recovers_fidelity(
+    tiny_model: VisionTransformer, sample_images: Array
+) -> None:
+    pixels = torch.from_numpy(sample_images)
     smooth = nn.functional.avg_pool2d(pixels, 3, 1, 1)  # images that were not used for fitting
     cosines = {}
     for is_recovered in (False, True):
@@ -121,17 +127,17 @@ def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionT
     assert cosines[True] > cosines[False] + 0.005
 
 
-def test_keeping_all_weights_preserves_output(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures[:4])
+def test_keeping_all_weights_preserves_output(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    pixels = torch.from_numpy(sample_images[:4])
     with torch.inference_mode():
         assert torch.equal(structured_pruning.prune_structured(tiny_model, pixels)(pixels), tiny_model(pixels))
 
 
-def test_structured_pruning_combines_with_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures)
+def test_structured_pruning_combines_with_shortcuts(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    pixels = torch.from_numpy(sample_images)
     slim = structured_pruning.prune_structured(tiny_model, pixels, channels=0.7)
     with torch.inference_mode():
-        assert ReducedVit(slim, Shortcuts(merge=4))(pixels).shape == (len(pictures), 64, 192)
+        assert ReducedVit(slim, Shortcuts(merge=4))(pixels).shape == (len(sample_images), 64, 192)
 
 
 @pytest.mark.parametrize(
@@ -154,8 +160,8 @@ def test_dead_head_has_lowest_importance(importance: structured_pruning.Importan
     assert int(ranks.argmin()) == 2
 
 
-def test_the_most_sensitive_block_stays_in_float(tiny_model: VisionTransformer, pictures: Array) -> None:
-    lost = measure_sensitivity(tiny_model, torch.from_numpy(pictures[:4]))
+def test_the_most_sensitive_block_stays_in_float(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    lost = measure_sensitivity(tiny_model, torch.from_numpy(sample_images[:4]))
     assert len(lost) == 4
     assert all(0 < share < 0.05 for share in lost)
     assert select_float_blocks([0.1, 0.5, 0.2], 0.35) == [1]

@@ -25,7 +25,7 @@ def hello_of(name: str, *, cluster: str = "home", protocol: int = PROTOCOL_VERSI
     return Hello(protocol, cluster, name, "boot", name, "", 7441, "", 7440, 2**30)
 
 
-def abled(name: str, capabilities: int) -> Hello:
+def hello_with_capabilities(name: str, capabilities: int) -> Hello:
     """Return the Hello of a node with the given capabilities."""
     return msgspec.structs.replace(hello_of(name), capabilities=capabilities)
 
@@ -47,7 +47,7 @@ def feed(connection: Connection, data: bytes, now: float = 0.0) -> list[Event]:
     return events
 
 
-def taken(connection: Connection, bytes_wanted: int = 2**40) -> bytes:
+def drain(connection: Connection, bytes_wanted: int = 2**40) -> bytes:
     return b"".join(connection.data_to_send(bytes_wanted))
 
 
@@ -71,24 +71,24 @@ class Pair:
         receive_into: Callable[[int], memoryview] = allocate_uninitialized,
         capabilities: int = 0,
     ) -> None:
-        dialer, dialled = (
+        dialer, listener = (
             msgspec.structs.replace(hello_of(name), capabilities=capabilities) for name in ("dialer", "dialled")
         )
         self.dialer = Connection(dialer, 0.0, is_dialer=True, receive_into=receive_into)
-        self.dialled = Connection(dialled, 0.0, is_dialer=False, receive_into=receive_into)
+        self.listener = Connection(listener, 0.0, is_dialer=False, receive_into=receive_into)
         if are_open:
             self.up()
             self.down()
 
     def up(self, now: float = 0.0) -> list[Event]:
         """Deliver everything that the dialer has to send."""
-        return feed(self.dialled, taken(self.dialer), now)
+        return feed(self.listener, drain(self.dialer), now)
 
     def down(self, now: float = 0.0) -> list[Event]:
         """Deliver everything that the listening side has to send."""
-        return feed(self.dialer, taken(self.dialled), now)
+        return feed(self.dialer, drain(self.listener), now)
 
-    def ask(self, request: Message, deadline: float = 1.0, blob: bytes = b"") -> int:
+    def send_request(self, request: Message, deadline: float = 1.0, blob: bytes = b"") -> int:
         stream = self.dialer.send_request(request, deadline, (blob,) if blob else (), len(blob))
         assert stream is not None
         return stream

@@ -79,7 +79,7 @@ def test_a_peer_that_sends_no_hello_in_time_is_refused() -> None:
 
 def test_refusal_reason_is_truncated() -> None:
     pair = Pair()
-    pair.dialled.refuse("because " * 20_000)
+    pair.listener.refuse("because " * 20_000)
     with pytest.raises(RemoteProtocolError) as exc_info:
         pair.down()
     assert len(str(exc_info.value)) < 300
@@ -89,7 +89,7 @@ def test_refusal_reason_is_truncated() -> None:
 
 
 def _listener() -> Connection:
-    return Pair().dialled
+    return Pair().listener
 
 
 def _put(stream: int, blob_bytes: int, piece: bytes = b"") -> bytes:
@@ -182,15 +182,15 @@ def test_payload_uses_custom_allocator_but_batch_does_not(size: int) -> None:
         return buffers[-1]
 
     pair, sent = Pair(receive_into=allocate), blob_of(1, size)
-    pair.ask(Put(0), blob=sent)
+    pair.send_request(Put(0), blob=sent)
     (request,) = pair.up()
-    stream = pair.ask(Get(KEY))
+    stream = pair.send_request(Get(KEY))
     pair.up()
-    pair.dialled.send_response(stream, Found(), (sent,), size)
+    pair.listener.send_response(stream, Found(), (sent,), size)
     (found,) = pair.down()
-    stream = pair.ask(BatchGet([KEY]))
+    stream = pair.send_request(BatchGet([KEY]))
     pair.up()
-    pair.dialled.send_response(stream, Batch([size]), (sent,), size)
+    pair.listener.send_response(stream, Batch([size]), (sent,), size)
     pair.down()
     assert isinstance(request, RequestReceived)
     assert isinstance(found, ResponseReceived)
@@ -220,7 +220,7 @@ def test_trickled_blob_times_out_despite_other_traffic() -> None:
 
 def test_idle_connection_has_no_deadline() -> None:
     pair = Pair()
-    assert pair.dialer.deadline() == pair.dialled.deadline() == float("inf")
+    assert pair.dialer.deadline() == pair.listener.deadline() == float("inf")
 
 
 # -- violations by the listener --------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ def _dialer_awaiting(*requests: Message) -> Connection:
     """Return a dialer that awaits responses on streams 1, 2, …"""
     pair = Pair()
     for request in requests:
-        pair.ask(request)
+        pair.send_request(request)
     pair.up()
     return pair.dialer
 
@@ -307,7 +307,7 @@ def test_trickled_large_frame_times_out() -> None:
 @pytest.mark.parametrize("cut", [16, 17, 18, 20, 1000, CHUNK_BYTES // 2, CHUNK_BYTES - 9000, CHUNK_BYTES + 10])
 def test_cancel_within_large_frame_drops_only_that_response(cut: int) -> None:
     pair = Pair()
-    large, small = pair.ask(Get(KEY)), pair.ask(Get(KEY))
+    large, small = pair.send_request(Get(KEY)), pair.send_request(Get(KEY))
     pair.up()
     data = framed(Found(), large, CHUNK_BYTES, blob_of(1, CHUNK_BYTES)) + framed(Found(), small, 5, b"small")
     assert feed(pair.dialer, data[:cut]) == []

@@ -23,38 +23,38 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from tests.fakes import FakeTier
 
 MINE = EncoderIdentity.declared("mine", "1")
-DEAD_AFTER_S = 12.0  # from the first silence
+DEAD_AFTER_S = 12.0  # Measured from the first missed response.
 
 
 class SlowDisk(FakeTier):
-    """Takes a while to open."""
+    """A disk tier that takes `open_delay_s` to open."""
 
-    opens_s = 0.0
+    open_delay_s = 0.0
 
     async def ready(self) -> None:
-        await asyncio.sleep(self.opens_s)
+        await asyncio.sleep(self.open_delay_s)
 
 
 def features(image: bytes) -> Payload:
     return payloads.encode(np.ones((2, 4), np.float32), FeatureKey(digest_of(image), MINE))
 
 
-def held_by(cluster: Cluster, *, without: Node) -> tuple[Payload, list[Node]]:
-    """Some features whose holders are other nodes than `without`, and those nodes."""
+def payload_and_owners(cluster: Cluster, *, without: Node) -> tuple[Payload, list[Node]]:
+    """Return a payload that `without` does not own, and the nodes that own it."""
     nodes = {node.id: node for node in cluster.nodes}
     for number in range(1000):
-        made = features(b"%d" % number)
-        holders = without.ring().holders(made.key.packed)
-        if without.id not in holders:
-            return made, [nodes[holder] for holder in holders]
+        payload = features(b"%d" % number)
+        owners = without.ring().holders(payload.key.packed)
+        if without.id not in owners:
+            return payload, [nodes[owner] for owner in owners]
     raise AssertionError("no such image")
 
 
-async def took(asking: asyncio.Future[object]) -> float:
+async def wait_time_s(request: asyncio.Future[object]) -> float:
     loop = asyncio.get_running_loop()
-    asked_at = loop.time()
-    await asyncio.wait([asking])
-    return loop.time() - asked_at
+    started = loop.time()
+    await asyncio.wait([request])
+    return loop.time() - started
 
 
 def without_encoder(size: int, disks: list[SlowDisk] | None = None, copies: int = 2) -> Cluster:
@@ -66,31 +66,31 @@ def without_encoder(size: int, disks: list[SlowDisk] | None = None, copies: int 
 async def test_miss_is_fast_when_all_peers_respond() -> None:
     async with without_encoder(3) as cluster:
         await asyncio.sleep(1)
-        asking = asyncio.ensure_future(cluster.nodes[0].lookup.get(features(b"unknown").key))
-        assert await took(asking) < 0.005
-        assert asking.result() is None
+        request = asyncio.ensure_future(cluster.nodes[0].lookup.get(features(b"unknown").key))
+        assert await wait_time_s(request) < 0.005
+        assert request.result() is None
 
 
-@pytest.mark.parametrize("reach", LookupScope)
+@pytest.mark.parametrize("scope", LookupScope)
 @in_virtual_time
-async def test_restarted_node_serves_its_disk_entries(reach: LookupScope) -> None:
+async def test_restarted_node_serves_its_disk_entries(scope: LookupScope) -> None:
     disks = [SlowDisk()]
     async with without_encoder(1, disks) as cluster:
-        made = features(b"kept")
-        await cluster.nodes[0].writes.put(made)
+        payload = features(b"kept")
+        await cluster.nodes[0].writes.put(payload)
         await cluster.crash(0)
         node = await cluster.restart(0)
-        unknown = asyncio.ensure_future(node.lookup.get(features(b"unknown").key, scope=reach))
-        found, with_image, many, there = await asyncio.gather(
-            node.lookup.get(made.key, scope=reach),
-            node.lookup.get(made.key, b"an image that it cannot encode", scope=reach),
-            node.lookup.get_many([made.key], scope=reach),
-            node.lookup.locate(made.key, node.lookup.options(FeatureQuery(scope=reach), None)),
+        unknown = asyncio.ensure_future(node.lookup.get(features(b"unknown").key, scope=scope))
+        found, with_image, batch, location = await asyncio.gather(
+            node.lookup.get(payload.key, scope=scope),
+            node.lookup.get(payload.key, b"an image that it cannot encode", scope=scope),
+            node.lookup.get_many([payload.key], scope=scope),
+            node.lookup.locate(payload.key, node.lookup.options(FeatureQuery(scope=scope), None)),
         )
         assert None not in (found, with_image)
-        assert list(many) == [made.key]
-        assert there is not None
-        assert await took(unknown) < CATCH_UP_TIMEOUT_S
+        assert list(batch) == [payload.key]
+        assert location is not None
+        assert await wait_time_s(unknown) < CATCH_UP_TIMEOUT_S
         assert unknown.result() is None
 
 
@@ -98,142 +98,144 @@ async def test_restarted_node_serves_its_disk_entries(reach: LookupScope) -> Non
 async def test_peer_request_waits_for_disk_to_open() -> None:
     disks = [SlowDisk(), SlowDisk(), SlowDisk()]
     async with without_encoder(3, disks, copies=1) as cluster:
-        asker = cluster.nodes[0]
-        made, (holder,) = held_by(cluster, without=asker)
-        await asker.writes.put(made)
-        asker.local_writer.delete_unstamped([made.key.packed])
+        requester = cluster.nodes[0]
+        payload, (owner,) = payload_and_owners(cluster, without=requester)
+        await requester.writes.put(payload)
+        requester.local_writer.delete_unstamped([payload.key.packed])
         await asyncio.sleep(1)
-        index = cluster.nodes.index(holder)
-        disks[index].opens_s = 3.0
+        index = cluster.nodes.index(owner)
+        disks[index].open_delay_s = 3.0
         await cluster.crash(index)
         await cluster.restart(index)
         await cluster.wait_until(cluster.membership_converged)
-        found, many, there = await asyncio.gather(
-            asker.lookup.get(made.key), asker.lookup.get_many([made.key]), asker.lookup.locate(made.key)
+        found, batch, location = await asyncio.gather(
+            requester.lookup.get(payload.key),
+            requester.lookup.get_many([payload.key]),
+            requester.lookup.locate(payload.key),
         )
         assert found is not None
         assert found.source is Source.PEER
-        assert list(many) == [made.key]
-        assert there is not None
+        assert list(batch) == [payload.key]
+        assert location is not None
 
 
 @in_virtual_time
 async def test_hung_replica_is_awaited_until_request_timeout() -> None:
     async with without_encoder(4, copies=1) as cluster:
-        asker = cluster.nodes[0]
-        made, (holder,) = held_by(cluster, without=asker)
-        await asker.writes.put(made)
-        asker.local_writer.delete_unstamped([made.key.packed])
-        cluster.network.freeze(holder.name)
+        requester = cluster.nodes[0]
+        payload, (owner,) = payload_and_owners(cluster, without=requester)
+        await requester.writes.put(payload)
+        requester.local_writer.delete_unstamped([payload.key.packed])
+        cluster.network.freeze(owner.name)
         for lookup in (
-            lambda: asker.lookup.get(made.key, wait_s=0.5),
-            lambda: asker.lookup.get_many([made.key], wait_s=0.5),
-            lambda: asker.lookup.locate(made.key, asker.lookup.options(FeatureQuery(), 0.5)),
+            lambda: requester.lookup.get(payload.key, wait_s=0.5),
+            lambda: requester.lookup.get_many([payload.key], wait_s=0.5),
+            lambda: requester.lookup.locate(payload.key, requester.lookup.options(FeatureQuery(), 0.5)),
         ):
-            with pytest.raises(InconclusiveMiss, match=f"^{holder.name} did not respond"):
+            with pytest.raises(InconclusiveMiss, match=f"^{owner.name} did not respond"):
                 await lookup()
-        asking = asyncio.ensure_future(asker.lookup.get(made.key, wait_s=20.0))
+        request = asyncio.ensure_future(requester.lookup.get(payload.key, wait_s=20.0))
         await asyncio.sleep(1)
-        cluster.network.thaw(holder.name)
-        assert await took(asking) < 3.0
-        assert asking.result() is not None
+        cluster.network.thaw(owner.name)
+        assert await wait_time_s(request) < 3.0
+        assert request.result() is not None
 
 
 @in_virtual_time
 async def test_batch_returns_partial_results_by_deadline() -> None:
     async with without_encoder(4, copies=1) as cluster:
-        asker = cluster.nodes[0]
-        made, (holder,) = held_by(cluster, without=asker)
-        here = features(b"here")
-        asker.store.put(here)
-        cluster.network.freeze(holder.name)
-        found, options = {}, asker.lookup.options(FeatureQuery(), 0.5)
-        asking = asyncio.ensure_future(asker.lookup.find_many([made.key, here.key], options, found))
-        assert await took(asking) < 0.55
-        some = asking.exception()
-        assert isinstance(some, InconclusiveBatch)
-        assert (list(found), some.inconclusive) == ([here.key], [made.key])
+        requester = cluster.nodes[0]
+        payload, (owner,) = payload_and_owners(cluster, without=requester)
+        local = features(b"here")
+        requester.store.put(local)
+        cluster.network.freeze(owner.name)
+        found, options = {}, requester.lookup.options(FeatureQuery(), 0.5)
+        request = asyncio.ensure_future(requester.lookup.find_many([payload.key, local.key], options, found))
+        assert await wait_time_s(request) < 0.55
+        error = request.exception()
+        assert isinstance(error, InconclusiveBatch)
+        assert (list(found), error.inconclusive) == ([local.key], [payload.key])
 
 
 @in_virtual_time
 async def test_dead_member_adds_no_latency() -> None:
     async with without_encoder(4) as cluster:
-        asker = cluster.nodes[0]
-        made, (holder, _) = held_by(cluster, without=asker)
-        cluster.network.freeze(holder.name)
-        asking = asyncio.ensure_future(asker.lookup.get(made.key))
-        assert await took(asking) < WAIT_DEFAULT_S + 0.5
-        assert isinstance(asking.exception(), InconclusiveMiss)
+        requester = cluster.nodes[0]
+        payload, (owner, _) = payload_and_owners(cluster, without=requester)
+        cluster.network.freeze(owner.name)
+        request = asyncio.ensure_future(requester.lookup.get(payload.key))
+        assert await wait_time_s(request) < WAIT_DEFAULT_S + 0.5
+        assert isinstance(request.exception(), InconclusiveMiss)
         await asyncio.sleep(DEAD_AFTER_S)
-        asking = asyncio.ensure_future(asker.lookup.get(made.key))
-        assert await took(asking) < 0.01
-        assert asking.result() is None
+        request = asyncio.ensure_future(requester.lookup.get(payload.key))
+        assert await wait_time_s(request) < 0.01
+        assert request.result() is None
 
 
 @in_virtual_time
 async def test_offline_node_never_reports_conclusive_miss() -> None:
     async with without_encoder(5, copies=1) as cluster:
-        alone, others = cluster.nodes[0], cluster.nodes[1:]
-        made, _ = held_by(cluster, without=alone)
+        isolated, others = cluster.nodes[0], cluster.nodes[1:]
+        payload, _ = payload_and_owners(cluster, without=isolated)
         for other in others:
-            cluster.network.cut(alone.name, other.name)
-        await asyncio.sleep(CONTACT_TIMEOUT_S)  # until then, it takes itself to be the holder of some
+            cluster.network.cut(isolated.name, other.name)
+        await asyncio.sleep(CONTACT_TIMEOUT_S)  # Until then, the node considers itself the owner of some keys.
         for number in range(1000):
             with pytest.raises(InconclusiveMiss):
-                await alone.lookup.get(features(b"%d" % number).key, wait_s=0.0)
+                await isolated.lookup.get(features(b"%d" % number).key, wait_s=0.0)
             await asyncio.sleep(0.1)
-        assert alone.membership.size == 1
-        asking = asyncio.ensure_future(alone.lookup.get(made.key))
-        assert await took(asking) < 0.01, "it will not change within seconds"
-        assert isinstance(asking.exception(), InconclusiveMiss)
+        assert isolated.membership.size == 1
+        request = asyncio.ensure_future(isolated.lookup.get(payload.key))
+        assert await wait_time_s(request) < 0.01, "it will not change within seconds"
+        assert isinstance(request.exception(), InconclusiveMiss)
         cluster.network.heal()
         await cluster.wait_until(cluster.membership_converged)
-        assert await alone.lookup.get(made.key) is None
+        assert await isolated.lookup.get(payload.key) is None
 
 
 @in_virtual_time
 async def test_restarted_node_waits_for_known_peers() -> None:
     async with without_encoder(3, copies=1) as cluster:
         known = cluster.nodes[0].membership.all()
-        made, (holder,) = held_by(cluster, without=cluster.nodes[0])
-        await holder.writes.put(made)
+        payload, (owner,) = payload_and_owners(cluster, without=cluster.nodes[0])
+        await owner.writes.put(payload)
         await cluster.crash(0)
         for other in known:
-            cluster.network.cut("n0", other.name)  # a slow Wi-Fi looks like that at first
+            cluster.network.cut("n0", other.name)  # Slow Wi-Fi initially looks like a partition.
         node = await cluster.restart(0)
         for other in known:
-            node.persistence.record_peer(other)  # as its address book has them
+            node.persistence.record_peer(other)  # Simulate loading the persisted peers.
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
-        asking = asyncio.ensure_future(node.lookup.get(made.key))
+        request = asyncio.ensure_future(node.lookup.get(payload.key))
         await asyncio.sleep(1)
         cluster.network.heal()
-        await cluster.wait_until(asking.done)
-        assert asking.result() is not None
+        await cluster.wait_until(request.done)
+        assert request.result() is not None
 
 
 @in_virtual_time
 async def test_only_the_disconnected_node_of_a_pair_is_offline() -> None:
     async with without_encoder(2) as cluster:
-        alone = cluster.nodes[0]
+        isolated = cluster.nodes[0]
         cluster.network.cut("n0", "n1")
         await asyncio.sleep(DEAD_AFTER_S)
-        assert await alone.lookup.get(features(b"unknown").key) is None
-        alone._machine = replace(alone._machine, has_route=lambda address: False)
+        assert await isolated.lookup.get(features(b"unknown").key) is None
+        isolated._machine = replace(isolated._machine, has_route=lambda address: False)
         await asyncio.sleep(HOUSEKEEPING_S)
         with pytest.raises(InconclusiveMiss, match="n0 has no network"):
-            await alone.lookup.get(features(b"unknown").key)
+            await isolated.lookup.get(features(b"unknown").key)
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 30.0])
 @in_virtual_time
 async def test_last_running_node_is_not_offline(pause_s: float) -> None:
     async with without_encoder(3) as cluster:
-        await cluster.nodes[0].lookup.get(features(b"unknown").key)  # has connections
+        await cluster.nodes[0].lookup.get(features(b"unknown").key)  # This opens the connections.
         for index in (1, 2):
             if pause_s:
-                cluster.network.freeze(f"n{index}")  # says nothing more
+                cluster.network.freeze(f"n{index}")  # The node stops responding.
             else:
-                await cluster.crash(index)  # its machine refuses connections
+                await cluster.crash(index)  # Its host refuses connections.
             await asyncio.sleep(pause_s)
         await asyncio.sleep(2 * DEAD_AFTER_S)
         assert await cluster.nodes[0].lookup.get(features(b"unknown").key) is None
@@ -242,26 +244,28 @@ async def test_last_running_node_is_not_offline(pause_s: float) -> None:
 @in_virtual_time
 async def test_delete_covers_entries_that_are_not_yet_visible() -> None:
     async with without_encoder(4, copies=1) as cluster:
-        asker = cluster.nodes[0]
-        made, (holder,) = held_by(cluster, without=asker)
-        assert await asker.writes.delete([made.key.packed]) == 0
-        await asker.writes.put(made)
-        asker.local_writer.delete_unstamped([made.key.packed])
+        requester = cluster.nodes[0]
+        payload, (owner,) = payload_and_owners(cluster, without=requester)
+        assert await requester.writes.delete([payload.key.packed]) == 0
+        await requester.writes.put(payload)
+        requester.local_writer.delete_unstamped([payload.key.packed])
         await asyncio.sleep(1)
-        cluster.network.freeze(holder.name)
-        assert await asker.writes.delete([made.key.packed]) is None
-        cluster.network.thaw(holder.name)
-        await cluster.wait_until(lambda: made.key.packed not in holder.store)
+        cluster.network.freeze(owner.name)
+        assert await requester.writes.delete([payload.key.packed]) is None
+        cluster.network.thaw(owner.name)
+        await cluster.wait_until(lambda: payload.key.packed not in owner.store)
 
 
 @in_virtual_time
 async def test_an_image_is_encoded_elsewhere_while_the_disk_is_slow_to_open() -> None:
     disks = [SlowDisk(), SlowDisk()]
-    async with Cluster(2, encoder=lambda index: (None, ModeledEncoder())[index], disk=lambda at: disks[at]) as cluster:
-        disks[0].opens_s = 4.0
+    async with Cluster(
+        2, encoder=lambda index: (None, ModeledEncoder())[index], disk=lambda index: disks[index]
+    ) as cluster:
+        disks[0].open_delay_s = 4.0
         await cluster.crash(0)
         node = await cluster.restart(0)
         await cluster.wait_until(cluster.membership_converged)
-        asking = asyncio.ensure_future(node.lookup.get(cluster.key(b"an image"), b"an image"))
-        assert await took(asking) < 1.0
-        assert asking.result() is not None
+        request = asyncio.ensure_future(node.lookup.get(cluster.key(b"an image"), b"an image"))
+        assert await wait_time_s(request) < 1.0
+        assert request.result() is not None

@@ -19,11 +19,11 @@ from tests.fakes import FakeTier
 IMAGE = b"a photograph"
 
 
-def forget_in_memory(nodes: Iterable[Node]) -> None:
+def evict_from_memory(nodes: Iterable[Node]) -> None:
     """Drop the features like an eviction: lower tiers do not notice."""
     for node in nodes:
-        for held in node.store.memory:
-            node.store.memory.remove(held.key.packed)
+        for payload in node.store.memory:
+            node.store.memory.remove(payload.key.packed)
 
 
 def source(found: FoundFeatures | None) -> Source | None:
@@ -45,7 +45,7 @@ async def test_disk_is_tried_before_peers() -> None:
     async with devices.cluster as cluster:
         node, key = cluster.nodes[0], cluster.key(IMAGE)
         await node.lookup.get(key, IMAGE)
-        forget_in_memory([node])
+        evict_from_memory([node])
         assert await node.lookup.locate(key) == (Source.DISK, "n0")
         assert source(await node.lookup.get(key, scope=LookupScope.LOCAL)) is Source.DISK
         assert source(await node.lookup.get(key)) is Source.MEMORY
@@ -57,15 +57,15 @@ async def test_peer_request_is_served_from_disk() -> None:
     devices = Devices(3)
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
-        made = await cluster.nodes[0].lookup.get(key, IMAGE)
-        forget_in_memory(cluster.nodes)
+        encoded = await cluster.nodes[0].lookup.get(key, IMAGE)
+        evict_from_memory(cluster.nodes)
         devices.disks[2].entries.clear()
-        for asker in cluster.nodes[2:]:
-            found = await asker.lookup.get(key)
+        for requester in cluster.nodes[2:]:
+            found = await requester.lookup.get(key)
             assert found is not None
-            assert made is not None
+            assert encoded is not None
             assert found.source is Source.PEER
-            assert found.payload.data == made.payload.data
+            assert found.payload.data == encoded.payload.data
 
 
 @in_virtual_time
@@ -100,12 +100,12 @@ async def test_cloud_is_tried_after_peers_and_before_encoder() -> None:
     async with devices.cluster as cluster:
         node, key = cluster.nodes[0], cluster.key(IMAGE)
         await node.lookup.get(key, IMAGE)
-        assert list(devices.bucket.entries) == [key.packed]  # sent there by the one that made it
-        forget_in_memory(cluster.nodes)
+        assert list(devices.bucket.entries) == [key.packed]  # The node that encoded it uploaded it.
+        evict_from_memory(cluster.nodes)
         for disk in devices.disks:
             disk.entries.clear()
-        for reach in (LookupScope.LOCAL, LookupScope.CLUSTER):
-            assert await node.lookup.get(key, scope=reach) is None
+        for scope in (LookupScope.LOCAL, LookupScope.CLUSTER):
+            assert await node.lookup.get(key, scope=scope) is None
         assert source(await node.lookup.get(key, IMAGE)) is Source.CLOUD
         assert node.stats.encodes == 1
 
@@ -134,7 +134,7 @@ async def test_hung_disk_of_a_peer_is_unanswered_and_its_node_stays_a_member() -
         node, other = cluster.nodes
         key = cluster.key(IMAGE)
         await node.lookup.get(key, IMAGE)
-        forget_in_memory([node, other])
+        evict_from_memory([node, other])
         devices.disks[0].entries.clear()
         devices.disks[1].gate.clear()
         started = asyncio.get_running_loop().time()
@@ -162,7 +162,7 @@ async def test_outdated_versions_are_deleted_from_disk() -> None:
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
-        forget_in_memory(cluster.nodes)
+        evict_from_memory(cluster.nodes)
         await cluster.nodes[0].invalidator.invalidate("modelled", "2", immediately=True)
         await asyncio.sleep(1.0)
         assert not any(disk.entries for disk in devices.disks)
@@ -174,7 +174,7 @@ async def test_leaving_node_hands_off_disk_entries() -> None:
     async with devices.cluster as cluster:
         leaving, *staying = cluster.nodes
         await leaving.lookup.get(cluster.key(IMAGE), IMAGE)
-        forget_in_memory(cluster.nodes)
+        evict_from_memory(cluster.nodes)
         for disk in devices.disks[1:]:
             disk.entries.clear()
         devices.disks[0].entries[cluster.key(IMAGE).packed] = next(iter(devices.bucket.entries.values()))

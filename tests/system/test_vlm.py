@@ -14,14 +14,14 @@ from edgecache.client.transports import http as http_transport
 
 from tests.client.integrations.layer_calls import layer_calls
 from tests.client.integrations.shelf import settled
-from tests.client.integrations.tiny_vlms import Picture, asked, tiny
+from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
 from tests.system.nodes import Nodes
 
 
 def last_token_logits(url: str) -> tuple[list[float], int]:
     """Return the model's final logits for two images, and the number of vision tower runs."""
     model = tiny("qwen3_vl")
-    inputs = asked(model, [Picture(1), Picture(2)])
+    inputs = model_inputs(model, [SyntheticImage(1), SyntheticImage(2)])
     with SyncClient(url) as client, torch.no_grad(), layer_calls(model.model.visual) as runs:
         edgecache.cached(model, client=client)
         logits = model(**inputs).logits[0, -1].tolist()
@@ -39,9 +39,9 @@ def test_short_lived_client_flushes_its_features(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
     script = """
 import sys, torch, edgecache
-from tests.client.integrations.tiny_vlms import Picture, asked, tiny
+from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
 model = tiny("llava")
-inputs = asked(model, [Picture(1)])
+inputs = model_inputs(model, [SyntheticImage(1)])
 edgecache.cached(model, client=edgecache.SyncClient(sys.argv[1]))
 with torch.no_grad():
     model(**inputs)
@@ -55,7 +55,7 @@ with torch.no_grad():
 def test_cached_model_finds_the_local_node(nodes: Nodes, monkeypatch, exact: bool) -> None:
     monkeypatch.setattr(http_transport, "DEFAULT_URL", nodes.start("--no-encoder", "--no-mdns").url)
     model = tiny("llava")
-    inputs = asked(model, [Picture(1)])
+    inputs = model_inputs(model, [SyntheticImage(1)])
     edgecache.cached(model, exact=exact)
     with torch.no_grad(), layer_calls(model.model.vision_tower) as runs:
         first = model(**inputs).logits

@@ -14,20 +14,20 @@ from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 
-class Shelf:
+class FakeClient:
     def __init__(self):
-        self.held = {}
+        self.stored = {}
         """The features by digest, encoder and version."""
         self.gets = 0
         """The number of digests looked up."""
-        self.dies_after = 1 << 30
+        self.fails_after = 1 << 30
         """The number of further requests that get a response."""
         self.response_s = 0.0
         self._connect()
 
     def _connect(self):
         self._real = SyncClient("http://127.0.0.1:1")
-        self._real._client._http.request = partial(Shelf._respond, weakref.proxy(self))
+        self._real._client._http.request = partial(FakeClient._respond, weakref.proxy(self))
 
     def __getattr__(self, name):
         if name.startswith("__"):
@@ -35,25 +35,25 @@ class Shelf:
         return getattr(self._real, name)
 
     def __getstate__(self):
-        held = {key: bytes(features._values.data) for key, features in self.held.items()}
-        return held, self.gets
+        stored = {key: bytes(features._values.data) for key, features in self.stored.items()}
+        return stored, self.gets
 
     def __setstate__(self, state):
         self.__init__()
-        held, self.gets = state
-        for key, data in held.items():
+        stored, self.gets = state
+        for key, data in stored.items():
             self._store(key, data)
 
     def _store(self, key, data):
         payload, identity = payloads.parse(bytes(data)), EncoderIdentity.declared(*key[1:])
-        self.held[key] = Features(
+        self.stored[key] = Features(
             payload, FeatureKey(key[0], identity), payload.fidelity, payload.codec.label, Source.MEMORY, ""
         )
 
     async def _respond(self, method, path, parse, *, query=None, body=None, **options):
         await asyncio.sleep(self.response_s)
-        self.dies_after -= 1
-        if self.dies_after < 0:
+        self.fails_after -= 1
+        if self.fails_after < 0:
             raise NoNodeAnswers("it is dead")
         if path == "/v1/stats":
             return {}
@@ -63,7 +63,7 @@ class Shelf:
             self._store(keys[0], body)
             return Stored(copies=1)
         self.gets += len(keys)
-        hits = BatchResult({key[0]: self.held[key] for key in keys if key in self.held})
+        hits = BatchResult({key[0]: self.stored[key] for key in keys if key in self.stored})
         return hits if method == "POST" else hits.get(keys[0][0])
 
 

@@ -14,7 +14,7 @@ import edgecache
 import numpy as np
 import pytest
 
-from tests.client.integrations.shelf import Shelf, settled
+from tests.client.integrations.shelf import FakeClient, settled
 
 WIDTH, TOKENS = 8, 3
 CAT, DOG = b"a cat", b"a dog, which is large"
@@ -25,24 +25,24 @@ class Options(ctypes.Structure):
 
 
 @dataclass
-class Piece:
-    picture: bytes | None = None  # None: it is text
+class Chunk:
+    image: bytes | None = None  # None for a text chunk.
     tile: int = 0
     tokens: int = TOKENS
 
 
-class Library:
-    """As much of `llama_cpp.mtmd_cpp` as is used. Large pictures have three tiles."""
+class FakeLibrary:
+    """The subset of `llama_cpp.mtmd_cpp` that the integration uses. Large images have three tiles."""
 
     MTMD_INPUT_CHUNK_TYPE_IMAGE = 1
     mtmd_helper_post_decode_callback = ctypes.CFUNCTYPE(None)
 
     def __init__(self) -> None:
         self.encodes = 0
-        self.read: list[list[float]] = []
-        self._pieces: dict[int, Piece] = {}
+        self.decoded: list[list[float]] = []
+        self._chunks: dict[int, Chunk] = {}
         self.pads = False
-        """Whether a second picture has a token more, since some models align pictures by what is before them."""
+        """Whether later images get an extra token, as in models that align an image to the preceding tokens."""
 
     def mtmd_init_from_file(self, file: bytes, model: int, options: Options) -> int:
         self._weight = len(Path(file.decode()).read_bytes())
@@ -51,68 +51,68 @@ class Library:
     def mtmd_bitmap_get_id(self, bitmap: bytes) -> bytes:
         return sha256(bitmap).hexdigest().encode()
 
-    def mtmd_tokenize(self, context: int, pieces: list[int], text: str, bitmaps: Any, count: int) -> int:
-        for at, picture in enumerate(bitmaps):
-            tokens = TOKENS + (self.pads and at > 0)
-            tiles = [Piece(picture, tile, tokens) for tile in range(3 if len(picture) > 10 else 1)]
-            for piece in (Piece(), *tiles):
-                self._pieces[id(piece)] = piece
-                pieces.append(id(piece))
+    def mtmd_tokenize(self, context: int, chunks: list[int], text: str, bitmaps: Any, count: int) -> int:
+        for index, image in enumerate(bitmaps):
+            tokens = TOKENS + (self.pads and index > 0)
+            tiles = [Chunk(image, tile, tokens) for tile in range(3 if len(image) > 10 else 1)]
+            for chunk in (Chunk(), *tiles):
+                self._chunks[id(chunk)] = chunk
+                chunks.append(id(chunk))
         return 0
 
-    def mtmd_input_chunks_size(self, pieces: list[int]) -> int:
-        return len(pieces)
+    def mtmd_input_chunks_size(self, chunks: list[int]) -> int:
+        return len(chunks)
 
-    def mtmd_input_chunks_get(self, pieces: list[int], number: int) -> int:
-        return pieces[number]
+    def mtmd_input_chunks_get(self, chunks: list[int], number: int) -> int:
+        return chunks[number]
 
-    def mtmd_input_chunk_get_type(self, piece: int) -> int:
-        return int(self._pieces[piece].picture is not None)
+    def mtmd_input_chunk_get_type(self, chunk: int) -> int:
+        return int(self._chunks[chunk].image is not None)
 
-    def mtmd_input_chunk_get_id(self, piece: int) -> bytes | None:
-        return self.mtmd_bitmap_get_id(self._pieces[piece].picture)
+    def mtmd_input_chunk_get_id(self, chunk: int) -> bytes | None:
+        return self.mtmd_bitmap_get_id(self._chunks[chunk].image)
 
-    def mtmd_input_chunk_get_n_tokens(self, piece: int) -> int:
-        return self._pieces[piece].tokens
+    def mtmd_input_chunk_get_n_tokens(self, chunk: int) -> int:
+        return self._chunks[chunk].tokens
 
-    def mtmd_encode_chunk(self, context: int, piece: int) -> int:
+    def mtmd_encode_chunk(self, context: int, chunk: int) -> int:
         self.encodes += 1
-        digest = sha256(f"{self._pieces[piece]} {self._weight}".encode()).digest()
-        self._made = np.frombuffer(digest[: WIDTH * self._pieces[piece].tokens], np.uint8).astype(np.float32) / 7
+        digest = sha256(f"{self._chunks[chunk]} {self._weight}".encode()).digest()
+        self._embeddings = np.frombuffer(digest[: WIDTH * self._chunks[chunk].tokens], np.uint8).astype(np.float32) / 7
         return 0
 
     def mtmd_get_output_embd(self, context: int) -> Any:
-        return self._made.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+        return self._embeddings.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
 
-    def mtmd_helper_decode_image_chunk(self, context: int, model: int, piece: int, values: Any, *rest: Any) -> int:
-        self.read.append(values[: WIDTH * self._pieces[piece].tokens])
+    def mtmd_helper_decode_image_chunk(self, context: int, model: int, chunk: int, values: Any, *rest: Any) -> int:
+        self.decoded.append(values[: WIDTH * self._chunks[chunk].tokens])
         return 0
 
-    def mtmd_helper_eval_chunk_single(self, context: int, model: int, piece: int, *rest: Any) -> int:
-        if self._pieces[piece].picture is not None:
-            self.mtmd_encode_chunk(context, piece)
-            self.mtmd_helper_decode_image_chunk(context, model, piece, self.mtmd_get_output_embd(context))
+    def mtmd_helper_eval_chunk_single(self, context: int, model: int, chunk: int, *rest: Any) -> int:
+        if self._chunks[chunk].image is not None:
+            self.mtmd_encode_chunk(context, chunk)
+            self.mtmd_helper_decode_image_chunk(context, model, chunk, self.mtmd_get_output_embd(context))
         return 0
 
 
 class Handler:
     def __init__(self, file: Path, options: Options | None = None) -> None:
-        self._mtmd_cpp = self.library = Library()
+        self._mtmd_cpp = self.library = FakeLibrary()
         self.mtmd_ctx: int | None = None
         self._file, self._options = file, options or Options()
 
-    def chat(self, *pictures: bytes) -> list[list[float]]:
-        """What the language model reads of `pictures`."""
-        calls, pieces = self._mtmd_cpp, []
+    def chat(self, *images: bytes) -> list[list[float]]:
+        """Return the embeddings that the language model receives for `images`."""
+        library, chunks = self._mtmd_cpp, []
         if self.mtmd_ctx is None:
-            self.mtmd_ctx = calls.mtmd_init_from_file(str(self._file).encode(), 1, self._options)
-        assert calls.mtmd_tokenize(1, pieces, "What is this?", pictures, len(pictures)) == 0
-        for number in range(calls.mtmd_input_chunks_size(pieces)):
-            piece = calls.mtmd_input_chunks_get(pieces, number)
-            assert calls.mtmd_helper_eval_chunk_single(1, 1, piece, 0, 0, 512, False, None) == 0
+            self.mtmd_ctx = library.mtmd_init_from_file(str(self._file).encode(), 1, self._options)
+        assert library.mtmd_tokenize(1, chunks, "What is this?", images, len(images)) == 0
+        for number in range(library.mtmd_input_chunks_size(chunks)):
+            chunk = library.mtmd_input_chunks_get(chunks, number)
+            assert library.mtmd_helper_eval_chunk_single(1, 1, chunk, 0, 0, 512, False, None) == 0
         settled()
-        read, self.library.read = self.library.read, []
-        return read
+        decoded, self.library.decoded = self.library.decoded, []
+        return decoded
 
 
 Handler.__module__ = "llama_cpp.llama_chat_format"
@@ -129,27 +129,27 @@ def tower(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 def test_each_tile_is_encoded_once_on_all_devices(tower: Path) -> None:
-    shelf = Shelf()
+    client = FakeClient()
     for expected in (4, 0):
         plain, handler = Handler(tower), Handler(tower)
-        assert edgecache.cached(handler, client=shelf) is handler
-        for pictures in ((CAT,), (DOG, CAT), (CAT, DOG, CAT, DOG)):
-            assert handler.chat(*pictures) == plain.chat(*pictures)
+        assert edgecache.cached(handler, client=client) is handler
+        for images in ((CAT,), (DOG, CAT), (CAT, DOG, CAT, DOG)):
+            assert handler.chat(*images) == plain.chat(*images)
         assert handler.library.encodes == expected
 
 
 def test_different_tiling_is_a_miss(tower: Path) -> None:
-    shelf = Shelf()
+    client = FakeClient()
     for expected in (2, 0):
         plain, handler = Handler(tower), Handler(tower)
         plain.library.pads = handler.library.pads = True
-        edgecache.cached(handler, client=shelf)
+        edgecache.cached(handler, client=client)
         assert handler.chat(CAT, CAT) == plain.chat(CAT, CAT)
         assert handler.library.encodes == expected
 
 
 def test_tower_and_options_determine_the_version(tower: Path) -> None:
-    shelf = Shelf()
+    client = FakeClient()
     other = tower.with_name("other.gguf")
     other.write_bytes(b"other weights")
     for file, options, expected in (
@@ -158,27 +158,27 @@ def test_tower_and_options_determine_the_version(tower: Path) -> None:
         (tower, Options(image_max_tokens=64), 1),
         (tower, Options(use_gpu=True, n_threads=4), 0),
     ):
-        handler = edgecache.cached(Handler(file, options), client=shelf)
+        handler = edgecache.cached(Handler(file, options), client=client)
         handler.chat(CAT)
         assert handler.library.encodes == expected
 
 
 def test_chat_works_without_a_node(tower: Path) -> None:
-    shelf = Shelf()
-    shelf.dies_after = 0
-    handler = edgecache.cached(Handler(tower), client=shelf)
+    client = FakeClient()
+    client.fails_after = 0
+    handler = edgecache.cached(Handler(tower), client=client)
     assert handler.chat(DOG) == Handler(tower).chat(DOG)
 
 
 def test_node_failure_loses_no_image(tower: Path) -> None:
-    shelf = Shelf()
-    edgecache.cached(Handler(tower), client=shelf).chat(DOG)
-    handler = edgecache.cached(Handler(tower), client=shelf)
+    client = FakeClient()
+    edgecache.cached(Handler(tower), client=client).chat(DOG)
+    handler = edgecache.cached(Handler(tower), client=client)
     settled()
-    shelf.stats()  # The probe has finished by now.
-    while len(shelf.held) > 1:
-        shelf.held.popitem()
-    shelf.dies_after = 1  # The lookup returns one tile, and storing the others fails.
+    client.stats()  # The probe has finished by now.
+    while len(client.stored) > 1:
+        client.stored.popitem()
+    client.fails_after = 1  # The lookup returns one tile, and storing the others fails.
     assert handler.chat(DOG) == Handler(tower).chat(DOG)
     assert handler.library.encodes == 2
 
@@ -187,11 +187,11 @@ def test_unsupported_handlers_are_reported(tower: Path, caplog: pytest.LogCaptur
     handler = Handler(tower)
     handler.chat(CAT)
     with pytest.raises(edgecache.InvalidValue, match="call `cached` before the first chat"):
-        edgecache.cached(handler, client=Shelf())
-    whole = type("Llama", (), {"chat_handler": None, "__module__": "llama_cpp.llama"})()
+        edgecache.cached(handler, client=FakeClient())
+    llama = type("Llama", (), {"chat_handler": None, "__module__": "llama_cpp.llama"})()
     with pytest.raises(edgecache.InvalidValue, match="expected a chat handler that supports images"):
-        edgecache.cached(whole, client=Shelf())
+        edgecache.cached(llama, client=FakeClient())
     older = Handler(tower)
     older._mtmd_cpp = SimpleNamespace()
-    edgecache.cached(older, client=Shelf())
+    edgecache.cached(older, client=FakeClient())
     assert "Handler encodes every image: this llama-cpp-python cannot accept cached features; use 0.3.38" in caplog.text

@@ -15,7 +15,7 @@ import torch
 from edgecache import InvalidValue
 from safetensors.torch import save_file
 
-from tests.client.integrations.shelf import Shelf, settled
+from tests.client.integrations.shelf import FakeClient, settled
 from tests.client.integrations.tiny_vlms import tiny
 
 WIDTH, TOKENS = 8, 4
@@ -32,7 +32,7 @@ class Metadata:
 
 
 class Base:
-    """What vLLM's `ECConnectorBase` has of its own."""
+    """The members that vLLM's `ECConnectorBase` implements itself."""
 
     def __init__(self, vllm_config, role) -> None:
         self._vllm_config = vllm_config
@@ -50,14 +50,14 @@ class Base:
 
 @pytest.fixture
 def vllm(monkeypatch):
-    """A stand-in for vLLM 0.32, and the connector beside it."""
-    place = "vllm.distributed.ec_transfer.ec_connector.base"
-    names = [place.rsplit(".", up)[0] for up in range(4, -1, -1)]
-    modules = {name: ModuleType(name) for name in [*names[:-1], place, "vllm.platforms", MANAGER]}
+    """Install a fake vLLM 0.32 and make the connector import it afresh."""
+    base_module = "vllm.distributed.ec_transfer.ec_connector.base"
+    names = [base_module.rsplit(".", up)[0] for up in range(4, -1, -1)]
+    modules = {name: ModuleType(name) for name in [*names[:-1], base_module, "vllm.platforms", MANAGER]}
     modules[MANAGER].EncoderCacheManager = type("EncoderCacheManager", (), {"reset": lambda self: None})
     modules["vllm"].__version__ = "0.32.0"
     modules["vllm.platforms"].current_platform = SimpleNamespace(device_type="cpu")
-    vars(modules[place]).update(ECConnectorBase=Base, ECConnectorMetadata=Metadata, ECConnectorRole=Role)
+    vars(modules[base_module]).update(ECConnectorBase=Base, ECConnectorMetadata=Metadata, ECConnectorRole=Role)
     for name, module in modules.items():
         monkeypatch.setitem(sys.modules, name, module)
     for name in ("edgecache.vllm_connector", "edgecache.client.integrations.connector"):
@@ -69,29 +69,29 @@ def vllm(monkeypatch):
 
 @pytest.fixture
 def model(tmp_path):
-    """A folder with a model's weights, and how vLLM describes it."""
-    made = tiny("llava")
-    save_file(made.state_dict(), tmp_path / "model.safetensors")
+    """Write a model's weights to a directory and return its vLLM model config."""
+    vlm = tiny("llava")
+    save_file(vlm.state_dict(), tmp_path / "model.safetensors")
     return SimpleNamespace(
-        model=str(tmp_path), hf_config=made.config, dtype=torch.bfloat16, quantization=None, revision=None
+        model=str(tmp_path), hf_config=vlm.config, dtype=torch.bfloat16, quantization=None, revision=None
     )
 
 
-def picture(seed: int, name: str = "", modality: str = "image", lora: str = ""):
-    """One of a request's `mm_features`. vLLM's own name for it may be any."""
+def image_feature(seed: int, name: str = "", modality: str = "image", lora: str = ""):
+    """Return an item of a request's `mm_features`. vLLM's identifier for it is arbitrary."""
     pixels = torch.randn(3, 4, 4, generator=torch.Generator().manual_seed(seed))
     name = name or f"picture {seed}"
-    place = SimpleNamespace(offset=1, length=TOKENS, get_num_embeds=lambda: TOKENS)
+    position = SimpleNamespace(offset=1, length=TOKENS, get_num_embeds=lambda: TOKENS)
     data = SimpleNamespace(get_data=lambda: {"pixel_values": pixels})
-    return SimpleNamespace(modality=modality, identifier=lora + name, mm_hash=name, data=data, mm_position=place)
+    return SimpleNamespace(modality=modality, identifier=lora + name, mm_hash=name, data=data, mm_position=position)
 
 
 class Engine:
-    """Asks the connector in the order in which vLLM's scheduler and worker do."""
+    """Calls the connector in the same order as vLLM's scheduler and worker."""
 
-    def __init__(self, model, shelf, monkeypatch, **extra) -> None:
+    def __init__(self, model, client, monkeypatch, **extra) -> None:
         connector = importlib.import_module("edgecache.vllm_connector").EdgecacheConnector
-        monkeypatch.setattr(sys.modules[connector.__module__], "SyncClient", lambda **_: shelf)
+        monkeypatch.setattr(sys.modules[connector.__module__], "SyncClient", lambda **_: client)
         config = SimpleNamespace(
             model_config=model,
             load_config=SimpleNamespace(load_format="auto", download_dir=None),
@@ -102,18 +102,18 @@ class Engine:
         self.cache: dict[str, torch.Tensor] = {}
         self.deferred_s = 0.0
 
-    def answer(self, *features) -> int:
-        """How many of a request's pictures are encoded."""
+    def serve(self, *features) -> int:
+        """Serve a request and return the number of images that were encoded."""
         request = SimpleNamespace(mm_features=list(features))
-        began = time.monotonic()
+        started = time.monotonic()
         while not self.scheduler.ensure_cache_available(request, 0):
             time.sleep(0.001)
-        self.deferred_s = time.monotonic() - began
+        self.deferred_s = time.monotonic() - started
         encode = []
-        for at, feature in enumerate(features):
+        for index, feature in enumerate(features):
             if feature.identifier not in self.cache:
                 encode += [] if self.scheduler.has_cache_item(feature.identifier) else [feature]
-                self.scheduler.update_state_after_alloc(request, at)
+                self.scheduler.update_state_after_alloc(request, index)
         step = self.scheduler.build_connector_meta(SimpleNamespace(free_encoder_mm_hashes=[]))
         self.worker.bind_connector_metadata(pickle.loads(pickle.dumps(step)))  # noqa: S301
         self.worker.start_load_caches(self.cache)
@@ -121,26 +121,26 @@ class Engine:
             values = feature.data.get_data()["pixel_values"].sum() * torch.ones(TOKENS, WIDTH)
             self.cache[feature.identifier] = values.bfloat16()
             self.worker.save_caches(self.cache, feature.identifier)
-        assert self.cache.keys() >= {feature.identifier for feature in features}  # else vLLM ends
+        assert self.cache.keys() >= {feature.identifier for feature in features}  # Otherwise vLLM exits.
         assert self.scheduler.request_finished(request) == (False, None)
         settled()
         return len(encode)
 
 
 def test_second_engine_reuses_features_from_the_first(vllm, model, monkeypatch) -> None:
-    shelf = Shelf()
-    first, second = Engine(model, shelf, monkeypatch), Engine(model, shelf, monkeypatch)
-    assert first.answer(picture(1), picture(2)) == 2
-    assert first.answer(picture(1)) == 0  # from vLLM's own cache
-    assert second.answer(picture(1, "as it came over HTTP"), picture(2), picture(3)) == 1
+    client = FakeClient()
+    first, second = Engine(model, client, monkeypatch), Engine(model, client, monkeypatch)
+    assert first.serve(image_feature(1), image_feature(2)) == 2
+    assert first.serve(image_feature(1)) == 0  # from vLLM's own cache
+    assert second.serve(image_feature(1, "as it came over HTTP"), image_feature(2), image_feature(3)) == 1
     assert torch.equal(second.cache["as it came over HTTP"], first.cache["picture 1"])
 
 
 def test_different_weights_do_not_share_features(vllm, model, monkeypatch) -> None:
-    shelf = Shelf()
-    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+    client = FakeClient()
+    assert Engine(model, client, monkeypatch).serve(image_feature(1)) == 1
     save_file(tiny("llava", seed=8).state_dict(), f"{model.model}/model.safetensors")
-    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+    assert Engine(model, client, monkeypatch).serve(image_feature(1)) == 1
 
 
 @pytest.mark.parametrize(
@@ -158,90 +158,90 @@ def test_different_weights_do_not_share_features(vllm, model, monkeypatch) -> No
     ],
 )
 def test_settings_that_affect_features_are_in_the_key(vllm, model, monkeypatch, change, encodes) -> None:
-    shelf = Shelf()
-    Engine(model, shelf, monkeypatch).answer(picture(1))
+    client = FakeClient()
+    Engine(model, client, monkeypatch).serve(image_feature(1))
     change(model)
-    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == encodes
+    assert Engine(model, client, monkeypatch).serve(image_feature(1)) == encodes
 
 
-def picture_with(name: str, **inputs):
-    feature = picture(1, name)
+def image_feature_with(name: str, **inputs):
+    feature = image_feature(1, name)
     data = feature.data.get_data() | inputs
     feature.data.get_data = lambda: data
     return feature
 
 
 def test_nested_tensors_are_hashed_in_full(vllm, model, monkeypatch) -> None:
-    shelf, blank, written = Shelf(), torch.ones(99, 99), torch.ones(99, 99)
+    client, blank, written = FakeClient(), torch.ones(99, 99), torch.ones(99, 99)
     written[50, 50] = 0
     assert str([blank]) == str([written])
     for page, encodes in ((blank, 1), (written, 1), (blank, 0)):
-        assert Engine(model, shelf, monkeypatch).answer(picture_with("page", slices=[page])) == encodes
+        assert Engine(model, client, monkeypatch).serve(image_feature_with("page", slices=[page])) == encodes
 
 
 def test_unknown_input_bypasses_the_cache_with_one_warning(vllm, model, monkeypatch, caplog) -> None:
-    shelf = Shelf()
-    assert Engine(model, shelf, monkeypatch).answer(picture_with("odd", extra=object())) == 1
-    assert not shelf.held
+    client = FakeClient()
+    assert Engine(model, client, monkeypatch).serve(image_feature_with("odd", extra=object())) == 1
+    assert not client.stored
     assert caplog.text.count("cannot hash a value of type object") == 1
 
 
 def test_sharing_stops_when_vllm_resets_its_encoder_cache(vllm, model, monkeypatch) -> None:
-    shelf = Shelf()
-    Engine(model, shelf, monkeypatch).answer(picture(1))
-    engine = Engine(model, shelf, monkeypatch)
-    engine.scheduler.ensure_cache_available(SimpleNamespace(mm_features=[picture(1)]), 0)
+    client = FakeClient()
+    Engine(model, client, monkeypatch).serve(image_feature(1))
+    engine = Engine(model, client, monkeypatch)
+    engine.scheduler.ensure_cache_available(SimpleNamespace(mm_features=[image_feature(1)]), 0)
     vllm[MANAGER].EncoderCacheManager().reset()
-    assert engine.answer(picture(1), picture(2)) == 2
-    assert len(shelf.held) == 1
+    assert engine.serve(image_feature(1), image_feature(2)) == 2
+    assert len(client.stored) == 1
 
 
 def test_features_of_the_wrong_shape_are_a_miss(vllm, model, monkeypatch) -> None:
-    shelf = Shelf()
-    Engine(model, shelf, monkeypatch).answer(picture(1))
-    [key] = shelf.held
-    shelf.put(key[0], torch.ones(TOKENS + 1, WIDTH), encoder=key[1], version=key[2], exact=True, note={})
-    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+    client = FakeClient()
+    Engine(model, client, monkeypatch).serve(image_feature(1))
+    [key] = client.stored
+    client.put(key[0], torch.ones(TOKENS + 1, WIDTH), encoder=key[1], version=key[2], exact=True, note={})
+    assert Engine(model, client, monkeypatch).serve(image_feature(1)) == 1
 
 
 def test_slow_or_dead_node_times_out_relative_to_encoding_time(vllm, model, monkeypatch) -> None:
-    shelf = Shelf()
-    engine = Engine(model, shelf, monkeypatch)
-    engine.answer(picture(1))
-    engine.answer(picture(2))  # now it knows what encoding takes: here, next to nothing
-    shelf.response_s = 1.0
-    assert engine.answer(picture(3)) == 1
+    client = FakeClient()
+    engine = Engine(model, client, monkeypatch)
+    engine.serve(image_feature(1))
+    engine.serve(image_feature(2))  # The connector has now measured the encoding time, which is negligible here.
+    client.response_s = 1.0
+    assert engine.serve(image_feature(3)) == 1
     assert engine.deferred_s < 0.5
-    shelf.response_s, shelf.dies_after = 0.0, 0
-    assert engine.answer(picture(4)) == 1
-    assert engine.answer(picture(5)) == 1
+    client.response_s, client.fails_after = 0.0, 0
+    assert engine.serve(image_feature(4)) == 1
+    assert engine.serve(image_feature(5)) == 1
 
 
-@pytest.mark.parametrize("feature", [picture(1, modality="video"), picture(1, lora="an adapter:")])
+@pytest.mark.parametrize("feature", [image_feature(1, modality="video"), image_feature(1, lora="an adapter:")])
 def test_videos_and_adapters_bypass_the_cache(vllm, model, monkeypatch, feature) -> None:
-    shelf = Shelf()
-    assert Engine(model, shelf, monkeypatch).answer(feature) == 1
-    assert not shelf.held
+    client = FakeClient()
+    assert Engine(model, client, monkeypatch).serve(feature) == 1
+    assert not client.stored
 
 
 def test_shared_memory_handle_bypasses_the_cache(vllm, model, monkeypatch) -> None:
-    shelf, feature = Shelf(), picture(1)
-    engine = Engine(model, shelf, monkeypatch)
+    client, feature = FakeClient(), image_feature(1)
+    engine = Engine(model, client, monkeypatch)
     feature.data.get_data = lambda: {"address": torch.zeros(1), "monotonic_id": torch.zeros(1)}
     assert engine.scheduler.ensure_cache_available(SimpleNamespace(mm_features=[feature]), 0)
-    assert not shelf.gets
+    assert not client.gets
 
 
 def test_model_without_files_bypasses_the_cache(vllm, model, monkeypatch, caplog) -> None:
     model.model = "nobody/nothing"
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    assert Engine(model, Shelf(), monkeypatch).answer(picture(1)) == 1
+    assert Engine(model, FakeClient(), monkeypatch).serve(image_feature(1)) == 1
     assert "the vision tower runs for every image: the files of nobody/nothing" in caplog.text
 
 
 def test_unsupported_vllm_and_unknown_options_are_rejected(vllm, model, monkeypatch) -> None:
     with pytest.raises(InvalidValue, match="ec_connector_extra_config 'port': expected one of cluster_key, exact"):
-        Engine(model, Shelf(), monkeypatch, port=1)
+        Engine(model, FakeClient(), monkeypatch, port=1)
     monkeypatch.delattr(Base, "ensure_cache_available")
     vllm["vllm"].__version__ = "0.16.0"
     sys.modules.pop("edgecache.vllm_connector")

@@ -22,7 +22,7 @@ from torch import nn
 from torch.nn import functional
 from torch.nn.utils import parametrize, prune
 
-from tests.client.integrations.shelf import Shelf, settled
+from tests.client.integrations.shelf import FakeClient, settled
 
 GAIN = 1.0
 OPTIONS = {"offset": 0.0}
@@ -124,10 +124,10 @@ BYPASSED = {"training", "hook", "global hook"}
 @torch.no_grad()
 def check_mutations(names):
     """Compare a cached model with its original method after each mutation, and then an untouched model."""
-    shelf, outputs = Shelf(), []
+    client, outputs = FakeClient(), []
     with ExitStack() as stack:
         stack.enter_context(patch.object(statistics, "WINDOW", 1000))
-        net = edgecache.cached(Net(), client=shelf)
+        net = edgecache.cached(Net(), client=client)
         outputs.append(net.forward(PIXELS))
         for name in names:
             if hasattr(undo := MUTATIONS[name](net), "__enter__"):
@@ -136,7 +136,7 @@ def check_mutations(names):
             for _ in range(2):
                 assert torch.equal(net.forward(PIXELS), outputs[-1])
     settled()
-    untouched = edgecache.cached(Net(), client=shelf)
+    untouched = edgecache.cached(Net(), client=client)
     assert torch.equal(untouched(PIXELS), outputs[0])
     assert edgecache.cache_info(untouched).hits == 1
     return outputs, edgecache.cache_info(net)

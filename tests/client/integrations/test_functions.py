@@ -14,7 +14,7 @@ import torch
 from edgecache.client.integrations.statistics import FASTER_THAN_LOOKUP, BreakEven
 from PIL import Image
 
-from tests.client.integrations.shelf import Shelf, settled
+from tests.client.integrations.shelf import FakeClient, settled
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +33,7 @@ def wrap(function=lambda *_, **__: 1, **options):
         calls.append(image)
         return function(image, *args, **kwargs)
 
-    return edgecache.cached(spy, **{"name": "model", "version": "1", "client": Shelf(), **options}), calls
+    return edgecache.cached(spy, **{"name": "model", "version": "1", "client": FakeClient(), **options}), calls
 
 
 def bypasses(function):
@@ -41,26 +41,32 @@ def bypasses(function):
 
 
 @pytest.mark.parametrize(
-    "make",
+    "factory",
     [bytes, str, np.ones, torch.ones, lambda n: Image.new("L", (2, 2), n), lambda n: UserDict(pixels=torch.ones(n))],
 )
-def test_inputs_are_identified_by_content(make):
+def test_inputs_are_identified_by_content(factory):
     embed, calls = wrap()
-    embed(make(1)), embed(image=make(1)), embed(make(2)), embed(make(2), a=1, b=2), embed(make(2), b=2, a=1)
+    (
+        embed(factory(1)),
+        embed(image=factory(1)),
+        embed(factory(2)),
+        embed(factory(2), a=1, b=2),
+        embed(factory(2), b=2, a=1),
+    )
     info = edgecache.cache_info(embed)
     assert (len(calls), info.misses, info.hits) == (3, 3, 2)
 
 
 @pytest.mark.parametrize(
-    "make", [str, Path, lambda path: [{"a": path}], lambda path: SimpleNamespace(a={path}), lambda p: np.array([p])]
+    "factory", [str, Path, lambda path: [{"a": path}], lambda path: SimpleNamespace(a={path}), lambda p: np.array([p])]
 )
-def test_paths_are_identified_by_content(make):
+def test_paths_are_identified_by_content(factory):
     embed, calls = wrap()
     Path("copy.jpg").write_text("red")
-    embed(make("frame.jpg")), embed(make("copy.jpg"))
+    embed(factory("frame.jpg")), embed(factory("copy.jpg"))
     assert len(calls) == 1
     Path("frame.jpg").write_text("tan")
-    embed(make("frame.jpg"))
+    embed(factory("frame.jpg"))
     assert len(calls) == 2
 
 
@@ -105,10 +111,10 @@ CYCLE.append(CYCLE)
     ],
 )
 def test_unsafe_calls_are_bypassed_with_one_warning(argument, function, reason, caplog):
-    shelf = Shelf()
-    embed, calls = wrap(function, client=shelf)
+    client = FakeClient()
+    embed, calls = wrap(function, client=client)
     embed(argument), embed(argument), settled()
-    assert (len(calls), len(caplog.records), shelf.held) == (2, 1, {})
+    assert (len(calls), len(caplog.records), client.stored) == (2, 1, {})
     assert reason in bypasses(embed)
 
 
@@ -122,18 +128,18 @@ def test_callers_torch_modes_apply_and_are_in_the_key():
     assert embed(torch.ones(2)).requires_grad
 
 
-@pytest.mark.parametrize("make", [list, tuple, np.array, torch.tensor])
+@pytest.mark.parametrize("factory", [list, tuple, np.array, torch.tensor])
 @pytest.mark.parametrize(
     "output", [list, np.array, torch.tensor, lambda rows: ({"a": np.array(rows), "b": None}, list(map(str, rows)))]
 )
-def test_only_the_misses_of_a_batch_are_computed(make, output):
+def test_only_the_misses_of_a_batch_are_computed(factory, output):
     def compute(batch):
         return output([[float(item), 0.5] for item in batch])
 
     embed, calls = wrap(compute, batched=True)
     for batch in ([1, 2], [3, 2, 4, 1], [4, 4, 1], [2], []):
-        assert repr(embed(make(batch))) == repr(compute(batch))
-    assert repr(calls) == repr([make([1, 2]), make([3, 4]), make([])])
+        assert repr(embed(factory(batch))) == repr(compute(batch))
+    assert repr(calls) == repr([factory([1, 2]), factory([3, 4]), factory([])])
 
 
 def test_repeated_inputs_get_separate_results():
@@ -169,7 +175,7 @@ def test_single_input_to_a_batched_function_is_bypassed():
 async def test_async_function_runs_in_the_callers_task():
     calls = []
 
-    @edgecache.cached(name="model", version=1, client=Shelf(), batched=True)
+    @edgecache.cached(name="model", version=1, client=FakeClient(), batched=True)
     async def embed(batch, scale=2):
         calls.append((batch, asyncio.current_task()))
         return [item * scale for item in batch]
@@ -189,9 +195,9 @@ def test_exceptions_propagate():
 
 @pytest.mark.parametrize("responses", range(4))
 def test_dying_node_never_fails_the_function(responses):
-    shelf = Shelf()
-    shelf.dies_after = responses
-    embed, _ = wrap(lambda _: threading.get_ident(), client=shelf)
+    client = FakeClient()
+    client.fails_after = responses
+    embed, _ = wrap(lambda _: threading.get_ident(), client=client)
     assert set(map(embed, range(3))) == {threading.get_ident()}
 
 
@@ -202,10 +208,10 @@ def test_function_faster_than_a_lookup_is_bypassed(monkeypatch):
 
 
 def test_rewrapping_replaces_the_name_and_version():
-    shelf = Shelf()
-    embed, calls = wrap(client=shelf)
+    client = FakeClient()
+    embed, calls = wrap(client=client)
     for name, version in [("model", "1"), ("model", "2"), ("other", "2"), ("model", 1)]:
-        embed = edgecache.cached(embed, name=name, version=version, client=shelf)
+        embed = edgecache.cached(embed, name=name, version=version, client=client)
         embed(b""), settled()
     assert len(calls) == 3
 
@@ -218,7 +224,7 @@ def test_invalid_identity_is_rejected(options):
 
 def test_decorated_method_receives_its_instance():
     class Model:
-        @edgecache.cached(name="model", version="1", client=Shelf())
+        @edgecache.cached(name="model", version="1", client=FakeClient())
         def embed(self, image):
             return type(self), image
 
@@ -226,5 +232,5 @@ def test_decorated_method_receives_its_instance():
 
 
 def test_wrapper_can_be_pickled():
-    embed = edgecache.cached(abs, name="model", version="1", client=Shelf())
+    embed = edgecache.cached(abs, name="model", version="1", client=FakeClient())
     assert pickle.loads(pickle.dumps(embed))(-1) == 1  # noqa: S301

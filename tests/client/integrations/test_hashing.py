@@ -71,7 +71,7 @@ def test_every_element_counts_but_strides_do_not(convert):
 
 
 @pytest.mark.parametrize(
-    "make",
+    "factory",
     [
         object,
         lambda: len,
@@ -84,9 +84,9 @@ def test_every_element_counts_but_strides_do_not(convert):
         dataclasses.make_dataclass("Items", [], bases=(list,)),
     ],
 )
-def test_unknown_values_are_refused(make):
+def test_unknown_values_are_refused(factory):
     with pytest.raises(Unhashable, match="cannot hash"):
-        hash_value({"nested": [make()]})
+        hash_value({"nested": [factory()]})
 
 
 def test_animations_and_truncated_images_are_refused(tmp_path):

@@ -14,8 +14,8 @@ from PIL import Image
 from torch import nn
 
 from tests.client.integrations.layer_calls import layer_calls
-from tests.client.integrations.shelf import Shelf, settled
-from tests.client.integrations.tiny_vlms import EYES, SIDE, WORDS
+from tests.client.integrations.shelf import FakeClient, settled
+from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, WORDS
 
 
 @pytest.fixture(autouse=True)
@@ -43,8 +43,8 @@ class Net(nn.Module):
         return self.after(self.conv(self.before(pixel_values)))
 
 
-def cached_copy(model, shelf=None):
-    return edgecache.cached(copy.deepcopy(model), client=shelf or Shelf())
+def cached_copy(model, client=None):
+    return edgecache.cached(copy.deepcopy(model), client=client or FakeClient())
 
 
 MODELS = {
@@ -54,16 +54,18 @@ MODELS = {
     "batch on another axis": lambda: Net(after=lambda x: x.transpose(0, 1)),
     "attention": lambda: nn.Sequential(Net(), nn.Flatten(2), nn.TransformerEncoderLayer(16, 2, 16, batch_first=True)),
     "recurrent": lambda: nn.Sequential(Net(), nn.Flatten(2), nn.LSTM(16, 4, batch_first=True)),
-    "dinov2": lambda: transformers.Dinov2Model(transformers.Dinov2Config(**EYES)),
+    "dinov2": lambda: transformers.Dinov2Model(transformers.Dinov2Config(**VISION_CONFIG)),
     "resnet": lambda: transformers.ResNetModel(transformers.ResNetConfig(hidden_sizes=[8], depths=[1])),
-    "wrapped siglip": lambda: nn.Sequential(transformers.SiglipVisionModel(transformers.SiglipVisionConfig(**EYES))),
+    "wrapped siglip": lambda: nn.Sequential(
+        transformers.SiglipVisionModel(transformers.SiglipVisionConfig(**VISION_CONFIG))
+    ),
 }
 
 
 @pytest.mark.parametrize("kind", MODELS)
 def test_second_copy_computes_only_new_images(kind):
-    plain, shelf = MODELS[kind]().eval(), Shelf()
-    first, second = cached_copy(plain, shelf), cached_copy(plain, shelf)
+    plain, client = MODELS[kind]().eval(), FakeClient()
+    first, second = cached_copy(plain, client), cached_copy(plain, client)
     expected = plain(images(1, 2, 3))
     torch.testing.assert_close(first(images(1, 2, 3)), expected, rtol=0, atol=0)
     settled()
@@ -128,8 +130,8 @@ class Accumulator(nn.Module):
     ],
 )
 def test_impure_call_runs_once_and_is_not_stored(caplog, build, reason):
-    plain, shelf = build(), Shelf()
-    model = cached_copy(plain, shelf)
+    plain, client = build(), FakeClient()
+    model = cached_copy(plain, client)
     for _ in range(2):
         with torch.random.fork_rng():
             expected = plain(images(1, 2))
@@ -137,7 +139,7 @@ def test_impure_call_runs_once_and_is_not_stored(caplog, build, reason):
     settled()
     [(message, count)] = edgecache.cache_info(model).bypasses.items()
     assert reason in message
-    assert (count, len(caplog.records), shelf.held) == (2, 1, {})
+    assert (count, len(caplog.records), client.stored) == (2, 1, {})
 
 
 def test_gradients_reach_the_input_of_a_frozen_model():
@@ -176,12 +178,12 @@ def test_threads_can_share_a_model():
 
 
 def test_clip_reuses_an_image_with_other_texts():
-    plain = transformers.CLIPModel(transformers.CLIPConfig(text_config=WORDS, vision_config=EYES)).eval()
+    plain = transformers.CLIPModel(transformers.CLIPConfig(text_config=WORDS, vision_config=VISION_CONFIG)).eval()
     model = cached_copy(plain)
     model.get_image_features(pixel_values=images(1))
     for text in ([[1, 5, 2]], [[1, 6, 2]]):
-        given = {"input_ids": torch.tensor(text), "pixel_values": images(1)}
-        assert torch.equal(model(**given).logits_per_image, plain(**given).logits_per_image)
+        inputs = {"input_ids": torch.tensor(text), "pixel_values": images(1)}
+        assert torch.equal(model(**inputs).logits_per_image, plain(**inputs).logits_per_image)
     assert edgecache.cache_info(model).hits == 2
 
 
@@ -198,16 +200,16 @@ def test_pipeline_is_cached():
     pipeline = transformers.pipeline("image-feature-extraction", MODELS["dinov2"]().eval(), image_processor=processor)
     photo = Image.radial_gradient("L").convert("RGB")
     expected = pipeline(photo)
-    assert edgecache.cached(pipeline, client=Shelf())(photo) == pipeline(photo) == expected
+    assert edgecache.cached(pipeline, client=FakeClient())(photo) == pipeline(photo) == expected
     assert edgecache.cache_info(pipeline).hits == 1
 
 
 @pytest.mark.filterwarnings("ignore")
 def test_quantized_weights_are_part_of_the_key():
-    shelf = Shelf()
+    client = FakeClient()
     for _ in range(2):
         plain = torch.ao.quantization.quantize_dynamic(nn.Sequential(nn.Linear(SIDE, 4))).eval()
-        model = cached_copy(plain, shelf)
+        model = cached_copy(plain, client)
         assert all(torch.equal(model(images(1)), plain(images(1))) for _ in range(2))
         assert edgecache.cache_info(model).hits == 1
         settled()
@@ -241,10 +243,10 @@ def test_model_that_is_faster_than_a_lookup_is_bypassed(monkeypatch):
 
 def test_time_saved_comes_from_the_device_that_computed(monkeypatch):
     monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: 2000.0)
-    plain, shelf = Net(), Shelf()
-    cached_copy(plain, shelf)(images(1, 2))
+    plain, client = Net(), FakeClient()
+    cached_copy(plain, client)(images(1, 2))
     settled()
-    model = cached_copy(plain, shelf)
+    model = cached_copy(plain, client)
     model(images(2))
     assert edgecache.cache_info(model).saved_s == pytest.approx(1000, rel=0.1)
 

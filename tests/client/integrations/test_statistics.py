@@ -5,7 +5,7 @@ from edgecache.client import write_behind
 from edgecache.client.integrations import model_cache
 from edgecache.client.integrations.statistics import REASONS_MAX, RETRY_INTERVAL, WINDOW, BreakEven, CacheStatistics
 
-from tests.client.integrations.shelf import Shelf
+from tests.client.integrations.shelf import FakeClient
 
 
 def test_distinct_reasons_and_warnings_are_bounded(caplog):
@@ -31,16 +31,16 @@ def test_slow_lookups_are_bypassed_until_a_retry_is_fast():
 @pytest.mark.parametrize("bound", ["PENDING_BYTES_MAX", "PENDING_MAX"])
 def test_full_queue_applies_backpressure(monkeypatch, bound):
     monkeypatch.setattr(write_behind, bound, 0)
-    cache = model_cache.ModelCache(shelf := Shelf(), exact=True)
+    cache = model_cache.ModelCache(client := FakeClient(), exact=True)
     for count in (1, 2, 3):
         cache.store({bytes([count]) * 32: 1}, "model", "1", 1.0)
-        assert len(shelf.held) == count
+        assert len(client.stored) == count
     assert cache.statistics.snapshot().bypasses == {}
 
 
 def test_failed_write_is_reported():
-    cache = model_cache.ModelCache(shelf := Shelf(), exact=True)
+    cache = model_cache.ModelCache(client := FakeClient(), exact=True)
     assert cache.probe_node()
-    shelf.dies_after = 0
+    client.fails_after = 0
     cache.store({bytes(32): 1}, "model", "1", 1.0)
     assert list(cache.statistics.snapshot().bypasses) == ["failed to store an image's features"]

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 from edgecache.client.integrations.vision_cache import VisionCache
 
-from tests.client.integrations.shelf import Shelf, settled
+from tests.client.integrations.shelf import FakeClient, settled
 
 CAT, DOG = (np.full((4, 6), number, np.float32) for number in (1, 2))
 
 
 class Array(np.ndarray):
-    """As much of `mlx.core.array` as is used."""
+    """The subset of `mlx.core.array` that the integration uses."""
 
     def __new__(cls, values: Any) -> Array:
         return np.array(values).view(cls)
@@ -33,7 +33,7 @@ class Config:
 
 
 class Model:
-    """Embeds a text with pictures as mlx-vlm's models do."""
+    """Embeds a prompt with images in the same way as mlx-vlm's models."""
 
     def __init__(self, kind: str = "qwen2_vl", weight: float = 0.1) -> None:
         self.config = Config(kind)
@@ -43,8 +43,8 @@ class Model:
     def parameters(self) -> list[tuple[str, Any]]:
         return [("language_model.norm", Array([1.0])), ("vision_tower.w", Array([self.weight]))]
 
-    def get_input_embeddings(self, input_ids: Any, pixel_values: Any = None, **given: Any) -> Any:
-        features = given.get("cached_image_features")
+    def get_input_embeddings(self, input_ids: Any, pixel_values: Any = None, **kwargs: Any) -> Any:
+        features = kwargs.get("cached_image_features")
         if features is None:
             self.runs += 1
             features = Array((pixel_values * self.weight).astype(ml_dtypes.bfloat16))
@@ -58,7 +58,7 @@ class Model:
 Model.__module__ = "mlx_vlm.models.invented"
 
 
-def key_of(pixel_values: Any, **given: Any) -> str:
+def key_of(pixel_values: Any, **kwargs: Any) -> str:
     return f"processed:{hash(pixel_values.tobytes())}"
 
 
@@ -71,71 +71,71 @@ def mlx(monkeypatch: pytest.MonkeyPatch) -> None:
         "mlx_vlm": {"__version__": "0.7.12"},
         "mlx_vlm.vision_cache": {"processed_image_key": key_of},
     }
-    for name, inside in modules.items():
+    for name, members in modules.items():
         module = ModuleType(name)
-        vars(module).update(inside)
+        vars(module).update(members)
         monkeypatch.setitem(sys.modules, name, module)
-        parent, _, own = name.rpartition(".")
+        parent, _, child = name.rpartition(".")
         if parent:
-            setattr(sys.modules[parent], own, module)
+            setattr(sys.modules[parent], child, module)
 
 
 def build_key(pixels: Any, **inputs: Any) -> str:
     return sys.modules["mlx_vlm.vision_cache"].processed_image_key(pixels, **inputs)
 
 
-def answer(model: Model, pixels: Any, cache: VisionCache | None = None) -> Any:
-    """As mlx-vlm's `generate`."""
-    given = {}
+def generate(model: Model, pixels: Any, cache: VisionCache | None = None) -> Any:
+    """Use the cache in the same way as mlx-vlm's `generate`."""
+    kwargs = {}
     if cache is not None and (cached := cache.get(build_key(pixels))) is not None:
-        given["cached_image_features"] = cached
-    said = model.get_input_embeddings([7], pixels, **given)
+        kwargs["cached_image_features"] = cached
+    embeddings = model.get_input_embeddings([7], pixels, **kwargs)
     settled()
-    return said
+    return embeddings
 
 
 def test_image_is_encoded_once_across_devices() -> None:
-    shelf, plain = Shelf(), Model()
+    client, plain = FakeClient(), Model()
     for expected_runs in (2, 0):
         model = Model()
-        cache = edgecache.vision_cache(model, client=shelf)
+        cache = edgecache.vision_cache(model, client=client)
         for pixels in (CAT, CAT, DOG, CAT):
-            given, expected = answer(model, pixels, cache), answer(plain, pixels)
-            assert (given.dtype, given.shape) == (expected.dtype, expected.shape)
-            assert (given == expected).all()
+            actual, expected = generate(model, pixels, cache), generate(plain, pixels)
+            assert (actual.dtype, actual.shape) == (expected.dtype, expected.shape)
+            assert (actual == expected).all()
         assert model.runs == expected_runs
 
 
 def test_different_weights_do_not_share_features() -> None:
-    shelf = Shelf()
+    client = FakeClient()
     for weight in (0.1, 0.2):
         model = Model(weight=weight)
-        answer(model, CAT, edgecache.vision_cache(model, client=shelf))
+        generate(model, CAT, edgecache.vision_cache(model, client=client))
         assert model.runs == 1
 
 
 def test_key_of_an_aborted_call_is_not_reused() -> None:
-    model, shelf = Model(), Shelf()
-    cache = edgecache.vision_cache(model, client=shelf)
-    assert cache.get(key_of(CAT)) is None  # and then Ctrl-C
-    answer(model, DOG)
-    assert not shelf.held
+    model, client = Model(), FakeClient()
+    cache = edgecache.vision_cache(model, client=client)
+    assert cache.get(key_of(CAT)) is None  # The call is then interrupted.
+    generate(model, DOG)
+    assert not client.stored
     assert cache.get(key_of(CAT)) is None
 
 
 def test_without_a_node_the_model_works_as_before() -> None:
-    model, shelf = Model(), Shelf()
-    shelf.dies_after = 0
-    cache = edgecache.vision_cache(model, client=shelf)
-    assert (answer(model, CAT, cache) == answer(Model(), CAT)).all()
-    assert answer(model, CAT, cache) is not None
+    model, client = Model(), FakeClient()
+    client.fails_after = 0
+    cache = edgecache.vision_cache(model, client=client)
+    assert (generate(model, CAT, cache) == generate(Model(), CAT)).all()
+    assert generate(model, CAT, cache) is not None
     assert model.runs == 2
 
 
 def test_put_preserves_the_shape() -> None:
-    model, shelf = Model("gemma4"), Shelf()
+    model, client = Model("gemma4"), FakeClient()
     model.encode_image = None
-    cache = edgecache.vision_cache(model, client=shelf)
+    cache = edgecache.vision_cache(model, client=client)
     features = Array(np.arange(24, dtype=np.float32).reshape(1, 4, 6))
     assert cache.get("processed:1") is None
     cache.put("processed:1", features)
@@ -146,11 +146,11 @@ def test_put_preserves_the_shape() -> None:
     assert cache.get("processed:1").shape == (1, 4, 6)
     assert [array.tolist() for array in cache.get("processed:2")] == [features.tolist(), features[0, 1:].tolist()]
     assert cache.get("processed:3") is None
-    assert edgecache.vision_cache(model, client=shelf).get("processed:1") is None
+    assert edgecache.vision_cache(model, client=client).get("processed:1") is None
 
 
 def test_inputs_that_mlx_vlm_omits_are_in_the_key() -> None:
-    cache = edgecache.vision_cache(Model(), client=Shelf())
+    cache = edgecache.vision_cache(Model(), client=FakeClient())
     wide, tall = (build_key(CAT, spatial_shapes=Array(shape)) for shape in ([1, 4], [4, 1]))
     assert wide == tall == key_of(CAT)
     cache.put(wide, Array(CAT))
@@ -161,7 +161,7 @@ def test_inputs_that_mlx_vlm_omits_are_in_the_key() -> None:
 
 def test_release_that_keys_by_path_is_bypassed(caplog: pytest.LogCaptureFixture) -> None:
     del sys.modules["mlx_vlm.vision_cache"].processed_image_key
-    cache = edgecache.vision_cache(Model(), client=Shelf())
+    cache = edgecache.vision_cache(Model(), client=FakeClient())
     for key in ("frame.jpg", ["frame.jpg"]):
         cache.put(key, Array(CAT))
         settled()
@@ -189,7 +189,7 @@ class Layer(dict):
 def test_changes_to_a_live_tower_cause_a_miss(change: Any, is_hit: bool) -> None:
     model = type("Model", (Layer,), {"__module__": Model.__module__, "config": Config("gemma4")})()
     model.update(tower=Layer(_buffer=Array([1.0])), language_model=Array([1.0]))
-    cache = edgecache.vision_cache(model, client=Shelf())
+    cache = edgecache.vision_cache(model, client=FakeClient())
     cache.put(build_key(CAT), Array(CAT))
     settled()
     change(model)
@@ -199,16 +199,16 @@ def test_changes_to_a_live_tower_cause_a_miss(change: Any, is_hit: bool) -> None
 def test_model_can_have_a_second_cache() -> None:
     model = Model()
     for _ in range(2):
-        cache = edgecache.vision_cache(model, client=Shelf())
-        answer(model, CAT, cache)
-        answer(model, CAT, cache)
+        cache = edgecache.vision_cache(model, client=FakeClient())
+        generate(model, CAT, cache)
+        generate(model, CAT, cache)
     assert model.runs == 2
 
 
 def test_unsupported_model_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    model, shelf = Model("qwen3_vl"), Shelf()
-    answer(model, CAT, edgecache.vision_cache(model, client=shelf))
-    assert not shelf.gets
+    model, client = Model("qwen3_vl"), FakeClient()
+    generate(model, CAT, edgecache.vision_cache(model, client=client))
+    assert not client.gets
     assert (
         "qwen3_vl runs its vision tower for every image; supported model types: gemma3, paligemma, qwen2" in caplog.text
     )

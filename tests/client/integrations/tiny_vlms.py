@@ -1,5 +1,4 @@
-"""Tiny vision-language models of every kind that is cached, with random weights, and pictures as their processors
-prepare them."""
+"""Tiny random-weight versions of every supported vision-language model, and preprocessed inputs for them."""
 
 from __future__ import annotations
 
@@ -18,11 +17,11 @@ WORDS: dict[str, Any] = {
     "num_key_value_heads": 2, "head_dim": 32, "vocab_size": 64, "max_position_embeddings": 512,
     "tie_word_embeddings": False, "pad_token_id": PADDING, "bos_token_id": 1, "eos_token_id": 2,
 }  # fmt: skip
-EYES: dict[str, Any] = {
+VISION_CONFIG: dict[str, Any] = {
     "hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2,
     "patch_size": PATCH, "image_size": SIDE,
 }  # fmt: skip
-SIGLIP = {**EYES, "vision_use_head": False}
+SIGLIP = {**VISION_CONFIG, "vision_use_head": False}
 GRIDS = [[SIDE, 2 * SIDE], [2 * SIDE, SIDE], [2 * SIDE, 2 * SIDE]]
 
 
@@ -52,25 +51,25 @@ MODELS = {
     ),
     "idefics3": lambda: t.Idefics3ForConditionalGeneration(
         t.Idefics3Config(
-            vision_config=EYES, text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE, scale_factor=2,
+            vision_config=VISION_CONFIG, text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE, scale_factor=2,
             pad_token_id=PADDING,
         )
     ),
     "internvl": lambda: t.InternVLForConditionalGeneration(
         t.InternVLConfig(
-            vision_config=t.InternVLVisionConfig(**{**EYES, "image_size": [SIDE, SIDE]}),
+            vision_config=t.InternVLVisionConfig(**{**VISION_CONFIG, "image_size": [SIDE, SIDE]}),
             text_config=t.Qwen2Config(**WORDS), image_token_id=IMAGE, image_seq_length=1, vision_feature_layer=-1,
         )
     ),
     "llava": lambda: t.LlavaForConditionalGeneration(
         t.LlavaConfig(
-            vision_config=t.CLIPVisionConfig(**EYES), text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE,
+            vision_config=t.CLIPVisionConfig(**VISION_CONFIG), text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE,
             vision_feature_layer=-2,
         )
     ),
     "llava_next": lambda: t.LlavaNextForConditionalGeneration(
         t.LlavaNextConfig(
-            vision_config=t.CLIPVisionConfig(**EYES), text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE,
+            vision_config=t.CLIPVisionConfig(**VISION_CONFIG), text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE,
             image_grid_pinpoints=GRIDS,
         )
     ),
@@ -99,7 +98,7 @@ MODELS = {
     ),
     "smolvlm": lambda: t.SmolVLMForConditionalGeneration(
         t.SmolVLMConfig(
-            vision_config=EYES, text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE, scale_factor=2,
+            vision_config=VISION_CONFIG, text_config=t.LlamaConfig(**WORDS), image_token_id=IMAGE, scale_factor=2,
             pad_token_id=PADDING,
         )
     ),
@@ -107,12 +106,12 @@ MODELS = {
 
 
 def tiny(kind: str, seed: int = 7, dtype: torch.dtype = torch.bfloat16) -> Any:
-    """A model whose answers depend on what it is shown."""
+    """Return a model whose output is sensitive to its input images."""
     torch.manual_seed(seed)
     model = MODELS[kind]()
     if kind == "smolvlm" and t.__version__.startswith("5.20."):
         pytest.skip("SmolVLM in transformers 5.20 needs a token count that is a multiple of its patch size")
-    with torch.no_grad():  # the usual 0.02 lets the pictures hardly change an answer
+    with torch.no_grad():  # With the default deviation of 0.02, images barely affect the output.
         for name, weight in model.named_parameters():
             if weight.ndim > 1:
                 weight.normal_(0, 1.0 if "embed_tokens" in name else 0.8 / weight[0].numel() ** 0.5)
@@ -121,8 +120,8 @@ def tiny(kind: str, seed: int = 7, dtype: torch.dtype = torch.bfloat16) -> Any:
 
 
 @dataclass(frozen=True)
-class Picture:
-    """Another one for each seed; `crops` where a processor cuts large pictures."""
+class SyntheticImage:
+    """A random image determined by `seed`. Processors that tile large images split it into `crops` crops."""
 
     seed: int
     crops: int = 3
@@ -131,48 +130,50 @@ class Picture:
         return torch.randn(shape, generator=torch.Generator().manual_seed(self.seed))
 
 
-def prepared(kind: str, *texts: list[Picture]) -> dict[str, torch.Tensor]:
-    """The arguments beside the words, as the kind's processor gives them for texts with these pictures."""
-    pictures = [picture for text in texts for picture in text]
+def image_inputs(kind: str, *texts: list[SyntheticImage]) -> dict[str, torch.Tensor]:
+    """Return the image arguments that the processor of `kind` would produce for prompts with these images."""
+    images = [image for text in texts for image in text]
     if kind.startswith("qwen"):
         values = 3 * 2 * PATCH**2
-        grids = [(1, 2, 2 * picture.crops) for picture in pictures]
-        patches = [picture.pixels(4 * picture.crops, values) for picture in pictures]
+        grids = [(1, 2, 2 * image.crops) for image in images]
+        patches = [image.pixels(4 * image.crops, values) for image in images]
         return {"pixel_values": torch.cat(patches), "image_grid_thw": torch.tensor(grids)}
     if kind in ("smolvlm", "idefics3"):
-        rows = [torch.cat([picture.pixels(picture.crops, 3, SIDE, SIDE) for picture in text]) for text in texts]
+        rows = [torch.cat([image.pixels(image.crops, 3, SIDE, SIDE) for image in text]) for text in texts]
         pixels = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True)
         return {"pixel_values": pixels, "pixel_attention_mask": pixels.any(2)}
     if kind == "internvl":
-        return {"pixel_values": torch.cat([picture.pixels(picture.crops, 3, SIDE, SIDE) for picture in pictures])}
+        return {"pixel_values": torch.cat([image.pixels(image.crops, 3, SIDE, SIDE) for image in images])}
     if kind.startswith("llava_"):
-        # Whole, and in as many crops as its size wants.
+        # The whole image, followed by as many tiles as its size requires.
         sizes = {3: (SIDE, 2 * SIDE), 5: (2 * SIDE, 2 * SIDE)}
-        rows = [picture.pixels(picture.crops, 3, SIDE, SIDE) for picture in pictures]
-        given = {
+        rows = [image.pixels(image.crops, 3, SIDE, SIDE) for image in images]
+        inputs = {
             "pixel_values": torch.nn.utils.rnn.pad_sequence(rows, batch_first=True),
-            "image_sizes": torch.tensor([sizes[picture.crops] for picture in pictures]),
+            "image_sizes": torch.tensor([sizes[image.crops] for image in images]),
         }
         if kind == "llava_onevision":
-            given["batch_num_images"] = torch.tensor([len(text) for text in texts])
-        return given
-    return {"pixel_values": torch.stack([picture.pixels(3, SIDE, SIDE) for picture in pictures])}
+            inputs["batch_num_images"] = torch.tensor([len(text) for text in texts])
+        return inputs
+    return {"pixel_values": torch.stack([image.pixels(3, SIDE, SIDE) for image in images])}
 
 
-def asked(model: Any, *texts: list[Picture]) -> dict[str, torch.Tensor]:
-    """What `generate` is given for these texts: its pictures, then a question. Runs the tower to count tokens."""
+def model_inputs(model: Any, *texts: list[SyntheticImage]) -> dict[str, torch.Tensor]:
+    """Return the `generate` arguments for prompts of images followed by text. Runs the tower to count tokens."""
     kind = model.config.model_type
     rows = [[*_placeholders(model, text), *range(8, 12 + len(text))] for text in texts]
     longest = max(map(len, rows))
     ids = torch.tensor([[PADDING] * (longest - len(row)) + row for row in rows])
-    given = {"input_ids": ids, "attention_mask": (ids != PADDING).long(), **prepared(kind, *texts)}
-    if "mm_token_type_ids" in signature(model.forward).parameters:  # of newer releases
-        given["mm_token_type_ids"] = (ids == IMAGE).int()
-    return given
+    inputs = {"input_ids": ids, "attention_mask": (ids != PADDING).long(), **image_inputs(kind, *texts)}
+    if "mm_token_type_ids" in signature(model.forward).parameters:  # Only newer releases have this parameter.
+        inputs["mm_token_type_ids"] = (ids == IMAGE).int()
+    return inputs
 
 
-def _placeholders(model: Any, text: list[Picture]) -> list[int]:
-    make = type(model.base_model).get_image_features
+def _placeholders(model: Any, text: list[SyntheticImage]) -> list[int]:
+    encode = type(model.base_model).get_image_features
     with torch.no_grad():
-        found = make(model.base_model, **prepared(model.config.model_type, text), return_dict=True).pooler_output
-    return [word for tokens in found for word in (5, *[IMAGE] * tokens.shape[:-1].numel())]
+        features = encode(
+            model.base_model, **image_inputs(model.config.model_type, text), return_dict=True
+        ).pooler_output
+    return [token_id for tokens in features for token_id in (5, *[IMAGE] * tokens.shape[:-1].numel())]

@@ -16,8 +16,8 @@ def gates_of(gated: GatedVit) -> list[nn.Linear]:
     return [gate for gate in gated.gates if isinstance(gate, nn.Linear)]
 
 
-def test_untrained_gates_preserve_output(tiny_model: VisionTransformer, pictures: Array) -> None:
-    gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:3])
+def test_untrained_gates_preserve_output(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(sample_images[:3])
     with torch.inference_mode():
         assert torch.equal(gated(pixels), tiny_model(pixels))
         assert torch.allclose(gated.forward_with_gates(pixels)[0], tiny_model(pixels), atol=1e-5)
@@ -25,8 +25,8 @@ def test_untrained_gates_preserve_output(tiny_model: VisionTransformer, pictures
     assert gated.find_static_skips() == ()
 
 
-def test_closed_gate_skips_block(tiny_model: VisionTransformer, pictures: Array) -> None:
-    gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:3])
+def test_closed_gate_skips_block(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(sample_images[:3])
     nn.init.constant_(gates_of(gated)[1].bias, -9.0)  # before block 2
     with torch.inference_mode():
         expected = ReducedVit(tiny_model, Shortcuts(skip=(2,)))(pixels)
@@ -36,8 +36,8 @@ def test_closed_gate_skips_block(tiny_model: VisionTransformer, pictures: Array)
     assert gated.find_static_skips() == (2,)
 
 
-def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, pictures: Array) -> None:
-    gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:8])
+def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(sample_images[:8])
     torch.manual_seed(0)
     for gate in gates_of(gated):
         nn.init.normal_(gate.weight, std=30.0)
@@ -49,8 +49,10 @@ def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, pictures: 
     assert torch.allclose(together, alone, atol=1e-4)
 
 
-def test_penalty_closes_gates_without_changing_model_weights(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures[::4])
+def test_penalty_closes_gates_without_changing_model_weights(
+    tiny_model: VisionTransformer, sample_images: Array
+) -> None:
+    pixels = torch.from_numpy(sample_images[::4])
     with torch.no_grad():
         expected = tiny_model(pixels)
     before = {name: weight.clone() for name, weight in tiny_model.state_dict().items()}

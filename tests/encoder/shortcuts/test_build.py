@@ -34,13 +34,13 @@ def cosines(model: VisionTransformer, options: Options, images: Array) -> Array:
     ],
 )
 def test_every_precision_approximates_baseline(
-    runtime: Runtime, precision: Precision, min_cosine: float, tiny_model: VisionTransformer, pictures: Array
+    runtime: Runtime, precision: Precision, min_cosine: float, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    assert cosines(tiny_model, Options(runtime, precision), pictures[:12]).mean() > min_cosine
+    assert cosines(tiny_model, Options(runtime, precision), sample_images[:12]).mean() > min_cosine
 
 
-def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
-    fitted, held_out = pictures[::2], pictures[1::2]
+def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    fitted, held_out = sample_images[::2], sample_images[1::2]
     expected = run_batched(tiny_model, torch.from_numpy(held_out))
     mean_cosines = [
         compute_cosines(
@@ -51,9 +51,9 @@ def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array
     assert mean_cosines[1] > mean_cosines[0] + 0.01
 
 
-def test_only_low_detail_images_use_low_resolution(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_only_low_detail_images_use_low_resolution(tiny_model: VisionTransformer, sample_images: Array) -> None:
     options = Options(small_side=24, small_bits=2.5)
-    tower = build(tiny_model, options, pictures).tower
+    tower = build(tiny_model, options, sample_images).tower
     assert isinstance(tower, DetailRoutingTower)
     flat, noise = np.zeros((1, 3, 32, 32), np.float32), np.random.default_rng(0).normal(size=(1, 3, 32, 32))
     both = np.concatenate([flat, noise.astype(np.float32)])
@@ -64,40 +64,42 @@ def test_only_low_detail_images_use_low_resolution(tiny_model: VisionTransformer
     assert np.abs(features[0] - baseline[0]).max() > 1e-3
 
 
-def test_cascade_reruns_only_low_confidence_images(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_cascade_reruns_only_low_confidence_images(tiny_model: VisionTransformer, sample_images: Array) -> None:
     cascade = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True), small_side=24, is_cascade=True)
-    built = build(tiny_model, cascade, pictures, required=FidelityTarget(0.85))
+    built = build(tiny_model, cascade, sample_images, required=FidelityTarget(0.85))
     assert isinstance(built.tower, CascadeTower)
-    features = np.concatenate([built.tower(image[None]) for image in pictures])
-    assert 0 < built.tower.low_resolution_count < len(pictures)
-    expected = run_batched(tiny_model, torch.from_numpy(pictures))
+    features = np.concatenate([built.tower(image[None]) for image in sample_images])
+    assert 0 < built.tower.low_resolution_count < len(sample_images)
+    expected = run_batched(tiny_model, torch.from_numpy(sample_images))
     similarities = compute_cosines(torch.from_numpy(features), expected)
-    assert (similarities > 0.999).sum() == len(pictures) - built.tower.low_resolution_count
+    assert (similarities > 0.999).sum() == len(sample_images) - built.tower.low_resolution_count
     assert similarities[similarities <= 0.999].mean() > 0.85
-    always_low_resolution = build(tiny_model, replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), pictures)
-    assert always_low_resolution.tower(pictures[:1]).shape == (1, 64, 192)
+    always_low_resolution = build(
+        tiny_model, replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), sample_images
+    )
+    assert always_low_resolution.tower(sample_images[:1]).shape == (1, 64, 192)
     with pytest.raises(InvalidValue, match="a cascade requires small_side and cannot be combined with pruning"):
         Options(is_cascade=True)
 
 
 def test_lower_fidelity_target_routes_more_images_to_low_resolution(
-    tiny_model: VisionTransformer, pictures: Array
+    tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
     options = Options(small_side=24)
     bits = [
-        build(tiny_model, options, pictures, required=FidelityTarget(target)).options.small_bits
+        build(tiny_model, options, sample_images, required=FidelityTarget(target)).options.small_bits
         for target in (0.5, 0.97, 1.1)
     ]
     assert bits[0] >= bits[1] >= bits[2]
     assert bits[0] > bits[2]
 
 
-def test_graphs_for_a_batch_and_for_one_image_agree(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_graphs_for_a_batch_and_for_one_image_agree(tiny_model: VisionTransformer, sample_images: Array) -> None:
     options = Options(Runtime.ONNX, shortcuts=Shortcuts(merge=6))
-    one = build(tiny_model, options, pictures).tower
-    four = build(tiny_model, options, pictures, batch=4).tower
-    alone = np.concatenate([one(image[None]) for image in pictures[:4]])
-    assert np.abs(four(pictures[:4]) - alone).max() < 1e-3
+    one = build(tiny_model, options, sample_images).tower
+    four = build(tiny_model, options, sample_images, batch=4).tower
+    alone = np.concatenate([one(image[None]) for image in sample_images[:4]])
+    assert np.abs(four(sample_images[:4]) - alone).max() < 1e-3
 
 
 def test_options_that_need_images_are_refused_without_them(tiny_model: VisionTransformer) -> None:
@@ -119,12 +121,12 @@ def test_unsupported_precision_is_rejected() -> None:
         Options(Runtime.TORCH, Precision.INT8)
 
 
-def test_full_resolution_images_can_exit_early(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_full_resolution_images_can_exit_early(tiny_model: VisionTransformer, sample_images: Array) -> None:
     shortcuts = Shortcuts(merge=4)
     options = Options(
         Runtime.ONNX, shortcuts=shortcuts, exits=(2,), exit_sureness=(-2.0,), small_side=24, small_bits=2.5
     )
-    tower = build(tiny_model, options, pictures).tower
+    tower = build(tiny_model, options, sample_images).tower
     assert isinstance(tower, DetailRoutingTower)
     assert isinstance(tower.main, EarlyExitTower)
     flat, noise = np.zeros((1, 3, 32, 32), np.float32), np.random.default_rng(0).normal(size=(1, 3, 32, 32))

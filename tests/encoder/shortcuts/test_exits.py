@@ -27,9 +27,9 @@ EXITS = Options(exits=(1, 2), shortcuts=Shortcuts(merge=4, is_bridged=True))
 
 
 @pytest.fixture(scope="module")
-def fitted(tiny_model: VisionTransformer, pictures: Array) -> BuildResult:
+def fitted(tiny_model: VisionTransformer, sample_images: Array) -> BuildResult:
     """A shared build, because fitting its bridges takes seconds."""
-    return build(tiny_model, EXITS, pictures, required=FidelityTarget(0.9))
+    return build(tiny_model, EXITS, sample_images, required=FidelityTarget(0.9))
 
 
 def reset_exit_counts(tower: object) -> EarlyExitTower:
@@ -41,34 +41,34 @@ def reset_exit_counts(tower: object) -> EarlyExitTower:
 
 @pytest.mark.parametrize("thresholds", [(2.0, 2.0), (0.0, 0.0), (2.0, 0.0)])
 def test_image_takes_first_confident_exit(
-    thresholds: tuple[float, ...], tiny_model: VisionTransformer, pictures: Array
+    thresholds: tuple[float, ...], tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
     options = Options(exits=(1, 2), exit_sureness=thresholds, shortcuts=Shortcuts(merge=4))
-    tower = reset_exit_counts(build(tiny_model, options, pictures).tower)
-    features = tower(pictures)
+    tower = reset_exit_counts(build(tiny_model, options, sample_images).tower)
+    features = tower(sample_images)
     assert features.shape == (24, 64, 192)
     first = thresholds.index(0.0) if 0.0 in thresholds else 2
     assert tower.exit_counts == [24 if stage == first else 0 for stage in range(3)]
 
 
-def test_last_stage_matches_baseline_without_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_last_stage_matches_baseline_without_shortcuts(tiny_model: VisionTransformer, sample_images: Array) -> None:
     options = Options(exits=(1, 3), exit_sureness=(2.0, 2.0), shortcuts=Shortcuts(is_bridged=True))
-    features = build(tiny_model, options, pictures).tower(pictures[:5])
-    assert np.abs(features - run_batched(tiny_model, torch.from_numpy(pictures[:5])).numpy()).max() < 1e-5
+    features = build(tiny_model, options, sample_images).tower(sample_images[:5])
+    assert np.abs(features - run_batched(tiny_model, torch.from_numpy(sample_images[:5])).numpy()).max() < 1e-5
 
 
-def test_features_are_independent_of_batch(fitted: BuildResult, pictures: Array) -> None:
+def test_features_are_independent_of_batch(fitted: BuildResult, sample_images: Array) -> None:
     tower = reset_exit_counts(fitted.tower)
-    batched = tower(pictures)
+    batched = tower(sample_images)
     assert sum(count > 0 for count in tower.exit_counts) > 1  # The images take different exits.
-    alone = np.concatenate([tower(image[None]) for image in pictures])
+    alone = np.concatenate([tower(image[None]) for image in sample_images])
     assert np.abs(batched - alone).max() < 1e-4
 
 
 def test_thresholds_recalibrate_without_refitting(
-    fitted: BuildResult, tiny_model: VisionTransformer, pictures: Array
+    fitted: BuildResult, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    other = build(tiny_model, EXITS, pictures, required=FidelityTarget(0.5))
+    other = build(tiny_model, EXITS, sample_images, required=FidelityTarget(0.5))
     assert fitted.options.exit_sureness != other.options.exit_sureness
     assert fitted.exit_calibration is not None
     assert fitted.exit_calibration.compute_thresholds(FidelityTarget(0.5)) == pytest.approx(other.options.exit_sureness)
@@ -76,11 +76,11 @@ def test_thresholds_recalibrate_without_refitting(
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
 def test_exit_choice_matches_across_runtimes(
-    runtime: Runtime, fitted: BuildResult, tiny_model: VisionTransformer, pictures: Array
+    runtime: Runtime, fitted: BuildResult, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    built = build(tiny_model, replace(fitted.options, runtime=runtime), pictures)
+    built = build(tiny_model, replace(fitted.options, runtime=runtime), sample_images)
     assert set(built.files) == {"stage0", "leave0", "stage1", "leave1", "stage2"}
-    worst = max(float(np.abs(built.tower(p[None]) - fitted.tower(p[None])).max()) for p in pictures[:8])
+    worst = max(float(np.abs(built.tower(p[None]) - fitted.tower(p[None])).max()) for p in sample_images[:8])
     assert worst < 1e-2
 
 
@@ -132,13 +132,13 @@ def test_threshold_generalizes_to_unseen_images(tiny_model: VisionTransformer) -
     assert exited.mean() > 0.89
 
 
-def test_invalid_exits_are_rejected(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_invalid_exits_are_rejected(tiny_model: VisionTransformer, sample_images: Array) -> None:
     with pytest.raises(InvalidValue, match="exit after 4 blocks: the model has 4"):
-        build(tiny_model, Options(exits=(4,)), pictures)
+        build(tiny_model, Options(exits=(4,)), sample_images)
     with pytest.raises(InvalidValue, match="expected ascending block counts"):
         Options(exits=(2, 1))
     with pytest.raises(InvalidValue, match="none were given"):
         build(tiny_model, Options(exits=(1,)))
     headless = VisionTransformer(VitShape(stem=(), dim=24, depth=3, classes=0)).eval()
     with pytest.raises(InvalidValue, match=r"an agreement of 0\.98: the model has no head"):
-        build(headless, Options(exits=(1,)), pictures, required=FidelityTarget(agreement=0.98))
+        build(headless, Options(exits=(1,)), sample_images, required=FidelityTarget(agreement=0.98))

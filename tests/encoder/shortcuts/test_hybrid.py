@@ -94,8 +94,10 @@ def test_a_hard_gate_in_training_has_the_soft_gates_gradient() -> None:
     assert float(layer.router.weight.grad.abs().sum()) > 0
 
 
-def test_fitting_reduces_error_and_router_pruning_meets_target(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures)[:24]
+def test_fitting_reduces_error_and_router_pruning_meets_target(
+    tiny_model: VisionTransformer, sample_images: Array
+) -> None:
+    pixels = torch.from_numpy(sample_images)[:24]
     with torch.no_grad():
         expected = tiny_model(pixels)
         routed = convert_to_hybrid(tiny_model, pixels, error_max=1e9)  # No layer uses attention.
@@ -115,9 +117,9 @@ def test_fitting_reduces_error_and_router_pruning_meets_target(tiny_model: Visio
 
 
 def test_an_image_that_the_kernel_cannot_approximate_gets_attention(
-    tiny_model: VisionTransformer, pictures: Array
+    tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    pixels = torch.from_numpy(pictures)[:24]
+    pixels = torch.from_numpy(sample_images)[:24]
     always = convert_to_hybrid(tiny_model, pixels, error_max=1e-9)
     with torch.no_grad():
         assert torch.allclose(always(pixels), tiny_model(pixels), atol=1e-5)

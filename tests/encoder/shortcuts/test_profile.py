@@ -45,8 +45,8 @@ def make_png() -> bytes:
 
 
 @pytest.fixture(scope="module")
-def exit_profile(tmp_path_factory: pytest.TempPathFactory, tiny_model: VisionTransformer, pictures: Array) -> Path:
-    return write_profile(tmp_path_factory.mktemp("profile"), tiny_model, EXIT_OPTIONS, pictures)
+def exit_profile(tmp_path_factory: pytest.TempPathFactory, tiny_model: VisionTransformer, sample_images: Array) -> Path:
+    return write_profile(tmp_path_factory.mktemp("profile"), tiny_model, EXIT_OPTIONS, sample_images)
 
 
 def test_profile_round_trip(exit_profile: Path) -> None:
@@ -90,8 +90,10 @@ def test_every_option_and_every_graph_is_in_the_identity(exit_profile: Path) -> 
     assert measured.description == profile.description  # New measurements do not change the features.
 
 
-def test_torch_profile_uses_baseline_weights(tmp_path: Path, tiny_model: VisionTransformer, pictures: Array) -> None:
-    path = write_profile(tmp_path, tiny_model, Options(shortcuts=Shortcuts(merge=4)), pictures)
+def test_torch_profile_uses_baseline_weights(
+    tmp_path: Path, tiny_model: VisionTransformer, sample_images: Array
+) -> None:
+    path = write_profile(tmp_path, tiny_model, Options(shortcuts=Shortcuts(merge=4)), sample_images)
     (features,) = load(str(path)).encode_batch([make_png()])
     (baseline,) = BASELINE.encode_batch([make_png()])
     assert isinstance(features, np.ndarray)
@@ -104,9 +106,9 @@ def test_torch_profile_uses_baseline_weights(tmp_path: Path, tiny_model: VisionT
 
 
 def test_a_torch_profile_cannot_hold_fitted_weights(
-    tmp_path: Path, tiny_model: VisionTransformer, pictures: Array
+    tmp_path: Path, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    path = write_profile(tmp_path, tiny_model, Options(shortcuts=Shortcuts(is_bridged=True)), pictures)
+    path = write_profile(tmp_path, tiny_model, Options(shortcuts=Shortcuts(is_bridged=True)), sample_images)
     with pytest.raises(InvalidValue, match="cannot store fitted weights"):
         load(str(path))
 

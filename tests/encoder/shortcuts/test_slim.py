@@ -30,16 +30,16 @@ ON_ONNX = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True))
     ],
 )
 def test_exported_slim_model_approximates_baseline(
-    what: SlimOptions, nearest: float, tiny_model: VisionTransformer, pictures: Array
+    what: SlimOptions, nearest: float, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    built = build(tiny_model, replace(ON_ONNX, slim=what), pictures)
-    actual = np.concatenate([built.tower(picture[None]) for picture in pictures[:8]])
-    expected = run_batched(tiny_model, torch.from_numpy(pictures[:8]))
+    built = build(tiny_model, replace(ON_ONNX, slim=what), sample_images)
+    actual = np.concatenate([built.tower(image[None]) for image in sample_images[:8]])
+    expected = run_batched(tiny_model, torch.from_numpy(sample_images[:8]))
     assert nearest < float(compute_cosines(torch.from_numpy(actual), expected).mean()) < 0.99999
 
 
-def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures: Array) -> None:
-    pixels = torch.from_numpy(pictures)
+def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, sample_images: Array) -> None:
+    pixels = torch.from_numpy(sample_images)
     cut = slim_model(tiny_model, SlimOptions(heads=2 / 3, channels=0.5, rank=0.5), pixels)
     weights = [sum(weight.numel() for weight in model.blocks.parameters()) for model in (cut, tiny_model)]
     assert weights[0] < 0.45 * weights[1]
@@ -57,18 +57,18 @@ def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures:
     ],
 )
 def test_invalid_slim_options_are_rejected(
-    options: Options, message: str, tiny_model: VisionTransformer, pictures: Array
+    options: Options, message: str, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
     with pytest.raises(InvalidValue, match=message):
-        build(tiny_model, options, pictures)
+        build(tiny_model, options, sample_images)
     with pytest.raises(InvalidValue, match=r"small_side 24 and kernels"):
         Options(slim=SlimOptions(kernels=(1,)), small_side=24)
 
 
-def test_gated_mlp_rejects_channel_pruning(pictures: Array) -> None:
+def test_gated_mlp_rejects_channel_pruning(sample_images: Array) -> None:
     gated = VisionTransformer(VitShape(activation=SWIGLU))
     with pytest.raises(InvalidValue, match="this model's are gated"):
-        slim_model(gated, SlimOptions(channels=0.5), torch.from_numpy(pictures))
+        slim_model(gated, SlimOptions(channels=0.5), torch.from_numpy(sample_images))
     offered = candidates.list_slim_options(gated.shape, [0, 1, 2, 3])
     assert all(what.channels == what.rank == 1 for what in offered)
 

@@ -140,9 +140,9 @@ def test_logit_only_loss_requires_head() -> None:
 
 
 def test_the_command_makes_an_encoder_that_a_node_can_load(
-    tmp_path: Path, pictures: Array, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, sample_images: Array, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for index, image in enumerate(pictures[:12]):
+    for index, image in enumerate(sample_images[:12]):
         levels = ((image.transpose(1, 2, 0) + 2) * 64).clip(0, 255).astype(np.uint8)
         Image.fromarray(levels).save(tmp_path / f"{index}.png")
     out = tmp_path / "student.safetensors"

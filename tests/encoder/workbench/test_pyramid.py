@@ -44,10 +44,10 @@ def test_one_level_at_full_scale_is_the_models_own_grid() -> None:
         assert torch.allclose(FeaturePyramid(model, (1,))(pixels), model(pixels)[:, 3:], atol=1e-6)
 
 
-def test_export_matches_torch(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_export_matches_torch(tiny_model: VisionTransformer, sample_images: Array) -> None:
     pyramid = FeaturePyramid(tiny_model, (2, 1, 0.5)).eval()
-    graph = open_graph(Runtime.ONNX, export_onnx(pyramid, [torch.from_numpy(pictures[:1])], ["features"]), 1)
-    verify_export(pyramid, graph, [pictures[1:2]])
+    graph = open_graph(Runtime.ONNX, export_onnx(pyramid, [torch.from_numpy(sample_images[:1])], ["features"]), 1)
+    verify_export(pyramid, graph, [sample_images[1:2]])
 
 
 def test_a_file_with_a_pyramid_has_its_own_identity(tmp_path: Path) -> None:

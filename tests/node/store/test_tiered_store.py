@@ -35,29 +35,29 @@ SIZE = payload(0).nbytes + ENTRY_OVERHEAD_BYTES
 class Harness:
     """A tiered store with a small memory tier and fake disk and cloud tiers."""
 
-    def __init__(self, entries: int = 2, second_use: Doorkeeper | None = None) -> None:
+    def __init__(self, entries: int = 2, doorkeeper: Doorkeeper | None = None) -> None:
         self.disk, self.cloud = FakeTier(), FakeTier()
-        self.unwanted: set[bytes] = set()
+        self.unservable: set[bytes] = set()
         self.tiers = TieredStore(
             MemoryStore(entries * SIZE, LRU()),
             disk=self.disk,
             cloud=self.cloud,
-            is_servable=lambda payload: payload.key.packed not in self.unwanted,
-            doorkeeper=second_use,
+            is_servable=lambda payload: payload.key.packed not in self.unservable,
+            doorkeeper=doorkeeper,
         )
         assert self.tiers.disk is not None
         assert self.tiers.cloud is not None
         self.on_disk, self.in_cloud = self.tiers.disk.counters, self.tiers.cloud.counters
 
-    def on_disk_alone(self, image: int) -> Payload:
-        made = payload(image)
-        self.disk.entries[made.key.packed] = bytes(made.data)
-        return made
+    def store_on_disk_only(self, image: int) -> Payload:
+        entry = payload(image)
+        self.disk.entries[entry.key.packed] = bytes(entry.data)
+        return entry
 
-    def in_cloud_alone(self, image: int) -> Payload:
-        made = payload(image)
-        self.cloud.entries[made.key.packed] = bytes(made.data)
-        return made
+    def store_in_cloud_only(self, image: int) -> Payload:
+        entry = payload(image)
+        self.cloud.entries[entry.key.packed] = bytes(entry.data)
+        return entry
 
 
 @pytest.fixture
@@ -69,22 +69,22 @@ async def harness() -> Harness:
 
 
 async def test_memory_hit_needs_no_lower_tier(harness: Harness) -> None:
-    made = payload(1)
-    assert harness.tiers.put(made)
-    assert harness.tiers.get(made.key.packed) is made
+    entry = payload(1)
+    assert harness.tiers.put(entry)
+    assert harness.tiers.get(entry.key.packed) is entry
     assert harness.disk.reads == harness.cloud.reads == []
 
 
 async def test_disk_hit_is_promoted_to_memory(harness: Harness) -> None:
-    made = harness.on_disk_alone(1)
-    key = made.key.packed
+    entry = harness.store_on_disk_only(1)
+    key = entry.key.packed
     assert harness.tiers.get(key) is None
     assert key in harness.tiers
     found = await harness.tiers.get_from_disk(key)
     assert found is not None
-    assert found.data == made.data
+    assert found.data == entry.data
     assert harness.tiers.get(key) is found
-    assert (harness.on_disk.hits, harness.on_disk.puts, harness.on_disk.bytes_out) == (1, 0, made.nbytes)
+    assert (harness.on_disk.hits, harness.on_disk.puts, harness.on_disk.bytes_out) == (1, 0, entry.nbytes)
 
 
 async def test_full_access_backlog_keeps_latest_accesses(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,11 +101,11 @@ async def test_full_access_backlog_keeps_latest_accesses(monkeypatch: pytest.Mon
 
 
 async def test_cloud_hit_is_promoted_to_memory_and_disk(harness: Harness) -> None:
-    made = harness.in_cloud_alone(1)
-    key = made.key.packed
+    entry = harness.store_in_cloud_only(1)
+    key = entry.key.packed
     assert key not in harness.tiers
     assert await harness.tiers.get_from_cloud(key) is harness.tiers.get(key)
-    assert harness.disk.entries[key] == bytes(made.data)
+    assert harness.disk.entries[key] == bytes(entry.data)
     assert (harness.in_cloud.hits, harness.in_cloud.puts, harness.on_disk.puts) == (1, 0, 1)
 
 
@@ -123,7 +123,7 @@ async def test_memory_accesses_reach_disk_in_batches(harness: Harness, monkeypat
 
 
 async def test_disk_serves_nothing_while_reads_are_disabled(harness: Harness) -> None:
-    key = harness.on_disk_alone(1).key.packed
+    key = harness.store_on_disk_only(1).key.packed
     harness.tiers.disable_disk_reads()
     assert not harness.tiers.is_on_disk(key)
     assert key not in harness.tiers
@@ -143,20 +143,20 @@ async def test_features_in_no_tier_are_a_miss(harness: Harness) -> None:
 
 
 async def test_concurrent_requests_share_one_read(harness: Harness) -> None:
-    key = harness.on_disk_alone(1).key.packed
+    key = harness.store_on_disk_only(1).key.packed
     harness.disk.gate.clear()
-    asked = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(5)]
+    requests = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(5)]
     await asyncio.sleep(0)
     harness.disk.gate.set()
-    found = await asyncio.gather(*asked)
+    found = await asyncio.gather(*requests)
     assert found[0] is not None
-    assert all(here is found[0] for here in found)
+    assert all(result is found[0] for result in found)
     assert harness.disk.reads == [key]
     assert harness.on_disk.hits == 1
 
 
 async def test_abandoned_request_does_not_cancel_shared_read(harness: Harness) -> None:
-    key = harness.on_disk_alone(1).key.packed
+    key = harness.store_on_disk_only(1).key.packed
     harness.disk.gate.clear()
     first, second = (asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(2))
     await asyncio.sleep(0)
@@ -182,29 +182,29 @@ async def test_a_put_reaches_the_disk_and_if_new_the_cloud(harness: Harness) -> 
 
 
 async def test_features_evicted_from_memory_are_still_on_disk(harness: Harness) -> None:
-    made = [payload(image) for image in range(4)]
-    for each in made:
-        harness.tiers.put(each)
-    assert harness.tiers.get(made[0].key.packed) is None
-    assert await harness.tiers.get_from_disk(made[0].key.packed) is not None
-    assert harness.on_disk.demotions == 0  # it was there already
+    entries = [payload(image) for image in range(4)]
+    for entry in entries:
+        harness.tiers.put(entry)
+    assert harness.tiers.get(entries[0].key.packed) is None
+    assert await harness.tiers.get_from_disk(entries[0].key.packed) is not None
+    assert harness.on_disk.demotions == 0  # It was already on disk.
 
 
 async def test_memory_only_entries_are_demoted_at_shutdown(harness: Harness) -> None:
     one, two = payload(1), payload(2)
-    for made in (one, two):
-        harness.tiers.put(made)
+    for entry in (one, two):
+        harness.tiers.put(entry)
     harness.disk.entries.pop(one.key.packed)
     await demote_all(harness.tiers, 1.0)
     assert harness.disk.entries.keys() == {one.key.packed, two.key.packed}
     assert harness.on_disk.demotions == 1
     assert harness.disk.touched == [one.key.packed]
-    await demote_all(TieredStore(harness.tiers.memory), 1.0)  # without a disk there is nothing to do
+    await demote_all(TieredStore(harness.tiers.memory), 1.0)  # Without a disk, this does nothing.
 
 
 async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
-    made = {each.key.packed: each for each in map(payload, range(4))}
-    first, *_ = made
+    entries = {entry.key.packed: entry for entry in map(payload, range(4))}
+    first, *_ = entries
 
     class FullTier(FakeTier):
         """Evict `first` once to make space for another entry."""
@@ -216,39 +216,39 @@ async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
 
     disk = FullTier()
     tiers = TieredStore(MemoryStore(4 * SIZE, LRU()), disk=disk)
-    for each in made.values():
-        tiers.memory.put(each)
+    for entry in entries.values():
+        tiers.memory.put(entry)
     await demote_all(tiers, 1.0)
     assert disk.evictions == 1
-    assert disk.entries == {key: bytes(each.data) for key, each in made.items()}
+    assert disk.entries == {key: bytes(entry.data) for key, entry in entries.items()}
 
 
 async def test_memory_demotes_what_the_disk_has_lost(harness: Harness) -> None:
-    made = [payload(image) for image in range(3)]
-    harness.tiers.put(made[0])
-    del harness.disk.entries[made[0].key.packed]
-    for each in made[1:]:
-        harness.tiers.put(each)
-    assert harness.disk.entries[made[0].key.packed] == bytes(made[0].data)
+    entries = [payload(image) for image in range(3)]
+    harness.tiers.put(entries[0])
+    del harness.disk.entries[entries[0].key.packed]
+    for entry in entries[1:]:
+        harness.tiers.put(entry)
+    assert harness.disk.entries[entries[0].key.packed] == bytes(entries[0].data)
     assert harness.on_disk.demotions == 1
 
 
 async def test_a_demoted_payload_frees_its_slot_before_it_is_written() -> None:
-    taken: list[memoryview] = []
+    written: list[memoryview] = []
 
     class SlowTier(FakeTier):
         """Writes nothing."""
 
         def put(self, key: bytes, data: memoryview) -> bool:
-            taken.append(data)
+            written.append(data)
             return True
 
     large = [payload(image, dim=40_000) for image in range(40)]
     memory = MemoryStore(20 * large[0].nbytes, LRU(), Arena(20 * large[0].nbytes))
     tiers = TieredStore(memory, disk=SlowTier())
-    for each in large:
-        tiers.put(each)
-    assert len(taken) > 40
+    for entry in large:
+        tiers.put(entry)
+    assert len(written) > 40
     assert memory.pinned_bytes == 0
     assert len(memory) >= 18
 
@@ -268,8 +268,8 @@ async def test_overwrite_reaches_every_tier(harness: Harness) -> None:
     harness.tiers.put(payload(1), is_new=True)
     newer = payload(1, seed=1)
     harness.tiers.put(newer, is_new=True)
-    for held in (harness.disk.entries, harness.cloud.entries):
-        assert held[newer.key.packed] == bytes(newer.data)
+    for entries in (harness.disk.entries, harness.cloud.entries):
+        assert entries[newer.key.packed] == bytes(newer.data)
 
 
 async def test_features_too_large_for_memory_are_kept_on_disk(harness: Harness) -> None:
@@ -287,16 +287,16 @@ async def test_queued_bytes_are_bounded(harness: Harness, monkeypatch: pytest.Mo
     harness.tiers.put(older)
     monkeypatch.setattr(limits, "QUEUED_BYTES_MAX", 1000)
     harness.disk.queued_bytes = harness.cloud.queued_bytes = 500
-    assert harness.tiers.put(newer)  # memory has it
+    assert harness.tiers.put(newer)  # The memory tier accepts it.
     assert harness.on_disk.dropped == 1
     assert newer.key.packed not in harness.disk.entries  # The stale value must not remain.
 
 
 async def test_memory_works_while_the_disk_accepts_nothing(harness: Harness) -> None:
     harness.disk.accepts_writes = False
-    made = payload(1)
-    assert harness.tiers.put(made)
-    assert harness.tiers.get(made.key.packed) is made
+    entry = payload(1)
+    assert harness.tiers.put(entry)
+    assert harness.tiers.get(entry.key.packed) is entry
     assert harness.on_disk.dropped == 1
     assert not harness.tiers.put(payload(2, dim=4096))
 
@@ -309,23 +309,23 @@ async def test_corrupt_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
         (harness.disk, harness.tiers.get_from_disk, harness.on_disk),
         (harness.cloud, harness.tiers.get_from_cloud, harness.in_cloud),
     ):
-        made = payload(1)
-        tier.entries[made.key.packed] = bytes(made.data)[:-1] + b"\xff"
-        assert await read(made.key.packed) is None
-        assert made.key.packed not in tier.entries
+        entry = payload(1)
+        tier.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"\xff"
+        assert await read(entry.key.packed) is None
+        assert entry.key.packed not in tier.entries
         assert (counters.corrupt, counters.hits) == (1, 0)
 
 
 async def test_payload_with_wrong_key_counts_as_corrupt(harness: Harness) -> None:
-    asked, other = payload(1), payload(2)
-    harness.disk.entries[asked.key.packed] = bytes(other.data)
-    assert await harness.tiers.get_from_disk(asked.key.packed) is None
-    assert asked.key.packed not in harness.disk.entries
+    requested, other = payload(1), payload(2)
+    harness.disk.entries[requested.key.packed] = bytes(other.data)
+    assert await harness.tiers.get_from_disk(requested.key.packed) is None
+    assert requested.key.packed not in harness.disk.entries
     assert harness.on_disk.corrupt == 1
 
 
 async def test_lower_tier_error_is_a_miss(harness: Harness) -> None:
-    key = harness.on_disk_alone(1).key.packed
+    key = harness.store_on_disk_only(1).key.packed
     harness.disk.error = OSError(5, "Input/output error")
     assert await harness.tiers.get_from_disk(key) is None
     assert harness.on_disk.failures == 1
@@ -334,60 +334,60 @@ async def test_lower_tier_error_is_a_miss(harness: Harness) -> None:
 
 
 async def test_a_request_does_not_wait_for_a_hanging_tier(harness: Harness) -> None:
-    keys = [harness.on_disk_alone(image).key.packed for image in range(2 * READS_MAX)]
+    keys = [harness.store_on_disk_only(image).key.packed for image in range(2 * READS_MAX)]
     harness.disk.gate.clear()
     assert await asyncio.gather(*(harness.tiers.get_from_disk(key, timeout_s=0.01) for key in keys)) == [None] * len(
         keys
     )
     assert harness.on_disk.late == len(keys)
     assert harness.disk.reading_max == READS_MAX
-    in_cloud = harness.in_cloud_alone(100)
+    in_cloud = harness.store_in_cloud_only(100)
     assert await harness.tiers.get_from_cloud(in_cloud.key.packed) is not None  # The cloud has its own read limit.
     harness.disk.gate.set()
 
 
 async def test_reads_beyond_backlog_limit_are_shed(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lower_tier, "READS_WAITING_MAX", 3)
-    keys = [harness.on_disk_alone(image).key.packed for image in range(4)]
+    keys = [harness.store_on_disk_only(image).key.packed for image in range(4)]
     harness.disk.gate.clear()
-    asked = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for key in keys]
-    assert await asked[3] is None
+    requests = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for key in keys]
+    assert await requests[3] is None
     assert harness.on_disk.shed == 1
     harness.disk.gate.set()
-    assert None not in await asyncio.gather(*asked[:3])
+    assert None not in await asyncio.gather(*requests[:3])
 
 
 @pytest.mark.parametrize("is_image", [False, True])
 async def test_in_flight_read_does_not_restore_deleted_entry(harness: Harness, is_image: bool) -> None:
     for tier, read in ((harness.disk, harness.tiers.get_from_disk), (harness.cloud, harness.tiers.get_from_cloud)):
-        made = payload(1)
-        tier.entries[made.key.packed] = bytes(made.data)
+        entry = payload(1)
+        tier.entries[entry.key.packed] = bytes(entry.data)
         tier.gate.clear()
-        asked = asyncio.ensure_future(read(made.key.packed))
+        request = asyncio.ensure_future(read(entry.key.packed))
         await asyncio.sleep(0.001)
         if is_image:
-            harness.tiers.remove_image(made.key.digest)
+            harness.tiers.remove_image(entry.key.digest)
         else:
-            harness.tiers.remove(made.key.packed)
+            harness.tiers.remove(entry.key.packed)
         tier.gate.set()
-        assert await asked is None
-        assert made.key.packed not in harness.tiers
+        assert await request is None
+        assert entry.key.packed not in harness.tiers
 
 
 async def test_in_flight_read_does_not_restore_overwritten_entry(harness: Harness) -> None:
-    older, newer = harness.on_disk_alone(1), payload(1, seed=1)
+    older, newer = harness.store_on_disk_only(1), payload(1, seed=1)
     harness.disk.gate.clear()
-    asked = asyncio.ensure_future(harness.tiers.get_from_disk(older.key.packed))
+    request = asyncio.ensure_future(harness.tiers.get_from_disk(older.key.packed))
     await asyncio.sleep(0.001)
     harness.tiers.put(newer)
     harness.disk.gate.set()
-    assert await asked is newer
+    assert await request is newer
     assert harness.tiers.get(older.key.packed) is newer
 
 
 async def test_unservable_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
-    key = harness.on_disk_alone(1).key.packed
-    harness.unwanted.add(key)
+    key = harness.store_on_disk_only(1).key.packed
+    harness.unservable.add(key)
     assert await harness.tiers.get_from_disk(key) is None
     assert key not in harness.tiers
 
@@ -396,27 +396,27 @@ async def test_unservable_entry_is_a_miss_and_is_deleted(harness: Harness) -> No
 
 
 async def test_local_delete_counts_key_once(harness: Harness) -> None:
-    made = payload(1)
-    harness.tiers.put(made)
-    assert harness.tiers.remove(made.key.packed)
-    assert not harness.tiers.remove(made.key.packed)
+    entry = payload(1)
+    harness.tiers.put(entry)
+    assert harness.tiers.remove(entry.key.packed)
+    assert not harness.tiers.remove(entry.key.packed)
     assert not harness.disk.entries
 
 
 async def test_only_coordinating_node_deletes_from_cloud(
     harness: Harness,
 ) -> None:
-    made = payload(1)
-    harness.tiers.put(made, is_new=True)
-    harness.tiers.remove(made.key.packed)
-    assert harness.cloud.withdrawn == [made.key.packed]
-    assert made.key.packed in harness.cloud.entries
-    assert await harness.tiers.remove_from_cloud([made.key.digest], 1.0) == 1
+    entry = payload(1)
+    harness.tiers.put(entry, is_new=True)
+    harness.tiers.remove(entry.key.packed)
+    assert harness.cloud.withdrawn == [entry.key.packed]
+    assert entry.key.packed in harness.cloud.entries
+    assert await harness.tiers.remove_from_cloud([entry.key.digest], 1.0) == 1
     assert not harness.cloud.entries
 
 
 async def test_cloud_is_skipped_if_encoding_is_faster(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    key = harness.in_cloud_alone(1).key.packed
+    key = harness.store_in_cloud_only(1).key.packed
     monkeypatch.setattr(harness.cloud, "should_query", lambda key, instead_s: instead_s is None)
     assert await harness.tiers.get_from_cloud(key, encode_s=0.01) is None
     assert harness.cloud.reads == []
@@ -424,20 +424,20 @@ async def test_cloud_is_skipped_if_encoding_is_faster(harness: Harness, monkeypa
 
 
 async def test_corrupt_cloud_object_is_deleted(harness: Harness) -> None:
-    made = harness.in_cloud_alone(1)
-    harness.cloud.entries[made.key.packed] = bytes(made.data)[:-1] + b"?"
-    assert await harness.tiers.get_from_cloud(made.key.packed) is None
+    entry = harness.store_in_cloud_only(1)
+    harness.cloud.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"?"
+    assert await harness.tiers.get_from_cloud(entry.key.packed) is None
     assert (harness.in_cloud.corrupt, harness.cloud.entries) == (1, {})
 
 
 async def test_image_delete_covers_all_tiers_and_encoders(harness: Harness) -> None:
-    in_memory, on_disk, kept = payload(1), payload(1, encoder=OTHER), payload(2)
+    in_memory, on_disk, unrelated = payload(1), payload(1, encoder=OTHER), payload(2)
     harness.disk.entries[on_disk.key.packed] = bytes(on_disk.data)
     harness.tiers.put(in_memory)
-    harness.tiers.put(kept)
+    harness.tiers.put(unrelated)
     assert set(harness.tiers.keys_of_image(in_memory.key.digest)) == {in_memory.key.packed, on_disk.key.packed}
     assert harness.tiers.remove_image(in_memory.key.digest) == 2
-    assert harness.tiers.keys() == [kept.key.packed]
+    assert harness.tiers.keys() == [unrelated.key.packed]
     assert in_memory.key.digest in harness.cloud.withdrawn
 
 
@@ -454,38 +454,38 @@ async def test_outdated_features_are_removed_from_disk_too(harness: Harness) -> 
 
 
 async def test_only_the_disk_counts_as_durable(harness: Harness) -> None:
-    made = payload(1)
+    entry = payload(1)
     assert not await TieredStore(MemoryStore(SIZE, LRU())).flush()
-    harness.tiers.put(made)
-    assert await harness.tiers.flush(made.key.packed)
+    harness.tiers.put(entry)
+    assert await harness.tiers.flush(entry.key.packed)
     assert not await harness.tiers.flush(payload(2).key.packed)
     harness.disk.is_durable = False
-    assert not await harness.tiers.flush(made.key.packed)
+    assert not await harness.tiers.flush(entry.key.packed)
 
 
 async def test_read_does_not_promote(harness: Harness) -> None:
-    made = harness.on_disk_alone(1)
-    read = await harness.tiers.read(made.key.packed)
+    entry = harness.store_on_disk_only(1)
+    read = await harness.tiers.read(entry.key.packed)
     assert read is not None
-    assert read.data == made.data
-    assert harness.tiers.peek(made.key.packed) is None
+    assert read.data == entry.data
+    assert harness.tiers.peek(entry.key.packed) is None
 
 
 async def test_each_encoder_on_disk_is_reported_once(harness: Harness) -> None:
-    for made in (payload(1), payload(2), payload(3, encoder=OTHER)):
-        harness.disk.entries[made.key.packed] = bytes(made.data)
+    for entry in (payload(1), payload(2), payload(3, encoder=OTHER)):
+        harness.disk.entries[entry.key.packed] = bytes(entry.data)
     damaged = payload(0, encoder=OTHER)
     harness.disk.entries = {damaged.key.packed: b"damaged", **harness.disk.entries}
-    assert {held.key.encoder async for held in sample_per_encoder(harness.tiers)} == {MINE, OTHER}
+    assert {entry.key.encoder async for entry in sample_per_encoder(harness.tiers)} == {MINE, OTHER}
 
 
 async def test_close_cancels_reads_and_closes_tiers(harness: Harness) -> None:
-    key = harness.on_disk_alone(1).key.packed
+    key = harness.store_on_disk_only(1).key.packed
     harness.disk.gate.clear()
-    asked = asyncio.ensure_future(harness.tiers.get_from_disk(key))
+    request = asyncio.ensure_future(harness.tiers.get_from_disk(key))
     await asyncio.sleep(0.001)
     await harness.tiers.close()
-    assert await asked is None
+    assert await request is None
     assert harness.disk.is_closed
     assert harness.cloud.is_closed
 
@@ -494,19 +494,19 @@ async def test_close_cancels_reads_and_closes_tiers(harness: Harness) -> None:
 
 
 async def test_doorkeeper_admits_on_second_request() -> None:
-    harness, made = Harness(second_use=Doorkeeper()), [payload(1), payload(2)]
-    for each in made:
-        assert harness.tiers.put(each)
-        assert harness.tiers.put(each)  # The same payload arrives twice.
-    harness.tiers.get(made[0].key.packed)
+    harness, entries = Harness(doorkeeper=Doorkeeper()), [payload(1), payload(2)]
+    for entry in entries:
+        assert harness.tiers.put(entry)
+        assert harness.tiers.put(entry)  # The same payload arrives twice.
+    harness.tiers.get(entries[0].key.packed)
     harness.tiers.report_accesses()
-    assert list(harness.disk.entries) == [made[0].key.packed]
+    assert list(harness.disk.entries) == [entries[0].key.packed]
     await demote_all(harness.tiers, 1.0)
-    assert harness.disk.written_bytes == made[0].nbytes
+    assert harness.disk.written_bytes == entries[0].nbytes
 
 
 async def test_doorkeeper_admits_returning_entries() -> None:
-    harness = Harness(second_use=Doorkeeper())
+    harness = Harness(doorkeeper=Doorkeeper())
     for image in (1, 2, 3):
         harness.tiers.put(payload(image))
     assert not harness.disk.entries
@@ -519,12 +519,12 @@ async def test_doorkeeper_admits_returning_entries() -> None:
 
 
 async def test_durable_puts_and_overwrites_bypass_doorkeeper() -> None:
-    harness = Harness(second_use=Doorkeeper())
+    harness = Harness(doorkeeper=Doorkeeper())
     harness.tiers.put(payload(1))
     harness.tiers.put(payload(1), is_durable=True)
     large = payload(2, dim=6400)  # This exceeds the memory capacity.
     assert harness.tiers.put(large)
-    older, newer = harness.on_disk_alone(3), payload(3, seed=1)
+    older, newer = harness.store_on_disk_only(3), payload(3, seed=1)
     harness.tiers.put(newer)
     assert harness.disk.entries[older.key.packed] == bytes(newer.data)
     assert {payload(1).key.packed, large.key.packed} < set(harness.disk.entries)

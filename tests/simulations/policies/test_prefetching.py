@@ -20,8 +20,8 @@ from tests.fakes import FakeTier
 TOUR = [b"view %d" % view for view in range(30)]
 
 
-async def toured(cluster: Cluster) -> list[Source]:
-    """Request a camera's tour on node 0, a view a second; returns the source of each answer."""
+async def request_tour(cluster: Cluster) -> list[Source]:
+    """Request a camera's tour on node 0 at one view per second, and return the source of each response."""
     sources = []
     for image in TOUR:
         found = await cluster.nodes[0].lookup.get(cluster.key(image), image, stream="camera")
@@ -36,27 +36,27 @@ async def test_eviction_policy_receives_stream_and_hour(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(1) as cluster:
-        memory, heard = cluster.nodes[0].store.memory, []
+        memory, received = cluster.nodes[0].store.memory, []
         put = memory.put
 
-        def hear(payload: Payload, facts: EvictionHints = NO_HINTS) -> bool:
-            heard.append((facts.stream, facts.hour))
-            return put(payload, facts)
+        def record_put(payload: Payload, hints: EvictionHints = NO_HINTS) -> bool:
+            received.append((hints.stream, hints.hour))
+            return put(payload, hints)
 
-        monkeypatch.setattr(memory, "put", hear)
+        monkeypatch.setattr(memory, "put", record_put)
         for image, stream in ((b"one", "gate"), (b"two", "yard")):
             await cluster.nodes[0].lookup.get(cluster.key(image), image, stream=stream)
             await asyncio.sleep(3600)
-    (gate, first), (yard, second) = heard
+    (gate, first), (yard, second) = received
     assert (gate, yard) == (0, 1)
     assert first is not None
     assert second == (first + 1) % 24
 
 
-def forget_in_memory(cluster: Cluster) -> None:
+def evict_from_memory(cluster: Cluster) -> None:
     store = cluster.nodes[0].store
-    for held in store.memory:
-        store.memory.remove(held.key.packed)
+    for payload in store.memory:
+        store.memory.remove(payload.key.packed)
 
 
 @in_virtual_time
@@ -64,9 +64,9 @@ async def test_tour_is_prefetched_from_disk() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk) as cluster:
         for _ in range(3):
-            await toured(cluster)
-            forget_in_memory(cluster)
-        assert (await toured(cluster)).count(Source.MEMORY) >= 27
+            await request_tour(cluster)
+            evict_from_memory(cluster)
+        assert (await request_tour(cluster)).count(Source.MEMORY) >= 27
         counts = cluster.nodes[0].counters()["prefetch"]["sequence"]
         assert counts["used"] >= 27
         assert counts["pays"]
@@ -76,9 +76,9 @@ async def test_tour_is_prefetched_from_disk() -> None:
 async def test_tour_is_prefetched_from_peers() -> None:
     async with Cluster(3) as cluster:
         for _ in range(3):
-            await toured(cluster)
-            forget_in_memory(cluster)
-        sources = await toured(cluster)
+            await request_tour(cluster)
+            evict_from_memory(cluster)
+        sources = await request_tour(cluster)
         assert sources.count(Source.MEMORY) >= 27
         assert cluster.nodes[0].stats.encodes == len(TOUR)
 
@@ -88,14 +88,14 @@ async def test_deleted_features_are_not_prefetched() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk) as cluster:
         for _ in range(3):
-            await toured(cluster)
-        node, gone = cluster.nodes[0], cluster.key(TOUR[5])
-        await node.writes.delete([gone.packed])
-        forget_in_memory(cluster)
+            await request_tour(cluster)
+        node, deleted = cluster.nodes[0], cluster.key(TOUR[5])
+        await node.writes.delete([deleted.packed])
+        evict_from_memory(cluster)
         for image in TOUR[:5]:
             await node.lookup.get(cluster.key(image), stream="camera")
             await asyncio.sleep(1)
-        assert gone.packed not in node.store
+        assert deleted.packed not in node.store
 
 
 @in_virtual_time
@@ -103,12 +103,12 @@ async def test_request_does_not_wait_for_prefetches() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk, encoder=lambda index: ModeledEncoder(encode_s=0.0)) as cluster:
         for _ in range(3):
-            await toured(cluster)
+            await request_tour(cluster)
         node, loop = cluster.nodes[0], asyncio.get_running_loop()
         first = cluster.key(TOUR[0])
-        for held in node.store.memory:
-            if held.key.packed != first.packed:
-                node.store.memory.remove(held.key.packed)
+        for payload in node.store.memory:
+            if payload.key.packed != first.packed:
+                node.store.memory.remove(payload.key.packed)
         disk.gate.clear()
         started = loop.time()
         assert await node.lookup.get(first, stream="camera") is not None
@@ -123,21 +123,23 @@ async def test_features_that_arrive_after_the_request_are_found() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk) as cluster:
         node, key = cluster.nodes[0], cluster.key(TOUR[0])
-        made = await node.lookup.get(key, TOUR[0])
-        assert made is not None
+        encoded = await node.lookup.get(key, TOUR[0])
+        assert encoded is not None
         node.store.memory.remove(key.packed)
         request = asyncio.ensure_future(node.lookup.get(key))
-        asyncio.get_running_loop().call_soon(node.store.memory.put, made.payload)  # before its search begins
+        asyncio.get_running_loop().call_soon(
+            node.store.memory.put, encoded.payload
+        )  # This runs before the lookup starts.
         found = await request
         assert found is not None
         assert found.source is Source.MEMORY
 
 
 def test_prefetching_adds_hits_on_the_edge_vision_workload() -> None:
-    looks = list(EdgeVision(days=1, cameras=2).requests(7))
-    capacity = sum({look.key: look.size for look in looks}.values()) // 5
-    alone = run(looks, capacity, LRU())
-    ahead = run(looks, capacity, LRU(), PrefetchPlanner(capacity))
-    assert ahead.hit_ratio > alone.hit_ratio + 0.02
+    requests = list(EdgeVision(days=1, cameras=2).requests(7))
+    capacity = sum({request.key: request.size for request in requests}.values()) // 5
+    baseline = run(requests, capacity, LRU())
+    prefetched = run(requests, capacity, LRU(), PrefetchPlanner(capacity))
+    assert prefetched.hit_ratio > baseline.hit_ratio + 0.02
     for forecast in Forecast:
-        assert 0 < ahead.prefetch_hits[forecast] <= ahead.issued[forecast]
+        assert 0 < prefetched.prefetch_hits[forecast] <= prefetched.issued[forecast]
