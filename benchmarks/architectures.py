@@ -20,7 +20,7 @@ import edgecache
 import torch
 import transformers
 
-from tests.client.integrations.shelf import settled
+from tests.client.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 from .report import Table

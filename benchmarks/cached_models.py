@@ -22,7 +22,7 @@ import torch
 from PIL import Image
 from transformers import AutoImageProcessor, AutoModel
 
-from tests.client.integrations.shelf import settled
+from tests.client.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 from .report import Table, provenance, seconds

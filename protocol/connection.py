@@ -58,8 +58,8 @@ REASON_CHARS_MAX = 200
 # The features of a large photograph take seconds on any network.
 LARGE_BYTES = 4 * 1024 * 1024
 # While the peer keeps sending features, a read does not expire, and neither does any request whose own large response
-# is arriving. A longer pause than this ends the extension.
-STALL_TIMEOUT_S = 1.0
+# is arriving. A response may pause for as long as it has been in flight, within these limits.
+STALL_TIMEOUT_MIN_S, STALL_TIMEOUT_S = 0.25, 1.0
 _READS = frozenset((Get.kind, BatchGet.kind, Has.kind))
 
 
@@ -470,20 +470,21 @@ class Connection:
             raise RemoteProtocolError(f"message was not fully received within {allowed_s} s")
         progress_at = self._last_received_at if self._is_mid_message else self._blob_at
         for stream, deadline in self._deadlines.items():
-            if deadline <= now and self._may_extend(stream, progress_at):
-                self._deadlines[stream] = progress_at + STALL_TIMEOUT_S
+            if deadline <= now:
+                self._deadlines[stream] = max(deadline, self._extended_deadline(stream, progress_at))
         expired = [self.partial_response(stream) for stream, deadline in self._deadlines.items() if deadline <= now]
         for event in expired:
             self.cancel(event.stream)
         self._next_expiry = min(self._deadlines.values(), default=math.inf)
         return expired
 
-    def _may_extend(self, stream: int, progress_at: float) -> bool:
-        """Return whether data that arrived at `progress_at` explains why the response on `stream` is late."""
-        arriving = self._arriving.get(stream)
-        if (read := self._reads.get(stream)) is None:
-            return arriving is not None and arriving.blob_bytes > LARGE_BYTES
-        return arriving is not None or read[0] < progress_at < read[1]
+    def _extended_deadline(self, stream: int, progress_at: float) -> float:
+        """Return the deadline that data received at `progress_at` earns the request on `stream`, if any."""
+        arriving, read = self._arriving.get(stream), self._reads.get(stream)
+        if arriving is not None and (read is not None or arriving.blob_bytes > LARGE_BYTES):
+            return progress_at + min(STALL_TIMEOUT_S, max(STALL_TIMEOUT_MIN_S, progress_at - arriving.began_at))
+        is_queued = read is not None and read[0] < progress_at < read[1]  # Other responses are using the link.
+        return progress_at + STALL_TIMEOUT_S if is_queued else -math.inf
 
     def partial_response(self, stream: int) -> ResponseReceived:
         """Return a failure event for `stream` that includes any part of the response received so far."""

@@ -18,7 +18,7 @@ import pytest
 from edgecache import Client, NoNodeAnswers, Refused, SyncClient
 from edgecache.protocol.keys import digest_of
 
-from tests.client.integrations.shelf import settled
+from tests.client.integrations.fake_client import settled
 from tests.client.test_pipeline import ENCODER, limit_transports
 from tests.system.nodes import NODE, Nodes, until
 from tests.system.relay import Relay

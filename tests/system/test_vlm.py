@@ -12,8 +12,8 @@ import torch
 from edgecache import SyncClient
 from edgecache.client.transports import http as http_transport
 
+from tests.client.integrations.fake_client import settled
 from tests.client.integrations.layer_calls import layer_calls
-from tests.client.integrations.shelf import settled
 from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
 from tests.system.nodes import Nodes
 

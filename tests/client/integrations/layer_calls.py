@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tests.client.integrations.shelf import settled
+from tests.client.integrations.fake_client import settled
 
 
 @contextmanager

@@ -15,8 +15,8 @@ import transformers
 from edgecache.client.integrations import model_cache, statistics
 from torch import nn
 
+from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.layer_calls import layer_calls
-from tests.client.integrations.shelf import FakeClient, settled
 from tests.client.integrations.tiny_vlms import MODELS, WORDS, SyntheticImage, image_inputs, model_inputs, tiny
 
 CAT, DOG, CAR = SyntheticImage(1), SyntheticImage(2, crops=5), SyntheticImage(3)

@@ -14,7 +14,7 @@ import edgecache
 import numpy as np
 import pytest
 
-from tests.client.integrations.shelf import FakeClient, settled
+from tests.client.integrations.fake_client import FakeClient, settled
 
 WIDTH, TOKENS = 8, 3
 CAT, DOG = b"a cat", b"a dog, which is large"

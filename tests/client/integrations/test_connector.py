@@ -15,7 +15,7 @@ import torch
 from edgecache import InvalidValue
 from safetensors.torch import save_file
 
-from tests.client.integrations.shelf import FakeClient, settled
+from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import tiny
 
 WIDTH, TOKENS = 8, 4

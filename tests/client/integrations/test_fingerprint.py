@@ -22,7 +22,7 @@ from torch import nn
 from torch.nn import functional
 from torch.nn.utils import parametrize, prune
 
-from tests.client.integrations.shelf import FakeClient, settled
+from tests.client.integrations.fake_client import FakeClient, settled
 
 GAIN = 1.0
 OPTIONS = {"offset": 0.0}

@@ -14,7 +14,7 @@ import torch
 from edgecache.client.integrations.statistics import FASTER_THAN_LOOKUP, BreakEven
 from PIL import Image
 
-from tests.client.integrations.shelf import FakeClient, settled
+from tests.client.integrations.fake_client import FakeClient, settled
 
 
 @pytest.fixture(autouse=True)

@@ -13,8 +13,8 @@ from edgecache.client.integrations import inputs, module_call, statistics
 from PIL import Image
 from torch import nn
 
+from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.layer_calls import layer_calls
-from tests.client.integrations.shelf import FakeClient, settled
 from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, WORDS
 
 

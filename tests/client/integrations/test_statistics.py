@@ -5,7 +5,7 @@ from edgecache.client import write_behind
 from edgecache.client.integrations import model_cache
 from edgecache.client.integrations.statistics import REASONS_MAX, RETRY_INTERVAL, WINDOW, BreakEven, CacheStatistics
 
-from tests.client.integrations.shelf import FakeClient
+from tests.client.integrations.fake_client import FakeClient
 
 
 def test_distinct_reasons_and_warnings_are_bounded(caplog):

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from edgecache.client.integrations.vision_cache import VisionCache
 
-from tests.client.integrations.shelf import FakeClient, settled
+from tests.client.integrations.fake_client import FakeClient, settled
 
 CAT, DOG = (np.full((4, 6), number, np.float32) for number in (1, 2))
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache import Client, InvalidValue, NoNodeAnswers, Refused
-from edgecache.client.read_through import EAGER_UPLOAD_BYTES_MAX
+from edgecache.client.encoding import EAGER_UPLOAD_BYTES_MAX
 from edgecache.client.transports import http as client_nodes
 from edgecache.protocol.errors import EdgeCacheError
 from edgecache.protocol.keys import digest_of
