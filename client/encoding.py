@@ -108,7 +108,9 @@ class LocalEncoding:
     ) -> Features:
         """Return the features of `image`. An unreachable cluster or a rejected request counts as a miss."""
         function = self._get_function(options, encode)
-        hit = (await self._find([image], options, function, executor)).get(image.digest)
+        hit = None if options.encoder is None else await self._cache.find_in_memory(image.digest, options, executor)
+        if hit is None:
+            hit = (await self._find([image], options, function, executor)).get(image.digest)
         if hit is not None and function.accepts(hit):
             return hit
         known, started = len(function.dimensions), time.monotonic()

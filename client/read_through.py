@@ -86,6 +86,12 @@ class ReadThroughCache:
         self.write_behind = WriteBehind(send)
         return self.write_behind
 
+    async def find_in_memory(self, digest: bytes, options: RequestOptions, executor: Executor) -> Features | None:
+        """Return a hit in shared memory. A single lookup tries this first, to skip the setup of `find`."""
+        if (transport := self._http.socket) is None or (memory := transport.memory) is None:
+            return None
+        return await executor.compute(memory.estimate_bytes(options), memory.get, digest, options)
+
     async def find(
         self, digests: Sequence[bytes], options: RequestOptions, budget_s: float, executor: Executor
     ) -> dict[bytes, Features]:

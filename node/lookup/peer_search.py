@@ -46,6 +46,10 @@ class PeerSearch:
         If this is canceled, `accept` still receives the payloads that have arrived in full.
         """
         selector, self._accept = self._selector, accept
+        if len(keys := list(self._missing)) == 1 and len(nodes := selector.possible_holders(keys[0])) <= 1:
+            for node in self._rank(nodes):  # There is nothing to hedge with, which saves a task and a timer.
+                await self._fetch_from(node, keys)
+            return
         try:
             await self._fetch_by_rank({key: self._rank(selector.holders(key)) for key in self._missing})
             await self._fetch_by_rank({key: self._rank(selector.extra_holders(key)) for key in self._missing})
