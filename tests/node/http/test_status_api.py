@@ -188,6 +188,7 @@ def test_openapi_has_no_dangling_references() -> None:
         "digest",
         "namespace",
         "prefer",
+        "timeout",
         "fill",
         "k",
         "pooling",
