@@ -46,6 +46,11 @@ class Deadline:
         remaining_s = self._retry_until - self._now() if self.is_patient else self._timeout_s
         return min(FETCH_TIMEOUT_S, max(SILENCE_MIN_S, remaining_s))
 
+    def record_progress(self) -> None:
+        """Allow a retry after an attempt that received features, even if their transfer used up the default wait."""
+        if self._wait_s is None:
+            self._retry_until = max(self._retry_until, self._now() + FETCH_TIMEOUT_S)
+
     async def retry(
         self, attempt: Callable[[], Awaitable[_T]], sleep: Callable[[float], Awaitable[object]] = asyncio.sleep
     ) -> _T:

@@ -217,7 +217,10 @@ class Lookup:
             nonlocal unanswered
             search = TierSearch(self._tiers, unanswered, options, found)
             await search.read_local()
+            local_hits = len(found)
             await search.fetch_remote()
+            if len(found) > local_hits:
+                options.deadline.record_progress()
             unanswered = errors = search.unanswered()
             if errors:
                 raise min(errors.values(), key=lambda error: error.is_persistent)

@@ -94,6 +94,20 @@ async def test_batch_that_times_out_returns_the_entries_that_have_arrived():
 
 
 @in_virtual_time
+async def test_long_transfer_leaves_time_to_retry_unanswered_keys():
+    async with LocalCluster() as cluster:
+        node, _ = await start_pair(cluster, entries := build_entries(64, 150), link=SLOW)
+        get_many = node.peers.get_many
+
+        async def skip_last_once(peer, keys, *rest):
+            node.peers.get_many = get_many
+            return await get_many(peer, keys[:-1], *rest)
+
+        node.peers.get_many = skip_last_once
+        assert await read("batch", node, entries) == ["hit"] * 64
+
+
+@in_virtual_time
 async def test_peer_that_hangs_during_a_transfer_is_abandoned():
     async with LocalCluster() as cluster:
         node, peer = await start_pair(cluster, entries := build_entries(64, 150), link=SLOW)
