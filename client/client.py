@@ -42,7 +42,7 @@ from .bulk import Progress
 from .defaults import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from .encoding import LocalEncoding, NodeEncoding
 from .errors import Refused
-from .execution import ON_LOOP, Executor
+from .execution import ON_LOOP, Executor, TimeSlice
 from .frame_labels import FrameLabeler
 from .images.snapshot import ImageLike, take_snapshot
 from .models import BatchResult, FeatureLocation, RequestOptions
@@ -79,7 +79,7 @@ class Client:
 
     Args:
         url: The node to contact first. The default is the node on this machine, or else one found by mDNS. If that node
-            fails, the client fails over to other members.
+            fails, the client fails over to other members, and returns when it has recovered.
         encode: Your own encoder. The client calls it on a miss, and treats an unreachable cluster as a miss instead of
             raising. Its output is looked up and cached only if you name it with `encoder` and `version`.
         encoder: The name of the encoder whose features you want. The default is the node's own encoder.
@@ -121,6 +121,7 @@ class Client:
         self._read_through = ReadThroughCache(self._pipeline, self._http)
         self._local_encoding = LocalEncoding(self._read_through, self._pipeline, self._warnings)
         self._node_encoding = NodeEncoding(self._pipeline, uploads_eagerly=not self._http.is_read_only)
+        self._time_slice = TimeSlice()
         self._streams: dict[tuple[str, float, bool], Stream] = {}
 
     async def __aenter__(self) -> Self:
@@ -173,6 +174,8 @@ class Client:
         check_callable(encode)
         encode = encode or self._encode
         snapshot = await take_snapshot(image, for_node=encode is None, executor=executor)
+        if executor is ON_LOOP and self._time_slice.count_call():  # Other tasks can no longer change the image.
+            await asyncio.sleep(0)
         if encode is None:
             return await self._node_encoding.encode(snapshot, options, executor)
         return await self._local_encoding.encode(snapshot, options, encode, executor)
@@ -664,9 +667,10 @@ class Client:
         """Return the result of `cluster`, and a mapping from each live member's ID to its URL as seen from this
         machine.
         """
-        cluster = await self.cluster()
-        current_url = self._http.urls[0]
-        return cluster, dict(list_members(cluster, current_url)) | {cluster["node"]["id"]: current_url}
+        cluster, url = await self._http.request(
+            "GET", "/v1/cluster", lambda response: (responses.parse_cluster(response), response.node_url)
+        )
+        return cluster, dict(list_members(cluster, url)) | {cluster["node"]["id"]: url}
 
     async def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
         """Return the `stats` of the node at each of `urls`, keyed by URL. Nodes that do not respond are omitted."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -18,6 +19,31 @@ from typing import Any, TypeVar
 from ..common.tasks import offload_if_large
 
 _T = TypeVar("_T")
+
+TIME_SLICE_S = 0.002
+# Yielding costs more than a hit. Counting calls spares most occasional hits, whose time slice has always ended.
+CALLS_PER_CLOCK_CHECK = 8
+
+
+class TimeSlice:
+    """Tells a loop of calls that never suspend, such as hits in shared memory, when to yield to other tasks."""
+
+    __slots__ = ("_calls_left", "_ends_at")
+
+    def __init__(self) -> None:
+        self._calls_left = CALLS_PER_CLOCK_CHECK
+        self._ends_at = 0.0
+
+    def count_call(self) -> bool:
+        """Count a call and return whether it must `await asyncio.sleep(0)`. A coroutine would slow down every hit."""
+        self._calls_left -= 1
+        if self._calls_left > 0:
+            return False
+        self._calls_left = CALLS_PER_CLOCK_CHECK
+        if (now := time.monotonic()) < self._ends_at:
+            return False
+        self._ends_at = now + TIME_SLICE_S
+        return True
 
 
 class Executor:

@@ -10,6 +10,7 @@ pipeline decides only the order and the thread.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from contextlib import suppress
@@ -20,9 +21,10 @@ from ..common.tasks import offload_if_large
 from ..compat import aio
 from ..protocol.notes import EMPTY_NOTE
 from .errors import NoNodeAnswers
-from .execution import Executor, InlineExecutor
+from .execution import Executor, InlineExecutor, TimeSlice
 from .puts import PutRequest
 from .requests import GetRequest
+from .transports.watchdog import NodeHung
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -51,6 +53,7 @@ class RequestPipeline:
     def __init__(self, http: HttpTransport, *, fail_open: bool = False) -> None:
         self._http = http
         self._fail_open = fail_open
+        self._time_slice = TimeSlice()
 
     @property
     def accepts_deferred_fills(self) -> bool | None:
@@ -65,27 +68,36 @@ class RequestPipeline:
             Refused: If a node rejects the request.
         """
         try:
-            if (transport := self._http.socket) is not None:
-                memory = transport.memory
-                if memory is not None and await offload_if_large(
-                    request.estimate_read_bytes(memory), request.read_memory, memory
-                ):
-                    return request.result
-            await _until(_expiry(request), partial(self._send, request, transport))
+            memory = None if (transport := self._http.socket) is None else transport.memory
+            if memory is None or not await offload_if_large(
+                request.estimate_read_bytes(memory), request.read_memory, memory
+            ):
+                await _until(_expiry(request), partial(self._send, request, transport))
         except NoNodeAnswers:
             if strict or not self._fail_open:
                 raise
+        if self._time_slice.count_call():
+            await asyncio.sleep(0)
         return request.result
 
     async def _send(self, request: Request[Any], transport: SocketTransport | None) -> None:
         if transport is not None:
             self._http.refresh_if_due()
-            for message, blob, handle in request.socket_exchanges(transport):
-                response = await transport.send(message, blob)
-                decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
-                if await offload_if_large(decoded_bytes, handle, transport, response):
-                    return
+            try:
+                for message, blob, handle in request.socket_exchanges(transport):
+                    response = await transport.send(message, blob)
+                    decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
+                    if await offload_if_large(decoded_bytes, handle, transport, response):
+                        return
+            except NodeHung:
+                await self._send_elsewhere(request, transport)
+                return
         await request.send_http(self._http)
+
+    async def _send_elsewhere(self, request: Request[Any], hung: SocketTransport) -> None:
+        """Repeat a put on another node, because on the `hung` one its original could overtake it."""
+        with self._http.excluding(hung.url):
+            await request.send_http(self._http)
 
     def run_blocking(
         self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, None]], None], strict: bool = False
@@ -102,9 +114,13 @@ class RequestPipeline:
             expires_at = _expiry(request)
             if transport is not None:
                 self._http.refresh_if_due()
-                for message, blob, handle in request.socket_exchanges(transport):
-                    if handle(transport, transport.send_blocking(message, blob, expires_at)):
-                        return request.result
+                try:
+                    for message, blob, handle in request.socket_exchanges(transport):
+                        if handle(transport, transport.send_blocking(message, blob, expires_at)):
+                            return request.result
+                except NodeHung:
+                    run_on_loop(_until(expires_at, partial(self._send_elsewhere, request, transport)))
+                    return request.result
             run_on_loop(_until(expires_at, partial(request.send_http, self._http)))
         except NoNodeAnswers:
             if strict or not self._fail_open:

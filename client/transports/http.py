@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import math
 import os
 import re
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from errno import ECONNREFUSED
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -25,6 +26,7 @@ from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
 from .channels import Channel, ChannelSelector, WrongClusterKey
+from .recovery import RecoveryProbe, can_resolve
 from .socket import Endpoint, SocketTransport
 from .urls import HTTP_PORT, list_member_urls, normalize_url
 
@@ -40,8 +42,14 @@ HEALTH_CHECK_INTERVAL_S = 2.0
 _HEALTH_CHECK_INTERVAL_MIN_S = 0.02
 # A timeout that fires this late means that the client process itself was stalled.
 _STALLED_S = 0.05
-# A hung node is skipped for this long, so that later calls do not wait for it too.
+# For this long, a hung node is only a last resort, so that later calls do not wait for it too.
 COOLDOWN_S = 10.0
+PROBE_TIMEOUT_S = 3.0
+# A client leaves a working node only after its own has answered this many probes in a row. Meanwhile, its own node
+# catches up on the writes that it missed.
+PROBES_BEFORE_RETURN = 2
+# If the socket still cannot be opened after this many, a firewall may block it. Each refresh then tries again.
+ANSWERED_PROBES_MAX = 4
 MDNS_TIMEOUT_S = 3.0
 # The minimum interval between mDNS searches.
 MDNS_INTERVAL_S = 30.0
@@ -73,6 +81,8 @@ class HttpResponse:
     status: int
     headers: Mapping[str, str]
     body: bytes
+    node_url: str = ""
+    """The node that responded to `HttpTransport.request`."""
 
     def json(self) -> Any:
         """Decode the body as JSON. Raises `CorruptPayload` if it is not valid JSON."""
@@ -122,9 +132,10 @@ class _HttpRequest:
 
 
 class HttpTransport:
-    """Sends HTTP requests to the node that last responded, and fails over to the other known nodes.
+    """Sends HTTP requests to the current node, and fails over to the other known nodes.
 
-    Because it selects the current node, it also opens and replaces the socket transport to that node.
+    The client's own node is the configured one, or else the one on this machine. After a failure, it is probed in the
+    background until it is the current node again. This class also opens and replaces the socket transport.
     """
 
     def __init__(
@@ -138,6 +149,10 @@ class HttpTransport:
         if url is None and tokens:
             url = DEFAULT_URL  # Skip mDNS, because anyone who responded would receive the token.
         self._configured_url = None if url is None else normalize_url(url)
+        self._own_url = self._configured_url or DEFAULT_URL
+        self._own_responded_at = -math.inf
+        self._recovery = RecoveryProbe(self._probe_own_node)
+        self._answered_probes = 0
         # There are several tokens during key rotation. The most recently accepted one is sent first.
         self._authorizations = [_build_authorization(token) for token in tokens] or [{}]
         self._channels = ChannelSelector(keys, has_token=bool(tokens))
@@ -148,6 +163,7 @@ class HttpTransport:
             raise InvalidValue(f"timeout_s {timeout_s!a:.80}: expected a number of seconds") from None
         self._urls: list[str] = [] if self._configured_url is None else [self._configured_url]
         self._down_until: dict[str, float] = {}
+        self._excluded: list[str] = []  # One item for each put that is failing over.
         self._next_refresh_at = 0.0
         self._next_mdns_at = 0.0
         self._needs_discovery = self._configured_url is None
@@ -170,8 +186,10 @@ class HttpTransport:
     async def close(self) -> None:
         """Close all connections; a later request opens new ones."""
         self._close_socket(cancel=True)
-        await self._refreshes.close()
         session, self._session = self._session, None
+        self._refreshes.cancel()
+        await self._recovery.close()
+        await self._refreshes.close()
         if session is not None:
             await session.close()
 
@@ -232,12 +250,19 @@ class HttpTransport:
         failures: list[str] = []
         if self._needs_discovery:
             await self._discover(deadline)
-        urls = self._available_urls(loop.time())
-        skipped = [f"{url} was skipped after a recent timeout" for url in self._urls if url not in urls]
-        for url in urls:
+        started_at = loop.time()
+        urls = self._available_urls(started_at)
+        skipped = [url for url in self._urls if url not in urls]
+        last_resort = self._choose_last_resort(skipped)
+        for url in urls + last_resort:
             sent_at = loop.time()
-            remaining_s = deadline - sent_at
-            if request.reserves_failover and url != urls[-1]:
+            if url in last_resort and sent_at < deadline:
+                skipped.remove(url)
+                if not await self._check_health(url, deadline - sent_at):  # This is quicker than a request that hangs.
+                    failures.append(f"{url} has not responded since a recent timeout")
+                    break
+            remaining_s = deadline - loop.time()
+            if request.reserves_failover and url in urls[:-1]:
                 remaining_s = min(self.timeout_s / 2, remaining_s)
             if remaining_s <= 0:
                 break
@@ -250,10 +275,12 @@ class HttpTransport:
                 forbids_failover = response.headers.get(DELEGATE_HEADER) == "never"
                 if response.status in (429, 503) and not forbids_failover:  # Another node may have the capacity.
                     refusal = response.to_error()
+                    if url == self._own_url:
+                        self._own_responded_at = loop.time()
                     continue
                 if response.status == 401 and refusal is not None:  # The earlier node's reason is more useful.
                     continue
-                result = parse(response)
+                result = parse(replace(response, node_url=url))
             except aio.TIMEOUT_ERRORS:
                 failures.append(f"{url} did not respond within {loop.time() - sent_at:.1f} s")
                 continue
@@ -264,12 +291,14 @@ class HttpTransport:
                     f"{'; start a node there with edgecache-node' if is_refused else ''}"
                 )
                 continue
-            await self._record_success(url, deadline)
+            await self._record_success(url, started_at, deadline)
             return result
-        failures += skipped[:REPORTED_DOWN_NODES_MAX]
+        failures += [f"{url} was skipped after a recent timeout" for url in skipped[:REPORTED_DOWN_NODES_MAX]]
         if refusal is not None:  # An unreachable node may have been able to serve it, so list the failures too.
             raise Refused(refusal.status, "; ".join([refusal.detail, *failures]), refusal.retry_after_s)
         self._needs_discovery = self._configured_url is None  # The next call runs discovery again.
+        if len(self._urls) > 1:  # Every call tries a lone node anyway.
+            self._start_recovery()
         raise NoNodeAnswers("; ".join(failures) or f"{', '.join(urls)}: no response within {self.timeout_s:g} s")
 
     async def _await_with_health_checks(
@@ -320,7 +349,12 @@ class HttpTransport:
 
     def _available_urls(self, now: float) -> list[str]:
         """Return the URLs of the known nodes that are not currently marked as down."""
-        return [url for url in self._urls if self._down_until.get(url, now) <= now]
+        return [url for url in self._urls if self._down_until.get(url, now) <= now and url not in self._excluded]
+
+    def _choose_last_resort(self, skipped: Sequence[str]) -> list[str]:
+        """Return at most one of the `skipped` nodes, to be tried if all others fail. It may have recovered."""
+        candidates = [url for url in skipped if url not in self._excluded]
+        return [self._own_url] if self._own_url in candidates else candidates[:1]
 
     async def _send(
         self,
@@ -404,12 +438,18 @@ class HttpTransport:
                     raise CorruptPayload(f"the response exceeds the limit of {bytes_max} bytes")
             return HttpResponse(response.status, response.headers, bytes(received))
 
-    async def _record_success(self, url: str, deadline: float) -> None:
+    async def _record_success(self, url: str, started_at: float, deadline: float) -> None:
         """Make `url` the current node and, when a refresh is due, update the member list and the socket transport."""
         self._needs_discovery = False
+        self._down_until.pop(url, None)
         if self._urls[:1] != [url]:
+            if self._urls[:1] == [self._own_url] and self._own_responded_at >= started_at:
+                return  # The client's own node merely declined this request, or has recovered in the meantime.
             self._urls = [url, *(other for other in self._urls if other != url)]
             self._next_refresh_at = 0.0
+            self._answered_probes = 0
+        if url != self._own_url:
+            self._start_recovery()
         now = asyncio.get_running_loop().time()
         if self.socket is not None and self.socket.is_broken:
             self._close_socket()
@@ -430,27 +470,75 @@ class HttpTransport:
         if self.socket is not None:
             self._refreshes.start(self._refresh(self._urls[0], CONNECT_TIMEOUT_S))
 
-    def _mark_hung(self, url: str) -> None:
-        """Skip the node at `url` for a while. A short timeout is weaker evidence, as in `_check_health`."""
-        assert self._loop is not None
-        self._down_until[url] = self._loop.time() + COOLDOWN_S * min(1.0, self.timeout_s / 2 / CONNECT_TIMEOUT_S)
+    @contextmanager
+    def excluding(self, url: str) -> Iterator[None]:
+        """Mark the node at `url` as hung, and send it no request within this block, even if it recovers."""
+        self._mark_hung(url, min(CONNECT_TIMEOUT_S, self.timeout_s / 2))
+        self._excluded.append(url)
+        try:
+            yield
+        finally:
+            self._excluded.remove(url)
+
+    def _mark_hung(self, url: str, waited_s: float) -> None:
+        """Start the cooldown of the node at `url`. A shorter wait is weaker evidence, and shortens it in proportion."""
+        self._down_until[url] = asyncio.get_running_loop().time() + COOLDOWN_S * waited_s / CONNECT_TIMEOUT_S
 
     async def _refresh(self, url: str, timeout_s: float) -> None:
-        """Fetch the member list from `url`, and open the socket transport unless it already leads to that node."""
+        """Update the member list and the socket transport from the current node, which is at `url`."""
+        cluster = None
+        try:
+            cluster = await self._fetch_cluster(url, timeout_s)
+        finally:
+            if cluster is None:  # The call's time budget may also have canceled the refresh.
+                self._start_recovery()
+        if cluster is not None and self._urls[0] == url:
+            self._connect_to(url, cluster)
+
+    async def _fetch_cluster(self, url: str, timeout_s: float) -> Any:
+        """Return the /v1/cluster body of the node at `url`, or None if the request fails."""
         try:
             response = await self._send("GET", URL(f"{url}/v1/cluster"), {}, None, timeout_s, CLUSTER_BYTES_MAX)
-            cluster = response.json()
-            others = list_member_urls(cluster, url)
-            endpoint = Endpoint.from_cluster(url, cluster, has_key=bool(self._keys))
+            return response.json() if response.status == 200 else None
         except (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, CorruptPayload):
-            return
-        if self.socket is None or self.socket.endpoint != endpoint:
+            return None
+
+    def _connect_to(self, url: str, cluster: Any) -> None:
+        """Make `url` the current node, adopt its members, and open the socket transport unless it already works."""
+        endpoint = Endpoint.from_cluster(url, cluster, has_key=bool(self._keys))
+        if self.socket is None or self.socket.is_broken or self.socket.endpoint != endpoint:
             self._close_socket()
             if endpoint is not None and not self.is_read_only:  # The Unix socket would ignore the token's scope.
-                transport = SocketTransport(endpoint, self._keys, self.timeout_s, partial(self._mark_hung, url))
+                transport = SocketTransport(endpoint, self._keys, self.timeout_s, url, self._start_recovery)
                 self._open_task = asyncio.ensure_future(self._open_socket(transport))
         configured = [] if self._configured_url is None else [self._configured_url]
-        self._urls = list(dict.fromkeys([url, *others, *configured]))[:NODES_MAX]
+        self._urls = list(dict.fromkeys([url, *list_member_urls(cluster, url), *configured]))[:NODES_MAX]
+
+    def _start_recovery(self) -> None:
+        """Probe the client's own node in the background, unless the client has been closed."""
+        if self._session is not None:
+            self._recovery.schedule()
+
+    async def _probe_own_node(self) -> bool:
+        """Return to the client's own node if it responds, and return whether nothing is left to recover."""
+        url, cluster = self._own_url, None
+        with suppress(RuntimeError):  # No thread can be started, as during interpreter shutdown.
+            if await can_resolve(URL(url).raw_host or ""):
+                cluster = await self._fetch_cluster(url, PROBE_TIMEOUT_S)
+        if not isinstance(cluster, dict) or "node" not in cluster:
+            self._answered_probes = 0
+            return False
+        self._answered_probes += 1
+        if self._urls[:1] != [url] and self._answered_probes < PROBES_BEFORE_RETURN:
+            return False
+        self._own_responded_at = asyncio.get_running_loop().time()
+        self._next_refresh_at = self._own_responded_at + REFRESH_INTERVAL_S
+        self._needs_discovery = False
+        self._down_until.pop(url, None)
+        self._connect_to(url, cluster)
+        if self._open_task is not None:
+            await asyncio.wait([self._open_task])
+        return self._urls[0] == url
 
     async def _open_socket(self, transport: SocketTransport) -> None:
         """Open `transport` and, if that succeeds, start using it and attach shared memory.
@@ -459,7 +547,11 @@ class HttpTransport:
         """
         if await transport.open():
             self.socket = transport
+            if transport.url == self._own_url:
+                self._answered_probes = 0
             await transport.attach()
+        elif self._answered_probes < ANSWERED_PROBES_MAX:
+            self._start_recovery()
 
     def _close_socket(self, *, cancel: bool = False) -> None:
         """Close the socket transport and cancel any attempt to open one."""
@@ -492,7 +584,7 @@ class HttpTransport:
         """Add the node on this machine to the known nodes or, if there is none, those that mDNS finds."""
         now = asyncio.get_running_loop().time()
         found: list[str] = []
-        if self._down_until.get(DEFAULT_URL, now) <= now and await self._check_health(DEFAULT_URL, deadline - now):
+        if await self._check_health(DEFAULT_URL, deadline - now):
             found = [DEFAULT_URL]
         elif now >= self._next_mdns_at:
             # zeroconf takes 60 ms to import, and most clients never need it.
@@ -514,8 +606,7 @@ class HttpTransport:
         except aio.TIMEOUT_ERRORS:
             if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
                 return await self._check_health(url, timeout_s, is_retry=True)
-            # A shorter timeout is weaker evidence, so the node is skipped for proportionally less time.
-            self._down_until[url] = loop.time() + COOLDOWN_S * timeout_s / CONNECT_TIMEOUT_S
+            self._mark_hung(url, timeout_s)
             return False
         except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
             return False

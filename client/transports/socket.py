@@ -258,24 +258,26 @@ class SocketTransport:
         endpoint: Endpoint,
         keys: Sequence[ClusterKey] = (),
         timeout_s: float = DEFAULT_TIMEOUT_S,
-        on_hung: Callable[[], None] = lambda: None,
+        url: str = "",
+        on_broken: Callable[[], None] = lambda: None,
     ) -> None:
         """Create an unopened transport. `keys` authenticate it to a secured node on another machine.
 
-        `on_hung` is called when the node hangs during a put, which must then not be repeated on that node.
+        `url` is the node's HTTP address. `on_broken` is called on the event loop if a request fails or the node exits.
         """
         self.endpoint = endpoint
+        self.url = url
         self.serves_all_tiers = False
         """Whether the node accepts ClientLookup and ClientPut. Older nodes serve only their memory."""
         self.accepts_deferred_fills = False
         self._timeout_s = timeout_s
-        self._on_hung = on_hung
+        self._on_broken = on_broken
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(WAITING_REQUESTS_MAX)
         self._is_closed = self._is_canceled = False
         self._sockets = ClientDialer(keys if endpoint.node.secured else ())
         self.is_broken = False
-        """Whether a request has failed. The node may have restarted, so the transport must be replaced."""
+        """Whether a request has failed or the node has exited, so that the transport must be replaced."""
         self.decoder = PayloadDecoder(endpoint.node.name, create_scheduler())
         """Decodes the responses to lookups."""
         self._address = endpoint.addresses[-1]  # `open` sets this to the address that works.
@@ -302,7 +304,7 @@ class SocketTransport:
             if attached is not None:
                 self.memory, self._memory_socket = attached
                 _attached_transports.add(self)
-                asyncio.get_running_loop().add_reader(self._memory_socket, self._detach)
+                asyncio.get_running_loop().add_reader(self._memory_socket, self._handle_node_exit)
 
     @property
     def kind(self) -> str:
@@ -320,6 +322,17 @@ class SocketTransport:
         if (memory := self.memory) is not None:
             memory.record_encoder(options, features.key.encoder, generation)
 
+    def _handle_node_exit(self) -> None:
+        self._detach()
+        self._mark_broken()
+
+    def _mark_broken(self) -> None:
+        """Stop using the connections and notify the owner. Any thread may call this."""
+        if not self.is_broken:
+            self.is_broken = True
+            with contextlib.suppress(RuntimeError):  # The loop has closed.
+                self._loop.call_soon_threadsafe(self._on_broken)
+
     def _detach(self) -> None:
         """Release the shared memory, which this process would otherwise keep allocated after the node exits."""
         if self._memory_socket is not None:
@@ -332,7 +345,11 @@ class SocketTransport:
     ) -> SocketResponse | None:
         """Send `request` on a pooled connection and block for the response. This method is thread-safe.
 
-        On failure, it returns None and marks the transport as broken. Raises `NoNodeAnswers` on a timeout.
+        On failure, it returns None and marks the transport as broken.
+
+        Raises:
+            NoNodeAnswers: If the request times out.
+            NodeHung: If the node hangs during a put, which must then not be repeated on that node.
         """
         if self.is_broken:
             return None
@@ -413,9 +430,9 @@ class SocketTransport:
         """Mark the transport as broken, or raise `NoNodeAnswers` if `request` merely ran out of time."""
         if isinstance(error, RequestExpired):
             raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond within {self._timeout_s:g} s") from None
-        self.is_broken = True
+        self._mark_broken()
         if isinstance(error, NodeHung) and isinstance(request, messages.ClientPut):
-            self._on_hung()
+            raise error
 
     def close(self, *, cancel: bool = True) -> None:
         """Close the connections and release the shared memory. Without `cancel`, requests in flight finish first."""

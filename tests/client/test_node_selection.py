@@ -226,7 +226,9 @@ async def test_first_nodes_error_takes_precedence_over_later_401(
         assert refused.value.status == 503
 
 
-async def test_hung_node_delays_only_one_call(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_node_costs_later_calls_only_a_health_check(
+    node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.05)
     accepted = 0
@@ -241,9 +243,9 @@ async def test_hung_node_delays_only_one_call(node: LocalNode, monkeypatch: pyte
     async with server, Client(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}") as cache:
         with pytest.raises(NoNodeAnswers, match=r"did not respond within 0\.[1-9] s"):
             await cache.get(DIGEST)
-        with pytest.raises(NoNodeAnswers, match="was skipped after a recent timeout"):
+        with pytest.raises(NoNodeAnswers, match="has not responded since a recent timeout"):
             await cache.get(DIGEST)
-    assert accepted == 2  # The request and the health check.
+    assert accepted == 3  # The first request, and a health check for each call.
 
 
 async def test_connection_errors_explain_the_cause() -> None:

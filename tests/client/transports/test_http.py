@@ -266,7 +266,7 @@ async def test_client_waits_for_a_slow_but_healthy_node(
             assert await cache.has(DIGEST) is False
         else:
             assert "did not respond within" in str(outcome)
-            assert "was skipped after a recent timeout" in str(await within(0.0, cache.has(DIGEST)))
+            assert "has not responded since a recent timeout" in str(await within(0.3, cache.has(DIGEST)))
 
 
 async def test_request_is_retried_on_a_stale_connection() -> None:
