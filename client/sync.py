@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Collection, Coroutine, Iterable, Mapping
+from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -103,10 +103,11 @@ class SyncClient:
         self._inherited: list[object] = []
         self._start()
 
-    def _start(self) -> None:
+    def _start(self, known_urls: Sequence[str] = ()) -> None:
         """Create this process's async client and start the thread that runs its event loop."""
         self._lock = threading.Lock()  # Guards `_is_closed`, so that no call starts after `close`.
         self._client = self._client_factory()
+        self._client._http.add_nodes(known_urls)
         self._loop = asyncio.new_event_loop()
         executor = InlineExecutor(partial(_wait_for, self._loop))  # It must not keep this object alive.
         self._writes = self._client._read_through.enable_write_behind(executor)
@@ -404,7 +405,7 @@ class SyncClient:
             with _restart_lock:
                 if self._pid != _pid and not self._is_closed:
                     self._inherited.append((self._client, self._loop))
-                    self._start()
+                    self._start(self._client._http.urls)  # The child can fail over if its own node is down.
         if flush and self._writes.pending and threading.current_thread() is not self._thread:
             self._writes.flush()
         return self._client

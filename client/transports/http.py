@@ -183,6 +183,10 @@ class HttpTransport:
         """The URLs of the known nodes, in the order in which they are tried."""
         return tuple(self._urls)
 
+    def add_nodes(self, urls: Sequence[str]) -> None:
+        """Add `urls` to the nodes that are tried after the known ones."""
+        self._urls = list(dict.fromkeys([*self._urls, *urls]))[:NODES_MAX]
+
     async def close(self) -> None:
         """Close all connections; a later request opens new ones."""
         self._close_socket(cancel=True)

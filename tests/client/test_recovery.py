@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import signal
 import sys
 import threading
@@ -224,6 +225,12 @@ async def test_clients_regain_shared_memory_after_a_restart(nodes):
             await eventually(lambda: all(has_memory_of(client, "n1") for client in clients), "they attach")
             own.kill()
             assert {each["node"]["name"] for each in (busy.cluster(), await busy_async.cluster())} == {"n2"}
+            if (child := os.fork()) == 0:
+                try:
+                    os._exit(busy.cluster()["node"]["name"] != "n2")
+                finally:
+                    os._exit(1)
+            assert (await asyncio.to_thread(os.waitpid, child, 0))[1] == 0, "a forked child fails over too"
             nodes.start(*FLAGS, "--listen", urlsplit(own.url).netloc, "--seed", peer.peer)
             await eventually(lambda: all(has_memory_of(client, "n3") for client in clients), "they return")
 
