@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import os
 from collections.abc import Awaitable, Callable, Mapping
@@ -14,6 +15,7 @@ import numpy as np
 from ...common.tasks import offload_if_large
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Features, Source
+from ..execution import TimeSlice
 from .center_crop import CROPS, CenterCrop, detect_crop
 from .distance import Thumbnail
 from .regions import Region, split_into_tiles
@@ -53,6 +55,7 @@ class Stream:
         provides the key frames of other devices, and `labeler` records when each key frame was seen.
         """
         self._encode = WholeFrameEncoder(encode, probe_crop=probe_crop) if whole_frame else encode
+        self._time_slice = TimeSlice()
         self._whole_frame = whole_frame
         self._shared = shared
         self._labeler = labeler
@@ -130,6 +133,8 @@ class Stream:
         features = await self._encode_or_reuse(thumbnail, image, is_unchanged)
         if self._labeler is not None:
             self._labeler.record(features, time)
+        if self._time_slice.count_call():  # Reusing an array's features never suspends.
+            await asyncio.sleep(0)
         return features
 
     async def _encode_or_reuse(
