@@ -74,7 +74,7 @@ from .validity.admission import ValidityChecker
 from .validity.conversions import ConversionTable
 from .validity.retention import Retention
 from .validity.sweeper import Sweeper
-from .validity.write_order import WriteOrder
+from .validity.write_order import WriteOrder, tombstones_for
 from .writes.coordinator import WriteCoordinator
 from .writes.local_writer import LocalWriter
 from .writes.sender import WriteSender
@@ -143,7 +143,8 @@ class Node:
             memory = _create_memory_tier(settings, machine.shared)
         self.versions = Versions(count_entries=partial(count_of, memory, machine.disk))
         rng = random.Random(f"{machine.seed}:{self.id}:{self.boot}:writer")
-        self.order = WriteOrder(rng, settings.tombstones_max, has_cloud=machine.cloud is not None)
+        capacity = min(settings.tombstones_max, tombstones_for(settings.memory_bytes))
+        self.order = WriteOrder(rng, capacity, has_cloud=machine.cloud is not None, uptime=now)
         retention = Retention(settings.max_age_s, machine.wall, machine.uptime)
         self.validity = ValidityChecker(self.versions, self.order, ConversionTable(machine.conversions), retention)
         self.store = TieredStore(
@@ -174,6 +175,7 @@ class Node:
         settings, machine, now = self._settings, self._machine, self._now
         # All nodes must build the same ring, so the announced capacity is fixed at startup.
         ring_capacity_bytes = self.store.capacity_bytes
+        capabilities = settings.capabilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS
         self._introduction = Advertiser(
             self.id,
             self.boot,
@@ -181,7 +183,7 @@ class Node:
             cluster=settings.cluster,
             http=settings.http,
             capacity_bytes=ring_capacity_bytes,
-            capabilities=settings.capabilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS,
+            capabilities=capabilities | (messages.FINE_STAMPS if capabilities & messages.ORDERED else 0),
             advertise=settings.advertise,
         )
         self.roster = Roster(
@@ -202,6 +204,7 @@ class Node:
             self.roster.id_conflict,
         )
         self.roster.sync.was_long_offline = self.persistence.had_long_downtime
+        self.roster.sync.acquaintances = {peer.id for peer in self.persistence.peers()}
         self._rings = RingHistory(self.membership, ring_capacity_bytes, settings.replicas, now)
         self.reachability = Reachability(
             self.name, self.store, self.roster, self.persistence, now, is_cloud=settings.is_cloud
@@ -248,6 +251,7 @@ class Node:
             now,
             encoder=machine.encoder,
             disk_error=machine.disk_error,
+            write_error=lambda: self.persistence.write_error,
             path=self._data_dir / "inference-times.msgpack" if self._data_dir and machine.is_monitored else None,
         )
         if machine.is_monitored:
@@ -345,6 +349,7 @@ class Node:
             writes=self.writes,
             versions=self.versions,
             persistence=self.persistence,
+            latest_stamp=lambda: self.order.stamps.latest,
         )
         self.client_handler = ClientHandler(
             self.lookup,
@@ -380,6 +385,7 @@ class Node:
             ),
             is_cloud=settings.is_cloud,
             sync=self.roster.sync,
+            save_versions=self.persistence.save_versions,
         )
         self.inbound = InboundConnections(
             introduction=self._introduction,
@@ -472,7 +478,9 @@ class Node:
             return
         if not self._sweep.is_disk_checked:  # The disk failed to open at startup.
             self._start_job(self._sweep.check_disk)
-        if self.order.needs_trim:
+        if (retention := self.validity.retention).max_age_s is not None:
+            self.order.age(retention.now(), retention.max_age_s)
+        if self.order.needs_trim and not self.roster.sync.is_catching_up:
             self._start_job(self._sweep.trim)
         for job in self._cloud_repair.due_jobs() if self._cloud_repair is not None else ():
             self._start_job(job)
@@ -534,6 +542,9 @@ class Node:
         parts = status.component_states(
             self.membership.all(), self.store, encoder=self.encoders.state, issues=self.monitor.poll_issues()
         )
+        parts["bookkeeping"] = status.describe_bookkeeping(
+            self.store, self.order, self.resizer.pressure.configured_bytes
+        )
         return not self._is_leaving, {"node": "leaving" if self._is_leaving else "serving", **parts}
 
     def cluster(self) -> dict[str, Any]:
@@ -589,6 +600,8 @@ class Node:
             encode_s=self._costs.encode_s(0),
         ) | {
             "tombstones": len(self.order.tombstones),
+            "tombstone_bytes": self.order.nbytes,
+            "index_bytes": self.store.memory.overhead_bytes,
             "cloud_pending": len(self.order.outbox),
             **self.monitor.counters(),
         }

@@ -65,9 +65,11 @@ class PersistentState:
         self._now = now
         self.had_long_downtime = False
         """Whether this device's clock says that it was off for more than a month."""
+        self._order = validity.order
         version_store.restore(self._versions)
         if write_log is not None:
             write_log.open(validity.order, self._retention)
+            sweep.saved_clock = validity.order.clock
             if write_log.saved_wall_s is not None:
                 self.had_long_downtime = (
                     LEGACY_TOMBSTONE_TTL_S <= self._retention.wall() - write_log.saved_wall_s < DOWNTIME_S_MAX
@@ -149,9 +151,18 @@ class PersistentState:
             or self._address_book.needs_save
         )
 
-    async def save_versions(self) -> None:
-        """Persist the encoder versions and feature dimensions."""
-        await self._version_store.save(self._versions)
+    async def save_versions(self) -> bool:
+        """Persist the encoder versions and feature dimensions, and return whether that succeeded."""
+        return await self._version_store.save(self._versions)
+
+    @property
+    def write_error(self) -> str | None:
+        """Why tombstones are not being saved, or None."""
+        return None if self._write_log is None else self._write_log.error
+
+    async def record_writes(self) -> bool:
+        """Return whether all tombstones would survive a restart. If the log is full or failing, rewrite it first."""
+        return self._order.is_saved() or await self.save_writes()
 
     async def save_writes(self) -> bool:
         """Make all tombstones durable, and return whether that succeeded."""

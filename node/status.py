@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from .members.ring import Ring
     from .store.tier import DiskTier
     from .store.tiered_store import TieredStore
+    from .validity.write_order import WriteOrder
 
 
 def describe_member(
@@ -98,6 +99,15 @@ def component_states(
         else:
             states[issue.component] = f"degraded: {issue.cause}"
     return states
+
+
+def describe_bookkeeping(store: TieredStore, order: WriteOrder, memory_bytes: int) -> str:
+    """Return how much of `--memory` the indexes take, for `/readyz`."""
+    used = store.memory.overhead_bytes
+    return (
+        f"{used} bytes ({used / max(1, memory_bytes):.0%} of the memory), "
+        f"including {order.nbytes} for {len(order.tombstones)} of at most {order.capacity} tombstones"
+    )
 
 
 def summarize_activity(stats: Stats, encoder: str, encode_s: float | None, report: Report | None) -> messages.Activity:

@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from .compression import BANDWIDTH_MAX
 from .errors import RemoteProtocolError
+from .fences import Fence
 from .labels import LabelQuery
 from .monitoring import Report
 
@@ -37,6 +38,7 @@ CLIENT_CALLS: Final = 512  # Serves clients from all tiers and accepts their put
 POOLING: Final = 4096  # Honors FindSimilar.pooling.
 DEFERRED_FILLS: Final = 8192  # Honors ClientPut.deferred.
 LABELS: Final = 65536  # Honors FindSimilar.where.
+FINE_STAMPS: Final = 131072  # Keeps writer IDs apart from stamps, and honors ClientPut.fence and PutItem.since.
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -44,6 +46,7 @@ Name = Annotated[str, Meta(max_length=255)]
 Host = Annotated[str, Meta(max_length=255, pattern=r"\A[!-~]*\Z")]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Stamp = Annotated[int, Meta(ge=0, le=2**53)]
+Writer = Annotated[int, Meta(ge=0, le=65535)]
 Age = Annotated[int, Meta(ge=0, le=2**31)]
 # The requester's remaining timeout, counted from the request's arrival. 0 means unknown.
 MS_MAX = 2**31 - 1
@@ -171,9 +174,11 @@ class Found(Message, frozen=True, array_like=True):
 
 
 class Missing(Message, frozen=True, array_like=True):
-    """A miss."""
+    """A miss. A client also gets the highest stamp that the node has seen, for `PutItem.since`."""
 
     kind = 12
+
+    latest: Stamp = 0
 
 
 class BatchGet(Message, frozen=True, array_like=True):
@@ -194,6 +199,8 @@ class Batch(Message, frozen=True, array_like=True):
     kind = 14
 
     sizes: list[int]
+    latest: Stamp = 0
+    """As in Missing."""
 
 
 class Has(Message, frozen=True, array_like=True):
@@ -227,6 +234,8 @@ class Put(Message, frozen=True, array_like=True):
 
     age_ms: int
     previous: Stamp | None = None
+    writer: Writer | None = None
+    request: Stamp = 0
 
 
 class Drop(Message, frozen=True, array_like=True):
@@ -263,6 +272,8 @@ class Applied(Message, frozen=True, array_like=True):
 
     count: int
     stamp: Stamp
+    is_saved: bool = True
+    """Whether the write would survive a restart of the node. Older nodes do not say."""
 
 
 # -- leases: a key's owner picks the node that encodes it ------------------------------------------------------
@@ -383,6 +394,8 @@ class State(Message, frozen=True, array_like=True):
     encoders: list[Encoder]
     current: list[CurrentVersion]
     coming: list[CurrentVersion] = []
+    request: Stamp = 0
+    """The ID of the client's request, if this message announces an invalidation."""
 
 
 class Leave(Message, frozen=True, array_like=True):
@@ -415,6 +428,8 @@ class TombstonePartition(Message, frozen=True, array_like=True):
 # -- ordered writes: only to nodes with the ability ORDERED -----------------------------------------------------
 
 WRITERS_MAX = 1024
+HISTORIES_MAX = 32
+SCOPES_MAX = 400
 TIME_S_MAX = 2**32 - 1
 Vector = Annotated[list[Stamp], Meta(min_length=1, max_length=1 + WRITERS_MAX)]
 Cursor = Annotated[int, Meta(ge=0, lt=4096)]
@@ -430,6 +445,10 @@ class Apply(Message, frozen=True, array_like=True):
     stamp: Annotated[int, Meta(ge=1, le=2**53)]
     previous: Stamp
     deleted_by: Name | None = None
+    writer: Writer | None = None
+    """Older nodes omit it, and keep it in the low 16 bits of `stamp`."""
+    request: Stamp = 0
+    """The ID of the client's request (`fences.py`), or 0."""
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
@@ -439,6 +458,23 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     latest: Vector
     discarded: Vector
     uploaded: Vector
+    writers: Annotated[bytes, Meta(max_length=8 * WRITERS_MAX)] | None = None
+    """The u16 writer ID of each stamp above, except the floors. Older nodes omit it."""
+
+
+class Provenance(msgspec.Struct, frozen=True, array_like=True):
+    """Tells whom the discarded tombstones concern (`node/validity/history.py` and `scopes.py`)."""
+
+    histories: Annotated[list[Stamp], Meta(min_length=1, max_length=HISTORIES_MAX)]
+    """The histories that the sender has been part of. The last is the current one."""
+    origins: Annotated[dict[Stamp, Annotated[bytes, Meta(max_length=4 * WRITERS_MAX)]], Meta(max_length=HISTORIES_MAX)]
+    """The u16 IDs of the writers of each history."""
+    scopes: Annotated[list[tuple[Annotated[bytes, Meta(max_length=8)], Stamp, Writer]], Meta(max_length=SCOPES_MAX)]
+    """The highest discarded stamp for each scope and writer."""
+    companions: Annotated[int, Meta(ge=0)] = 0
+    """The number of connected peers that share the sender's current history."""
+    acquaintances: Annotated[int, Meta(ge=0)] = 0
+    """The number of peers that the sender remembers, on any network."""
 
 
 class ClusterTime(msgspec.Struct, frozen=True, array_like=True):
@@ -456,6 +492,7 @@ class WriteSummary(msgspec.Struct, frozen=True, array_like=True):
     time: ClusterTime | None
     writer: int | None
     """The sender's writer ID, once it has coordinated a write."""
+    provenance: Provenance | None = None
 
 
 class GetTombstones(Message, frozen=True, array_like=True):
@@ -469,12 +506,31 @@ class GetTombstones(Message, frozen=True, array_like=True):
 
 
 class Tombstones(Message, frozen=True, array_like=True):
-    """One page. The blob is a MessagePack array of [name, stamp], and `cursor` is 0 on the last page."""
+    """One page. The blob is a MessagePack array of [name, stamp, writer], and `cursor` is 0 on the last page.
+
+    Older nodes exchange [name, stamp].
+    """
 
     kind = 39
 
     summary: WriteSummary
     cursor: Cursor
+
+
+class GetStamps(Message, frozen=True, array_like=True):
+    """Requests the stamps of the receiver's entries under `keys`. Requires FINE_STAMPS. Response: Stamps."""
+
+    kind = 42
+
+    keys: list[bytes]
+
+
+class Stamps(Message, frozen=True, array_like=True):
+    """One stamp per requested key, which is 0 if the key is not stored."""
+
+    kind = 43
+
+    stamps: list[Stamp]
 
 
 # -- the directory: which node holds which keys ----------------------------------------------------------------
@@ -642,6 +698,8 @@ class Inconclusive(Message, frozen=True, array_like=True):
     kind = 64
 
     detail: str
+    latest: Stamp = 0
+    """As in Missing."""
 
 
 class Declined(Message, frozen=True, array_like=True):
@@ -656,6 +714,8 @@ class PutItem(msgspec.Struct, frozen=True, array_like=True):
     digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
     size: Annotated[int, Meta(ge=1, le=PUT_BYTES_MAX)]
     fill: bool = False
+    since: Stamp | None = None
+    """For a fill, the `latest` of the miss that led to it. The node drops the fill if its key was written later."""
 
 
 class ClientPut(Message, frozen=True, array_like=True):
@@ -667,9 +727,10 @@ class ClientPut(Message, frozen=True, array_like=True):
     encoder: EncoderField = ""
     version: EncoderField = ""
     deferred: bool = False
-    """Whether the items are fills whose calls have returned. The node drops those whose keys have been written."""
+    """How older clients say that every item has a `since` of 0."""
     no_wait: bool = False
     """Whether to respond to fills before slow replicas have. Older nodes ignore this."""
+    fence: Fence | None = None
 
 
 class ClientStored(Message, frozen=True, array_like=True):
@@ -680,6 +741,8 @@ class ClientStored(Message, frozen=True, array_like=True):
     copies: list[Annotated[int, Meta(ge=0)]]
     version: str
     warning: str = ""
+    overtaken: list[int] = []
+    """The indexes of the fills that a later write made the node drop. They have 0 copies and are not repeated."""
 
 
 # -- member counters for the dashboard: only to nodes with the ability ACTIVITY ---------------------------
@@ -751,7 +814,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Ping, Ack, GetState, State, Leave, TombstoneChecksums, TombstonePartition, GetKeys, Keys,
         GetEstimate, EncodeEstimate, Encode, Encoded, NotEncoded, ClientGet, ClientBatchGet,
         GetActivity, Activity, FindSimilar, SimilarResult, Apply, GetTombstones, Tombstones,
-        ClientLookup, Located, Inconclusive, Declined, ClientPut, ClientStored,
+        ClientLookup, Located, Inconclusive, Declined, ClientPut, ClientStored, GetStamps, Stamps,
     )
 }  # fmt: skip
 
@@ -784,6 +847,7 @@ REQUESTS: Final = frozenset(
         FindSimilar,
         Apply,
         GetTombstones,
+        GetStamps,
     )
 )
 RESPONSES: Final = frozenset(
@@ -814,6 +878,7 @@ RESPONSES: Final = frozenset(
         Activity,
         SimilarResult,
         Tombstones,
+        Stamps,
     )
 )
 CLOUD_NODE_REQUESTS: Final = frozenset(

@@ -74,7 +74,7 @@ class VersionStore:
     async def save(self, versions: Versions) -> bool:
         """Write the changed files on a thread and return whether everything is now saved. Never raises."""
         if self._path is None:
-            return False
+            return True
         async with self._files.lock:
             changes, current, dimensions = (
                 versions.revision.changes,

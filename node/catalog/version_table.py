@@ -68,31 +68,36 @@ class VersionTable:
         current = self._current.get(identity.name)
         return current is None or current.version == identity.version
 
-    def make_current(self, name: str, version: str, by: str = "") -> None:
-        """Make `version` the current version of `name`. `by` names the requester in logs.
+    def check_change(self, name: str, version: str, *, is_pending: bool) -> None:
+        """Check that `version` of `name` can become current or pending.
 
         Raises:
             UnknownEncoder: If `version` has an unknown fingerprint suffix, which would invalidate all features.
             InvalidValue: If `IDENTITIES_MAX` other names have a current version. Members would reject one more.
         """
-        self._validate(name, version)
-        _check_capacity(self._current, name, "current")
-        self._current[name] = self._next_record(version, by)
-        self._pending.pop(name, None)
-        self._revision.record_shared_change()
-
-    def _validate(self, name: str, version: str) -> None:
-        """Raise if `name` or `version` is malformed, or if the fingerprint suffix matches no known encoder."""
         EncoderIdentity.declared(name, version)  # Validates the syntax.
         if not self._registry.find(name, version) and self._registry.find(name, without_fingerprint(version)):
             raise UnknownEncoder(
                 f"{name}@{version}: this node does not know this encoder{self.known_encoders_hint(name)}"
             )
+        _check_capacity(self._pending if is_pending else self._current, name, "pending" if is_pending else "current")
 
-    def _next_record(self, version: str, by: str) -> VersionRecord:
-        """Create a record whose Lamport timestamp follows all known ones."""
-        highest = max((record.counter for record in (*self._current.values(), *self._pending.values())), default=0)
-        return VersionRecord(min(highest + 1, COUNTER_MAX), version, by)  # Members reject higher counters.
+    def make_current(self, name: str, version: str, by: str = "", counter: int = 0) -> None:
+        """Make `version` the current version of `name`, or raise the errors of `check_change`.
+
+        `by` names the requester in logs. The record's timestamp is at least `counter`.
+        """
+        self.check_change(name, version, is_pending=False)
+        self._current[name] = self._next_record(version, by, counter)
+        self._pending.pop(name, None)
+        self._revision.record_shared_change()
+
+    def highest_counter(self) -> int:
+        return max((record.counter for record in (*self._current.values(), *self._pending.values())), default=0)
+
+    def _next_record(self, version: str, by: str, counter: int) -> VersionRecord:
+        """Create a record whose Lamport timestamp follows all known ones. Members reject one above `COUNTER_MAX`."""
+        return VersionRecord(min(max(self.highest_counter() + 1, counter), COUNTER_MAX), version, by)
 
     def merge_current(self, name: str, current: VersionRecord) -> bool:
         """Merge a peer's invalidation and return whether it was new. Raises `InvalidValue` if it is malformed."""
@@ -121,11 +126,10 @@ class VersionTable:
         self._revision.record_shared_change()
         return True
 
-    def make_pending(self, name: str, version: str, by: str = "") -> None:
-        """Mark `version` of `name` as pending until a node runs it. Raises the same errors as `make_current`."""
-        self._validate(name, version)
-        _check_capacity(self._pending, name, "pending")
-        self._pending[name] = self._next_record(version, by)
+    def make_pending(self, name: str, version: str, by: str = "", counter: int = 0) -> None:
+        """Mark `version` of `name` as pending until a node runs it. See `make_current`."""
+        self.check_change(name, version, is_pending=True)
+        self._pending[name] = self._next_record(version, by, counter)
         self._revision.record_shared_change()
 
     def merge_pending(self, name: str, pending: VersionRecord) -> bool:

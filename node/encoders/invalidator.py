@@ -12,11 +12,13 @@ from ...protocol import messages
 from ...protocol.errors import EncoderUnavailable
 from ...protocol.links import with_derived
 from ..catalog.version_table import InvalidationResult
-from ..validity.write_order import clear_name
+from ..validity.tombstone_names import EVERY_IMAGE, clear_name
+from ..writes.errors import NotSaved
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from ...protocol.fences import Fence
     from ...protocol.keys import EncoderIdentity
     from ..catalog.version_table import VersionRecord
     from ..catalog.versions import Versions
@@ -68,17 +70,19 @@ class Invalidator:
         self._uses = uses
         self._checked: set[tuple[int, bytes]] = set()  # (pending version's counter, encoder) pairs already checked
 
-    async def clear(self, name: str, *, by: str = "") -> int:
+    async def clear(self, name: str, *, by: str = "", fence: Fence | None = None) -> int:
         """Delete the features, links and thumbnails of all versions of encoder `name` across the cluster.
 
-        `by` names the user in logs. Returns the number of copies dropped.
+        `by` names the user in logs. Returns the number of copies dropped, or raises as `delete` does.
         """
+        self._writes.check_fence(fence)
         _log.info("clearing %s, requested by %s", name, by or "an unknown user")
         known = dict.fromkeys([*self._versions.registry.known(), *(await self._store.encoders_in_cloud() or ())])
         encoders = [each for encoder in known if encoder.name == name for each in with_derived(encoder)]
-        dropped = 0
-        for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)]):
-            dropped += await self._writes.delete([clear_name(each)], by) or 0
+        names = [clear_name(each) for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)])]
+        if not self._writes.has_older_members:  # They would keep the tombstones that these make unnecessary.
+            names += [EVERY_IMAGE + encoder.digest for encoder in encoders]
+        dropped = await self._writes.delete(names, by, fence=fence) or 0
         if self._cloud is not None:
             self._cloud.resume()
         digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
@@ -91,7 +95,7 @@ class Invalidator:
     # -- current versions -------------------------------------------------------------------------------------------
 
     async def invalidate(
-        self, name: str, version: str, *, immediately: bool = False, by: str = ""
+        self, name: str, version: str, *, immediately: bool = False, by: str = "", fence: Fence | None = None
     ) -> InvalidationResult:
         """Make `version` of encoder `name` current on every member. `by` names the requester in logs.
 
@@ -100,19 +104,25 @@ class Invalidator:
 
         A fingerprint suffix in `version` selects one of several encoders with the same name and version. The features
         of the others are dropped too.
+
+        Raises:
+            FenceExpired: If the client may have abandoned the request.
+            NotSaved: If a restart could undo the change.
         """
         if not self._versions.registry.has_name(name):
             with suppress(EncoderUnavailable):
                 await self._encoders.local_identity()  # Otherwise it would be mistaken for a user-declared one.
         matches = self._versions.registry.find(name, version)
         version = matches[0].version if matches else version
-        if not immediately and not await self._is_ready_for(name, version):
-            self._versions.table.make_pending(name, version, by)
+        is_ready = immediately or await self._is_ready_for(name, version)
+        table, request = self._versions.table, fence.request if fence else 0
+        table.check_change(name, version, is_pending=not is_ready)
+        counter = self._writes.stamp_invalidation(table.highest_counter(), fence)
+        if not is_ready:
+            if counter is not None:
+                table.make_pending(name, version, by, counter)
             _log.info("%s will be current when a node runs it, requested by %s", f"{name}@{version}", by)
-            await self._persistence.save_versions()
-            await self._connections.broadcast(
-                messages.State([], [], [], self._gossip.pending_versions()), BROADCAST_TIMEOUT_S
-            )
+            await self._publish(messages.State([], [], [], self._gossip.pending_versions(), request))
             running = [
                 encoder
                 for encoder in self._versions.registry.node_encoders(name)
@@ -124,8 +134,11 @@ class Invalidator:
             }
             return InvalidationResult(version, is_current=False, still_serving=still_serving)
         others = [known for known in self._versions.registry.find(name, version) if known not in matches]
-        self._versions.table.make_current(name, version, by)
-        dropped = await self._apply_current(name)
+        if counter is None and table.current_version(name) is not None:  # A later invalidation may have followed.
+            others = []
+        else:
+            table.make_current(name, version, by, counter or 0)
+        dropped = await self._apply_current(name, request)
         if others := [each for other in others for each in with_derived(other)]:
             if self._cloud is not None:
                 self._cloud.remove_encoders(others)
@@ -137,7 +150,7 @@ class Invalidator:
             dropped += removed
         return InvalidationResult(version, is_current=True, dropped=dropped)
 
-    async def _apply_current(self, name: str) -> int:
+    async def _apply_current(self, name: str, request: int = 0) -> int:
         """Drop outdated features, persist and broadcast the new version, and return the number dropped locally."""
         dropped = self._sweep.drop_outdated()
         current = self._versions.table.current()[name]
@@ -151,11 +164,18 @@ class Invalidator:
         if self._cloud is not None:
             outdated = (encoder for encoder in known if not self._versions.table.is_current(encoder))
             self._cloud.remove_encoders(each for encoder in outdated for each in with_derived(encoder))
-        await self._persistence.save_versions()
         self._gossip.announce_current(name)
         self._roster.gossip_now()
-        await self._connections.broadcast(messages.State([], [], self._gossip.current_versions()), BROADCAST_TIMEOUT_S)
+        await self._publish(messages.State([], [], self._gossip.current_versions(), [], request))
         return dropped
+
+    async def _publish(self, state: messages.State) -> None:
+        """Save the encoder versions and send `state` to all members. Raises `NotSaved` if no node saves them."""
+        is_saved, responses = await asyncio.gather(
+            self._persistence.save_versions(), self._connections.broadcast(state, BROADCAST_TIMEOUT_S)
+        )
+        if not is_saved and messages.Done(1) not in responses:
+            raise NotSaved("invalidation", None)
 
     # -- pending versions -------------------------------------------------------------------------------------------
 
@@ -177,7 +197,8 @@ class Invalidator:
                 and self._versions.table.pending().get(name) == pending
             ):
                 self._versions.table.promote(name)
-                await self._apply_current(name)
+                with suppress(NotSaved):  # The saved pending version is promoted again after a restart.
+                    await self._apply_current(name)
             self._checked |= {(pending.counter, encoder.digest) for encoder in unchecked}
         counters = {pending.counter for pending in self._versions.table.pending().values()}
         self._checked = {pair for pair in self._checked if pair[0] in counters}

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ...protocol.http import BODY_BYTES_MAX
+from ...protocol.http import BODY_BYTES_MAX, CLOCK_HEADER, SINCE_HEADER
 from .access_guard import AccessGuard
 from .embeddings import EmbeddingsApi
 from .fast_path import FAST_PATH, HttpFastPath
@@ -52,5 +52,11 @@ def http_app(
     app.add_routes(WritesApi(node, features).routes())
     app.add_routes(EmbeddingsApi(node, features).routes())
     app.add_routes(StatusApi(node, metrics).routes())
-    app.on_response_prepare.append(on_response_prepare)
+
+    async def add_clock_headers(request: web.Request, response: web.StreamResponse) -> None:
+        response.headers[CLOCK_HEADER] = str(node.writes.clock())
+        if request.path.startswith("/v1/") and response.status not in (401, 403):  # It reveals the last write's time.
+            response.headers[SINCE_HEADER] = str(node.order.clock)
+
+    app.on_response_prepare.extend([on_response_prepare, add_clock_headers])
     return app

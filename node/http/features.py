@@ -148,6 +148,7 @@ class FeaturesApi:
             if not image:
                 raise Problem(422, "the body is empty, expected an image")
             check_image_body(image, request)
+            self._node.writes.check_fence(query.fence)  # Its client may have deleted the image since.
             started = time.perf_counter()
             digest = await offload_if_large(len(image), digest_of, image)
             found = await self.get_or_encode(request, image, digest, query)

@@ -36,6 +36,8 @@ _GAUGES = {
     "hit_ratio": "Fraction of feature requests served by any tier.",
     "peer_connections": "Connections to and from peers.",
     "tombstones": "Tombstones that order puts and deletes.",
+    "tombstone_bytes": "Memory that the tombstones use.",
+    "index_bytes": "Memory that all indexes use, including the tombstones.",
     "cloud_pending": "Puts and deletes that the cloud has not confirmed.",
 }
 _COUNTERS = {

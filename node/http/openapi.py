@@ -8,11 +8,21 @@ from typing import Any
 import msgspec
 
 from ...protocol import api
-from ...protocol.http import NAMESPACE_HEADER, TIMEOUT_HEADER, TIMEOUT_MS_MAX, BatchMediaType, MediaType
+from ...protocol.http import (
+    CLOCK_HEADER,
+    FENCE_HEADER,
+    NAMESPACE_HEADER,
+    SINCE_HEADER,
+    TIMEOUT_HEADER,
+    TIMEOUT_MS_MAX,
+    BatchMediaType,
+    MediaType,
+)
 from ...protocol.keys import (
     UNNAMED,
 )
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
+from ...protocol.payload import STAMP_MAX
 from .image_checks import IMAGE_TYPES
 from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, WRITE_PARAMETERS
 from .similar import COUNT_DEFAULT, COUNT_MAX, SIMILAR_PARAMETERS
@@ -28,13 +38,14 @@ _PROBLEMS = {
     404: "No node holds the features, or the encoder is unknown",
     406: "The Accept header matches no supported media type",
     409: "Another encoder version is current, or the feature dimension does not match",
+    412: "The fence has expired; send the write again with a new one",
     413: "The body, the image's pixel count or the response exceeds its limit",
     415: "The media type is not supported",
     422: "The body cannot be decoded as an image or tensor",
     429: "Too many large uploads are in flight",
     503: "No encoder is available, or too many requests are in flight (see Retry-After)",
     504: "The request timed out, or a node that may hold the features did not respond (see Retry-After)",
-    507: "No node has enough free space, or the write could not be made durable",
+    507: "No node has enough free space, or the write could not be saved",
 }
 
 
@@ -176,6 +187,18 @@ _PARAMETERS: _Json = {
         "description": "The digest and the encoder determine these features, so only the replicas need to be contacted",
         "schema": {"type": "string", "enum": ["true", "deferred"]},
     },
+    "since": {
+        "name": SINCE_HEADER,
+        "in": "header",
+        "description": "For a fill, this header of the miss. The node drops the fill if its key was written later",
+        "schema": {"type": "integer", "minimum": 0, "maximum": STAMP_MAX},
+    },
+    "fence": {
+        "name": FENCE_HEADER,
+        "in": "header",
+        "description": f"A request ID, a floor and a ceiling for the write's stamp, derived from {CLOCK_HEADER}",
+        "schema": {"type": "string", "pattern": "^[0-9]{1,16} [0-9]{1,16} [0-9]{1,16}$"},
+    },
     "prefer": {
         "name": "Prefer",
         "in": "header",
@@ -281,6 +304,7 @@ _BODIES = (
 )  # fmt: skip
 
 _WRITES = ("putFeatures", "encodeImage", "deleteFeatures")
+_FENCED = (*_WRITES, "addLabel", "invalidate")
 _READS = ("getFeatures", "hasFeatures", "getManyFeatures", "findSimilar")
 
 
@@ -315,11 +339,13 @@ def _operation(
             for parameter in (
                 *(("namespace",) if name not in ("findSimilar", "addLabel") else ()),
                 *(("prefer", "timeout") if name in _READS else ()),
-                *(("fill",) if name == "putFeatures" else ()),
+                *(("fill", "since") if name == "putFeatures" else ()),
+                *(("fence",) if name in _FENCED else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
             )
         ],
-        "responses": responses | _problem_refs((400, 401, 403, 503, *problems)),
+        "responses": responses
+        | _problem_refs((400, 401, 403, 503, *problems, *((412, 507) if name in _FENCED else ()))),
     }
     if body is not None:
         operation["requestBody"] = {"required": True, "content": body}

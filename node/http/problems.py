@@ -25,11 +25,13 @@ from ...protocol.errors import (
     UndecodableImage,
     UnsupportedImage,
 )
+from ...protocol.fences import FenceExpired
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..catalog.errors import DimensionMismatch, StaleVersion, UnknownEncoder
 from ..inconclusive import RETRY_S, InconclusiveMiss
 from ..lookup.query import RequestTimeout
 from ..requests.uploads import InvalidUpload, NoSpace
+from ..writes.errors import NotSaved
 
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
 
@@ -50,12 +52,14 @@ _STATUS_BY_ERROR: dict[type[Exception], int] = {
     UnknownEncoder: 404,
     StaleVersion: 409,
     DimensionMismatch: 409,
+    FenceExpired: 412,
     ImageTooLarge: 413,
     UnsupportedImage: 415,
     UndecodableImage: 422,
     InvalidUpload: 422,
     EncoderUnavailable: 503,
     NoSpace: 507,
+    NotSaved: 507,
 }
 
 

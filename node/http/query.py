@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from aiohttp import web
 
 from ...protocol.errors import InvalidValue
-from ...protocol.http import NAMESPACE_HEADER, TIMEOUT_HEADER, TIMEOUT_MS_MAX
+from ...protocol.fences import Fence, parse_stamp
+from ...protocol.http import FENCE_HEADER, NAMESPACE_HEADER, SINCE_HEADER, TIMEOUT_HEADER, TIMEOUT_MS_MAX
 from ...protocol.keys import (
     check_names,
     format_digest,
@@ -38,7 +39,7 @@ _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASC
 
 def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> FeatureQuery:
     """Parse the query. Raises `InvalidValue` if a parameter is unknown, repeated or out of range."""
-    query = request.query
+    query, headers = request.query, request.headers
     for name in query:
         if name not in allowed:
             raise InvalidValue(f"query {_quote(name)}: expected {', '.join(allowed)}")
@@ -64,6 +65,8 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         namespace=_parse_namespace(request.headers.getall(NAMESPACE_HEADER, [])),
         reuse=_parse_fraction("reuse", query["reuse"]) if "reuse" in query else None,
         reused_from=parse_digest(query["reused_from"]) if "reused_from" in query else None,
+        fence=Fence.parse(headers[FENCE_HEADER], FENCE_HEADER) if FENCE_HEADER in headers else None,
+        since=parse_stamp(headers[SINCE_HEADER], SINCE_HEADER) if SINCE_HEADER in headers else None,
     )
 
 

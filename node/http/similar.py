@@ -89,6 +89,6 @@ class SimilarApi:
             label = create_label(body.name, body.camera, body.time, time.time())
             found = self._features.require(await self._node.reads.fetch(digest, query), request, digest, query)
             await self._node.encoders.announce(label_encoder(found.payload.key.encoder.digest))
-            if not await self._node.labels.add(found.payload, label):
+            if not await self._node.labels.add(found.payload, label, query.fence):
                 raise Problem(507, "No node has room for the label.")
         return web.Response(status=204)

@@ -61,15 +61,15 @@ class WritesApi:
         digest, query = parse_path_digest(request), parse_query(request, PUT_PARAMETERS)
         is_named = is_name(request.match_info["digest"])
         fill = None if is_named else request.headers.get(FILL_HEADER)
-        is_fill, is_deferred = fill in ("true", "deferred"), fill == "deferred"
+        is_fill = fill in ("true", "deferred")
         if query.reused_from is not None or query.reuse is not None:
             return await self._put_link(digest, query, is_fill)
-        query = replace(query, is_named=is_named)
+        query = replace(query, is_named=is_named, since=0 if fill == "deferred" else query.since)
         async with deadline(query), self._features.bodies.read(request) as body:
             started = time.perf_counter()
             stored, warning = await self._node.uploads.store(
                 _detect_media_type(content_type(request), body), body, digest, query,
-                stream=stream_name(request, query), is_fill=is_fill, is_deferred=is_deferred,
+                stream=stream_name(request, query), is_fill=is_fill,
             )  # fmt: skip
             if query.durable and stored.copies:
                 await self._features.make_durable(stored.payload)
@@ -112,7 +112,7 @@ class WritesApi:
             target_stamp = await self._node.lookup.current_stamp(FeatureKey(query.reused_from, encoder))
             payload = links.create_link(FeatureKey(digest, encoder), query.reused_from, query.reuse, target_stamp)
             await self._node.encoders.announce(payload.key.encoder, payload.dim)
-            stored = await self._node.writes.put(payload, is_fill=is_fill)
+            stored = await self._node.writes.put(payload, is_fill=is_fill, fence=query.fence)
             if query.durable:
                 await self._features.make_durable(stored.payload)
         result = api.Stored(
@@ -130,7 +130,7 @@ class WritesApi:
                 names = [
                     names[0] + each.digest for encoder in candidates.encoders for each in links.with_derived(encoder)
                 ]
-            dropped = await self._node.writes.delete(names, self._describe_client(request))
+            dropped = await self._node.writes.delete(names, self._describe_client(request), fence=query.fence)
             is_saved = not query.durable or await self._node.writes.flush()
             if dropped == 0:  # None means that an unreachable member may hold some and will delete them on its return.
                 raise candidates.error or Problem(404, f"no node held features of {describe_image(request, digest)}")
@@ -147,7 +147,7 @@ class WritesApi:
                 return await self._clear(request, query, body)
             if body.digests is not None and body.encoder is None and body.version is None:
                 names = [query.storage_digest(parse_digest(digest)) for digest in body.digests]
-                deleted = await self._node.writes.delete(names, self._describe_client(request)) or 0
+                deleted = await self._node.writes.delete(names, self._describe_client(request), fence=query.fence) or 0
                 return json_response(api.InvalidationResult(digests=len(body.digests), forgotten=deleted))
             if body.encoder is None or body.digests is not None:
                 raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
@@ -159,7 +159,7 @@ class WritesApi:
             if body.known and body.encoder not in known_names:
                 await self._reject_misspelled(body.encoder)
             outcome = await self._node.invalidator.invalidate(
-                body.encoder, version, immediately=body.now, by=self._describe_client(request)
+                body.encoder, version, immediately=body.now, by=self._describe_client(request), fence=query.fence
             )
         result = api.InvalidationResult(encoder=body.encoder, version=version, forgotten=outcome.dropped)
         if not outcome.is_current:
@@ -179,7 +179,7 @@ class WritesApi:
         await self._node.encoder_selector.wait_for_own_encoder()
         if body.known and not self._node.versions.registry.has_name(body.encoder):
             await self._reject_misspelled(body.encoder)
-        dropped = await self._node.invalidator.clear(body.encoder, by=self._describe_client(request))
+        dropped = await self._node.invalidator.clear(body.encoder, by=self._describe_client(request), fence=query.fence)
         return json_response(api.InvalidationResult(encoder=body.encoder, forgotten=dropped))
 
     async def _reject_misspelled(self, name: str) -> None:

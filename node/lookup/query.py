@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError
+from ...protocol.fences import Fence
 from ...protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from ...protocol.namespaces import Namespace, storage_digest
 from .results import LookupScope
@@ -44,6 +45,9 @@ class FeatureQuery:
     """When storing a link, the digest of the earlier image that it points to."""
     is_named: bool = False
     """Whether the path contains a custom name rather than a digest."""
+    fence: Fence | None = None
+    since: int | None = None
+    """For a fill, the highest stamp that the cluster had seen when its computation began."""
 
     @property
     def has_timeout(self) -> bool:

@@ -321,8 +321,8 @@ class ConnectionPool:
         *,
         open_only: bool = False,
         wait_s: Callable[[NodeId], float] | None = None,
-    ) -> None:
-        """Send `message` to all members, healthy ones first, and wait up to `timeout_s` for each response.
+    ) -> list[Message]:
+        """Send `message` to all members, healthy ones first, and return the responses that arrive within `timeout_s`.
 
         Args:
             open_only: Use only the connections that are already open.
@@ -331,11 +331,14 @@ class ConnectionPool:
         """
         nodes = list(self._connections) if open_only else self.nodes()
         semaphore = asyncio.Semaphore(BROADCAST_CONCURRENCY_MAX)
+        responses: list[Message] = []
 
         async def send(node: NodeId) -> None:
-            connection = await self.connect(node, timeout_s)
-            if connection is not None:
-                await connection.request(adapt_message(message, connection.hello), timeout_s)
+            if (connection := await self.connect(node, timeout_s)) is None:
+                return
+            event = await connection.request(adapt_message(message, connection.hello), timeout_s)
+            if event is not None and event.response is not None:
+                responses.append(event.response)
 
         async def send_bounded(node: NodeId) -> None:
             async with semaphore:
@@ -350,6 +353,7 @@ class ConnectionPool:
                     await asyncio.wait({self._tasks.start(send(node))}, timeout=limit_s)
 
         await asyncio.gather(*(send_bounded(node) for node in nodes))
+        return responses
 
     def abort_with_error(self, connection: PeerConnection, error: RemoteProtocolError) -> None:
         """Count and log a peer's protocol violation, and abort its connection."""

@@ -18,6 +18,7 @@ from ...common.discovery.candidates import PeerCandidate
 from ...common.network.base import format_address
 from ...common.tasks import TaskSet
 from ...protocol import messages
+from ..validity.stamp_table import with_writers
 from .bootstrapper import PeerBootstrapper
 from .connection_pool import ConnectionPool
 from .directory import Directory
@@ -270,7 +271,7 @@ class Roster:
         if result.changed or result.outdated:
             self.gossip_now()
         if result.tombstones:
-            self.sync.merge(result.tombstones)
+            self.sync.merge(with_writers(result.tombstones))
         if result.is_full_state:
             self._has_state = True
             self._check_caught_up()

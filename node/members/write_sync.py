@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -19,9 +19,12 @@ from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.payload import STAMP_MAX
+from ..validity.history import Standing
 from ..validity.legacy import LegacyView
-from ..validity.stamp_table import BUCKETS, Row
-from ..validity.stamps import SyncVectors
+from ..validity.scopes import EVERYTHING
+from ..validity.stamp_table import BUCKETS, Row, Tombstone, with_writers
+from ..validity.stamps import SyncVectors, make_dot
+from .revalidator import Revalidator
 
 if TYPE_CHECKING:
     from ...common.network.peer_connection import PeerConnection
@@ -40,6 +43,7 @@ GOSSIP_S = 5.0  # Clocks and upload progress are not in the digest, so a node pa
 REPAIR_ROWS_PER_S = 2000  # Limits how often whole tables are transferred.
 
 _decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
+_decode_tombstones = msgspec.msgpack.Decoder(list[tuple[bytes, int, messages.Writer]]).decode
 
 
 @dataclass(slots=True)
@@ -51,16 +55,19 @@ class _PeerSyncState:
     recorded: int = 0
     """The value of `WriteOrder.recorded` when the peer's last summary arrived."""
     expected: int = 0
-    """The last write stamp received from the peer."""
+    """The dot of the last write received from the peer."""
     difference: int = 0
     """The XOR of both table checksums, if the version vectors do not explain it."""
     writer: int | None = None
+    history: int | None = None
     repaired: int = 0
     pulled_at: float = -math.inf
     is_due: bool = False
     is_pulling: bool = False
     is_lagging: bool = False
     is_legacy: bool = False
+    is_coarse: bool = False
+    """Whether the peer runs any older release."""
 
 
 class WriteSync:
@@ -82,6 +89,8 @@ class WriteSync:
         """Whether a pull of several pages is in progress."""
         self.was_long_offline = False
         """Whether this device was off for longer than release 3417c24, which reports no expiry, keeps tombstones."""
+        self.acquaintances: Collection[NodeId] = ()
+        """The peers that were in the address book at startup."""
         self.dropped = 0
         """The number of entries that missed writes have superseded. The caller may reset it."""
         self._connections = connections
@@ -91,6 +100,7 @@ class WriteSync:
         self._store = store
         self._on_synced = on_synced
         self._legacy = LegacyView(self._order)
+        self._revalidator = Revalidator(connections, membership, store, self.merge)
         self._peers: dict[NodeId, _PeerSyncState] = {}
         self._tasks: TaskSet[None] = TaskSet()
         self._now = asyncio.get_running_loop().time
@@ -109,7 +119,7 @@ class WriteSync:
         peer, mine = self._peer(node), self._order.progress
         if peer.progress and peer.verdict[0] != mine.discarded.changes:
             theirs = SyncVectors.unpack(msgspec.msgpack.decode(peer.progress, type=messages.Progress))
-            peer.verdict = mine.discarded.changes, not theirs.missed(mine)
+            peer.verdict = mine.discarded.changes, not theirs.missed(self._progress_for(peer))
         if not (is_trusted := peer.is_legacy or peer.verdict[1]):
             self._start_pull(node)
         return is_trusted
@@ -131,10 +141,20 @@ class WriteSync:
         peer = self._peer(node)
         peer.is_due, peer.is_lagging = True, peer.is_lagging or timed_out
 
-    def mark_received(self, node: NodeId, stamp: int) -> None:
-        """Pull from `node` at the next tick if any of its writes before `stamp` are still missing."""
-        if not self._order.progress.applied.covers(stamp):
-            self._peer(node).expected = stamp
+    def mark_received(self, node: NodeId, dot: int) -> None:
+        """Pull from `node` at the next tick if any of its writes before `dot` are still missing."""
+        if not self._order.progress.applied.covers(dot):
+            self._peer(node).expected = dot
+
+    def mark_release(self, node: NodeId, *, is_coarse: bool) -> None:
+        """Record whether `node` runs an older release, which needs coarse stamps for as long as it is a member."""
+        self._peer(node).is_coarse = is_coarse
+        self._order.stamps.is_coarse |= is_coarse
+
+    def _progress_for(self, peer: _PeerSyncState) -> SyncVectors:
+        """Return this node's version vectors as `peer` understands them."""
+        progress = self._order.progress
+        return SyncVectors.unpack(progress.pack(is_coarse=True)) if peer.is_coarse else progress
 
     def mark_differing(self, node: NodeId) -> None:
         """Pull from a peer whose digest differs, at most once a second. Writes in flight also cause differences."""
@@ -155,6 +175,10 @@ class WriteSync:
         order, members = self._order, self._membership.in_ring_ids
         if len(self._peers) > len(members):
             self._peers = {node: self._peers[node] for node in members if node in self._peers}
+        if order.stamps.is_coarse:
+            order.stamps.is_coarse = any(self._peer(node).is_coarse for node in members)
+        if self.has_synced:
+            self._revalidator.tick()
         # Refresh the summaries that `check_trusted` relies on before they become outdated.
         if order.horizon or len(order.tombstones) > order.capacity // 2:
             for peer in map(self._peer, members):
@@ -203,6 +227,7 @@ class WriteSync:
     async def close(self) -> None:
         """Cancel the background pulls."""
         await self._tasks.close()
+        await self._revalidator.close()
 
     # Pulling
 
@@ -210,6 +235,7 @@ class WriteSync:
         """Fetch the tombstones that this node lacks, and return whether the transfer completed."""
         peer = self._peer(connection.hello.id)
         peer.is_legacy = not connection.hello.capabilities & messages.ORDERED
+        self.mark_release(connection.hello.id, is_coarse=not connection.hello.capabilities & messages.FINE_STAMPS)
         try:
             is_complete = await (self._exchange_legacy(connection) if peer.is_legacy else self._pull(connection, peer))
         except RemoteProtocolError as error:
@@ -227,7 +253,7 @@ class WriteSync:
         """
         order, difference = self._order, peer.difference
         wants_all = difference not in (0, peer.repaired) and self._now() >= self._repair_at
-        request = messages.GetTombstones(self._summary(), 0, wants_all)
+        request = messages.GetTombstones(self._summary(peer), 0, wants_all)
         if (first := await self._fetch_page(connection, request)) is None:
             return False
         if first.cursor:
@@ -248,7 +274,8 @@ class WriteSync:
         if wants_all:
             peer.repaired, self._repair_at = difference, self._now() + len(order.tombstones) / REPAIR_ROWS_PER_S
         # The vectors cannot describe everything, such as the partly delivered writes of a coordinator that crashed.
-        is_comparable = theirs.includes(order.progress) and theirs.discarded.covers_all(order.progress.discarded)
+        mine = self._progress_for(peer)
+        is_comparable = theirs.includes(mine) and theirs.discarded.covers_all(mine.discarded)
         if is_comparable and first.summary.checksum is not None and not order.needs_trim:
             peer.difference = first.summary.checksum ^ order.tombstones.checksum
             peer.is_due |= peer.difference not in (0, difference)
@@ -267,7 +294,8 @@ class WriteSync:
         if 0 < page.cursor <= request.cursor or len(response.blob) > PAGE_BYTES_MAX:
             raise RemoteProtocolError(f"a page of tombstones must advance and have at most {PAGE_BYTES_MAX} bytes")
         try:
-            rows = _decode_rows(response.blob)
+            is_coarse = page.summary.provenance is None
+            rows = with_writers(_decode_rows(response.blob)) if is_coarse else _decode_tombstones(response.blob)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"invalid page of tombstones: {error}") from None
         self._receive_summary(connection.hello.id, page.summary)
@@ -281,7 +309,8 @@ class WriteSync:
         and starts a pull if the peer is ahead.
         """
         order, theirs = self._order, self._receive_summary(node, request.summary)
-        rows: list[Row] = []
+        peer = self._peer(node)
+        rows: list[Tombstone] = []
         cursor = 0
         if request.summary.checksum == order.tombstones.checksum:
             order.complete_sync(theirs)
@@ -297,44 +326,97 @@ class WriteSync:
             self._mark_synced()
         elif not request.cursor:
             self._start_pull(node)
-        return messages.Tombstones(self._summary(), cursor), msgspec.msgpack.encode(rows)
+        page = [row[:2] for row in rows] if peer.is_coarse else rows
+        return messages.Tombstones(self._summary(peer), cursor), msgspec.msgpack.encode(page)
 
-    def merge(self, rows: list[Row]) -> None:
+    def merge(self, rows: list[Tombstone]) -> None:
         """Apply tombstones that a peer relayed, and drop the entries that they supersede.
 
         Raises `RemoteProtocolError` if a tombstone is invalid.
         """
-        for name, stamp in rows:
+        for name, stamp, _ in rows:
             if len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) or not 0 < stamp <= STAMP_MAX:
                 raise RemoteProtocolError(f"invalid tombstone: a name of {len(name)} bytes with the stamp {stamp}")
         order, has_cloud = self._order, self._store.cloud is not None
-        rewritten = {name for name, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}
-        for name, stamp in order.record(rows):
+        rewritten = {name for name, _, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}
+        for name, stamp, _ in order.record(rows):
             self._store.cancel_transfers_for(name)
             dropped = self._sweep.drop_superseded(name)
             self.dropped += dropped
             if dropped or name in rewritten:  # The losing side of a partition may have been the last to upload.
                 order.add_to_outbox([(name, stamp)])
 
-    def _summary(self) -> messages.WriteSummary:
-        """Return this node's version vectors, tombstone checksum, retention clock and writer ID."""
+    def _summary(self, peer: _PeerSyncState) -> messages.WriteSummary:
+        """Return this node's version vectors, tombstone checksum, retention clock, writer ID and histories."""
         order = self._order
-        checksum = None if order.needs_trim else order.tombstones.checksum
-        return messages.WriteSummary(order.progress.pack(), checksum, self._retention.reading(), order.writer)
+        return messages.WriteSummary(
+            order.progress.pack(is_coarse=peer.is_coarse),
+            None if order.needs_trim else order.tombstones.checksum,
+            self._retention.reading(),
+            order.writer,
+            order.provenance(self._count_companions(), len(self.acquaintances)),
+        )
 
     def _receive_summary(self, node: NodeId, summary: messages.WriteSummary) -> SyncVectors:
         """Record a peer's summary and return its version vectors.
 
-        If the peer has discarded tombstones that this node never applied, the affected local entries are distrusted.
+        If this node should have applied tombstones that the peer has discarded, the affected entries are distrusted.
         """
-        peer, theirs = self._peer(node), SyncVectors.unpack(summary.progress)
+        order, peer, theirs = self._order, self._peer(node), SyncVectors.unpack(summary.progress)
+        provenance, is_known = summary.provenance, bool(peer.progress) or node in self.acquaintances
         peer.progress, peer.verdict = msgspec.msgpack.encode(summary.progress), (-1, False)
-        peer.recorded, peer.is_legacy, self.was_long_offline = self._order.recorded, False, False
-        peer.writer = summary.writer
+        peer.recorded, peer.is_legacy, self.was_long_offline = order.recorded, False, False
+        peer.writer, peer.history = summary.writer, provenance.histories[-1] if provenance else None
+        self.mark_release(node, is_coarse=provenance is None)
         self._retention.merge(summary.time)
-        if missed := self._order.compare(theirs):
-            self._sweep.distrust(missed)
+        adopted = None if provenance is None else self._choose_history(provenance, theirs)
+        if adopted is not None and provenance is not None and (is_known or order.history.has_met(provenance.histories)):
+            self._join(adopted)  # This node's cluster has moved on without it, so the discards concern it.
+        is_stranger = not is_known and not any(map(order.progress.latest.entry, theirs.latest))
+        gaps = order.compare(
+            theirs,
+            provenance,
+            is_stranger=is_stranger,
+            is_joining=adopted is not None,
+            max_age_s=self._retention.max_age_s,
+        )
+        if gaps.limits:
+            self._sweep.distrust(gaps.limits)
+        if gaps.is_foreign:
+            self._revalidator.schedule()
+        if provenance is None:
+            order.history.include_older_releases()
+        elif adopted is not None:
+            self._join(adopted)
+        else:
+            peer.is_due |= peer.history != order.history.current  # The peer has yet to adopt this node's history.
         return theirs
+
+    def _choose_history(self, peer: messages.Provenance, theirs: SyncVectors) -> int | None:
+        """Return the history of `peer` if this node should adopt it."""
+        ids, other = self._order.history.ids, peer.histories[-1]
+        if other == ids[-1]:
+            return None
+        has_writes = bool(self._order.progress.latest.highest_stamp)
+        mine = Standing(
+            self._count_companions(), ids[-1] in peer.histories, has_writes, -len(self.acquaintances), ids[-1]
+        )
+        rival = Standing(peer.companions, other in ids, bool(theirs.latest.highest_stamp), -peer.acquaintances, other)
+        return other if rival > mine else None
+
+    def _count_companions(self) -> int:
+        connections, history = self._connections, self._order.history.current
+        return sum(
+            peer.history == history and connections.get(node) is not None and connections.is_healthy(node)
+            for node, peer in self._peers.items()
+        )
+
+    def _join(self, history: int) -> None:
+        """Adopt `history`, and tell the peers that this node has synced with."""
+        if history != self._order.history.current:
+            self._order.join(history)
+            for peer in self._peers.values():
+                peer.is_due |= peer.history is not None
 
     def _mark_synced(self) -> None:
         """Record that this node has all tombstones of some peer, and call `on_synced`."""
@@ -368,13 +450,17 @@ class WriteSync:
     def _receive_sums(self, sums: messages.TombstoneChecksums) -> None:
         """Distrust local entries if a peer on an older release may have discarded tombstones that this node missed."""
         was_long_offline, self.was_long_offline = self.was_long_offline, False
+        self._order.history.include_older_releases()
         if sums.forgotten is None:
             if was_long_offline:
-                self._sweep.distrust(STAMP_MAX)
-        elif not self._order.progress.latest.covers(sums.forgotten) and not self.is_catching_up:
+                self._sweep.distrust({EVERYTHING: STAMP_MAX})
+        elif sums.forgotten and not self._order.progress.latest.covers(make_dot(sums.forgotten)):
+            if self.is_catching_up:
+                return
             theirs = SyncVectors()
-            theirs.discarded.add(sums.forgotten)
-            self._sweep.distrust(self._order.compare(theirs))
+            theirs.discarded.add(make_dot(sums.forgotten))
+            self._order.compare(theirs)
+            self._sweep.distrust({EVERYTHING: sums.forgotten})
 
     def _receive_part(self, part: messages.TombstonePartition) -> None:
         """Apply one tombstone partition from an older release. Raises `RemoteProtocolError` if it is malformed."""
@@ -382,4 +468,4 @@ class WriteSync:
             raise RemoteProtocolError(
                 f"got {len(part.names)} tombstones; expected at most {messages.KEYS_MAX}, each with a stamp and an age"
             )
-        self.merge(list(zip(part.names, part.stamps, strict=True)))
+        self.merge(with_writers(zip(part.names, part.stamps, strict=True)))

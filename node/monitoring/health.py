@@ -89,6 +89,12 @@ class DiskHealth:
         return None
 
 
+def check_write_log(error: str | None) -> Issue | None:
+    """Return an issue if tombstones cannot be saved because of `error`."""
+    remedy = "Make --data-dir writable and free some space there. Until then, a delete needs a peer that can save it."
+    return None if error is None else _issue("disk", "Deletes cannot be saved", error, remedy)
+
+
 def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
     """Return the issue that the cloud tier's `counters` show, if any. Refused uploads do not trip its breaker."""
     if counters.get("degraded"):

@@ -12,7 +12,7 @@ import msgspec
 
 from ...common.files import load_small_file, replace_small_file
 from ...protocol.monitoring import InferenceTimes, Issue, Report
-from .health import DiskHealth, check_cloud
+from .health import DiskHealth, check_cloud, check_write_log
 from .history import COARSE_STEP_S, FINE_STEP_S, TrafficHistory
 from .meter import RequestMeter
 from .watched_encoder import WatchedEncoder
@@ -47,15 +47,20 @@ class Monitor:
         *,
         encoder: LocalEncoder | None = None,
         disk_error: str | None = None,
+        write_error: Callable[[], str | None] = lambda: None,
         path: Path | None = None,
     ) -> None:
-        """`disk_error` explains why a requested disk tier is missing, and `path` keeps the inference times."""
+        """`disk_error` explains why a requested disk tier is missing, and `path` keeps the inference times.
+
+        `write_error` returns why tombstones are not being saved.
+        """
         self.meter = RequestMeter(store.peek)
         self.encoder = None if encoder is None else WatchedEncoder(encoder, self.meter.times)
         self._stats = stats
         self._store = store
         self._now = now
         self._disk, self._disk_error = DiskHealth(), disk_error
+        self._write_error = write_error
         self._started_at = self._save_at = now()
         self._history = TrafficHistory(now())
         self._borrowed: set[bytes] = set()  # A member's first measurement includes warm-up, so these are refreshed.
@@ -108,7 +113,7 @@ class Monitor:
             )
         issues = (
             None if self.encoder is None else self.encoder.poll(),
-            self._disk.check(self._now(), disk_error),
+            self._disk.check(self._now(), disk_error) or check_write_log(self._write_error()),
             check_cloud(self._store.cloud_counters),
         )
         return [issue for issue in issues if issue is not None]

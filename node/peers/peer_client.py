@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
     from ..members.roster import Roster
+    from ..validity.write_order import OrderedWrite
     from .stream_history import StreamHistory
 
 # Extra time for an owner to report that the awaited features did not arrive.
@@ -347,7 +348,7 @@ class PeerClient:
         return stored
 
     async def put(
-        self, node: NodeId, entry: Payload, age_s: float, timeout_s: float, previous: int | None = None
+        self, node: NodeId, entry: Payload, age_s: float, timeout_s: float, write: OrderedWrite | None = None
     ) -> messages.Applied | None:
         """Send `entry` to `node` and return its response, or None on failure. See `Peers.put` for the parameters.
 
@@ -358,7 +359,8 @@ class PeerClient:
         compatible = adapt_payload(entry, connection.hello) if connection is not None else None
         if connection is None or compatible is None or compatible.nbytes > connection.hello.capacity_bytes:
             return None if connection is None else messages.Applied(0, 0)
-        request = messages.Put(round(age_s * 1000), previous)
+        order = () if write is None else (write.previous_for(connection.hello), write.writer, write.request)
+        request = messages.Put(round(age_s * 1000), *order)
         if compatible.nbytes > LARGE_BYTES:
             timeout_s += compatible.nbytes / LARGE_BYTES_PER_S
         response = await connection.request(request, timeout_s, (compatible.data,), compatible.nbytes)
@@ -366,7 +368,9 @@ class PeerClient:
             return None
         is_stored = message.count > 0
         self._stats.bytes_out += compatible.nbytes * is_stored
-        return messages.Applied(int(is_stored), message.stamp if isinstance(message, messages.Applied) else 0)
+        if isinstance(message, messages.Done):
+            return messages.Applied(int(is_stored), 0)
+        return messages.Applied(int(is_stored), message.stamp, message.is_saved)
 
     async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`.

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..members.ring_history import RingHistory
+    from ..validity.write_order import OrderedWrite
     from .cost_model import CostModel
 
 _T = TypeVar("_T")
@@ -153,14 +154,13 @@ class PeerSelector:
         return response is not None and response.count > 0
 
     async def replicate(
-        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
+        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, write: OrderedWrite | None = None
     ) -> messages.Applied | None:
         """Send `payload` to `node` and return its response, or None if the request fails.
 
-        `age_s` is the time since its encode or put started. For a user's put, `previous` is the coordinator's previous
-        write stamp.
+        `age_s` is the time since its encode or put started. A user's put comes with its `write`.
         """
-        return await self._measure(node, self.peers.put(node, payload, age_s, timeout_s, previous), _skip_measurement)
+        return await self._measure(node, self.peers.put(node, payload, age_s, timeout_s, write), _skip_measurement)
 
     async def _measure(
         self,

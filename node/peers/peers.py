@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
+    from ..validity.write_order import OrderedWrite
     from .lease_table import LeaseBusy, LeaseGrant
     from .offer_table import Offer
 
@@ -94,11 +95,11 @@ class Peers(Protocol):
         """Return the subset of `keys` that `node` stores, or None unless it responded for all of them."""
 
     async def put(
-        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
+        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, write: OrderedWrite | None = None
     ) -> messages.Applied | None:
         """Send `payload`, whose encode or put started `age_s` ago, to `node` for storage.
 
-        For a user's put, `previous` is the coordinator's previous write stamp, and the peer also records a tombstone.
+        For a user's put, the peer also records the tombstone of `write`.
         In the response, `count` is 1 if the payload was stored, and `stamp` is 0 unless a tombstone was recorded.
         Returns None if the request fails.
         """

@@ -18,7 +18,7 @@ from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX, EntryVersion, read_entry_version
 from ..members.membership import MemberState
 from ..store.cloud.queue import CloudChange, WriteKind
-from ..validity.write_order import clear_name, is_clear
+from ..validity.tombstone_names import clear_name, is_clear
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
@@ -100,7 +100,7 @@ class CloudRepair:
         for rows, resume_at in outbox.scan(cursor=start):
             refused = 0
             for at in range(0, len(rows), CONCURRENCY):
-                batch = {name: stamp for name, stamp in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)}
+                batch = {name: stamp for name, stamp, _ in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)}
                 denials = cloud.denials + self._postponed
                 await asyncio.gather(*map(self._repair, batch))
                 while cloud.is_available and any(map(cloud.is_queued, batch)):  # noqa: ASYNC110
@@ -151,8 +151,8 @@ class CloudRepair:
         stamp = max(known, pending)
         stored = await cloud.get(key, is_fresh=True)
         stored_stamp = -1 if stored is None else read_entry_version(stored).stamp
-        if stored_stamp > stamp and order.progress.latest.entry(stored_stamp):
-            stamp = stored_stamp  # A member made a newer write, whose tombstone is still on its way or was discarded.
+        if stamp < stored_stamp <= order.horizon:
+            stamp = stored_stamp  # A member made a newer write, whose tombstone was discarded.
         # Below the horizon, the cluster may hold a newer value than the tombstones show.
         current = await self._fetch_current(key, stamp) if stored_stamp < stamp or stamp <= order.horizon else None
         if order.stamp_of_packed(key) != known or cloud.is_queued(key):

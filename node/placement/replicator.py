@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..peers.peer_selector import PeerSelector
+    from ..validity.write_order import OrderedWrite
 
 # If a replica takes longer than this, the next node on the ring receives the entry instead.
 PUT_TIMEOUT_S = 0.5
@@ -33,12 +34,14 @@ class Replicator:
         self._now = now
         self._in_flight: TaskSet[dict[NodeId, Applied]] = TaskSet()
 
-    async def replicate(self, payload: Payload, started: float, previous: int | None = None) -> dict[NodeId, Applied]:
+    async def replicate(
+        self, payload: Payload, started: float, write: OrderedWrite | None = None
+    ) -> dict[NodeId, Applied]:
         """Send `payload` to as many nodes as the ring requires, and return the responses by node.
 
         Args:
             started: When its encode started.
-            previous: For a put, the coordinator's previous stamp. The replicas then record the put's tombstone.
+            write: For a put, the write whose tombstone the replicas record.
         """
         ring, me = self._peer_selector.rings.ring(), self._peer_selector.me
         wanted = ring.replicas - (me in ring.holders(payload.key.packed))
@@ -48,7 +51,7 @@ class Replicator:
         responses: dict[NodeId, Applied] = {}
         while len(accepted) < wanted and (batch := list(islice(candidates, wanted - len(accepted)))):
             age_s = self._now() - started
-            puts = [self._peer_selector.replicate(node, payload, age_s, PUT_TIMEOUT_S, previous) for node in batch]
+            puts = [self._peer_selector.replicate(node, payload, age_s, PUT_TIMEOUT_S, write) for node in batch]
             results = zip(batch, await asyncio.gather(*puts), strict=True)
             responses |= {node: response for node, response in results if response is not None}
             accepted = [node for node, response in responses.items() if response.count]

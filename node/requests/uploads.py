@@ -51,7 +51,6 @@ class Uploads:
         *,
         stream: str,
         is_fill: bool,
-        is_deferred: bool = False,
     ) -> tuple[PutResult, str | None]:
         """Validate, store and replicate features, and return the result with a warning for the user, if any.
 
@@ -70,11 +69,16 @@ class Uploads:
             payload = await parse_upload(media_type, body, digest, query, versions)
         warning = await self._encoders.announce(payload.key.encoder, payload.dim)
         stored = await self._writes.put(
-            payload, stream=stream, is_fill=is_fill, is_deferred=is_deferred, no_wait=query.wait_s == 0
+            payload,
+            stream=stream,
+            is_fill=is_fill,
+            since=query.since if is_fill else None,
+            no_wait=query.wait_s == 0,
+            fence=query.fence,
         )
         payload = stored.payload
         versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
-        if stored.copies == 0 and not is_deferred:
+        if stored.copies == 0 and not stored.is_overtaken:
             raise NoSpace(f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
         return stored, warning
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -19,10 +20,10 @@ from ...protocol.payload import parse
 from ..catalog.errors import UnknownEncoder
 from ..inconclusive import InconclusiveMiss
 from ..lookup.query import FeatureQuery, RequestTimeout, deadline
-from .response import DECLINED, MISSING, PeerResponse, build_located_response
+from .response import DECLINED, PeerResponse, build_located_response
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from ..catalog.versions import Versions
     from ..persistent_state import PersistentState
@@ -62,7 +63,9 @@ class ClientApi:
         writes: WriteCoordinator,
         versions: Versions,
         persistence: PersistentState,
+        latest_stamp: Callable[[], int],
     ) -> None:
+        self.latest_stamp = latest_stamp
         self._reads = reads
         self._uploads = uploads
         self._writes = writes
@@ -88,16 +91,16 @@ class ClientApi:
                     return build_located_response(result.found)
                 unresolved = result.error
         except Exception as error:
-            return _describe_failure(error)
-        return MISSING if unresolved is None else _describe_failure(unresolved)
+            return _describe_failure(error, self.latest_stamp())
+        return _describe_failure(unresolved, self.latest_stamp())
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
         """Store routine puts on a node without peers. After None, nothing has been stored and `put` must be used."""
         items, versions = request.items, self._versions
         if request.deferred or not self._has_stored or not self._writes.can_put_alone():
             return None
-        is_fill = items[0].fill
-        if len({item.digest for item in items if item.fill == is_fill}) < len(items):
+        is_fill, since = items[0].fill, items[0].since
+        if len({item.digest for item in items if item.fill == is_fill and item.since == since}) < len(items):
             return None
         try:
             query = _parse_query(request.encoder, request.version)
@@ -115,8 +118,10 @@ class ClientApi:
             for item, payload in zip(items, unbound, strict=True)
         ]
         registry.register_put(encoder, dim)
-        copies = list(map(int, self._writes.put_alone(entries, stream, is_fill=is_fill)))
-        return PeerResponse(messages.ClientStored(copies, registry.version_of(encoder)))
+        stored = self._writes.put_alone(entries, stream, is_fill=is_fill, since=since, fence=request.fence)
+        if stored is None:
+            return None
+        return PeerResponse(messages.ClientStored(list(map(int, stored)), registry.version_of(encoder)))
 
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse:
         """Store and replicate the payloads concurrently. Raises `RemoteProtocolError` if their sizes are wrong."""
@@ -134,24 +139,31 @@ class ClientApi:
         except RequestTimeout:
             return DECLINED
         copies, versions, warnings = zip(*results, strict=True)
-        return PeerResponse(messages.ClientStored(list(copies), max(versions), max(warnings)))
+        overtaken = [index for index, count in enumerate(copies) if count is None]
+        return PeerResponse(
+            messages.ClientStored([count or 0 for count in copies], max(versions), max(warnings), overtaken)
+        )
 
     async def _store(
         self, request: messages.ClientPut, item: messages.PutItem, body: memoryview, stream: str
-    ) -> tuple[int, str, str]:
-        """Store one payload, and return its number of copies, its encoder's version and any warning."""
+    ) -> tuple[int | None, str, str]:
+        """Store one payload, and return its copy count (None if overtaken), its encoder's version and any warning."""
         try:
             query = _parse_query(request.encoder, request.version, request.no_wait)
+            query = replace(query, fence=request.fence, since=0 if request.deferred else item.since)
             stored, warning = await self._uploads.store(
-                UNBOUND, bytes(body), item.digest, query,
-                stream=stream, is_fill=item.fill, is_deferred=request.deferred,
-            )  # fmt: skip
+                UNBOUND, bytes(body), item.digest, query, stream=stream, is_fill=item.fill
+            )
         except Exception as error:
             if not isinstance(error, EdgeCacheError):
                 _log.exception("a put on the socket failed")
             return _NOT_STORED
         self._has_stored = True
-        return stored.copies, self._versions.registry.version_of(stored.payload.key.encoder), warning or ""
+        return (
+            None if stored.is_overtaken else stored.copies,
+            self._versions.registry.version_of(stored.payload.key.encoder),
+            warning or "",
+        )
 
 
 @lru_cache(256)
@@ -180,10 +192,13 @@ def _split_blob(items: Sequence[messages.PutItem], blob: memoryview) -> list[mem
     return bodies
 
 
-def _describe_failure(error: Exception) -> PeerResponse:
-    """Return the response to a lookup that raised `error`."""
+def _describe_failure(error: Exception | None, latest: int) -> PeerResponse:
+    """Return the response to a lookup that missed or raised `error`. `latest` is the node's highest stamp."""
+    if error is None or isinstance(error, UnknownEncoder):
+        return PeerResponse(messages.Missing(latest))
     if isinstance(error, InconclusiveMiss | RequestTimeout):
-        return PeerResponse(messages.Inconclusive(error.detail if isinstance(error, InconclusiveMiss) else str(error)))
+        detail = error.detail if isinstance(error, InconclusiveMiss) else str(error)
+        return PeerResponse(messages.Inconclusive(detail, latest))
     if not isinstance(error, EdgeCacheError):
         _log.error("a lookup on the socket failed", exc_info=error)
-    return MISSING if isinstance(error, UnknownEncoder) else DECLINED
+    return DECLINED

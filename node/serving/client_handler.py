@@ -72,6 +72,7 @@ class ClientHandler:
         self._protocols: dict[PeerProtocol, None] = {}  # Oldest first.
         self._tasks: TaskSet[None] = TaskSet()
         self._in_flight_bytes = 0
+        self._missing_at, self._missing, self._missing_frame = -1, MISSING, b""
         self._passed_on = b""  # The digest that the fast path has just tried, which `handle` need not try again.
 
     def handle(self, protocol: PeerProtocol, event: RequestReceived) -> None:
@@ -130,8 +131,8 @@ class ClientHandler:
         if response is None:
             self._passed_on = digest
             return ()
-        if response is MISSING:
-            return (_MISSING_FRAME[:STREAM_AT] + frame[STREAM_AT:STREAM_END] + _MISSING_FRAME[STREAM_END:],)
+        if response is self._missing:
+            return (self._missing_frame[:STREAM_AT] + frame[STREAM_AT:STREAM_END] + self._missing_frame[STREAM_END:],)
         return _serialize(stream, *response, messages.encode(response.message))
 
     def _read_memory(self, client: Hello, host: str, key: bytes, request: messages.ClientGet) -> PeerResponse | None:
@@ -157,7 +158,7 @@ class ClientHandler:
         if request.encoder and self._lookup.is_certain_miss(packed):  # Without a name, unnamed features may match.
             if not request.locate:
                 self._memory.record_misses((packed,), host)
-            return MISSING
+            return self._build_miss()
         if request.locate:
             place = self._lookup.reader.locate(packed)
             return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(encoder)))
@@ -166,6 +167,14 @@ class ClientHandler:
             return None
         self._memory.log_requests((packed,))
         return build_located_response(found)
+
+    def _build_miss(self) -> PeerResponse:
+        """Return the response to a certain miss. It and its frame change only after a write."""
+        assert self._api is not None
+        if (latest := self._api.latest_stamp()) != self._missing_at:
+            self._missing_at, self._missing = latest, PeerResponse(message := messages.Missing(latest))
+            self._missing_frame = b"".join(_serialize(0, *self._missing, messages.encode(message)))
+        return self._missing
 
     async def _respond_later(self, api: ClientApi, protocol: PeerProtocol, event: RequestReceived, host: str) -> None:
         """Pass a lookup or a put to `api` and send its response."""
@@ -244,6 +253,8 @@ class ClientHandler:
                 if payloads[index] is None and self._lookup.is_certain_miss(key):
                     sizes[index] = messages.NOWHERE
                     self._memory.record_misses((key,))
+            if self._api is not None:
+                return response._replace(message=messages.Batch(sizes, self._api.latest_stamp()))
         return response
 
     # -- clients on this device -----------------------------------------------------------------------------------
@@ -297,9 +308,6 @@ def _serialize(stream: int, message: messages.Message, blob: Sequence[Any], size
     head_bytes = len(head)
     head = HEADER.pack(head_bytes + size, message.kind, PLAIN, head_bytes, stream, size) + head
     return (b"".join((head, *blob)),) if size <= SHORT_BYTES_MAX else (head, memoryview(blob[0]))
-
-
-_MISSING_FRAME = b"".join(_serialize(0, *MISSING, messages.encode(MISSING.message)))
 
 
 def _frame_template(frame: bytes) -> bytes:

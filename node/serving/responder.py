@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 
 from ...protocol import delta, messages, payload
@@ -75,6 +76,7 @@ class Responder:
         similarity: SimilarityIndex,
         delegated: DelegationHandler | None = None,
         is_cloud: bool = False,
+        save_versions: Callable[[], Coroutine[Any, Any, bool]] | None = None,
     ) -> None:
         """Set `is_cloud` on a cloud node, which has no members and rejects membership requests."""
         self._store = store
@@ -88,6 +90,7 @@ class Responder:
         self._on_state = on_state
         self._is_cloud = is_cloud
         self._sync = sync
+        self._save_versions = save_versions
         self._activity = activity
         self._similarity = similarity
         self.delegated = delegated
@@ -135,9 +138,15 @@ class Responder:
                 return PeerResponse(self._writer.apply_legacy_delete(names, request.stamp, request.by or peer.name))
             case messages.Apply():
                 names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
-                applied = self._writer.apply(OrderedWrite(names, request.stamp, request.previous, request.deleted_by))
-                self._sync.mark_received(peer.id, request.stamp)
+                write = OrderedWrite(names, *msgspec.structs.astuple(request)[1:])
+                applied = self._writer.apply(write)
+                self._sync.mark_received(peer.id, write.dot)
                 return PeerResponse(applied)
+            case messages.GetStamps():
+                if not self._store.is_disk_readable:
+                    return _NOT_OPEN
+                found = map(self._store.entry_version_of, _validate_keys(request.keys))
+                return PeerResponse(messages.Stamps([each.stamp if each else 0 for each in found]))
             case messages.GetTombstones():
                 page, rows = self._sync.respond(peer.id, request)
                 return PeerResponse(page, (rows,), len(rows))
@@ -147,7 +156,10 @@ class Responder:
                 return PeerResponse(adapt_message(self._gossip.local_state(), peer))
             case messages.State():
                 self._on_state(request)
-                return PeerResponse(messages.Done(1))
+                if request.request:
+                    self._writer.requests.add(request.request, b"", 1)
+                is_invalidation = not request.members and not request.encoders
+                return self._save_invalidation() if is_invalidation else PeerResponse(messages.Done(1))
             case messages.TombstoneChecksums() | messages.TombstonePartition():
                 return PeerResponse(self._sync.respond_to_legacy(request))
             case messages.GetKeys():
@@ -167,6 +179,10 @@ class Responder:
                 return PeerResponse(messages.Done(1))
             case _:
                 raise RemoteProtocolError(f"{type(request).__name__} is not a request")
+
+    async def _save_invalidation(self) -> PeerResponse:
+        """Respond with whether the encoder versions have been saved."""
+        return PeerResponse(messages.Done(int(self._save_versions is None or await self._save_versions())))
 
     async def _after_disk_opens(
         self, timeout_ms: int, respond: Callable[[], PeerResponse | Coroutine[Any, Any, PeerResponse]]
@@ -392,8 +408,10 @@ class Responder:
         response: messages.Applied | messages.Done = messages.Done(0)
         is_ordered = bool(peer.capabilities & messages.ORDERED) and not self._is_cloud
         if is_ordered and request.previous is not None and received.stamp:
-            response = self._writer.apply_put(received, request.previous)
-            self._sync.mark_received(peer.id, received.stamp)
+            names = [received.key.packed]
+            write = OrderedWrite(names, received.stamp, request.previous, None, request.writer, request.request)
+            response = self._writer.apply_put(received, write)
+            self._sync.mark_received(peer.id, write.dot)
         elif not is_ordered or self._sync.check_trusted(peer.id):
             response = messages.Done(
                 int(self._writer.store_replica(received, max(0.0, age_s), may_be_put=not is_ordered))

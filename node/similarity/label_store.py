@@ -18,6 +18,7 @@ from ..lookup.results import LookupScope
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from ...protocol.fences import Fence
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
     from ..lookup.lookup import Lookup
@@ -42,7 +43,7 @@ class LabelStore:
         self._order, self._registry = validity.order, validity.versions.registry
         self._locks = [asyncio.Lock() for _ in range(_LOCKS)]
 
-    async def add(self, features: Payload, label: ImageLabel) -> bool:
+    async def add(self, features: Payload, label: ImageLabel, fence: Fence | None = None) -> bool:
         """Add `label` to the record of `features`, and return False if no node had room for it.
 
         Raises:
@@ -67,7 +68,7 @@ class LabelStore:
             if previous is not None and labels == known and previous.entry_version.created_s == created_s:
                 return True
             record = await offload_if_large(features.nbytes, pack_record, features, labels)
-            stored = await self._coordinator.put(record, is_fill=previous is None, created_s=created_s)
+            stored = await self._coordinator.put(record, is_fill=previous is None, created_s=created_s, fence=fence)
             if not self._order.allows(features):  # A delete overtook the label.
                 await self._coordinator.delete([key.packed])
             return stored.copies > 0

@@ -13,7 +13,8 @@ from ...common.files import load_small_file
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.messages import KEYS_MAX, Progress, Stamp, TombstoneChecksums, TombstonePartition
 from ...protocol.payload import STAMP_MAX
-from .stamp_table import Row, row_hash
+from .stamp_table import Row, row_hash, with_writers
+from .stamps import SyncVectors
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
@@ -38,10 +39,15 @@ class RemovalsFile(msgspec.Struct, frozen=True):
     def import_into(self, order: WriteOrder) -> None:
         """Add the file's valid tombstones and its sync progress to `order`."""
         lengths = DIGEST_BYTES, PACKED_KEY_BYTES
-        order.record((name, at) for name, at, _ in self.removals if len(name) in lengths and 0 < at <= STAMP_MAX)
-        order.progress.merge(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
-        order.observe(order.progress.latest.highest)
-        order.progress.uploaded.merge([order.progress.latest.highest])
+        order.record(
+            with_writers((name, at) for name, at, _ in self.removals if len(name) in lengths and 0 < at <= STAMP_MAX)
+        )
+        progress = SyncVectors.unpack(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
+        order.progress.merge(progress)
+        order.scopes.add_unscoped(progress.discarded)
+        order.history.include_older_releases()
+        order.observe(order.progress.latest.highest_stamp)
+        order.progress.uploaded.raise_floor(order.progress.latest.highest_stamp)
 
 
 def read_removals_file(path: Path) -> RemovalsFile | None:
@@ -71,8 +77,8 @@ class LegacyView:
         if self._checksum != table.checksum:
             self._checksum, self._parts, self._sums = table.checksum, {}, [0] * PARTS
             lowest = table.nth_lowest(len(table) - LEGACY_TOMBSTONES_MAX) if len(table) > LEGACY_TOMBSTONES_MAX else 0
-            for rows, _ in table.scan(lambda stamps: stamps >= lowest):
-                for name, stamp in rows:
+            for rows, _ in table.scan(lambda stamps, _: stamps >= lowest):
+                for name, stamp, _ in rows:
                     self._parts.setdefault(name[0] % PARTS, []).append((name, stamp))
                     self._sums[name[0] % PARTS] ^= row_hash(name, stamp)
             self._omitted = table.nth_lowest(len(table) - LEGACY_TOMBSTONES_MAX - 1) if lowest else 0

@@ -1,4 +1,4 @@
-"""A compact map from keys and image digests to stamps: 44 bytes per row, and no Python object."""
+"""A compact map from keys and image digests to stamps: 46 bytes per row, and no Python object."""
 
 from __future__ import annotations
 
@@ -13,16 +13,21 @@ import xxhash
 from numpy.typing import NDArray
 
 from ...protocol.keys import DIGEST_BYTES
+from .stamps import WRITER_MASK
 
 BUCKETS = 4096  # With a million rows, a lookup searches 11 KB.
 SCAN_BYTES = 64 * 1024
 
 Row = tuple[bytes, int]
-Stamps = NDArray[np.uint64]
-Selector = Callable[[Stamps], NDArray[np.bool_]]
+"""A name and its stamp."""
+Tombstone = tuple[bytes, int, int]
+"""A name, its stamp and the writer ID."""
+Selector = Callable[[NDArray[np.uint64], NDArray[np.uint16]], NDArray[np.bool_]]
+"""Maps the stamps and writer IDs of some rows to a mask of those to include."""
 
-_ROW = struct.Struct("<32sIQ")  # Image digest, suffix ID, stamp.
-_COLUMNS: np.dtype[Any] = np.dtype([("name", "V36"), ("stamp", "<u8")])
+_ROW = struct.Struct("<32sIQH")  # Image digest, suffix ID, stamp, writer ID.
+_FIELDS = [("prefix", "<u4"), ("rest", "V28"), ("suffix", "<u4"), ("stamp", "<u8")]
+_COLUMNS: np.dtype[Any] = np.dtype([*_FIELDS, ("writer", "<u2")])
 
 
 class TableHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -57,19 +62,24 @@ class StampTable:
         suffix_id = self._ids.get(name[DIGEST_BYTES:])
         return 0 if suffix_id is None else self._locate(name[:DIGEST_BYTES], suffix_id)[2]
 
+    def writer_of(self, name: bytes) -> int:
+        """Return the writer ID in the row of `name`, which must exist."""
+        number, at, _ = self._locate(name[:DIGEST_BYTES], self._ids[name[DIGEST_BYTES:]])
+        return self._row(self.buckets[number], at)[2]
+
     def rows_under(self, name: bytes) -> list[Row]:
         """Return the (name, stamp) row for a packed key, or all rows of an image if `name` is an image digest."""
         digest = name[:DIGEST_BYTES]
         bucket = self.buckets.get(_bucket_of(digest), b"")
-        return [row for at in _offsets(bucket, digest) if (row := self._row(bucket, at))[0].startswith(name)]
+        return [row[:2] for at in _offsets(bucket, digest) if (row := self._row(bucket, at))[0].startswith(name)]
 
-    def raise_to(self, name: bytes, stamp: int) -> bool:
+    def raise_to(self, name: bytes, stamp: int, writer: int = 0) -> bool:
         """Store `stamp` unless `name` has an equal or higher one. Return whether the table changed."""
         digest, suffix_id = name[:DIGEST_BYTES], self._intern(name[DIGEST_BYTES:])
         number, at, old = self._locate(digest, suffix_id)
         if stamp <= old:
             return False
-        bucket, row = self.buckets.get(number, b""), _ROW.pack(digest, suffix_id, stamp)
+        bucket, row = self.buckets.get(number, b""), _ROW.pack(digest, suffix_id, stamp, writer)
         self.checksum ^= row_hash(name, stamp)
         if old:
             self.buckets[number] = bucket[:at] + row + bucket[at + _ROW.size :]
@@ -80,22 +90,22 @@ class StampTable:
             self._length += 1
         return True
 
-    def raise_many(self, rows: Iterable[Row]) -> None:
+    def raise_many(self, rows: Iterable[Tombstone]) -> None:
         """Call `raise_to` for very many rows, but search and copy each bucket only once."""
-        by_bucket: defaultdict[int, list[Row]] = defaultdict(list)
+        by_bucket: defaultdict[int, list[Tombstone]] = defaultdict(list)
         for row in rows:
             by_bucket[_bucket_of(row[0][:DIGEST_BYTES])].append(row)
         for number, group in by_bucket.items():
             bucket = self.buckets.get(number, b"")
-            prefixes = set(np.frombuffer(bucket, "<u4")[:: _ROW.size // 4].tolist())
+            prefixes = set(np.frombuffer(bucket, _COLUMNS)["prefix"].tolist())
             parts, maybe_present = [bucket], []
-            for name, stamp in group:
+            for name, stamp, writer in group:
                 if (prefix := int.from_bytes(name[:4], "little")) in prefixes or not stamp:
-                    maybe_present.append((name, stamp))
+                    maybe_present.append((name, stamp, writer))
                     continue
                 prefixes.add(prefix)
                 suffix_id = self._intern(name[DIGEST_BYTES:])
-                parts.append(_ROW.pack(name[:DIGEST_BYTES], suffix_id, stamp))
+                parts.append(_ROW.pack(name[:DIGEST_BYTES], suffix_id, stamp, writer))
                 self.checksum ^= row_hash(name, stamp)
                 self._counts[suffix_id] += 1
             if len(parts) > 1:
@@ -121,14 +131,19 @@ class StampTable:
             del self._counts[suffix_id], self._ids[self._suffixes.pop(suffix_id)]
         return True
 
-    def scan(self, select: Selector = lambda stamps: stamps > 0, cursor: int = 0) -> Iterator[tuple[list[Row], int]]:
+    def scan(
+        self, select: Selector = lambda stamps, writers: stamps > 0, cursor: int = 0, suffix: bytes | None = None
+    ) -> Iterator[tuple[list[Tombstone], int]]:
         """Yield (rows, next cursor) slices, starting at the bucket `cursor`. The table may change between slices.
 
-        `select` maps an array of stamps to a mask of the rows to include.
+        `suffix` limits the rows to those of one encoder.
         """
         for data, resume_at in self._slices(cursor):
-            selected = np.flatnonzero(select(np.frombuffer(data, _COLUMNS)["stamp"]))
-            yield [self._row(data, index * _ROW.size) for index in selected.tolist()], resume_at
+            columns = np.frombuffer(data, _COLUMNS)
+            mask = select(columns["stamp"], columns["writer"])
+            if suffix is not None:
+                mask &= columns["suffix"] == self._ids[suffix] if suffix in self._ids else False
+            yield [self._row(data, index * _ROW.size) for index in np.flatnonzero(mask).tolist()], resume_at
 
     def nth_lowest(self, rank: int) -> int:
         """Return the stamp at index `rank` in ascending order. This scans the whole table, which must not be empty."""
@@ -153,7 +168,7 @@ class StampTable:
 
     def check(self) -> None:
         """Assert that the bookkeeping matches the rows."""
-        rows, checksum = [row for rows, _ in self.scan() for row in rows], 0
+        rows, checksum = [row[:2] for rows, _ in self.scan() for row in rows], 0
         for row in rows:
             checksum ^= row_hash(*row)
         assert checksum == self.checksum
@@ -174,16 +189,16 @@ class StampTable:
         at = bucket.rfind(digest)  # Recent rows are at the end.
         while at >= 0:
             if at % _ROW.size == 0:
-                _, found_id, stamp = _ROW.unpack_from(bucket, at)
+                _, found_id, stamp, _ = _ROW.unpack_from(bucket, at)
                 if found_id == suffix_id:
                     return number, at, stamp
             at = bucket.rfind(digest, 0, at + len(digest) - 1)
         return number, 0, 0
 
-    def _row(self, data: bytes, at: int) -> Row:
-        """Decode the (name, stamp) row at byte offset `at`."""
-        digest, suffix_id, stamp = _ROW.unpack_from(data, at)
-        return digest + self._suffixes[suffix_id], stamp
+    def _row(self, data: bytes, at: int) -> Tombstone:
+        """Decode the row at byte offset `at`."""
+        digest, suffix_id, stamp, writer = _ROW.unpack_from(data, at)
+        return digest + self._suffixes[suffix_id], stamp, writer
 
     def _slices(self, cursor: int) -> Iterator[tuple[bytes, int]]:
         """Yield the buckets from `cursor` on, joined into chunks of about `SCAN_BYTES`, each with the next cursor."""
@@ -196,6 +211,21 @@ class StampTable:
                 parts, nbytes = [], 0
         if parts:
             yield b"".join(parts), BUCKETS
+
+
+def add_writers(bucket: bytes) -> bytes:
+    """Convert a bucket that release 09a2fa1 saved. Its stamps are coarse, and its rows have no writer ID."""
+    old = np.frombuffer(bucket, _FIELDS)
+    new = np.empty(len(old), _COLUMNS)
+    for field, _ in _FIELDS:
+        new[field] = old[field]
+    new["writer"] = old["stamp"].astype(np.uint16)
+    return new.tobytes()
+
+
+def with_writers(rows: Iterable[Row]) -> list[Tombstone]:
+    """Return the tombstones of an older release, whose stamps are coarse."""
+    return [(name, stamp, stamp & WRITER_MASK) for name, stamp in rows]
 
 
 def row_hash(name: bytes, stamp: int) -> int:

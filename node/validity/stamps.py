@@ -1,73 +1,101 @@
 """Stamps order writes, and version vectors summarize which writes a node knows.
 
-A stamp is `counter << 16 | writer`. The counter is a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks",
-OPODIS 2014), and the writer ID identifies the process that coordinated the write.
+A stamp is a reading of a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", OPODIS 2014) with 2**20
+ticks a second. A *dot* is `stamp << 16 | writer`, where the writer ID identifies the process that coordinated a write.
+
+Older releases use the low 16 bits of the stamp itself as the writer ID, which leaves them 16 ticks a second. Such a
+stamp is *coarse*.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+import numpy as np
+from numpy.typing import NDArray
+
 from ...protocol import messages
+from ...protocol.errors import RemoteProtocolError
 from ...protocol.messages import WRITERS_MAX
 
 WRITER_BITS = 16
 WRITER_MASK = (1 << WRITER_BITS) - 1
+UNKNOWN_WRITER = 0  # For tombstones that a node infers. No process takes this ID.
+
+
+def make_dot(stamp: int, writer: int | None = None) -> int:
+    """Return the dot of a write. Without `writer`, the stamp must be coarse."""
+    return stamp << WRITER_BITS | (stamp & WRITER_MASK if writer is None else writer)
+
+
+def coarse_stamp(dot: int) -> int:
+    """Return the highest coarse stamp of the same writer that does not exceed the stamp of `dot`."""
+    stamp = dot >> WRITER_BITS
+    return max(0, stamp - ((stamp - dot) & WRITER_MASK))
+
+
+def stamps_by_writer(dots: Iterable[int], default: int) -> NDArray[np.uint64]:
+    """Return an array that maps each writer ID to the stamp of its last dot in `dots`, or to `default`."""
+    stamps = np.full(WRITER_MASK + 1, default, np.uint64)
+    for dot in dots:
+        stamps[dot & WRITER_MASK] = dot >> WRITER_BITS
+    return stamps
 
 
 class StampVector:
-    """A version vector: the highest stamp of each of the `WRITERS_MAX` most recent writers.
+    """A version vector: the highest dot of each of the `WRITERS_MAX` most recent writers.
 
     `floor` stands in for older writers. A vector without `has_floor` omits them instead.
     """
 
     def __init__(self, *, has_floor: bool = True) -> None:
         self.floor = 0
-        self.highest = 0
+        self.highest_stamp = 0
         self.changes = 0
         self._has_floor = has_floor
-        self._stamps: dict[int, int] = {}
+        self._dots: dict[int, int] = {}
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._stamps.values())
+        return iter(self._dots.values())
 
-    def entry(self, stamp: int) -> int:
-        """Return the highest recorded stamp from the same writer as `stamp`, or 0. The floor is ignored."""
-        return self._stamps.get(stamp & WRITER_MASK, 0)
+    def entry(self, dot: int) -> int:
+        """Return the highest recorded dot from the same writer as `dot`, or 0. The floor is ignored."""
+        return self._dots.get(dot & WRITER_MASK, 0)
 
-    def covers(self, stamp: int) -> bool:
-        """Return whether `stamp` is at or below the floor or its writer's entry."""
-        return stamp <= self.floor or stamp <= self.entry(stamp)
+    def covers(self, dot: int) -> bool:
+        """Return whether `dot` is at or below the floor or its writer's entry."""
+        return dot <= self.floor or dot <= self._dots.get(dot & WRITER_MASK, 0)
 
     def covers_all(self, other: StampVector) -> bool:
         """Return whether this vector dominates `other`."""
         return other.floor <= self.floor and all(map(self.covers, other))
 
-    def add(self, stamp: int) -> None:
-        """Raise the writer's entry to `stamp`, evicting the oldest writer if the vector is full."""
-        if self.covers(stamp):
+    def add(self, dot: int) -> None:
+        """Raise the writer's entry to `dot`, evicting the oldest writer if the vector is full."""
+        if dot <= WRITER_MASK or self.covers(dot):
             return
-        self._stamps[stamp & WRITER_MASK] = stamp
-        self.highest = max(self.highest, stamp)
+        self._dots[dot & WRITER_MASK] = dot
+        self.highest_stamp = max(self.highest_stamp, dot >> WRITER_BITS)
         self.changes += 1
-        if len(self._stamps) > WRITERS_MAX:
-            self._raise_floor(self._stamps.pop(min(self) & WRITER_MASK))
+        if len(self._dots) > WRITERS_MAX:
+            self.raise_floor(self._dots.pop(min(self) & WRITER_MASK) >> WRITER_BITS)
 
-    def merge(self, packed: list[int]) -> None:
-        """Take the element-wise maximum with the result of another vector's `pack`."""
-        self._raise_floor(packed[0])
-        for stamp in packed[1:]:
-            self.add(stamp)
+    def merge(self, other: StampVector) -> None:
+        """Take the element-wise maximum with `other`."""
+        self.raise_floor(other.floor >> WRITER_BITS)
+        for dot in other:
+            self.add(dot)
 
     def pack(self) -> list[int]:
         """Return the floor followed by the entries."""
         return [self.floor, *self]
 
-    def _raise_floor(self, floor: int) -> None:
-        """Treat all stamps up to `floor` as covered. Does nothing in a vector without a floor."""
-        if self._has_floor and floor > self.floor:
-            self.floor, self.highest = floor, max(self.highest, floor)
+    def raise_floor(self, stamp: int) -> None:
+        """Treat all writes up to `stamp` as covered. Does nothing in a vector without a floor."""
+        if self._has_floor and stamp > self.floor >> WRITER_BITS:
+            self.floor, self.highest_stamp = make_dot(stamp, WRITER_MASK), max(self.highest_stamp, stamp)
             self.changes += 1
 
 
@@ -76,33 +104,49 @@ class SyncVectors:
     """What one node knows about the writes of the cluster."""
 
     applied: StampVector = field(default_factory=StampVector)
-    """This node has applied every write up to these stamps."""
+    """This node has applied every write up to these dots."""
     latest: StampVector = field(default_factory=StampVector)
     """The newest writes that this node has applied. Earlier ones may be missing."""
     discarded: StampVector = field(default_factory=lambda: StampVector(has_floor=False))
-    """Some node has discarded the tombstones up to these stamps, because its table overflowed."""
+    """Some node has discarded the tombstones up to these dots."""
     uploaded: StampVector = field(default_factory=StampVector)
-    """The cloud tier reflects every write up to these stamps."""
+    """The cloud tier reflects every write up to these dots."""
+
+    def __iter__(self) -> Iterator[StampVector]:
+        return iter((self.applied, self.latest, self.discarded, self.uploaded))
 
     @classmethod
     def unpack(cls, packed: messages.Progress) -> SyncVectors:
-        """Build the version vectors from the wire form that `pack` returns."""
-        progress = cls()
-        progress.merge(packed)
+        """Build the version vectors from their wire form. Raises `RemoteProtocolError` if it is inconsistent."""
+        columns = packed.applied, packed.latest, packed.discarded, packed.uploaded
+        count = sum(map(len, columns)) - len(columns)
+        if packed.writers is not None and len(packed.writers) != 2 * count:
+            raise RemoteProtocolError(f"got {len(packed.writers)} bytes of writer IDs for {count} stamps")
+        progress, writers = cls(), iter(unpack_writers(packed.writers or b""))
+        for vector, (floor, *stamps) in zip(progress, columns, strict=True):
+            vector.raise_floor(floor)
+            for stamp in stamps:
+                vector.add(make_dot(stamp, next(writers, None)))
+        progress.latest.merge(progress.applied)
         return progress
 
-    def pack(self) -> messages.Progress:
-        """Return the wire form, omitting the entries of `latest` that `applied` already covers."""
-        ahead = [self.latest.floor, *(stamp for stamp in self.latest if not self.applied.covers(stamp))]
-        return messages.Progress(self.applied.pack(), ahead, self.discarded.pack(), self.uploaded.pack())
+    def pack(self, *, is_coarse: bool = False, base: SyncVectors | None = None) -> messages.Progress:
+        """Return the wire form, without the entries that `base` covers. Older releases need it `is_coarse`."""
+        columns, writers = [], []
+        for vector, known in zip(self, base or SyncVectors(), strict=True):
+            dots = [dot for dot in vector if not known.covers(dot)]
+            if vector is self.latest:
+                dots = [dot for dot in dots if not self.applied.covers(dot)]
+            stamps = (coarse_stamp(dot) if is_coarse else dot >> WRITER_BITS for dot in dots)
+            columns.append([vector.floor >> WRITER_BITS, *stamps])
+            writers += [dot & WRITER_MASK for dot in dots]
+        applied, latest, discarded, uploaded = columns
+        return messages.Progress(applied, latest, discarded, uploaded, None if is_coarse else pack_writers(writers))
 
-    def merge(self, packed: messages.Progress) -> None:
-        """Take the element-wise maximum with each vector in `packed`."""
-        self.applied.merge(packed.applied)
-        self.latest.merge(packed.applied)
-        self.latest.merge(packed.latest)
-        self.discarded.merge(packed.discarded)
-        self.uploaded.merge(packed.uploaded)
+    def merge(self, other: SyncVectors) -> None:
+        """Take the element-wise maximum with each vector in `other`."""
+        for mine, theirs in zip(self, other, strict=True):
+            mine.merge(theirs)
 
     def includes(self, other: SyncVectors) -> bool:
         """Return whether `other` knows of no write that this node lacks."""
@@ -115,7 +159,17 @@ class SyncVectors:
         these, `latest` decides.
         """
         return [
-            stamp
-            for stamp in other.discarded
-            if not (self.latest.covers(stamp) and self.applied.covers(min(stamp, other.applied.entry(stamp))))
+            dot
+            for dot in other.discarded
+            if not (self.latest.covers(dot) and self.applied.covers(min(dot, other.applied.entry(dot))))
         ]
+
+
+def pack_writers(writers: list[int]) -> bytes:
+    """Return writer IDs as little-endian 16-bit numbers."""
+    return struct.pack(f"<{len(writers)}H", *writers)
+
+
+def unpack_writers(packed: bytes) -> tuple[int, ...]:
+    """Reverse `pack_writers`."""
+    return struct.unpack_from(f"<{len(packed) // 2}H", packed)

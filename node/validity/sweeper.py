@@ -7,21 +7,24 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
-import numpy as np
-
+from ...protocol.fences import STAMPS_PER_S
 from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ..store.restarts import write_back
 from ..store.sweeps import Sweep
-from .stamps import WRITER_MASK
-from .write_order import clear_name, is_clear
+from .stamps import UNKNOWN_WRITER
+from .tombstone_names import clear_name, is_clear
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from ...protocol.payload import EntryVersion
     from ..store.tier import DiskTier
     from ..store.tiered_store import TieredStore
     from .admission import ValidityChecker
 
-TOMBSTONE_BYTES = 56  # A row of 44 bytes, and an allowance for the heap fragmentation that growing buckets cause.
+# A power cut loses the last seconds of the write log. Their stamps are near the saved clock, unless a peer's clock was
+# far behind. That peer then has the tombstone.
+RESTORE_WINDOW = 60 * STAMPS_PER_S
 EXPIRY_SWEEPS_MAX = 8  # The limit on overlapping sweeps of the disk. Memory has one sweep of its own.
 # A finished sweep proves that no entry reaches the age limit within two sweep intervals of its start. These values
 # notice a late successor at least a quarter of an interval before then.
@@ -41,9 +44,11 @@ class Sweeper:
         self._validity = validity
         self._order = validity.order
         self._store = store
-        self._distrusted_below = 0
+        self._distrusted: dict[bytes, int] = {}
+        self.saved_clock = 0
+        """The highest stamp in the write log at startup."""
         self._startup_sweep: Sweep | None = None
-        store.memory.add_overhead(lambda: TOMBSTONE_BYTES * (len(self._order.tombstones) + len(self._order.outbox)))
+        store.memory.add_overhead(lambda: self._order.nbytes)
 
     @property
     def is_settled(self) -> bool:
@@ -72,14 +77,15 @@ class Sweeper:
             return max(map(self.highest_stamp, self._store.keys_of_image(name)), default=0)
         return entry_version.stamp if (entry_version := self._store.entry_version_of(name)) else 0
 
-    def distrust(self, below: int) -> None:
-        """Drop all entries with stamps lower than `below`, which missed writes may have superseded.
+    def distrust(self, limits: Mapping[bytes, int]) -> None:
+        """Drop the entries below the stamp that `limits` has for their scope. Missed writes may have superseded them.
 
-        This also cancels the store's transfers. A later `check_disk` applies the same limit.
+        This also cancels the store's transfers. A later `check_disk` applies the same limits.
         """
-        self._distrusted_below = max(self._distrusted_below, below)
+        if not self.is_disk_checked:
+            self._distrusted |= {scope: max(stamp, self._distrusted.get(scope, 0)) for scope, stamp in limits.items()}
         self._store.cancel_transfers()
-        self._drop_below(below, exempt=set())
+        self._drop_below(limits, exempt=set())
 
     async def check_disk(self) -> None:
         """Drop the invalid entries that the previous process left on disk, and restore lost tombstones of puts.
@@ -91,8 +97,8 @@ class Sweeper:
         if disk.last_error is not None and not len(disk):
             return
         await write_back(self._store)  # Sweeps judge a key by its entry in memory, if it has one.
-        if self._distrusted_below:  # Entries in memory arrived later.
-            self._drop_below(self._distrusted_below, exempt=set(self._store.memory.keys()))
+        if self._distrusted:  # Entries in memory arrived later.
+            self._drop_below(self._distrusted, exempt=set(self._store.memory.keys()))
         self.drop_outdated()
         for encoder in self._validity.versions.registry.known():
             order.stamp_of(FeatureKey(bytes(DIGEST_BYTES), encoder))  # Clears count only for encoders seen here.
@@ -108,18 +114,13 @@ class Sweeper:
 
     async def _restore_tombstones(self, disk: DiskTier) -> None:
         """Record the tombstones of stored puts that a power cut has lost."""
-        order, applied = self._order, self._order.progress.applied
-        known = np.full(WRITER_MASK + 1, max(applied.floor, order.horizon), np.uint64)
-        for stamp in applied:
-            known[stamp & WRITER_MASK] = max(stamp, applied.floor, order.horizon)
-        for keys in disk.scan(select=lambda stamps, _: stamps > known[stamps & np.uint64(WRITER_MASK)]):
+        order = self._order
+        known = max(order.horizon, self.saved_clock - RESTORE_WINDOW)
+        for keys in disk.scan(select=lambda stamps, _: stamps > known):
             for key in keys:
-                if (entry_version := disk.entry_version_of(key)) is None or applied.covers(entry_version.stamp):
-                    continue
-                if entry_version.stamp > max(order.stamp_of_packed(key), order.horizon) and not self._store.is_hidden(
-                    key
-                ):
-                    order.add_to_outbox(order.record([(key, entry_version.stamp)]))
+                stamp = entry_version.stamp if (entry_version := disk.entry_version_of(key)) else 0
+                if stamp > max(order.stamp_of_packed(key), order.horizon) and not self._store.is_hidden(key):
+                    order.add_to_outbox(row[:2] for row in order.record([(key, stamp, UNKNOWN_WRITER)]))
             await asyncio.sleep(0)
 
     async def expire_forever(self) -> None:
@@ -190,12 +191,15 @@ class Sweeper:
         entry_version = self._store.entry_version_of(key)
         return entry_version is not None and entry_version.stamp < self._order.stamp_of_packed(key)
 
-    def _drop_below(self, stamp: int, exempt: set[bytes]) -> None:
-        """Drop the entries whose write stamp is below `stamp`, and log a warning if there were any."""
+    def _drop_below(self, limits: Mapping[bytes, int], exempt: set[bytes]) -> None:
+        """Drop the entries whose stamp is below the limit of their scope, and log a warning if there were any."""
+        for encoder in (*self._validity.versions.registry.known(), *self._store.memory.identities.values()):
+            self._order.stamp_of(FeatureKey(bytes(DIGEST_BYTES), encoder))  # A clear's scope needs the encoder's name.
+        highest = max(limits.values())
         self._store.sweeps.start(
             Sweep(
-                lambda key, entry_version: entry_version.stamp < stamp,
-                prefilter=lambda stamps, _: stamps < stamp,
+                lambda key, entry_version: entry_version.stamp < self._order.limit_for(key, limits),
+                prefilter=lambda stamps, _: stamps < highest,
                 must_finish=True,
                 exempt=exempt,
                 on_done=_warn_of_distrust,

@@ -2,55 +2,75 @@
 
 As with Redis's append-only file, a change is written to the page cache immediately, so it survives `kill -9`. A thread
 syncs the file every two seconds, or right away for a durable write. When the log fills up, a new snapshot replaces it.
+A spare file reserves the space for that snapshot, in case another program fills the disk.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import msgspec
 
-from ...protocol.messages import ClusterTime, Progress
+from ...protocol.errors import RemoteProtocolError
+from ...protocol.messages import ClusterTime, Progress, Provenance
 from ..store.disk.frame_file import FrameFile, frame_bytes
-from .stamp_table import Row, TableHeader
+from .stamp_table import TableHeader, Tombstone, add_writers
+from .stamps import WRITER_MASK, SyncVectors
 from .write_order import Change
 
 if TYPE_CHECKING:
     from ..store.disk.executors import DiskExecutor
-    from ..store.disk.files import Directory
+    from ..store.disk.files import Directory, File
     from .legacy import RemovalsFile
     from .retention import Retention
     from .write_order import WriteOrder
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2  # Format 1 has coarse stamps, and neither writer IDs nor provenance.
 SYNC_S = 2.0
 RETRY_S = 30.0
 IDLE_S = 3600.0  # An idle node still records that it is running, so that it can compute its downtime later.
 LOG_BYTES_MIN = 256 * 1024
 LOG_SHARE = 1 / 4  # Of the snapshot's size. A longer log is rewritten less often, but takes longer to replay.
 
-_FILE, _NEW_FILE, _CORRUPT_FILE = "log", "log.new", "log.corrupt"
+_FILE, _NEW_FILE, _SPARE_FILE, _CORRUPT_FILE = "log", "log.new", "log.spare", "log.corrupt"
 
 _log = logging.getLogger(__name__)
+
+
+class _Extras(msgspec.Struct, frozen=True, array_like=True):
+    provenance: Provenance
+    missed: Progress
+    """In the place of `discarded`."""
+    aging: tuple[float, Progress] | None
 
 
 class _Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=0):
     progress: Progress
     missed: list[int]
+    """Only format 1 uses this."""
     clock: int
     wall_s: float
     time: ClusterTime | None
+    extras: _Extras | None = None
+    """None if nothing in it has changed since the previous checkpoint."""
+
+
+class _Row(NamedTuple):
+    name: bytes
+    stamp: int
+    writer: int | None = None
 
 
 class _ChangeEntry(msgspec.Struct, frozen=True, array_like=True, tag=1):
     change: Change
-    rows: list[Row]
+    rows: Sequence[_Row]
 
 
 class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -73,15 +93,18 @@ class WriteLog:
         """Create the log. `legacy` is imported if an older release wrote it after this log was last saved."""
         self.saved_wall_s: float | None = None
         """The wall clock when the previous process last saved its state."""
+        self.error: str | None = None
+        """Why changes are not being saved."""
         self._open_directory = open_directory
         self._threads = threads
         self._legacy = legacy
         self._directory: Directory | None = None
         self._files: list[FrameFile] = []  # Two while one replaces the other, and none after a failure.
+        self._committed: FrameFile | None = None  # The one that the next process would read.
         self._backlog: list[bytes] | None = None  # Changes made while a snapshot is being written.
         self._lock = asyncio.Lock()
         self._compact_below_bytes = 0
-        self._is_dirty = self._is_failing = self._is_closed = False
+        self._is_dirty = self._is_closed = False
         self._saved_at = -math.inf
         self._saved_changes = 0
 
@@ -97,17 +120,23 @@ class WriteLog:
             self.saved_wall_s, self._files = legacy.saved_at, []
         self._legacy = None
         self._saved = self._checkpoint()
-        order.on_change = lambda change, rows: self._append(_ChangeEntry(change, rows))
-        if not self._files and not self._is_failing:
-            try:
+        order.on_change = lambda change, rows: self._append(_ChangeEntry(change, cast("Sequence[_Row]", rows)))
+        order.is_saved = lambda: self._committed in self._files
+        if self.error is not None:
+            return
+        try:
+            if not self._files:
                 self._files = [self._create(self._snapshot(self._saved))]
                 self._commit(self._files[0])
-            except OSError as error:
-                self._fail(error)
+            self._committed = self._files[0]
+        except OSError as error:
+            self._fail(error)
+        else:
+            self._reserve()
 
     def is_due(self, now: float) -> bool:
         """Return whether to call `save`."""
-        if self._is_failing:
+        if self.error is not None:
             return now - self._saved_at >= RETRY_S
         is_changed = self._is_dirty or self._saved_changes != self._changes()
         return self._needs_snapshot or now - self._saved_at >= (SYNC_S if is_changed else IDLE_S)
@@ -115,7 +144,7 @@ class WriteLog:
     @property
     def is_nearly_full(self) -> bool:
         """Whether a bulk load must wait for `save`, because it could fill the log before the next snapshot."""
-        return not self._is_failing and (self._needs_snapshot or self._backlog is not None)
+        return self.error is None and (self._needs_snapshot or self._backlog is not None)
 
     async def save(self, flush_store: Callable[[], Awaitable[bool]]) -> bool:
         """Make all changes so far durable, and return whether that succeeded.
@@ -130,7 +159,7 @@ class WriteLog:
         async with self._lock:
             if not self._is_closed and self._directory is not None:
                 self._directory.close()
-            self._is_closed, self._files = True, []
+            self._is_closed, self._files, self._committed = True, [], None
             self._threads.close()
 
     async def _save(self, flush_store: Callable[[], Awaitable[bool]]) -> bool:
@@ -140,13 +169,13 @@ class WriteLog:
                 return False
             self._saved_at, self._saved_changes = asyncio.get_running_loop().time(), self._changes()
             checkpoint, saved = self._checkpoint(), self._saved
-            is_trimmed = (checkpoint.progress.discarded, checkpoint.missed) != (saved.progress.discarded, saved.missed)
+            is_trimmed = _discards(checkpoint) != _discards(saved)
             try:
                 frames = self._snapshot(saved) if self._needs_snapshot else None
                 self._backlog = None if frames is None else []
                 if is_trimmed and not await flush_store():
-                    checkpoint = msgspec.structs.replace(checkpoint, progress=saved.progress, missed=saved.missed)
-                self._append(msgspec.structs.replace(checkpoint, progress=_delta(checkpoint.progress, saved.progress)))
+                    checkpoint = _without_new_discards(checkpoint, saved)
+                self._append(_delta(checkpoint, saved))
                 self._saved, self._is_dirty = checkpoint, False
                 if frames is not None:
                     await self._replace(frames)
@@ -160,7 +189,7 @@ class WriteLog:
                 return False
             finally:
                 self._backlog = None
-            self._is_failing = False
+            self.error = None
             return True
 
     async def _replace(self, frames: list[bytes]) -> None:
@@ -174,7 +203,8 @@ class WriteLog:
                 break  # The next snapshot will include the rest.
             new.append(body)
         await self._threads.write(self._commit, new)
-        self._files = [file for file in self._files if file is new]
+        self._files, self._committed = [file for file in self._files if file is new], new
+        await self._threads.write(self._reserve)
 
     def _append(self, entry: _Checkpoint | _ChangeEntry) -> None:
         """Append `entry` to the open log files without syncing them."""
@@ -193,14 +223,22 @@ class WriteLog:
         return not self._files or self._files[-1].free_bytes < self._compact_below_bytes
 
     def _changes(self) -> int:
-        """Return a counter that increases whenever the persisted version vectors change."""
-        progress = self._order.progress
-        return progress.applied.changes + progress.discarded.changes + progress.uploaded.changes
+        """Return a number that changes along with the persisted state."""
+        progress, history = self._order.progress, self._order.history
+        return (
+            progress.applied.changes
+            + progress.discarded.changes
+            + progress.uploaded.changes
+            + history.changes
+            + (self._order.aging is None)
+        )
 
     def _checkpoint(self) -> _Checkpoint:
         """Capture the current version vectors and clocks without writing them."""
         order, clock = self._order, self._retention
-        return _Checkpoint(order.progress.pack(), order.missed.pack(), order.clock, clock.wall(), clock.reading())
+        aging = order.aging and (order.aging[0], order.aging[1].pack())
+        extras = _Extras(order.provenance(), SyncVectors(discarded=order.missed).pack(), aging)
+        return _Checkpoint(order.progress.pack(), [], order.clock, clock.wall(), clock.reading(), extras)
 
     def _snapshot(self, checkpoint: _Checkpoint) -> list[bytes]:
         """Serialize the tombstones, the outbox and `checkpoint` as the frames that start a new log."""
@@ -210,9 +248,9 @@ class WriteLog:
 
     def _fail(self, error: OSError) -> None:
         """Stop appending until a new snapshot succeeds, and log `error` once per outage."""
-        if not self._is_failing:
-            _log.warning("cannot save the write log, so deletes may not survive a restart: %s", error)
-        self._is_failing, self._files = True, []
+        if self.error is None:
+            _log.warning("cannot save the write log, so deletes are refused unless a peer saves them: %s", error)
+        self.error, self._files, self._committed = str(error), [], None
 
     # Blocking calls
 
@@ -227,11 +265,36 @@ class WriteLog:
         directory, snapshot_bytes = self._ensure_directory(), sum(map(frame_bytes, frames))
         with suppress(FileNotFoundError):
             directory.remove(_NEW_FILE)
-        file = FrameFile(directory.create(_NEW_FILE, snapshot_bytes + LOG_BYTES_MIN + int(snapshot_bytes * LOG_SHARE)))
+        try:
+            space = directory.create(_NEW_FILE, snapshot_bytes + LOG_BYTES_MIN + int(snapshot_bytes * LOG_SHARE))
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT) or (spare := self._take_spare(snapshot_bytes)) is None:
+                raise
+            space = spare
+        file = FrameFile(space)
         for body in frames:
             file.append(body)
         self._compact_below_bytes = file.free_bytes // 4
         return file
+
+    def _take_spare(self, snapshot_bytes: int) -> File | None:
+        """Turn the spare file into the temporary file, unless it is missing or would be full at once."""
+        directory = self._ensure_directory()
+        if _SPARE_FILE not in directory.names() or directory.size(_SPARE_FILE) < snapshot_bytes + LOG_BYTES_MIN // 4:
+            return None
+        directory.rename(_SPARE_FILE, _NEW_FILE)
+        return directory.open(_NEW_FILE)
+
+    def _reserve(self) -> None:
+        """Make the spare file as large as the log, if there is space. The previous log has just released its own."""
+        with suppress(OSError):
+            directory = self._ensure_directory()
+            names, nbytes = directory.names(), directory.size(_FILE)
+            if _SPARE_FILE not in names or not nbytes <= directory.size(_SPARE_FILE) <= 2 * nbytes:
+                if _NEW_FILE in names:
+                    directory.remove(_NEW_FILE)
+                directory.create(_NEW_FILE, nbytes)
+                directory.rename(_NEW_FILE, _SPARE_FILE)
 
     def _commit(self, file: FrameFile) -> None:
         """Sync the temporary `file` and atomically rename it over the log."""
@@ -246,12 +309,13 @@ class WriteLog:
             return
         file = FrameFile(directory.open(_FILE))
         frames = file.read()
-        tombstones: list[Row] = []
+        tombstones: list[Tombstone] = []
         try:
             first = msgspec.msgpack.decode(next(frames, b""), type=_Snapshot)
-            if first.version != FORMAT_VERSION:
-                raise ValueError(f"format version {first.version}, expected {FORMAT_VERSION}")
-            tables = [(head, dict(zip(ids, islice(frames, len(ids)), strict=True))) for head, ids in first.tables]
+            if first.version not in (1, FORMAT_VERSION):
+                raise ValueError(f"format version {first.version}, expected at most {FORMAT_VERSION}")
+            buckets = map(add_writers, frames) if first.version == 1 else frames
+            tables = [(head, dict(zip(ids, islice(buckets, len(ids)), strict=True))) for head, ids in first.tables]
             for table, content in zip((order.tombstones, order.outbox), tables, strict=True):
                 table.restore(*content)
             self._compact_below_bytes = file.free_bytes // 4
@@ -259,33 +323,55 @@ class WriteLog:
             for entry in map(_decode_entry, frames):
                 self._replay(entry, tombstones)
                 last = entry if isinstance(entry, _Checkpoint) else last
-        except (ValueError, msgspec.DecodeError) as error:
+        except (ValueError, msgspec.DecodeError, RemoteProtocolError) as error:
             _log.warning("the write log is damaged (%s) and was renamed to %s", error, _CORRUPT_FILE)
             directory.rename(_FILE, _CORRUPT_FILE)
             return
         finally:
             order.replay(tombstones)
-        self.saved_wall_s, self._files = last.wall_s, [file]
+        self.saved_wall_s, self._files = last.wall_s, [file] if first.version == FORMAT_VERSION else []
+        if first.version == 1:
+            order.history.include_older_releases()
+            order.scopes.add_unscoped(order.progress.discarded)
         if last.time is not None:
             self._retention.restore(last.time, last.wall_s)
 
-    def _replay(self, entry: _Checkpoint | _ChangeEntry, tombstones: list[Row]) -> None:
+    def _replay(self, entry: _Checkpoint | _ChangeEntry, tombstones: list[Tombstone]) -> None:
         """Apply one logged checkpoint or outbox change, or collect its rows in `tombstones`."""
         order = self._order
         if isinstance(entry, _Checkpoint):
-            order.progress.merge(entry.progress)
-            order.missed.merge(entry.missed)
+            order.progress.merge(SyncVectors.unpack(entry.progress))
             order.observe(entry.clock)
+            missed = Progress([0], [0], entry.missed or [0], [0])
+            if (extras := entry.extras) is not None:
+                order.history.ids, missed = list(extras.provenance.histories), extras.missed
+                order.history.merge_origins(extras.provenance.origins)
+                order.scopes.merge(extras.provenance.scopes)
+                order.aging = extras.aging and (extras.aging[0], SyncVectors.unpack(extras.aging[1]))
+            order.missed.merge(SyncVectors.unpack(missed).discarded)
         elif entry.change is Change.TOMBSTONE:
-            tombstones += entry.rows
+            tombstones += ((name, at, at & WRITER_MASK if by is None else by) for name, at, by in entry.rows)
         elif entry.change is Change.OUTBOX_ADD:
-            order.add_to_outbox(entry.rows)
+            order.add_to_outbox(row[:2] for row in entry.rows)
         else:
             for row in entry.rows:
-                order.remove_from_outbox(*row)
+                order.remove_from_outbox(row.name, row.stamp)
 
 
-def _delta(new: Progress, old: Progress) -> Progress:
-    """Return `new` without the entries already in `old`, to keep checkpoints small. Replay merges the vectors."""
-    pairs = zip(msgspec.structs.astuple(new), msgspec.structs.astuple(old), strict=True)
-    return Progress(*([now[0], *sorted(set(now[1:]) - set(before))] for now, before in pairs))
+def _discards(checkpoint: _Checkpoint) -> tuple[list[int], Progress | None]:
+    """Return the part of a checkpoint that may be saved only once the entries which it affects have left the disk."""
+    return checkpoint.progress.discarded, checkpoint.extras.missed if checkpoint.extras else None
+
+
+def _without_new_discards(new: _Checkpoint, old: _Checkpoint) -> _Checkpoint:
+    """Return `new` with the version vectors of `old`."""
+    assert new.extras is not None
+    assert old.extras is not None
+    extras = msgspec.structs.replace(new.extras, missed=old.extras.missed)
+    return msgspec.structs.replace(new, progress=old.progress, extras=extras)
+
+
+def _delta(new: _Checkpoint, old: _Checkpoint) -> _Checkpoint:
+    """Return `new` without what is already in `old`, to keep checkpoints small. Replay merges them."""
+    progress = SyncVectors.unpack(new.progress).pack(base=SyncVectors.unpack(old.progress))
+    return msgspec.structs.replace(new, progress=progress, extras=None if new.extras == old.extras else new.extras)

@@ -6,47 +6,47 @@ stamp. A name is a key, an image digest (all encoders) or the result of `clear_n
 
 Cache fills, such as features that a node encodes, leave no tombstone. They inherit the key's current stamp.
 
-Tombstones are kept until the table overflows. Version vectors then reveal which nodes never saw the discarded ones.
+Tombstones are kept until a clear covers them, they outlive the age limit or the table overflows. Version vectors then
+reveal which nodes never saw the discarded ones.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-import numpy as np
-
+from ...protocol import messages
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.payload import ORDERED_STAMP_MIN, STAMP_MAX
-from .stamp_table import Row, Selector, StampTable
-from .stamps import WRITER_BITS, WRITER_MASK, StampVector, SyncVectors
+from ...protocol.payload import STAMP_MAX
+from .history import History
+from .scopes import EVERYTHING, DiscardScopes, expired_scope, scope_of
+from .stamp_clock import StampClock
+from .stamp_table import Row, Selector, StampTable, Tombstone
+from .stamps import UNKNOWN_WRITER, WRITER_BITS, WRITER_MASK, StampVector, SyncVectors, make_dot, stamps_by_writer
+from .tombstone_names import EVERY_IMAGE, clear_name, is_clear
 
 if TYPE_CHECKING:
+    from ...protocol.fences import Fence
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
 
 TOMBSTONES_MAX = 1_100_000  # An overflow discards the oldest sixteenth, which leaves more than a million.
+TOMBSTONES_MIN = 16_384
+TOMBSTONE_BYTES = 58  # A row of 46 bytes, and an allowance for the heap fragmentation that growing buckets cause.
+AGING_TOMBSTONES_MIN = 256  # Fewer are not worth a scan and a round of syncs.
 EARLY_MAX = 1024  # Writes that arrived before their predecessors. Beyond this, a sync closes the gap.
 ENCODERS_MAX = 1024
-# The wall clock only decides between writes that cannot see each other. Capping it leaves half of the counter's range,
-# 21 years at 100 writes a second, however wrong a clock is.
-TICKS_PER_S, WALL_S_MAX = 16, 2**32
+UNCHAINED = STAMP_MAX
+"""The `previous` of a write that must not count as the successor of any other."""
 
-_CLEAR_SUFFIX = sha256(b"edgecache clear").digest()
 _T = TypeVar("_T")
 
 
-def clear_name(encoder_name: str) -> bytes:
-    """Return the name whose tombstone covers all versions of an encoder. Older releases relay it like any key."""
-    return sha256(encoder_name.encode()).digest() + _CLEAR_SUFFIX
-
-
-def is_clear(name: bytes) -> bool:
-    """Return whether `name` came from `clear_name` and therefore covers a whole encoder."""
-    return name[DIGEST_BYTES:] == _CLEAR_SUFFIX
+def tombstones_for(memory_bytes: int) -> int:
+    """Return how many tombstones fit in half of `memory_bytes`, but at least `TOMBSTONES_MIN`."""
+    return max(TOMBSTONES_MIN, memory_bytes // 2 // TOMBSTONE_BYTES)
 
 
 class OrderedWrite(NamedTuple):
@@ -58,6 +58,19 @@ class OrderedWrite(NamedTuple):
     """The same writer's previous stamp, or 0. It lets receivers detect gaps."""
     deleted_by: str | None = None
     """The user who requested a delete, for the log. None for a put."""
+    writer: int | None = None
+    """None if an older release coordinated the write."""
+    request: int = 0
+    """The ID of the client's request, or 0."""
+
+    @property
+    def dot(self) -> int:
+        return make_dot(self.stamp, self.writer)
+
+    def previous_for(self, peer: messages.Hello) -> int:
+        """Return `previous` for `peer`. An older release would attribute a fine stamp to the wrong writer."""
+        is_understood = peer.capabilities & messages.FINE_STAMPS or self.dot == make_dot(self.stamp)
+        return self.previous if is_understood else UNCHAINED
 
 
 class Change(IntEnum):
@@ -68,10 +81,26 @@ class Change(IntEnum):
     OUTBOX_REMOVE = 2
 
 
+class Gaps(NamedTuple):
+    """What a node has learned from the discards of a peer."""
+
+    limits: dict[bytes, int]
+    """By scope, the stamp below which entries may have been superseded by writes that this node missed."""
+    is_foreign: bool
+    """Whether another history has discarded tombstones. Its members may hold newer values than this node."""
+
+
 class WriteOrder:
     """One node's tombstones, logical clock and pending cloud changes."""
 
-    def __init__(self, rng: random.Random, capacity: int = TOMBSTONES_MAX, *, has_cloud: bool = False) -> None:
+    def __init__(
+        self,
+        rng: random.Random,
+        capacity: int = TOMBSTONES_MAX,
+        *,
+        has_cloud: bool = False,
+        uptime: Callable[[], float] = float,
+    ) -> None:
         self.capacity = capacity
         self.tombstones = StampTable()
         self.outbox = StampTable()
@@ -79,19 +108,27 @@ class WriteOrder:
         self.progress = SyncVectors()
         self.missed = StampVector(has_floor=False)
         """Writes that this node cannot replay to the cloud tier, because it never had their names or lost them."""
-        self.clock = ORDERED_STAMP_MIN
-        """The highest stamp observed so far."""
+        self.stamps = StampClock(rng, uptime)
+        self.observe = self.stamps.observe
+        self.history = History(rng)
+        self.scopes = DiscardScopes()
+        self.aging: tuple[float, SyncVectors] | None = None
+        """A cluster time, and the writes known by then. Their tombstones can go one age limit later."""
         self.recorded = 0
         """The number of tombstones added or raised since startup."""
-        self.on_change: Callable[[Change, list[Row]], None] = lambda change, rows: None
+        self.on_change: Callable[[Change, Sequence[Row] | Sequence[Tombstone]], None] = lambda change, rows: None
+        self.is_saved: Callable[[], bool] = lambda: True
+        """Returns whether the tombstones recorded so far would survive a restart."""
         self._rng = rng
         self._has_cloud = has_cloud
         self._issued = 0
         self._adopted = StampVector(has_floor=False)
         self.writer: int | None = None
-        """This process's writer ID, chosen at its first write."""
-        self._early: dict[int, int] = {}  # Stamps by their predecessors.
+        """This process's writer ID, chosen at its first write in the current history."""
+        self._early: dict[int, int] = {}  # Dots by their predecessors.
         self._clear_names: dict[bytes, bytes] = {}  # By encoder digest.
+        self._cleared: dict[bytes, int] = {}  # The stamps of the `EVERY_IMAGE` tombstones, by encoder digest.
+        self._unpruned: dict[bytes, None] = {}  # Cleared encoders that may still have older tombstones.
         self._trimmed_at = 0  # The value of `progress.discarded.changes` that the table reflects.
 
     # Reading
@@ -103,15 +140,21 @@ class WriteOrder:
         return self.stamp_of_packed(key.packed)
 
     def stamp_of_packed(self, key: bytes) -> int:
-        """Return the last write stamp of a packed key. Clears count only for encoders that `stamp_of` has seen."""
+        """Return the last write stamp of a packed key. Some clears count only for encoders that `stamp_of` has seen."""
         if not self.tombstones.buckets:
             return 0
-        get, cleared = self.tombstones.get, self._clear_names.get(key[DIGEST_BYTES:])
-        return max(get(key), get(key[:DIGEST_BYTES]), get(cleared) if cleared else 0)
+        get, encoder = self.tombstones.get, key[DIGEST_BYTES:]
+        cleared = self._clear_names.get(encoder)
+        return max(get(key), get(key[:DIGEST_BYTES]), get(cleared) if cleared else 0, self._cleared.get(encoder, 0))
 
     def encoders_under(self, name: bytes) -> list[bytes]:
         """Return the digests of the encoders that a clear of `name` covers, among those that `stamp_of` has seen."""
         return [encoder for encoder, cleared in self._clear_names.items() if cleared == name]
+
+    def limit_for(self, key: bytes, limits: Mapping[bytes, int]) -> int:
+        """Return the highest of `limits` whose scope includes a packed key. See `stamp_of_packed` about clears."""
+        names = key, key[:DIGEST_BYTES], self._clear_names.get(key[DIGEST_BYTES:], key)
+        return max(limits.get(scope_of(name), 0) for name in names)
 
     def allows(self, payload: Payload) -> bool:
         """Return whether no known write supersedes `payload`."""
@@ -126,72 +169,111 @@ class WriteOrder:
         return max(self.horizon, self.stamp_of_packed(name))
 
     @property
+    def clock(self) -> int:
+        """The highest stamp observed so far."""
+        return self.stamps.latest
+
+    @property
     def horizon(self) -> int:
         """The highest stamp of any discarded tombstone, or 0."""
-        return self.progress.discarded.highest
+        return self.progress.discarded.highest_stamp
+
+    @property
+    def nbytes(self) -> int:
+        """The memory that the tombstones and the outbox use."""
+        return TOMBSTONE_BYTES * (len(self.tombstones) + len(self.outbox))
+
+    def _dot_of(self, name: bytes, stamp: int) -> int:
+        """Return the dot of the write that gave `name` this stamp. Without a tombstone, it is taken to be local."""
+        is_recorded = self.tombstones.get(name) == stamp
+        return make_dot(stamp, self.tombstones.writer_of(name) if is_recorded else self.writer or UNKNOWN_WRITER)
 
     # Writing
 
-    def observe(self, stamp: int) -> None:
-        """Advance the logical clock to at least `stamp`."""
-        self.clock = max(self.clock, stamp)
-
-    def issue(self, names: Sequence[bytes], wall_s: float, deleted_by: str | None = None) -> OrderedWrite:
+    def issue(
+        self, names: Sequence[bytes], wall_s: float, deleted_by: str | None = None, fence: Fence | None = None
+    ) -> OrderedWrite:
         """Stamp a write to `names` that this node coordinates. The caller must `apply` it eventually.
 
         `wall_s` is the Unix time. `deleted_by` names the user who requested a delete, and is None for a put.
+
+        Raises `FenceExpired` if `fence` allows no stamp.
         """
-        # Each process takes a new ID, since a power cut may have lost its predecessor's last stamps.
-        while self.writer is None or (not self._issued and self.progress.latest.entry(self.writer)):
-            self.writer = self._rng.getrandbits(WRITER_BITS)
-        counter = max((self.clock >> WRITER_BITS) + 1, int(min(wall_s, WALL_S_MAX) * TICKS_PER_S))
-        write = OrderedWrite(names, min(counter << WRITER_BITS | self.writer, STAMP_MAX), self._issued, deleted_by)
-        self.clock = self._issued = write.stamp
-        return write
+        if self.writer is None:  # Each process takes a new ID, since a power cut may have lost the last stamps.
+            while not self.writer or self.progress.latest.entry(self.writer):
+                self.writer = self._rng.getrandbits(WRITER_BITS)
+        stamp = self.stamps.issue(self.writer, wall_s, fence)
+        if not self._issued:
+            self.history.assign(self.writer)
+        previous, self._issued = self._issued, stamp
+        return OrderedWrite(names, stamp, previous, deleted_by, self.writer, fence.request if fence else 0)
 
-    def apply(self, write: OrderedWrite) -> list[Row]:
+    def apply(self, write: OrderedWrite) -> list[Tombstone]:
         """Record a write received from its coordinator, and return the tombstones that are new."""
-        new = self.record((name, write.stamp) for name in write.names)
-        if self.progress.applied.covers(write.previous):
-            self._advance(write.stamp)
-        else:
-            _put_bounded(self._early, write.previous, write.stamp, EARLY_MAX)
+        dot = write.dot
+        writer = dot & WRITER_MASK
+        new = self.record([(name, write.stamp, writer) for name in write.names])
+        previous = write.previous and make_dot(write.previous, writer)
+        if self.progress.applied.covers(previous):
+            self._advance(dot)
+        elif write.previous != UNCHAINED:
+            _put_bounded(self._early, previous, dot, EARLY_MAX)
         return new
 
-    def record(self, rows: Iterable[Row]) -> list[Row]:
-        """Add (name, stamp) tombstones and advance the clock. Return the new ones, which also go to `on_change`."""
-        new, last = [], -1
-        for name, stamp in rows:
-            if stamp != last:  # The rows of one write share their stamp.
-                self.observe(last := stamp)
-                self.progress.latest.add(stamp)
-            if self.tombstones.raise_to(name, stamp):
-                new.append((name, stamp))
-                if stamp <= self.horizon and self.progress.discarded.covers(stamp):
+    def record(self, rows: Iterable[Tombstone]) -> list[Tombstone]:
+        """Add tombstones and advance the clock. Return the new ones, which also go to `on_change`."""
+        new, last, table = [], -1, self.tombstones
+        for row in rows:
+            name, stamp, writer = row
+            if (dot := stamp << WRITER_BITS | writer) != last:  # The rows of one write share their dot.
+                self.observe(stamp)
+                self.progress.latest.add(last := dot)
+            if self._cleared and stamp < self._cleared.get(name[DIGEST_BYTES:], 0):
+                continue
+            if table.raise_to(name, stamp, writer):
+                new.append(row)
+                if stamp <= self.horizon and self.progress.discarded.covers(dot):
                     self._trimmed_at = -1
+                if name.startswith(EVERY_IMAGE):
+                    self._index_clears()
+            elif self._is_tie(row):  # Nothing tells the two payloads apart, so both must go.
+                new.append((name, stamp + 1, UNKNOWN_WRITER))
+                table.raise_to(*new[-1])
+                self.observe(stamp + 1)
+                self.progress.latest.add(make_dot(stamp + 1, UNKNOWN_WRITER))
         self.recorded += len(new)
-        self._report(Change.TOMBSTONE, new)
+        if new:
+            self.on_change(Change.TOMBSTONE, new)
         return new
 
-    def replay(self, rows: Sequence[Row]) -> None:
+    def _is_tie(self, row: Tombstone) -> bool:
+        """Return whether another writer gave the same name the same stamp. Older releases do not relay writer IDs."""
+        name, stamp, writer = row
+        if self.tombstones.get(name) != stamp or stamp == STAMP_MAX:
+            return False
+        return len({writer, self.tombstones.writer_of(name)} - {UNKNOWN_WRITER, stamp & WRITER_MASK}) == 2
+
+    def replay(self, rows: Sequence[Tombstone]) -> None:
         """Record the tombstones from the write log at startup."""
         self.tombstones.raise_many(rows)
         self.recorded += len(rows)
-        self.progress.latest.merge(
-            [0, *{stamp & WRITER_MASK: stamp for stamp in sorted({row[1] for row in rows})}.values()]
-        )
-        self.observe(self.progress.latest.highest)
+        for dot in {dot & WRITER_MASK: dot for dot in sorted({make_dot(*row[1:]) for row in rows})}.values():
+            self.progress.latest.add(dot)
+        self.observe(self.progress.latest.highest_stamp)
+        self._index_clears()
 
-    def _advance(self, stamp: int) -> None:
-        """Mark `stamp` as applied, along with any successors that arrived out of order."""
-        while stamp:
-            self.progress.applied.add(stamp)
-            stamp = self._early.pop(stamp, 0)
+    def _index_clears(self) -> None:
+        """Update the index of the `EVERY_IMAGE` tombstones, and schedule the pruning of what new ones cover."""
+        rows = self.tombstones.rows_under(EVERY_IMAGE)
+        cleared = {name[DIGEST_BYTES:]: stamp for name, stamp in rows if name != EVERY_IMAGE}
+        self._unpruned |= {encoder: None for encoder, stamp in cleared.items() if stamp != self._cleared.get(encoder)}
+        self._cleared = cleared
 
-    def _report(self, change: Change, rows: list[Row]) -> None:
-        """Pass changed `rows`, if there are any, to the `on_change` callback."""
-        if rows:
-            self.on_change(change, rows)
+    def _advance(self, dot: int) -> None:
+        """Mark `dot` as applied, along with any successors that arrived out of order."""
+        while dot:
+            self.progress.applied.add(dot)
+            dot = self._early.pop(dot, 0)
 
     # Anti-entropy
 
@@ -199,59 +281,134 @@ class WriteOrder:
         """Return a selector for the tombstones that `peer` may lack."""
         applied, latest = self.progress.applied, self.progress.latest
         lacks_old_writers = latest.floor > peer.latest.floor or applied.floor > peer.applied.floor
-        known = np.full(WRITER_MASK + 1, peer.applied.floor if lacks_old_writers else STAMP_MAX, np.uint64)
-        for stamp in latest:
-            is_current = peer.latest.covers(stamp) and peer.applied.covers(applied.entry(stamp))
-            known[stamp & WRITER_MASK] = stamp if is_current else peer.applied.entry(stamp)
-        return lambda stamps: stamps > known[stamps & np.uint64(WRITER_MASK)]
+        known = stamps_by_writer((), peer.applied.floor >> WRITER_BITS if lacks_old_writers else STAMP_MAX)
+        for dot in latest:
+            is_current = peer.latest.covers(dot) and peer.applied.covers(applied.entry(dot))
+            known[dot & WRITER_MASK] = (dot if is_current else peer.applied.entry(dot)) >> WRITER_BITS
+        return lambda stamps, writers: stamps > known[writers]
 
-    def compare(self, peer: SyncVectors) -> int:
+    def provenance(self, companions: int = 0, acquaintances: int = 0) -> messages.Provenance:
+        """Return the histories and scopes in the form that is saved and sent to peers."""
+        progress = self.progress
+        writers = {self.writer, *(dot & WRITER_MASK for dot in (*progress.latest, *progress.discarded))}
+        origins = self.history.pack_origins(writers)
+        return messages.Provenance(list(self.history.ids), origins, self.scopes.pack(), companions, acquaintances)
+
+    def join(self, history: int) -> None:
+        """Adopt a cluster's history. Later writes belong to it, so they need a new writer ID."""
+        self.history.adopt(history)
+        if self._issued and self.writer is not None:
+            self._adopted.add(make_dot(self._issued, self.writer))
+        self.writer, self._issued = None, 0
+
+    def compare(
+        self,
+        peer: SyncVectors,
+        provenance: messages.Provenance | None = None,
+        *,
+        is_stranger: bool = False,
+        is_joining: bool = False,
+        max_age_s: float | None = None,
+    ) -> Gaps:
         """Merge the discard and upload progress of `peer` into this node's, and advance the clock.
 
-        Returns the highest discarded stamp that this node missed, or 0. The caller must drop every entry below it.
+        The caller must act on the result. `provenance` is None for an older release. `is_joining` means that this node
+        is about to adopt the peer's history, and with it a cloud tier that may be behind.
         """
-        mine, missed = self.progress, self.progress.missed(peer)
-        for stamp in missed:
-            self.missed.add(stamp)
-            mine.latest.add(stamp)
-            mine.applied.add(min(stamp, peer.applied.entry(stamp)))
-        mine.discarded.merge(peer.discarded.pack())
-        mine.uploaded.merge(peer.uploaded.pack())
-        self.observe(max(peer.latest.highest, self.horizon))
-        return max(missed, default=0)
+        mine, gaps, is_foreign = self.progress, {}, False
+        if provenance is None:
+            self.scopes.add_unscoped(dot for dot in peer.discarded if not mine.discarded.covers(dot))
+        else:
+            self.history.merge_origins(provenance.origins)
+            self.scopes.merge(provenance.scopes)
+        for dot in mine.missed(peer):
+            if is_concerned := self.history.concerns(dot & WRITER_MASK, is_from_stranger=is_stranger):
+                gaps[dot & WRITER_MASK] = mine.applied.entry(dot) >> WRITER_BITS, dot >> WRITER_BITS
+            if is_concerned or is_joining:
+                self.missed.add(dot)
+            is_foreign |= not is_concerned
+            mine.latest.add(dot)
+            mine.applied.add(min(dot, peer.applied.entry(dot)))
+        mine.discarded.merge(peer.discarded)
+        mine.uploaded.merge(peer.uploaded)
+        self.observe(max(peer.latest.highest_stamp, self.horizon))
+        return Gaps(self.scopes.limits(gaps, max_age_s) if gaps else {}, is_foreign)
 
     def complete_sync(self, peer: SyncVectors) -> None:
         """Note that this node now has every tombstone that `peer` had."""
-        self.progress.merge(peer.pack())
+        self.progress.merge(peer)
         for previous in list(filter(self.progress.applied.covers, self._early)):
             self._advance(previous)
 
-    # Overflow
+    # Discarding
 
     @property
     def needs_trim(self) -> bool:
-        """Whether the table is over capacity or may contain tombstones that peers have discarded."""
-        return len(self.tombstones) > self.capacity or self._trimmed_at != self.progress.discarded.changes
+        """Whether the table is over capacity or may contain tombstones that are cleared or discarded."""
+        is_behind = self._trimmed_at != self.progress.discarded.changes
+        return len(self.tombstones) > self.capacity or is_behind or bool(self._unpruned)
+
+    def age(self, now_s: float, max_age_s: float) -> None:
+        """Mark the tombstones as discarded that have outlived the entries which they superseded."""
+        if self.aging is not None and now_s - self.aging[0] >= max_age_s:
+            aged = (dot for dot in self.aging[1].latest if not self.progress.discarded.covers(dot))
+            self._mark_discarded({(expired_scope(max_age_s), dot & WRITER_MASK): dot for dot in aged})
+            self.aging = None
+        if self.aging is None and len(self.tombstones) >= AGING_TOMBSTONES_MIN and not self.needs_trim:
+            self.aging = now_s, SyncVectors()
+            self.aging[1].latest.merge(self.progress.latest)
 
     def trim(self) -> Iterator[None]:
-        """Discard the oldest tombstones if the table is full, and those that peers discarded. Yields between slices.
+        """Take one step towards clearing `needs_trim`. Yields between slices."""
+        if self._unpruned:
+            yield from self._prune(next(iter(self._unpruned)))
+            return
+        if self._trimmed_at == self.progress.discarded.changes and len(self.tombstones) > self.capacity:
+            yield from self._mark_oldest_discarded()
+        yield from self._remove_discarded()
 
-        This node takes over the cloud changes of discarded writes that their coordinator has not confirmed.
-        """
-        discarded, table = self.progress.discarded, self.tombstones
-        limits = np.zeros(WRITER_MASK + 1, np.uint64)
-        if self._trimmed_at == discarded.changes and len(table) > self.capacity:
-            limits[:] = table.nth_lowest(len(table) - self.capacity + self.capacity // 16 - 1)
-        for stamp in discarded:
-            limits[stamp & WRITER_MASK] = max(stamp, int(limits[stamp & WRITER_MASK]))
-        changes = discarded.changes
-        for rows, _ in table.scan(lambda stamps: stamps <= limits[stamps & np.uint64(WRITER_MASK)]):
-            self.add_to_outbox(row for row in rows if not self.progress.uploaded.covers(row[1]))
-            for name, stamp in rows:
+    def _prune(self, encoder: bytes) -> Iterator[None]:
+        """Remove the tombstones of a cleared encoder. No node can miss them without also missing the clear."""
+        cleared = self._cleared.get(encoder, 0)
+        for rows, _ in self.tombstones.scan(lambda stamps, _: stamps < cleared, suffix=encoder):
+            for name, stamp, _ in rows:
+                self.tombstones.discard(name, stamp)
+            yield
+        if self._cleared.get(encoder, 0) == cleared:
+            del self._unpruned[encoder]
+
+    def _mark_oldest_discarded(self) -> Iterator[None]:
+        """Mark enough tombstones as discarded to leave a sixteenth of the table free."""
+        table, highest = self.tombstones, dict[tuple[bytes, int], int]()
+        limit = table.nth_lowest(len(table) - self.capacity + self.capacity // 16 - 1)
+        for rows, _ in table.scan(lambda stamps, _: stamps <= limit):
+            for name, stamp, writer in rows:
+                group = scope_of(name), writer
+                highest[group] = max(make_dot(stamp, writer), highest.get(group, 0))
+            yield
+        for (_, writer), dot in list(highest.items()):
+            if 0 < self.progress.applied.entry(dot) < dot:  # Peers may have tombstones that this node never received.
+                highest[EVERYTHING, writer] = max(dot, highest.get((EVERYTHING, writer), 0))
+        self._mark_discarded(highest)
+
+    def _mark_discarded(self, dots: Mapping[tuple[bytes, int], int]) -> None:
+        """Publish the highest discarded dot of each (scope, writer) at once, so that no peer sees a part of them."""
+        for (scope, writer), dot in dots.items():
+            self.scopes.add(scope, dot >> WRITER_BITS, writer)
+            self.history.assign(writer)
+            self.progress.discarded.add(dot)
+
+    def _remove_discarded(self) -> Iterator[None]:
+        """Remove the discarded tombstones, and take over the cloud changes that their writers have not confirmed."""
+        progress, table = self.progress, self.tombstones
+        limits, changes = stamps_by_writer(progress.discarded, 0), progress.discarded.changes
+        for rows, _ in table.scan(lambda stamps, writers: stamps <= limits[writers]):
+            self.add_to_outbox(row[:2] for row in rows if not progress.uploaded.covers(make_dot(*row[1:])))
+            for name, stamp, _ in rows:
                 table.discard(name, stamp)
-                discarded.add(stamp)
             yield
         self._trimmed_at = changes
+        self._index_clears()
 
     # Pending cloud changes
 
@@ -259,37 +416,39 @@ class WriteOrder:
         """Queue (name, stamp) changes for the cloud tier, if there is one. Overflow is recorded in `missed`."""
         new = []
         for name, stamp in rows if self._has_cloud else ():
+            if name.startswith(EVERY_IMAGE):
+                continue
             if len(self.outbox) >= TOMBSTONES_MAX and not self.outbox.get(name):
-                self.missed.add(stamp)
+                self.missed.add(self._dot_of(name, stamp))
             elif self.outbox.raise_to(name, stamp):
                 new.append((name, stamp))
-        self._report(Change.OUTBOX_ADD, new)
+        if new:
+            self.on_change(Change.OUTBOX_ADD, new)
 
     def remove_from_outbox(self, name: bytes, up_to: int) -> None:
         """Mark the cloud change for `name` as complete, unless its stamp is higher than `up_to`."""
         if self.outbox.discard(name, up_to):
-            self._report(Change.OUTBOX_REMOVE, [(name, up_to)])
+            self.on_change(Change.OUTBOX_REMOVE, [(name, up_to)])
 
     def adopt(self, live_writers: Container[int | None]) -> Iterator[None]:
         """Take over the unconfirmed cloud changes of processes that are gone. Yields between slices."""
         applied, uploaded = self.progress.applied, self.progress.uploaded
-        orphans = [stamp for stamp in applied if stamp & WRITER_MASK not in live_writers and not uploaded.covers(stamp)]
-        confirmed = np.full(WRITER_MASK + 1, STAMP_MAX, np.uint64)
-        for stamp in orphans:
-            confirmed[stamp & WRITER_MASK] = uploaded.entry(stamp)
-        for rows, _ in self.tombstones.scan(lambda stamps: stamps > confirmed[stamps & np.uint64(WRITER_MASK)]):
-            self.add_to_outbox(rows)
+        orphans = [dot for dot in applied if dot & WRITER_MASK not in live_writers and not uploaded.covers(dot)]
+        confirmed = stamps_by_writer((uploaded.entry(dot) or dot & WRITER_MASK for dot in orphans), STAMP_MAX)
+        for rows, _ in self.tombstones.scan(lambda stamps, writers: stamps > confirmed[writers]):
+            self.add_to_outbox(row[:2] for row in rows)
             yield
-        self._adopted.merge([0, *orphans])
+        for dot in orphans:
+            self._adopted.add(dot)
 
     def confirm_uploads(self) -> None:
         """Advance `progress.uploaded` for own, adopted and discarded writes, up to the oldest in the outbox."""
         progress = self.progress
-        counter = (self.outbox.nth_lowest(0) >> WRITER_BITS) - 1 if len(self.outbox) else STAMP_MAX
-        own = progress.applied.entry(self._issued) if self._issued else 0
-        for stamp in (own, *self._adopted, *(() if self.needs_trim else progress.discarded)):
-            if progress.uploaded.covers(self.missed.entry(stamp)):
-                progress.uploaded.add(min(stamp, counter << WRITER_BITS | stamp & WRITER_MASK))
+        limit = self.outbox.nth_lowest(0) - 1 if len(self.outbox) else STAMP_MAX
+        own = progress.applied.entry(self.writer) if self.writer is not None else 0
+        for dot in (own, *self._adopted, *(() if self.needs_trim else progress.discarded)):
+            if progress.uploaded.covers(self.missed.entry(dot)):
+                progress.uploaded.add(min(dot, make_dot(limit, dot & WRITER_MASK)))
 
     @property
     def is_cloud_behind(self) -> bool:
@@ -298,9 +457,11 @@ class WriteOrder:
 
     def trusts_cloud(self, payload: Payload) -> bool:
         """Return whether a payload from the cloud tier that passes `allows` is safe to serve."""
-        stamp = self.stamp_of(payload.key)
-        if payload.stamp > stamp and not self.progress.uploaded.covers(stamp):
-            return False  # Another cluster stamped it, and this cluster's write has not replaced it yet.
+        key, stamp = payload.key, self.stamp_of(payload.key)
+        if payload.stamp > stamp > 0:
+            name = max(key.packed, key.digest, clear_name(key.encoder.name), key=self.tombstones.get)
+            if not self.progress.uploaded.covers(self._dot_of(name, stamp)):
+                return False  # Another cluster stamped it, and this cluster's write has not replaced it yet.
         return payload.stamp >= self.horizon or not self.is_cloud_behind
 
 

@@ -5,20 +5,27 @@
    that it knows for the key.
 3. If any response is higher, repeat once with a stamp above it. The write then beats every write that was acknowledged
    before it started. If it loses again, the winner is a concurrent write, which is not an error.
+
+A client's fence (`protocol/fences.py`) bounds the stamp. If the client repeats a write whose original has reached this
+node, the repeat is delivered with the original's stamp, so that the write takes effect only once.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
+from ...protocol.fences import Fence, FenceExpired
 from ...protocol.messages import KEYS_MAX, Applied
 from ...protocol.payload import EntryVersion
 from ..peers.peers import NO_WAIT_S
-from ..validity.write_order import is_clear
+from ..validity.stamps import UNKNOWN_WRITER, WRITER_BITS, WRITER_MASK
+from ..validity.tombstone_names import EVERY_IMAGE, is_clear
+from ..validity.write_order import UNCHAINED, OrderedWrite
+from .errors import NotSaved
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
@@ -33,7 +40,6 @@ if TYPE_CHECKING:
     from ..reachability import Reachability
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
-    from ..validity.write_order import OrderedWrite
     from .local_writer import LocalWriter
     from .sender import WriteSender
 
@@ -49,6 +55,8 @@ class PutResult:
 
     copies: int
     payload: Payload
+    is_overtaken: bool = False
+    """Whether a fill was dropped because its key was written while it was being computed."""
 
 
 class WriteCoordinator:
@@ -83,39 +91,73 @@ class WriteCoordinator:
         self._stats = stats
         self._writes: TaskSet[Any] = TaskSet()
 
+    @property
+    def has_older_members(self) -> bool:
+        return self._order.stamps.is_coarse
+
+    def clock(self) -> int:
+        """Return the stamp that a write would get now, from which clients derive their fences."""
+        return self._order.stamps.read(self._retention.wall())
+
+    def check_fence(self, fence: Fence | None) -> None:
+        """Raise `FenceExpired` if the client of a write that gets no stamp may have abandoned it."""
+        self._order.stamps.check(fence, self._retention.wall())
+
+    def stamp_invalidation(self, above: int, fence: Fence | None) -> int | None:
+        """Return a stamp higher than `above` for a change of version, or None if the request has already made it.
+
+        Raises `FenceExpired` if `fence` allows no stamp.
+        """
+        self._order.observe(above)
+        stamp = self._order.stamps.issue(UNKNOWN_WRITER, self._retention.wall(), fence)
+        if self._writer.requests.find(fence, b""):
+            return None
+        if fence is not None:
+            self._writer.requests.add(fence.request, b"", stamp)
+        return stamp
+
     async def put(
         self,
         payload: Payload,
         *,
         stream: str | None = None,
         is_fill: bool = False,
-        is_deferred: bool = False,
+        since: int | None = None,
         no_wait: bool = False,
         created_s: int = 0,
+        fence: Fence | None = None,
     ) -> PutResult:
         """Store `payload` here and on its replicas, superseding all older values.
 
         `is_fill` means that the key determines the features. Unless the key has been written before, a fill goes only
         to the replicas and leaves no tombstone.
 
-        `is_deferred` marks a fill whose call has already returned, so any write to the key may be newer. The fill is
-        dropped if this node knows of one. Otherwise it gets the stamp 0, which loses to every write.
+        `since` is the highest stamp that the cluster had seen when the computation of a fill began. The fill loses to
+        every later write.
 
         With `no_wait`, a fill that is stored here does not wait for slow replicas, which receive it afterward.
 
         `created_s` backdates an entry that must expire together with another.
+
+        Raises:
+            FenceExpired: If the client may have abandoned the put.
+            NotSaved: If a restart could bring back the value that the put has replaced.
         """
-        if is_deferred and self._writer.version_for_fill(payload.key).stamp:
-            return PutResult(0, payload)
+        is_ordered = self._needs_order(payload.key, is_fill)
+        if is_ordered:
+            await self._persistence.wait_until_writable()
+        if since is not None and self._writer.is_overtaken(payload.key, since):
+            return PutResult(0, payload, is_overtaken=True)
+        if is_ordered or since is None:
+            self.check_fence(fence)
         self._stats.puts += 1
         if is_fill:
             self._stats.observer.on_fill(payload)
         hints = self._streams.eviction_hints(stream)
-        if self._needs_order(payload.key, is_fill):
-            await self._persistence.wait_until_writable()
+        if is_ordered:
             # On a lone node, a small put never suspends, so it cannot be canceled halfway.
             is_atomic = payload.nbytes <= INLINE_BYTES_MAX and self.can_put_alone()
-            write = self._put(payload, hints, created_s)
+            write = self._put(payload, hints, created_s, fence, since)
             return await (write if is_atomic else self._run_shielded(write))
         started = self._now()
         stamp, now_s = self._writer.version_for_fill(payload.key)
@@ -133,41 +175,79 @@ class WriteCoordinator:
         """Return whether this node has no peers, so that a put has nothing to wait for."""
         selector = self._selector
         is_alone = len(selector.rings.ring().virtual_nodes) == 1 and not selector.peers.peer_ids()
-        return is_alone and self._persistence.is_writable
+        return is_alone and self._persistence.is_writable and self._order.is_saved()
 
-    def put_alone(self, entries: Sequence[tuple[FeatureKey, Payload]], stream: str, *, is_fill: bool) -> list[bool]:
+    def put_alone(
+        self,
+        entries: Sequence[tuple[FeatureKey, Payload]],
+        stream: str,
+        *,
+        is_fill: bool,
+        since: int | None = None,
+        fence: Fence | None = None,
+    ) -> list[bool] | None:
         """Do what `put` does for several unbound payloads, and return whether each was stored.
 
-        This requires `can_put_alone`, and distinct keys of one current encoder whose shape the payloads have.
+        This requires `can_put_alone`, and distinct keys of one current encoder whose shape the payloads have. It
+        returns None, with nothing stored, if the entries are not routine and need `put`.
         """
-        self._stats.puts += len(entries)
         writer, hints = self._writer, self._streams.eviction_hints(stream)
+        if fence is not None and fence.floor and any(writer.requests.find(fence, key.packed) for key, _ in entries):
+            return None
+        if is_fill and any(
+            self._needs_order(key, is_fill) or (since is not None and writer.is_overtaken(key, since))
+            for key, _ in entries
+        ):
+            return None
+        try:
+            if is_fill:
+                self.check_fence(fence if since is None else None)
+                results = [self._fill_alone(*entry, hints, is_bulk=len(entries) > 1) for entry in entries]
+            else:
+                results = writer.put_alone(entries, hints, fence)
+        except FenceExpired:
+            return None
+        self._stats.puts += len(entries)
         for key, _ in entries:
             self._replicator.add_hints_for_departed(key.packed)
-        ordered, is_stored = [], {}
-        for key, unbound in entries:
-            if is_fill:
-                fill = unbound.with_key(key, writer.version_for_fill(key))
-                self._stats.observer.on_fill(fill)
-            if self._needs_order(key, is_fill):
-                ordered.append((key, unbound))
-            else:
-                is_stored[key] = writer.store(fill, self._now(), is_new=True, hints=hints, is_bulk=len(entries) > 1)
-        if len(ordered) == len(entries):
-            return writer.put_alone(entries, hints)
-        if ordered:
-            is_stored.update(zip((key for key, _ in ordered), writer.put_alone(ordered, hints), strict=True))
-        return [is_stored[key] for key, _ in entries]
+        return results if is_fill or self._order.is_saved() else [False] * len(entries)  # `put` saves or refuses them.
+
+    def _fill_alone(self, key: FeatureKey, unbound: Payload, hints: EvictionHints, *, is_bulk: bool) -> bool:
+        fill = unbound.with_key(key, self._writer.version_for_fill(key))
+        self._stats.observer.on_fill(fill)
+        return self._writer.store(fill, self._now(), is_new=True, hints=hints, is_bulk=is_bulk)
 
     def _needs_order(self, key: FeatureKey, is_fill: bool) -> bool:
         """Return whether a write must supersede older values, as a put and the fill of a key that was put must."""
         return not is_fill or bool(self._order.tombstones.get(key.packed))
 
-    async def _put(self, payload: Payload, hints: EvictionHints, created_s: int) -> PutResult:
-        """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""
+    def _attempts(self, names: Sequence[bytes], fence: Fence | None, by: str | None = None) -> Iterator[OrderedWrite]:
+        """Yield a write to `names`, and then again with a higher stamp for as long as the caller may try."""
+        if fence is not None and (dot := self._writer.requests.find(fence, names[0])):
+            self.check_fence(fence)
+            yield OrderedWrite(names, dot >> WRITER_BITS, UNCHAINED, by, dot & WRITER_MASK, fence.request)
+            return
+        write, attempts = None, 0
+        while attempts < ATTEMPTS:
+            try:
+                write = self._order.issue(names, self._retention.wall(), by, fence)
+            except FenceExpired:
+                if write is not None:
+                    self._writer.requests.discard(write.request, names[0])  # Its stamp was too low.
+                raise
+            yield write
+            # Two writes with the same stamp cancel each other, so neither has won.
+            attempts += self._order.tombstones.get(names[0]) != write.stamp + 1
+
+    async def _put(
+        self, payload: Payload, hints: EvictionHints, created_s: int, fence: Fence | None, since: int | None
+    ) -> PutResult:
+        """Stamp and replicate a put, retrying if a member reports a higher write stamp. A fill gives way instead."""
         key = payload.key.packed
-        for _ in range(ATTEMPTS):
-            write = self._order.issue([key], self._retention.wall())
+        if since is not None and self._writer.is_overtaken(payload.key, since):
+            return PutResult(0, payload, is_overtaken=True)
+        was_on_disk = self._store.is_on_disk(key)
+        for write in self._attempts([key], fence):
             entry_version = EntryVersion(write.stamp, created_s or self._retention.creation_time())
             payload = await offload_if_large(payload.nbytes, payload.with_entry_version, entry_version)
             notified: list[NodeId] = []
@@ -178,16 +258,25 @@ class WriteCoordinator:
                 notified = [node for node in peers if node not in holders]
                 early_responses = self._send(write, notified)
             # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
-            replicas = await self._replicator.replicate(payload, self._now(), write.previous)
+            replicas = await self._replicator.replicate(payload, self._now(), write)
             self._order.add_to_outbox([(key, write.stamp)])
-            local = self._writer.apply_put(payload, write.previous, is_new=True, hints=hints)
+            local = self._writer.apply_put(payload, write, is_new=True, hints=hints)
             notified += [node for node, response in replicas.items() if response.stamp]
             responses = [local, *replicas.values(), *await self._broadcast(write, set(notified))]
-            if self._observe_responses(
-                write, responses + (await early_responses if early_responses is not None else [])
-            ):
-                return self._build_result(payload, bool(local.count), replicas.values())
-        return PutResult(max(1, local.count + sum(response.count for response in replicas.values())), payload)
+            responses += await early_responses if early_responses is not None else []
+            if (has_won := self._observe_responses(write, responses)) or since is not None:
+                break
+        # Without a tombstone, it is enough that the old value has left the disk.
+        if was_on_disk and not await self._is_saved(responses) and not await self._store.flush():
+            raise NotSaved("overwrite", self._persistence.write_error)
+        result = self._build_result(payload, bool(local.count), replicas.values())
+        return result if has_won else PutResult(max(1, result.copies), payload)
+
+    async def _is_saved(self, responses: Iterable[Applied | None]) -> bool:
+        """Return whether some member has saved a write, or else whether this node can."""
+        return (
+            any(each and each.stamp and each.is_saved for each in responses) or await self._persistence.record_writes()
+        )
 
     def _may_exist(self, key: bytes) -> bool:
         """Return whether `key` has a tombstone, is stored locally or is listed by a peer."""
@@ -198,16 +287,20 @@ class WriteCoordinator:
         copies = is_stored + sum(response.count for response in replicas)
         return PutResult(copies or int(not self._order.allows(payload)), payload)
 
-    async def delete(self, names: Sequence[bytes], by: str = "") -> int | None:
+    async def delete(self, names: Sequence[bytes], by: str = "", *, fence: Fence | None = None) -> int | None:
         """Delete entries from every member and from the cloud. The delete continues if the caller is canceled.
 
         Each of `names` is a packed key, an image digest or an encoder's `clear_name`. `by` names the user in logs.
 
         Returns the number of copies dropped, or None if there were none but some member or tier did not respond.
-        """
-        return await self._run_shielded(self._delete(names, by))
 
-    async def _delete(self, names: Sequence[bytes], by: str) -> int | None:
+        Raises:
+            FenceExpired: If the client may have abandoned the delete.
+            NotSaved: If a restart could undo the delete.
+        """
+        return await self._run_shielded(self._delete(names, by, fence))
+
+    async def _delete(self, names: Sequence[bytes], by: str, fence: Fence | None) -> int | None:
         """Wait until this node may write, and then delete `names` for the user `by` in concurrent batches.
 
         Returns the number of copies dropped, or None if there were none but some member or tier did not respond.
@@ -219,18 +312,17 @@ class WriteCoordinator:
             or self._store.cloud_state == "degraded"
         )
         batches = [names[start : start + KEYS_MAX] for start in range(0, len(names), KEYS_MAX)]
-        results = await asyncio.gather(*(self._delete_batch(batch, by) for batch in batches))
+        results = await asyncio.gather(*(self._delete_batch(batch, by, fence) for batch in batches))
         dropped = sum(count or 0 for count in results)
         return None if not dropped and (is_inconclusive or None in results) else dropped
 
-    async def _delete_batch(self, names: Sequence[bytes], by: str) -> int | None:
+    async def _delete_batch(self, names: Sequence[bytes], by: str, fence: Fence | None) -> int | None:
         """Stamp and broadcast a delete of up to `KEYS_MAX` names, retrying once if a member has a higher stamp.
 
         Returns the number of copies dropped, or None if there were none but some member did not respond.
         """
-        dropped, objects = 0, [name for name in names if not is_clear(name)]
-        for _ in range(ATTEMPTS):
-            write = self._order.issue(names, self._retention.wall(), by)
+        dropped, objects = 0, [name for name in names if not is_clear(name) and not name.startswith(EVERY_IMAGE)]
+        for write in self._attempts(names, fence, by):
             self._order.add_to_outbox((name, write.stamp) for name in names)
             local, remote = self._writer.apply(write), self._broadcast(write)
             dropped += await self._store.remove_from_cloud(objects, CLOUD_TIMEOUT_S, write.stamp)
@@ -238,6 +330,8 @@ class WriteCoordinator:
             dropped += sum(response.count for response in responses if response is not None)
             if self._observe_responses(write, responses):
                 break
+        if not await self._is_saved(responses):
+            raise NotSaved("delete", self._persistence.write_error)
         return None if not dropped and None in responses else dropped
 
     async def make_durable(self, payload: Payload) -> bool:

@@ -12,9 +12,13 @@ from ...protocol.messages import Applied
 from ...protocol.payload import STAMP_MAX, EntryVersion
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..validity.legacy import RecentDeletes
-from ..validity.write_order import OrderedWrite, is_clear
+from ..validity.stamp_table import with_writers
+from ..validity.tombstone_names import is_clear
+from ..validity.write_order import OrderedWrite
+from .recent_requests import RecentRequests
 
 if TYPE_CHECKING:
+    from ...protocol.fences import Fence
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..peers.lease_coordinator import LeaseCoordinator
@@ -52,10 +56,24 @@ class LocalWriter:
         self._now = now
         self._is_cloud = is_cloud
         self._recent_deletes = RecentDeletes()
+        self.requests = RecentRequests()
 
     def version_for_fill(self, key: FeatureKey) -> EntryVersion:
         """Return the write stamp and creation time for features of `key` whose computation starts now."""
         return EntryVersion(self._highest_stamp(key), self._validity.retention.creation_time())
+
+    def is_overtaken(self, key: FeatureKey, since: int) -> bool:
+        """Return whether `key` may have been written after the stamp `since`."""
+        return self._highest_stamp(key) > since or 0 < since < self._order.horizon
+
+    def _record(self, write: OrderedWrite) -> list[bytes]:
+        """Record the tombstones and the request ID of `write`, and return the names whose tombstones are new."""
+        names = [name for name, _, _ in self._order.apply(write)]
+        if names and write.request:
+            dot = write.dot
+            for name in write.names if write.deleted_by is None else write.names[:1]:
+                self.requests.add(write.request, name, dot)
+        return names
 
     def _highest_stamp(self, key: FeatureKey) -> int:
         """Return the highest stamp among the tombstones that cover `key` and its stored value."""
@@ -111,38 +129,39 @@ class LocalWriter:
         return is_stored
 
     def apply_put(
-        self, payload: Payload, previous: int, *, is_new: bool = False, hints: EvictionHints = NO_HINTS
+        self, payload: Payload, write: OrderedWrite, *, is_new: bool = False, hints: EvictionHints = NO_HINTS
     ) -> Applied:
         """Record a put's tombstone and store its payload.
 
         If the payload is rejected, still drop the superseded value.
 
-        `previous` is the stamp of the same writer's preceding write, which reveals missed writes. `is_new` means that
-        the put originates on this node, which then uploads it to the cloud.
+        `is_new` means that the put originates on this node, which then uploads it to the cloud.
 
         Returns the number of copies stored (0 or 1) and the highest stamp known for the key.
         """
         key = payload.key.packed
-        if self._order.apply(OrderedWrite([key], payload.stamp, previous)):
+        if self._record(write):
             self._store.cancel_transfers_for(key)
         is_stored = payload.stamp >= self._order.horizon and self.store(payload, math.inf, is_new=is_new, hints=hints)
         if not is_stored:
             self._sweep.drop_superseded(key)
         elif not is_new:
             self._replicator.on_replica_received(payload)
-        return Applied(int(is_stored), self._stamp_to_beat([key]))
+        return Applied(int(is_stored), self._stamp_to_beat([key]), self._order.is_saved())
 
-    def put_alone(self, entries: Sequence[tuple[FeatureKey, Payload]], hints: EvictionHints) -> list[bool]:
+    def put_alone(
+        self, entries: Sequence[tuple[FeatureKey, Payload]], hints: EvictionHints, fence: Fence | None = None
+    ) -> list[bool]:
         """Stamp and store unbound payloads as one write on a node without peers, and return whether each was stored.
 
         The keys must be distinct and belong to one current encoder. The write beats every stamp that this node knows,
-        so nothing can have superseded it.
+        so nothing can have superseded it. Raises `FenceExpired` before it stores anything.
         """
         order, retention, names = self._order, self._validity.retention, [key.packed for key, _ in entries]
         order.observe(max(order.horizon, *[self._highest_stamp(key) for key, _ in entries]))
-        write = order.issue(names, retention.wall())
+        write = order.issue(names, retention.wall(), None, fence)
         order.add_to_outbox((name, write.stamp) for name in names)
-        order.apply(write)
+        self._record(write)
         entry_version, results = EntryVersion(write.stamp, retention.creation_time()), []
         for key, unbound in entries:
             self._store.cancel_transfers_for(key.packed)
@@ -159,10 +178,12 @@ class LocalWriter:
     def apply(self, write: OrderedWrite) -> Applied:
         """Record a write's tombstones and drop the entries that they supersede.
 
-        Returns the number of entries dropped and the highest stamp known for the write's names.
+        Returns the number of entries dropped and the stamp to beat. For a delete, that is the highest stamp of any
+        key, since fills in progress know no more about their own.
         """
-        names = [name for name, _ in self._order.apply(write)]
-        return Applied(self._delete_superseded(names, write.deleted_by), self._stamp_to_beat(write.names))
+        dropped = self._delete_superseded(self._record(write), write.deleted_by)
+        highest = max(self._stamp_to_beat(write.names), 0 if write.deleted_by is None else self._order.clock)
+        return Applied(dropped, highest, self._order.is_saved())
 
     def apply_legacy_delete(self, names: Sequence[bytes], stamp: int, by: str) -> Applied:
         """Apply a delete from an older release, which expects the receiver to raise a `stamp` that is too low.
@@ -171,8 +192,8 @@ class LocalWriter:
         """
         if (highest := self._stamp_to_beat(names)) > stamp:
             stamp = min(highest + 1, STAMP_MAX)
-        new = self._order.record((name, stamp) for name in names)
-        return Applied(self._delete_superseded([name for name, _ in new], by), stamp)
+        new = self._order.record(with_writers((name, stamp) for name in names))
+        return Applied(self._delete_superseded([name for name, _, _ in new], by), stamp)
 
     def delete_unstamped(self, names: Iterable[bytes]) -> int:
         """Drop packed keys or image digests without leaving tombstones, and return the number of entries dropped.

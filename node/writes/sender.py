@@ -10,7 +10,7 @@ from ...common.tasks import TaskSet
 from ...protocol import messages
 from ...protocol.messages import Applied
 from ..validity.legacy import PARTS, build_partition
-from ..validity.write_order import is_clear
+from ..validity.tombstone_names import is_clear
 
 if TYPE_CHECKING:
     from ...common.network.peer_connection import PeerConnection
@@ -60,10 +60,15 @@ class WriteSender:
         now = asyncio.get_running_loop().time
         started = now()
         connection = self._connections.get(node) or await self._connections.connect(node, TIMEOUT_S)
+        if connection is not None:
+            self._sync.mark_release(node, is_coarse=not connection.hello.capabilities & messages.FINE_STAMPS)
         if connection is None:
             response = None
         elif connection.hello.capabilities & messages.ORDERED:
-            response = await _send_write(connection, messages.Apply(list(write.names), *write[1:]))
+            previous = write.previous_for(connection.hello)
+            response = await _send_write(
+                connection, messages.Apply(list(write.names), write.stamp, previous, *write[3:])
+            )
         else:
             response = await self._deliver_legacy(connection, write)
         if response is None:

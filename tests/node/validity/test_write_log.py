@@ -28,7 +28,7 @@ def write(order, number):
 
 
 def rows(table):
-    return {name: stamp for found, _ in table.scan() for name, stamp in found}
+    return {name: stamp for found, _ in table.scan() for name, stamp, _ in found}
 
 
 async def flushed():

@@ -8,8 +8,9 @@ import pytest
 from edgecache.node.validity import legacy, stamp_table, write_order
 from edgecache.node.validity.legacy import LegacyView
 from edgecache.node.validity.stamp_table import StampTable
-from edgecache.node.validity.stamps import SyncVectors
-from edgecache.node.validity.write_order import WriteOrder, clear_name
+from edgecache.node.validity.stamps import make_dot
+from edgecache.node.validity.tombstone_names import clear_name
+from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import messages
 from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.payload import STAMP_MAX
@@ -41,7 +42,7 @@ def test_table_behaves_like_a_dict(monkeypatch, buckets):
         assert dict(table.rows_under(digest)) == {
             key: row_stamp for key, row_stamp in model.items() if key.startswith(digest)
         }
-    assert {name: stamp for rows, _ in table.scan() for name, stamp in rows} == model
+    assert {name: stamp for rows, _ in table.scan() for name, stamp, _ in rows} == model
     assert table.nth_lowest(3) == sorted(model.values())[3]
     table.check()
 
@@ -56,7 +57,7 @@ def test_rows_are_not_python_objects():
 @pytest.mark.parametrize("name", [KEY.packed, KEY.digest, clear_name(KEY.encoder.name)])
 def test_tombstone_supersedes_only_lower_stamps(name):
     order = new_order()
-    order.record([(name, 7)])
+    order.record([(name, 7, 1)])
     assert [order.allows(numbered_payload(KEY, 1).with_stamp(stamp)) for stamp in (6, 7, 8)] == [False, True, True]
 
 
@@ -65,10 +66,10 @@ def test_arrival_order_and_replays_do_not_matter(arrival):
     writer, order = new_order(1), new_order()
     writes = [writer.issue([name], 0) for name in (KEY.packed, KEY.digest, KEY.packed)]
     for index in arrival:
-        assert not order.progress.applied.covers(writes[-1].stamp)
+        assert not order.progress.applied.covers(writes[-1].dot)
         order.apply(writes[index])
     assert not any(map(order.apply, writes))
-    assert order.stamp_of(KEY) == order.progress.applied.highest == writes[-1].stamp
+    assert order.stamp_of(KEY) == order.progress.applied.highest_stamp == writes[-1].stamp
 
 
 def test_sync_closes_a_gap_that_outlasts_the_reorder_buffer():
@@ -99,10 +100,17 @@ def test_writer_id_in_use_is_not_chosen_again():
 
 
 def test_full_version_vectors_fit_in_one_message():
-    progress = SyncVectors()
-    for offset, vector in enumerate((progress.applied, progress.latest, progress.discarded, progress.uploaded)):
-        vector.merge([0, *(2**52 + 2**20 * offset + writer for writer in range(messages.WRITERS_MAX + 9))])
-    request = messages.GetTombstones(messages.WriteSummary(progress.pack(), 1, None, 1), 0, False)
+    order = new_order()
+    for offset, vector in enumerate(order.progress):
+        for writer in range(messages.WRITERS_MAX + 9):
+            vector.add(make_dot(2**52 + 2**20 * offset + writer, 2000 * offset + writer))
+            order.history.assign(2000 * offset + writer, 2**52 + writer % (2 * messages.HISTORIES_MAX))
+    for number in range(2 * messages.SCOPES_MAX):
+        order.history.adopt(2**52 + number)
+        order.scopes.add(b"e%07d" % number, 2**52 + number, 60_000)
+    request = messages.GetTombstones(
+        messages.WriteSummary(order.progress.pack(), 1, None, 1, order.provenance()), 0, False
+    )
     assert len(messages.encode(request)) < HEAD_BYTES_MAX
     assert messages.decode(request.kind, messages.encode(request)) == request
 
@@ -116,13 +124,13 @@ def test_change_that_overflows_the_outbox_is_never_confirmed(monkeypatch):
     order.remove_from_outbox(KEY.packed, STAMP_MAX)
     order.confirm_uploads()
     assert not len(order.outbox)
-    assert not order.progress.uploaded.covers(write.stamp)
+    assert not order.progress.uploaded.covers(write.dot)
 
 
 def test_older_releases_see_the_newest_tombstones_and_where_they_end(monkeypatch):
     monkeypatch.setattr(legacy, "LEGACY_TOMBSTONES_MAX", 3)
     order = new_order()
-    order.record((bytes([number]) * 32, number) for number in range(1, 6))
+    order.record((bytes([number]) * 32, number, 1) for number in range(1, 6))
     view = LegacyView(order)
     assert view.checksums().forgotten == 2
     assert view.differing_partitions(messages.TombstoneChecksums(bytes(512))) == [3, 4, 5]

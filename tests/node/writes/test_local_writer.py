@@ -10,6 +10,7 @@ from edgecache.protocol.payload import Payload
 
 from tests.cluster import LocalNode
 from tests.fakes import OWN
+from tests.simulations.consistency.helpers import apply_put
 
 SHAPE = (4, 8)
 
@@ -63,18 +64,18 @@ async def test_substitute_replica_is_queued_for_handoff(cluster) -> None:
 
 async def test_legacy_delete_does_not_block_a_stamped_put(node):
     node.local_writer.delete_unstamped([make_payload().key.packed, bytes(32)])
-    assert node.local_writer.apply_put(make_payload().with_stamp(7), 0).count == 1
+    assert apply_put(node, make_payload().with_stamp(7)).count == 1
 
 
 @pytest.mark.parametrize(("may_be_put", "tokens"), [(True, 2), (False, 1)])
 async def test_equal_stamp_replaces_a_put_only_if_it_comes_from_an_older_release(node, may_be_put, tokens):
     first, second = (make_payload(encoder=EncoderIdentity.declared("mine", "1"), tokens=count) for count in (1, 2))
-    node.local_writer.apply_put(first.with_stamp(7), 0)
+    apply_put(node, first.with_stamp(7))
     assert node.local_writer.store_replica(second.with_stamp(7), 0.0, may_be_put=may_be_put)
     assert node.store.peek(first.key.packed).tokens == tokens
 
 
 async def test_delete_from_an_older_release_is_raised_above_the_last_put(node):
-    node.local_writer.apply_put(make_payload().with_stamp(70), 0)
+    apply_put(node, make_payload().with_stamp(70))
     applied = node.local_writer.apply_legacy_delete([make_payload().key.digest], 7, "")
     assert (applied.count, applied.stamp) == (1, 71)

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from edgecache.node.validity.write_order import OrderedWrite
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload, value_of
 
 
@@ -36,3 +37,8 @@ def files_with(fleet, value):
 
 def is_in_bucket(fleet, value):
     return any(name in fleet.bucket.objects for name in files_with(fleet, value))
+
+
+def apply_put(node, payload):
+    """Deliver a stamped payload to `node` as a peer's first put."""
+    return node.local_writer.apply_put(payload, OrderedWrite([payload.key.packed], payload.stamp, 0))

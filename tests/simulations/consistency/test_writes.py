@@ -13,7 +13,7 @@ from edgecache.simulations.consistency.checker import numbered_key, numbered_pay
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import delete, files_with, get, put, put_everywhere, values
+from .helpers import apply_put, delete, files_with, get, put, put_everywhere, values
 
 
 @in_virtual_time
@@ -38,7 +38,7 @@ async def test_readers_never_miss_or_go_back_during_overwrites():
 @in_virtual_time
 async def test_write_beats_a_higher_stamp_that_only_another_member_knows(value):
     async with Fleet(4).cluster as cluster:
-        cluster.nodes[3].local_writer.apply_put(numbered_payload(numbered_key(1), 1).with_stamp(2**52), 0)
+        apply_put(cluster.nodes[3], numbered_payload(numbered_key(1), 1).with_stamp(2**52))
         await (put(cluster.nodes[0], 1, value) if value else delete(cluster.nodes[0], 1))
         assert await values(cluster, 1) == {value}
 
@@ -132,7 +132,7 @@ async def test_tombstone_that_the_version_vectors_hide_is_repaired():
     async with Fleet(3).cluster as cluster:
         await put_everywhere(cluster, 1, 2)
         node = cluster.nodes[0]
-        node.roster.sync.merge([(numbered_key(1).digest, node.order.clock)])
+        node.roster.sync.merge([(numbered_key(1).digest, node.order.clock, node.order.writer)])
         await asyncio.sleep(15)
         assert await values(cluster, 1) == {None}
 

@@ -1,0 +1,75 @@
+"""Records which encoders the discarded tombstones named. This module does no I/O.
+
+A *scope* is a letter followed by seven bytes, or is empty for all encoders. A node that missed discarded tombstones
+drops only the entries in their scopes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+
+from ...protocol.keys import DIGEST_BYTES
+from ...protocol.messages import SCOPES_MAX
+from .stamps import WRITER_BITS, WRITER_MASK
+from .tombstone_names import is_clear
+
+EVERYTHING = b""
+_ENCODER, _CLEAR, _EXPIRED = b"e", b"c", b"x"
+_BYTES = 7
+_EVICTED = b"*", 0
+
+
+def scope_of(name: bytes) -> bytes:
+    """Return the scope of a tombstone."""
+    if len(name) == DIGEST_BYTES:
+        return EVERYTHING
+    return _CLEAR + name[:_BYTES] if is_clear(name) else _ENCODER + name[DIGEST_BYTES : DIGEST_BYTES + _BYTES]
+
+
+def expired_scope(age_s: float) -> bytes:
+    """Return the scope of tombstones that were older than `age_s`. They concern only nodes that keep entries longer."""
+    return _EXPIRED + min(math.ceil(age_s), 256**_BYTES - 1).to_bytes(_BYTES, "big")
+
+
+class DiscardScopes:
+    """The highest discarded stamp for each scope and writer."""
+
+    def __init__(self) -> None:
+        self._stamps: dict[tuple[bytes, int], int] = {}
+
+    def add(self, scope: bytes, stamp: int, writer: int) -> None:
+        """Record a discarded tombstone. Beyond `SCOPES_MAX`, the oldest record is widened to all scopes and writers."""
+        if stamp <= max(self._stamps.get(each, 0) for each in ((scope, writer), (EVERYTHING, writer), _EVICTED)):
+            return
+        self._stamps[scope, writer] = stamp
+        while len(self._stamps) > SCOPES_MAX:
+            oldest = min(self._stamps.keys() - {_EVICTED}, key=lambda each: (self._stamps[each], each))
+            self._stamps[_EVICTED] = max(self._stamps.pop(oldest), self._stamps.get(_EVICTED, 0))
+
+    def pack(self) -> list[tuple[bytes, int, int]]:
+        return [(scope, stamp, writer) for (scope, writer), stamp in self._stamps.items()]
+
+    def merge(self, packed: Iterable[tuple[bytes, int, int]]) -> None:
+        for entry in packed:
+            self.add(*entry)
+
+    def add_unscoped(self, dots: Iterable[int]) -> None:
+        """Record tombstones that an older release discarded, which may have named anything."""
+        for dot in dots:
+            self.add(EVERYTHING, dot >> WRITER_BITS, dot & WRITER_MASK)
+
+    def limits(self, gaps: Mapping[int, tuple[int, int]], max_age_s: float | None) -> dict[bytes, int]:
+        """Return the highest stamp by scope of the tombstones in `gaps`, which maps writers to (after, up to) stamps.
+
+        Tombstones that were older than the age limit `max_age_s` no longer matter.
+        """
+        limits: dict[bytes, int] = {}
+        for (scope, writer), stamp in self._stamps.items():
+            if scope.startswith(_EXPIRED) and max_age_s is not None and scope >= expired_scope(max_age_s):
+                continue
+            widened = scope if scope.startswith((_ENCODER, _CLEAR)) else EVERYTHING
+            for after, up_to in gaps.values() if (scope, writer) == _EVICTED else [gaps.get(writer, (stamp, 0))]:
+                if stamp > after:
+                    limits[widened] = max(min(stamp, up_to), limits.get(widened, 0))
+        return limits

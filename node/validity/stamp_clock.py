@@ -1,0 +1,62 @@
+"""The hybrid logical clock that stamps a node's writes. This module does no I/O."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from ...protocol.fences import STAMPS_PER_S, Fence, FenceExpired
+from ...protocol.payload import ORDERED_STAMP_MIN, STAMP_MAX
+from .stamps import WRITER_BITS
+
+# The wall clock only decides between writes that cannot see each other. Capping it leaves half of the range of stamps,
+# however wrong a clock is. A client's floor may use a sixteenth of the rest.
+WALL_S_MAX = 2**32
+FLOOR_MAX = WALL_S_MAX * STAMPS_PER_S + STAMP_MAX // 32
+# Steps are random, so that two nodes rarely give a key the same stamp. They average half of the time since the last
+# step, plus 16 ticks. Stamps therefore keep up with 65,000 writes a second, and any lead on the wall clock shrinks.
+JITTER = 32
+STEP_MAX = STAMPS_PER_S // 16
+
+
+class StampClock:
+    """Issues stamps that exceed every stamp that the node has seen, and are at least its wall clock."""
+
+    def __init__(self, rng: random.Random, uptime: Callable[[], float]) -> None:
+        self.latest = ORDERED_STAMP_MIN
+        """The highest stamp observed so far."""
+        self.is_coarse = False
+        """Whether an older release is a member. It needs coarse stamps, which run ahead above 16 writes a second."""
+        self._rng = rng
+        self._uptime = uptime
+        self._advanced_at = uptime()
+
+    def observe(self, stamp: int) -> None:
+        """Advance the clock to at least `stamp`."""
+        if stamp > self.latest:
+            self.latest, self._advanced_at = stamp, self._uptime()
+
+    def read(self, wall_s: float) -> int:
+        """Return the lowest stamp that a write can get at the Unix time `wall_s`."""
+        return max(self.latest, int(min(wall_s, WALL_S_MAX) * STAMPS_PER_S))
+
+    def check(self, fence: Fence | None, wall_s: float, margin: int = 0) -> None:
+        """Advance past the floor of `fence`. Raises `FenceExpired` unless the clock is `margin` below its ceiling."""
+        if fence is None:
+            return
+        self.observe(min(fence.floor, FLOOR_MAX))
+        # No client could predict coarse stamps under load.
+        if min(self.read(wall_s) + margin, STAMP_MAX) > fence.ceiling and not self.is_coarse:
+            raise FenceExpired("The write took too long to arrive, and its client may have given up. Send it again.")
+
+    def issue(self, writer: int, wall_s: float, fence: Fence | None = None) -> int:
+        """Return the stamp for a new write by `writer`. Raises `FenceExpired` if `fence` does not allow one."""
+        self.check(fence, wall_s, STEP_MAX + JITTER)
+        now = self.read(wall_s)
+        if self.is_coarse:
+            stamp = max((self.latest >> WRITER_BITS) + 1, now >> WRITER_BITS) << WRITER_BITS | writer
+        else:
+            idle = 0 if now > self.latest else min((self._uptime() - self._advanced_at) * STAMPS_PER_S, STEP_MAX)
+            stamp = now + 1 + int(self._rng.random() * (JITTER + idle))
+        self.observe(stamp := min(stamp, STAMP_MAX))
+        return stamp
