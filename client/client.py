@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from time import time as unix_time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..protocol.errors import InvalidValue
 from ..protocol.features import Features, to_input_tensor
@@ -52,7 +52,7 @@ from .puts import FILL_HEADERS, PutBatch, PutRequest
 from .read_through import ReadThroughCache
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, build_query, rank_candidates, warn_if_partial
-from .transports.http import HttpTransport
+from .transports.http import HttpResponse, HttpTransport
 from .transports.urls import list_members
 from .video.key_frames import KeyFrameStore
 from .video.reuse import PROMISE
@@ -66,6 +66,8 @@ if TYPE_CHECKING:
 
     from ..compat import Self
     from .tensors import FeaturesLike
+
+_T = TypeVar("_T")
 
 # Each stream holds up to 64 MiB of features. The least recently used stream is evicted.
 STREAMS_MAX = 64
@@ -401,7 +403,11 @@ class Client:
         """Store a link from `digest` to `earlier` and return the number of nodes that hold it."""
         path, headers = features_path(digest_bytes(digest)), options.headers() | headers
         query = options.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
-        return (await self._http.request("PUT", path, responses.parse_stored, query=query, headers=headers)).copies
+        return (await self._write("PUT", path, responses.parse_stored, query=query, headers=headers)).copies
+
+    async def _write(self, method: str, path: str, parse: Callable[[HttpResponse], _T], **options: Any) -> _T:
+        """Send a request that changes the cache. It takes effect at most once, and never after a later one."""
+        return await self._http.request(method, path, parse, write_id=self._http.clock.new_request(), **options)
 
     async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Return whether any node holds the features, without transferring them. Raises the same errors as `get`."""
@@ -515,7 +521,7 @@ class Client:
             encoder, version = get_encoder_arguments(image.encoder) if encoder is None else (encoder, version)
             image = image.digest
         options = self._options.for_read(encoder, version)
-        await self._http.request(
+        await self._write(
             "POST",
             f"{features_path(digest_bytes(image))}/labels",
             responses.parse_labeled,
@@ -534,7 +540,7 @@ class Client:
             NoNodeAnswers: If no node responds, even if the client has an `encode` function, since nothing was deleted.
         """
         options = RequestOptions(encoder, normalize_version(version), None, self._options.namespace)
-        return await self._http.request(
+        return await self._write(
             "DELETE",
             features_path(digest_bytes(digest)),
             responses.parse_deleted,
@@ -627,7 +633,7 @@ class Client:
         body |= {"version": version} if version is not None else {}
         # Omit flags that are false, because older nodes do not recognize them.
         body |= {name: True for name, is_true in {"now": now, "known": known}.items() if is_true}
-        return await self._http.request(
+        return await self._write(
             "POST",
             "/v1/invalidations",
             responses.parse_invalidation,
@@ -646,7 +652,7 @@ class Client:
         body = json.dumps({"encoder": encoder, "clear": True, "known": known}).encode()
         headers = JSON_HEADERS | self._options.resolve(encoder).headers()
         try:
-            result = await self._http.request(
+            result = await self._write(
                 "POST", "/v1/invalidations", responses.parse_invalidation, headers=headers, body=body
             )
         except Refused as error:

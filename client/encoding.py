@@ -118,7 +118,7 @@ class LocalEncoding:
         # A function's first output waits for the node, which may reject it or has to choose the version.
         is_routine = fill.fill and options.version is not None and len(function.dimensions) == known
         is_fast = time.monotonic() - started <= WRITE_BEHIND_MODEL_MAX_S
-        defer = self.may_defer and is_routine and is_fast and bool(self._pipeline.accepts_deferred_fills)
+        defer = self.may_defer and is_routine and is_fast
         if options.encoder is not None:
             await self._cache.store([fill], executor, defer=defer)
         return _wrap_output(image.digest, fill)
@@ -194,14 +194,14 @@ class LocalEncoding:
         is_miss: bool,
     ) -> PutRequest:
         """Call `encode` and return the request that stores its output. Raises `InvalidValue` for an invalid one."""
-        started = time.monotonic()
+        started, since = time.monotonic(), self._cache.stamp_of_miss(image.digest, options)
         output = await image.encode_with(partial(executor.call_user, encode), executor)
         function.timeout.record(1, time.monotonic() - started)
         tensor, note = tensors.convert_encoder_output(output)
         function.dimensions.add(tensor.dim)
         fill = PutRequest(
             image.digest, tensor, options, note=note, exact=options.min_fidelity == 1.0, fill=is_miss, no_wait=True,
-            warnings=self._warnings, on_error=partial(self._warn_not_cached, options),
+            since=since, warnings=self._warnings, on_error=partial(self._warn_not_cached, options),
         )  # fmt: skip
         if options.encoder is not None:
             await executor.compute(fill.input_bytes, fill.prepare)

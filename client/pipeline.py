@@ -56,9 +56,9 @@ class RequestPipeline:
         self._time_slice = TimeSlice()
 
     @property
-    def accepts_deferred_fills(self) -> bool | None:
-        """Whether the node honors `PutRequest.deferred`, or None if no socket is open to tell."""
-        return None if (transport := self._http.socket) is None else transport.accepts_deferred_fills
+    def honors_fences(self) -> bool:
+        """Whether the node drops a fill that a later write has overtaken. Older releases let it replace that write."""
+        return self._http.clock.is_set if (transport := self._http.socket) is None else transport.honors_fences
 
     async def run(self, request: Request[_T], *, strict: bool = False) -> _T:
         """Run `request` on the event loop and return its result. Large payloads are decoded in a worker thread.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from ..protocol.api import Stored
 from ..protocol.errors import InvalidValue
 from ..protocol.http import (
     FILL_HEADER,
+    SINCE_HEADER,
     UNBOUND,
     UNBOUND_KEY,
     UNBOUND_SEARCHABLE_KEY,
@@ -52,6 +54,8 @@ class PutRequest(Request[Stored]):
     exact: bool = False
     fill: bool = False
     deferred: bool = False
+    since: int | None = None
+    """For a fill, the stamp that came with its miss. The node drops the fill if the key has been written since."""
     no_wait: bool = False
     """Whether the node responds to a fill before slow replicas have."""
     fidelity: float = 1.0
@@ -65,6 +69,9 @@ class PutRequest(Request[Stored]):
         self._digest = digest_bytes(self.digest)
         self.input_bytes = self.tensor.values.nbytes
         self.result = Stored(copies=0)
+        self.write_id = 0
+        """The ID that all attempts share, which the first one assigns."""
+        self.is_overtaken = False
         self._is_prepared = False
 
     def prepare(self) -> None:
@@ -79,8 +86,9 @@ class PutRequest(Request[Stored]):
         if self.fidelity < 1.0:
             payload = payload.with_fidelity(payloads.combine_fidelities(self.fidelity, payload.fidelity))
         self.body = payload.data
+        is_fill = bool(self.fill) and not is_named
         self.item = messages.PutItem(
-            storage_digest(self._digest, namespace), len(self.body), bool(self.fill) and not is_named
+            storage_digest(self._digest, namespace), len(self.body), is_fill, self.since if is_fill else None
         )
         self._is_prepared = True
 
@@ -89,6 +97,8 @@ class PutRequest(Request[Stored]):
 
     async def send_http(self, http: HttpTransport) -> None:
         fill = {FILL_HEADER: "deferred"} if self.deferred else FILL_HEADERS if self.item.fill else {}
+        if self.item.since is not None:
+            fill = fill | {SINCE_HEADER: str(self.item.since)}
         wait = NO_WAIT_HEADERS if self.no_wait else {}
         try:
             await self._upload(http, self.body, {"Content-Type": UNBOUND} | fill | wait, {})
@@ -113,7 +123,12 @@ class PutRequest(Request[Stored]):
         query = self.options.query() | ({"durable": "true"} if self.durable else {}) | query
         headers = headers | self.options.headers()
         path = features_path(self._digest)
-        self.complete(await http.request("PUT", path, responses.parse_stored, query=query, headers=headers, body=body))
+        self.write_id = self.write_id or http.clock.new_request()
+        self.complete(
+            await http.request(
+                "PUT", path, responses.parse_stored, query=query, headers=headers, body=body, write_id=self.write_id
+            )
+        )
 
     def complete(self, result: Stored) -> None:
         """Set `result` and log its warning."""
@@ -155,7 +170,9 @@ class PutBatch(Request[list[int | Exception]]):
         return is_complete
 
     async def send_http(self, http: HttpTransport) -> None:
-        unsent = [index for index, copies in enumerate(self.result) if not copies]
+        unsent = [
+            index for index, copies in enumerate(self.result) if not copies and not self.requests[index].is_overtaken
+        ]
         errors = await asyncio.gather(
             *(self.requests[index].send_http(http) for index in unsent), return_exceptions=True
         )
@@ -177,18 +194,24 @@ def _build_exchanges(
     first = requests[0]
     if not transport.serves_all_tiers or first.durable or first.item.size > messages.PUT_BYTES_MAX:
         return ()
-    items = [request.item for request in requests]
+    items, write_id = [request.item for request in requests], transport.clock.new_request()
+    for request in requests:
+        request.write_id = write_id
+    fence = transport.clock.fence(write_id, time.monotonic()) if transport.honors_fences else None
     message = messages.ClientPut(
-        items, first.options.encoder or "", first.options.version or "", bool(first.deferred), first.no_wait
+        items, first.options.encoder or "", first.options.version or "", bool(first.deferred), first.no_wait, fence
     )
     return ((message, [request.body for request in requests], handle),)
 
 
 def _record_response(requests: Sequence[PutRequest], response: SocketResponse | None) -> bool:
-    """Set the result of each request from a socket response, and return whether all were stored."""
+    """Set the result of each request from a socket response, and return whether none must be repeated."""
     stored = response and response[0]
     if not isinstance(stored, messages.ClientStored) or len(stored.copies) != len(requests):
         return False
     for request, copies in zip(requests, stored.copies, strict=True):
         request.complete(Stored(copies=copies, version=stored.version, warning=stored.warning))
-    return all(stored.copies)
+    for index in stored.overtaken:
+        if 0 <= index < len(requests):
+            requests[index].is_overtaken = True
+    return all(stored.copies) or all(request.result.copies or request.is_overtaken for request in requests)

@@ -2,7 +2,8 @@
 
 1. `find` reads shared memory on the caller's thread, and looks up the rest in one batch within a time budget.
 2. The caller computes whatever is missing.
-3. `store` sends the results in one batch, in the background if possible.
+3. `store` sends the results in one batch, in the background if possible. A result whose key has been written
+   since step 1 is dropped.
 
 These callers can always compute, so no failure of the cluster is an error: an unanswered key is a miss.
 """
@@ -39,7 +40,8 @@ FETCH_TIMEOUT_S: Final = 10.0
 FETCH_TIMEOUT_MIN_S: Final = 0.25
 # How long a call waits to learn whether a node that has failed is back. A local one responds in a few milliseconds.
 PROBE_WAIT_S: Final = 0.05
-ENCODERS_MAX: Final = 64
+# At least half of this many misses are remembered. The fill of an older one counts as starting at the latest lookup.
+MISSES_MAX: Final = 4096
 
 
 class AdaptiveTimeout:
@@ -69,7 +71,7 @@ class ReadThroughCache:
         self._pipeline = pipeline
         self._http = http
         self._probes: TaskSet[None] = TaskSet()
-        self._may_defer: dict[tuple[str | None, str | None], bool] = {}  # By encoder and version.
+        self._missed_at: dict[tuple[bytes, str | None], int] = {}  # The stamp of each miss, by digest and encoder.
 
     @property
     def is_available(self) -> bool:
@@ -80,7 +82,7 @@ class ReadThroughCache:
         """Let `store` return before its fills are sent, which `executor` then does on another thread."""
 
         def send(fills: list[PutRequest]) -> None:
-            if self._pipeline.accepts_deferred_fills is not False:  # An older node would let them replace later writes.
+            if self._pipeline.honors_fences:  # The client may have failed over to an older release.
                 run_inline(self._send(fills, executor))
 
         self.write_behind = WriteBehind(send)
@@ -101,6 +103,7 @@ class ReadThroughCache:
             found |= {digest: hit for digest in digests if digest not in found and (hit := memory.get(digest, options))}
         digests = [digest for digest in digests if digest not in found] if found else digests
         if not digests or (self.is_responsive is False and not await executor.wait(self.probe())):
+            self._record_misses(digests, options)
             return found
         budget_s = max(1, budget_s // FETCH_TIMEOUT_MIN_S) * FETCH_TIMEOUT_MIN_S
         request: GetRequest | GetManyRequest[bytes] = (
@@ -114,7 +117,20 @@ class ReadThroughCache:
             self.is_responsive = True
         except NoNodeAnswers as error:
             self.is_responsive, self.failure = False, error
-        return found | request.hits
+        hits = request.hits
+        self._record_misses([digest for digest in digests if digest not in hits], options)
+        return found | hits
+
+    def stamp_of_miss(self, digest: bytes, options: RequestOptions) -> int:
+        """Return the `since` for the fill of `digest`, so that it cannot undo a delete made during its computation."""
+        return self._missed_at.get((digest, options.encoder), self._http.clock.latest)
+
+    def _record_misses(self, digests: Sequence[bytes], options: RequestOptions) -> None:
+        if len(self._missed_at) > MISSES_MAX:
+            self._missed_at = dict(list(self._missed_at.copy().items())[-MISSES_MAX // 2 :])
+        for digest in digests:
+            self._missed_at.pop(key := (digest, options.encoder), None)
+            self._missed_at[key] = self._http.clock.latest
 
     async def store(self, fills: Sequence[PutRequest], executor: Executor, *, defer: bool) -> None:
         """Store `fills`, which share their options. Each that fails is passed to its `on_error`.
@@ -124,23 +140,9 @@ class ReadThroughCache:
         """
         if not fills or (self.is_responsive is False and not await executor.wait(self.probe())):
             return
-        queue, encoder = self.write_behind, (fills[0].options.encoder, fills[0].options.version)
-        may_defer = self._may_defer.get(encoder)
-        if queue is not None and may_defer is not False and self._pipeline.accepts_deferred_fills is not False:
-            # A deferred fill loses to every put, delete and clear, since any of them may be newer. An encoder's first
-            # fills are marked too, but awaited. If they lose, it has been cleared, and they can still be repeated.
-            for fill in fills:
-                fill.deferred = fill.fill
-            if may_defer is None:
-                if len(self._may_defer) >= ENCODERS_MAX:
-                    self._may_defer.clear()
-                self._may_defer[encoder] = True
-                fills = await self._send(fills, executor)
-            elif defer and isinstance(executor, InlineExecutor) and queue.offer(fills):
-                return
-            for fill in fills:
-                fill.deferred = False
-        await self._send(fills, executor)
+        queue = self.write_behind if defer and isinstance(executor, InlineExecutor) else None
+        if queue is None or not self._pipeline.honors_fences or not queue.offer(fills):
+            await self._send(fills, executor)
 
     async def probe(self) -> bool:
         """Return whether a node is responding. Only the first probe is awaited in full; later ones continue alone."""
@@ -182,8 +184,8 @@ class ReadThroughCache:
                         found[digest] = Features(payload, key, payload.fidelity, payload.codec.label, Source.MEMORY, "")
         return found
 
-    async def _send(self, fills: Sequence[PutRequest], executor: Executor) -> list[PutRequest]:
-        """Send `fills` in batches, and return the deferred ones that lost to another write."""
+    async def _send(self, fills: Sequence[PutRequest], executor: Executor) -> None:
+        """Send `fills` in batches."""
 
         async def send(batch: PutBatch) -> list[int | Exception]:
             return await self._pipeline.run_with(executor, batch)
@@ -194,11 +196,6 @@ class ReadThroughCache:
         except NoNodeAnswers as error:
             self.is_responsive, self.failure = False, error
             outcomes = [fill.result.copies or error for fill in fills]
-        lost = []
         for fill, outcome in zip(fills, outcomes, strict=True):
             if isinstance(outcome, Exception):
                 fill.on_error(outcome)
-            elif not outcome:  # Only a fill that its caller awaits can refill such a key.
-                self._may_defer[fill.options.encoder, fill.options.version] = False
-                lost.append(fill)
-        return lost

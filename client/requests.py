@@ -131,6 +131,8 @@ class GetRequest(Request[Features | None]):
 
     def _handle_response(self, transport: SocketTransport, response: SocketResponse | None) -> bool:
         """Decode a socket response into `result`, and return whether the request is complete."""
+        if self.budget_s is not None:
+            _record_latest(transport, response)
         if self._searches_all_tiers(transport) and _is_definite_miss(response):
             return True
         self.result = transport.decoder.decode(response, self._digest, self._options, copy=self._copy)
@@ -233,6 +235,7 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
             transport.record_encoder(self._options, next(iter(hits.values())), generation)
             self.hits.update(hits)
         if len(hits) < len(batch) and response is not None and isinstance(response[0], messages.Batch):
+            _record_latest(transport, response)
             sizes = zip(batch, response[0].sizes, strict=False)
             self._misses.update(digest for digest, size in sizes if size == messages.NOWHERE)
         return self._finish_if_complete()
@@ -370,7 +373,14 @@ class EncodeRequest(Request[Features]):
             body=self.image,
             bytes_max=_RESPONSE_BYTES_MAX,
             is_quick=False,
+            write_id=http.clock.new_request() if http.clock.is_set else 0,
         )
+
+
+def _record_latest(transport: SocketTransport, response: SocketResponse | None) -> None:
+    """Record the stamp that came with a miss, which the fill of that miss sends back."""
+    if response is not None and (latest := getattr(response[0], "latest", 0)):
+        transport.clock.latest = latest
 
 
 def _is_definite_miss(response: SocketResponse | None) -> bool:

@@ -137,7 +137,8 @@ class ModelCache:
             fills = [
                 PutRequest(
                     digest, entry.features, options, note=convert_note(entry.note), fill=True, no_wait=True,
-                    exact=self._exact or entry.must_be_exact, on_error=self._record_failed_put,
+                    exact=self._exact or entry.must_be_exact, since=cache.stamp_of_miss(digest, options),
+                    on_error=self._record_failed_put,
                 )
                 for digest, entry in entries.items()
             ]  # fmt: skip

@@ -7,7 +7,9 @@ import io
 import json
 import math
 import os
+import random
 import re
+import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -22,7 +24,8 @@ from ...common.network.cluster_key import READ_ONLY_PREFIX
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
-from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
+from ...protocol.fences import UPLOAD_BYTES_PER_S, WriteClock, parse_stamp
+from ...protocol.http import CLOCK_HEADER, DELEGATE_HEADER, FENCE_HEADER, PROBLEM_TYPE, SINCE_HEADER
 from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
 from .channels import Channel, ChannelSelector, WrongClusterKey
@@ -55,6 +58,7 @@ MDNS_TIMEOUT_S = 3.0
 MDNS_INTERVAL_S = 30.0
 REFRESH_INTERVAL_S = 30.0
 NODES_MAX = 64
+FENCES_MAX = 5  # Attempts at one write on one node. Each gets more time than the last.
 REPORTED_DOWN_NODES_MAX = 8
 # The limits are separate so that quick requests never wait behind encodes. Excess requests queue in the client, because
 # a node would reject them.
@@ -129,6 +133,7 @@ class _HttpRequest:
     body: bytes | memoryview | None
     bytes_max: int
     reserves_failover: bool
+    write_id: int
 
 
 class HttpTransport:
@@ -145,6 +150,8 @@ class HttpTransport:
 
         The bearer `tokens` are tried in turn. The cluster `keys` verify nodes and encrypt both transports.
         """
+        self.clock = WriteClock(random.Random())
+        self._has_response = False
         self._keys = keys
         if url is None and tokens:
             url = DEFAULT_URL  # Skip mDNS, because anyone who responded would receive the token.
@@ -209,12 +216,15 @@ class HttpTransport:
         bytes_max: int = CLUSTER_BYTES_MAX,
         is_quick: bool = True,
         reserves_failover: bool = True,
+        write_id: int = 0,
     ) -> _T:
         """Send a request and return the result of calling `parse` on the first valid response.
 
         The next node is tried if one is unreachable, hung or unavailable, or if `parse` raises `CorruptPayload`. Pass
         `is_quick=False` for encodes and batches, which have their own concurrency limit. They leave half of the timeout
         for another node, unless `reserves_failover` is false because the node has been told when to respond.
+
+        A write needs a `write_id` from `clock`, which keeps an abandoned attempt from overtaking later writes.
 
         Raises:
             NoNodeAnswers: If every node fails or the timeout expires.
@@ -225,7 +235,7 @@ class HttpTransport:
         deadline = started_at + self.timeout_s
         slots = self._quick_slots if is_quick else self._slow_slots
         request = _HttpRequest(
-            method, path, query or {}, headers or {}, body, bytes_max, reserves_failover and not is_quick
+            method, path, query or {}, headers or {}, body, bytes_max, reserves_failover and not is_quick, write_id
         )
         try:
             async with aio.timeout_at(deadline):
@@ -270,12 +280,9 @@ class HttpTransport:
                 remaining_s = min(self.timeout_s / 2, remaining_s)
             if remaining_s <= 0:
                 break
-            target = URL(f"{url}{request.path}", encoded=True).update_query(request.query)
             try:
-                sending = self._send(
-                    request.method, target, request.headers, request.body, remaining_s, request.bytes_max
-                )
-                response = await self._await_with_health_checks(url, sending, remaining_s)
+                send = self._send_write if request.write_id else self._send_watched
+                response = await send(url, request, loop.time() + remaining_s)
                 forbids_failover = response.headers.get(DELEGATE_HEADER) == "never"
                 if response.status in (429, 503) and not forbids_failover:  # Another node may have the capacity.
                     refusal = response.to_error()
@@ -304,6 +311,42 @@ class HttpTransport:
         if len(self._urls) > 1:  # Every call tries a lone node anyway.
             self._start_recovery()
         raise NoNodeAnswers("; ".join(failures) or f"{', '.join(urls)}: no response within {self.timeout_s:g} s")
+
+    async def _send_write(self, url: str, request: _HttpRequest, deadline: float) -> HttpResponse:
+        """Send a write with a fence, and again with a later one for as long as the node finds it expired."""
+        if not self._has_response:  # Any response has the node's clock.
+            probe = _HttpRequest("GET", "/healthz", {}, {}, None, _HEALTH_BYTES_MAX, False, 0)
+            with suppress(CorruptPayload):
+                await self._send_watched(url, probe, deadline)
+        delay_s = len(request.body or b"") / UPLOAD_BYTES_PER_S
+        for _ in range(FENCES_MAX):
+            fence = self.clock.fence(request.write_id, sent_at := time.monotonic(), delay_s)
+            headers = request.headers if fence is None else {**request.headers, FENCE_HEADER: str(fence)}
+            try:
+                response = await self._send_watched(url, replace(request, headers=headers), deadline)
+            except BaseException as error:
+                if not isinstance(error, aiohttp.ClientConnectorError):  # The request may have been sent.
+                    self.clock.abandon(fence)
+                raise
+            if response.status in (502, 504):  # The node or a proxy has stopped waiting for the write.
+                self.clock.abandon(fence)
+            if response.status != 412 or fence is None:
+                break
+            delay_s += 2 * (time.monotonic() - sent_at)
+        return response
+
+    async def _send_watched(self, url: str, request: _HttpRequest, deadline: float) -> HttpResponse:
+        """Send `request` to the node at `url`, and raise `TimeoutError` if it hangs or `deadline` passes."""
+        timeout_s = deadline - asyncio.get_running_loop().time()
+        target = URL(f"{url}{request.path}", encoded=True).update_query(request.query)
+        sending = self._send(request.method, target, request.headers, request.body, timeout_s, request.bytes_max)
+        return await self._await_with_health_checks(url, sending, timeout_s)
+
+    def _record_clock(self, headers: Mapping[str, str]) -> None:
+        self._has_response = True
+        with suppress(InvalidValue, KeyError):
+            self.clock.record_clock(parse_stamp(headers[CLOCK_HEADER], CLOCK_HEADER), time.monotonic())
+            self.clock.latest = parse_stamp(headers[SINCE_HEADER], SINCE_HEADER)
 
     async def _await_with_health_checks(
         self, url: str, sending: Coroutine[Any, Any, HttpResponse], timeout_s: float
@@ -435,6 +478,7 @@ class HttpTransport:
             ssl=channel.context,
             server_hostname=channel.server_name,
         ) as response:
+            self._record_clock(response.headers)
             received = bytearray()
             async for chunk in response.content.iter_any():
                 received += chunk
@@ -513,7 +557,7 @@ class HttpTransport:
         if self.socket is None or self.socket.is_broken or self.socket.endpoint != endpoint:
             self._close_socket()
             if endpoint is not None and not self.is_read_only:  # The Unix socket would ignore the token's scope.
-                transport = SocketTransport(endpoint, self._keys, self.timeout_s, url, self._start_recovery)
+                transport = SocketTransport(endpoint, self._keys, self.timeout_s, url, self._start_recovery, self.clock)
                 self._open_task = asyncio.ensure_future(self._open_socket(transport))
         configured = [] if self._configured_url is None else [self._configured_url]
         self._urls = list(dict.fromkeys([url, *list_member_urls(cluster, url), *configured]))[:NODES_MAX]

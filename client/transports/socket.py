@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import math
 import os
+import random
 import secrets
 import socket
 import time
@@ -28,6 +29,7 @@ from ...compat import aio
 from ...protocol import messages
 from ...protocol.connection import Connection, ResponseReceived
 from ...protocol.errors import RemoteProtocolError
+from ...protocol.fences import WriteClock
 from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, Buffer, allocate_uninitialized
 from ..defaults import DEFAULT_TIMEOUT_S
 from ..errors import NoNodeAnswers
@@ -260,6 +262,7 @@ class SocketTransport:
         timeout_s: float = DEFAULT_TIMEOUT_S,
         url: str = "",
         on_broken: Callable[[], None] = lambda: None,
+        clock: WriteClock | None = None,
     ) -> None:
         """Create an unopened transport. `keys` authenticate it to a secured node on another machine.
 
@@ -269,7 +272,8 @@ class SocketTransport:
         self.url = url
         self.serves_all_tiers = False
         """Whether the node accepts ClientLookup and ClientPut. Older nodes serve only their memory."""
-        self.accepts_deferred_fills = False
+        self.honors_fences = False
+        self.clock = clock or WriteClock(random.Random())
         self._timeout_s = timeout_s
         self._on_broken = on_broken
         self._loop = asyncio.get_running_loop()
@@ -359,6 +363,7 @@ class SocketTransport:
                 response = connection.send(request, blob, lambda: self._is_canceled, expires_at)
             except BaseException:  # After an interrupt, the next request would receive this response.
                 connection.close()
+                self._abandon(request)
                 raise
         except (OSError, RemoteProtocolError, RequestExpired) as error:
             if time.monotonic() >= expires_at and isinstance(error, RequestExpired):
@@ -422,9 +427,16 @@ class SocketTransport:
                     event = await link.request(request, math.inf, blob, sum(map(len, blob)))
         finally:
             timer.cancel()
+            if event is None or event.response is None:
+                self._abandon(request)
         if event is None or event.response is None:
             raise failure
         return event.response, event.blob
+
+    def _abandon(self, request: messages.Message) -> None:
+        """Make later writes supersede `request`, which the node may still execute."""
+        if isinstance(request, messages.ClientPut):
+            self.clock.abandon(request.fence)
 
     def _record_failure(self, request: messages.Message, error: Exception) -> None:
         """Mark the transport as broken, or raise `NoNodeAnswers` if `request` merely ran out of time."""
@@ -483,7 +495,7 @@ class SocketTransport:
             raise
         link.protocol.connection.limit_to_client_puts()
         self.serves_all_tiers = bool(link.hello.capabilities & messages.CLIENT_CALLS)
-        self.accepts_deferred_fills = bool(link.hello.capabilities & messages.DEFERRED_FILLS)
+        self.honors_fences = bool(link.hello.capabilities & messages.FINE_STAMPS)
         return link
 
 
