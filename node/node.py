@@ -478,8 +478,8 @@ class Node:
             return
         if not self._sweep.is_disk_checked:  # The disk failed to open at startup.
             self._start_job(self._sweep.check_disk)
-        if (retention := self.validity.retention).max_age_s is not None:
-            self.order.age(retention.now(), retention.max_age_s)
+        if self._settings.max_age_s is not None:
+            self.order.age(HOUSEKEEPING_S, self._settings.max_age_s)
         if self.order.needs_trim and not self.roster.sync.is_catching_up:
             self._start_job(self._sweep.trim)
         for job in self._cloud_repair.due_jobs() if self._cloud_repair is not None else ():

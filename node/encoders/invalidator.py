@@ -86,7 +86,9 @@ class Invalidator:
         if self._cloud is not None:
             self._cloud.resume()
         digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
-        await asyncio.gather(self._sender.clear_legacy(digests), self._persistence.save_writes())
+        _, is_synced = await asyncio.gather(self._sender.clear_legacy(digests), self._persistence.save_writes())
+        if not is_synced and not self._connections.nodes():
+            raise NotSaved("clear", self._persistence.write_error)
         with suppress(TimeoutError):  # The encoder keeps its dimension until its last entry has been deleted.
             async with aio.timeout(SWEEP_WAIT_S):
                 await self._store.sweeps.wait()
@@ -143,10 +145,13 @@ class Invalidator:
             if self._cloud is not None:
                 self._cloud.remove_encoders(others)
             digests = [other.digest for other in others]
-            removed, _ = await asyncio.gather(  # Peers must not keep serving these during a long local sweep.
-                self._store.sweeps.remove_encoder(*digests),
-                self._connections.broadcast(messages.Drop([], digests), BROADCAST_TIMEOUT_S),
-            )
+            try:
+                removed, _ = await asyncio.gather(  # Peers must not keep serving these during a long local sweep.
+                    self._store.sweeps.remove_encoder(*digests),
+                    self._connections.broadcast(messages.Drop([], digests), BROADCAST_TIMEOUT_S),
+                )
+            except OSError:
+                raise NotSaved("invalidation", None) from None
             dropped += removed
         return InvalidationResult(version, is_current=True, dropped=dropped)
 

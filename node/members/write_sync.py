@@ -19,7 +19,7 @@ from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.payload import STAMP_MAX
-from ..validity.history import Standing
+from ..validity.history import OLDER_RELEASES, Standing
 from ..validity.legacy import LegacyView
 from ..validity.scopes import EVERYTHING
 from ..validity.stamp_table import BUCKETS, Row, Tombstone, with_writers
@@ -370,8 +370,12 @@ class WriteSync:
         self.mark_release(node, is_coarse=provenance is None)
         self._retention.merge(summary.time)
         adopted = None if provenance is None else self._choose_history(provenance, theirs)
-        if adopted is not None and provenance is not None and (is_known or order.history.has_met(provenance.histories)):
-            self._join(adopted)  # This node's cluster has moved on without it, so the discards concern it.
+        if provenance is not None:
+            # The peer's history continues this node's own if the node follows it there, or if the peer has lost its
+            # write log or has been upgraded. The history that a former member brings back from elsewhere does not.
+            has_met = order.history.has_met(provenance.histories)
+            if adopted is not None if has_met else node in self.acquaintances:
+                order.history.include(provenance.histories[-1])
         is_stranger = not is_known and not any(map(order.progress.latest.entry, theirs.latest))
         gaps = order.compare(
             theirs,
@@ -385,7 +389,7 @@ class WriteSync:
         if gaps.is_foreign:
             self._revalidator.schedule()
         if provenance is None:
-            order.history.include_older_releases()
+            order.history.include(OLDER_RELEASES)
         elif adopted is not None:
             self._join(adopted)
         else:
@@ -450,7 +454,7 @@ class WriteSync:
     def _receive_sums(self, sums: messages.TombstoneChecksums) -> None:
         """Distrust local entries if a peer on an older release may have discarded tombstones that this node missed."""
         was_long_offline, self.was_long_offline = self.was_long_offline, False
-        self._order.history.include_older_releases()
+        self._order.history.include(OLDER_RELEASES)
         if sums.forgotten is None:
             if was_long_offline:
                 self._sweep.distrust({EVERYTHING: STAMP_MAX})

@@ -50,9 +50,10 @@ class History:
         self.ids = [*(each for each in self.ids if each != history), history][-HISTORIES_MAX:]
         self.changes += 1
 
-    def include_older_releases(self) -> None:
-        if OLDER_RELEASES not in self.ids:
-            self.ids = [OLDER_RELEASES, *self.ids[1 - HISTORIES_MAX :]]
+    def include(self, history: int) -> None:
+        """Count this node as part of `history`, without making it the current one."""
+        if history not in self.ids:
+            self.ids = [history, *self.ids[1 - HISTORIES_MAX :]]
             self.changes += 1
 
     def assign(self, writer: int, history: int | None = None) -> None:

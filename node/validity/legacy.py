@@ -13,6 +13,7 @@ from ...common.files import load_small_file
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.messages import KEYS_MAX, Progress, Stamp, TombstoneChecksums, TombstonePartition
 from ...protocol.payload import STAMP_MAX
+from .history import OLDER_RELEASES
 from .stamp_table import Row, row_hash, with_writers
 from .stamps import SyncVectors
 
@@ -45,7 +46,7 @@ class RemovalsFile(msgspec.Struct, frozen=True):
         progress = SyncVectors.unpack(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
         order.progress.merge(progress)
         order.scopes.add_unscoped(progress.discarded)
-        order.history.include_older_releases()
+        order.history.include(OLDER_RELEASES)
         order.observe(order.progress.latest.highest_stamp)
         order.progress.uploaded.raise_floor(order.progress.latest.highest_stamp)
 

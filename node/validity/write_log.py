@@ -21,6 +21,7 @@ import msgspec
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.messages import ClusterTime, Progress, Provenance
 from ..store.disk.frame_file import FrameFile, frame_bytes
+from .history import OLDER_RELEASES
 from .stamp_table import TableHeader, Tombstone, add_writers
 from .stamps import WRITER_MASK, SyncVectors
 from .write_order import Change
@@ -47,8 +48,8 @@ _log = logging.getLogger(__name__)
 class _Extras(msgspec.Struct, frozen=True, array_like=True):
     provenance: Provenance
     missed: Progress
-    """In the place of `discarded`."""
-    aging: tuple[float, Progress] | None
+    aging: Progress
+    """This and `missed` hold one vector each, in the place of `discarded`."""
 
 
 class _Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -60,6 +61,7 @@ class _Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=0):
     time: ClusterTime | None
     extras: _Extras | None = None
     """None if nothing in it has changed since the previous checkpoint."""
+    aged_s: float = 0.0
 
 
 class _Row(NamedTuple):
@@ -223,22 +225,16 @@ class WriteLog:
         return not self._files or self._files[-1].free_bytes < self._compact_below_bytes
 
     def _changes(self) -> int:
-        """Return a number that changes along with the persisted state."""
+        """Return a counter that increases whenever the persisted version vectors or histories change."""
         progress, history = self._order.progress, self._order.history
-        return (
-            progress.applied.changes
-            + progress.discarded.changes
-            + progress.uploaded.changes
-            + history.changes
-            + (self._order.aging is None)
-        )
+        return progress.applied.changes + progress.discarded.changes + progress.uploaded.changes + history.changes
 
     def _checkpoint(self) -> _Checkpoint:
         """Capture the current version vectors and clocks without writing them."""
         order, clock = self._order, self._retention
-        aging = order.aging and (order.aging[0], order.aging[1].pack())
-        extras = _Extras(order.provenance(), SyncVectors(discarded=order.missed).pack(), aging)
-        return _Checkpoint(order.progress.pack(), [], order.clock, clock.wall(), clock.reading(), extras)
+        missed, aging = (SyncVectors(discarded=vector).pack() for vector in (order.missed, order.aging))
+        extras = _Extras(order.provenance(), missed, aging)
+        return _Checkpoint(order.progress.pack(), [], order.clock, clock.wall(), clock.reading(), extras, order.aged_s)
 
     def _snapshot(self, checkpoint: _Checkpoint) -> list[bytes]:
         """Serialize the tombstones, the outbox and `checkpoint` as the frames that start a new log."""
@@ -331,7 +327,7 @@ class WriteLog:
             order.replay(tombstones)
         self.saved_wall_s, self._files = last.wall_s, [file] if first.version == FORMAT_VERSION else []
         if first.version == 1:
-            order.history.include_older_releases()
+            order.history.include(OLDER_RELEASES)
             order.scopes.add_unscoped(order.progress.discarded)
         if last.time is not None:
             self._retention.restore(last.time, last.wall_s)
@@ -342,12 +338,13 @@ class WriteLog:
         if isinstance(entry, _Checkpoint):
             order.progress.merge(SyncVectors.unpack(entry.progress))
             order.observe(entry.clock)
+            order.aged_s = entry.aged_s
             missed = Progress([0], [0], entry.missed or [0], [0])
             if (extras := entry.extras) is not None:
                 order.history.ids, missed = list(extras.provenance.histories), extras.missed
                 order.history.merge_origins(extras.provenance.origins)
                 order.scopes.merge(extras.provenance.scopes)
-                order.aging = extras.aging and (extras.aging[0], SyncVectors.unpack(extras.aging[1]))
+                order.aging = SyncVectors.unpack(extras.aging).discarded
             order.missed.merge(SyncVectors.unpack(missed).discarded)
         elif entry.change is Change.TOMBSTONE:
             tombstones += ((name, at, at & WRITER_MASK if by is None else by) for name, at, by in entry.rows)

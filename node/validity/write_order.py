@@ -112,8 +112,9 @@ class WriteOrder:
         self.observe = self.stamps.observe
         self.history = History(rng)
         self.scopes = DiscardScopes()
-        self.aging: tuple[float, SyncVectors] | None = None
-        """A cluster time, and the writes known by then. Their tombstones can go one age limit later."""
+        self.aging = StampVector(has_floor=False)
+        """The writes whose tombstones can go once `aged_s` reaches the age limit."""
+        self.aged_s = 0.0
         self.recorded = 0
         """The number of tombstones added or raised since startup."""
         self.on_change: Callable[[Change, Sequence[Row] | Sequence[Tombstone]], None] = lambda change, rows: None
@@ -348,15 +349,19 @@ class WriteOrder:
         is_behind = self._trimmed_at != self.progress.discarded.changes
         return len(self.tombstones) > self.capacity or is_behind or bool(self._unpruned)
 
-    def age(self, now_s: float, max_age_s: float) -> None:
-        """Mark the tombstones as discarded that have outlived the entries which they superseded."""
-        if self.aging is not None and now_s - self.aging[0] >= max_age_s:
-            aged = (dot for dot in self.aging[1].latest if not self.progress.discarded.covers(dot))
+    def age(self, elapsed_s: float, max_age_s: float) -> None:
+        """Mark the tombstones as discarded that have outlived the entries which they superseded.
+
+        Only running time counts, because a clock that is set late would make young tombstones look old.
+        """
+        self.aged_s += elapsed_s
+        if self.aging.highest_stamp and self.aged_s > max_age_s:
+            aged = (dot for dot in self.aging if not self.progress.discarded.covers(dot))
             self._mark_discarded({(expired_scope(max_age_s), dot & WRITER_MASK): dot for dot in aged})
-            self.aging = None
-        if self.aging is None and len(self.tombstones) >= AGING_TOMBSTONES_MIN and not self.needs_trim:
-            self.aging = now_s, SyncVectors()
-            self.aging[1].latest.merge(self.progress.latest)
+            self.aging = StampVector(has_floor=False)
+        if not self.aging.highest_stamp and len(self.tombstones) >= AGING_TOMBSTONES_MIN and not self.needs_trim:
+            self.aging.merge(self.progress.latest)
+            self.aged_s = 0.0
 
     def trim(self) -> Iterator[None]:
         """Take one step towards clearing `needs_trim`. Yields between slices."""
