@@ -16,6 +16,7 @@ import PIL
 from PIL import Image, ImageFile, ImageMode
 
 from ...common.exif import AUTO_ORIENTED_FORMATS, ORIENTATION_TAG, TRANSPOSE_BY_ORIENTATION, read_orientation
+from ...common.jpeg import load_pixels
 from ...protocol import native
 from ...protocol.errors import UndecodableImage
 from .pixel_files import (
@@ -55,7 +56,7 @@ def is_undecoded(image: Image.Image) -> bool:
 def copy_image(image: Image.Image) -> ImageCopy:
     """Copy an image, or the current frame of an animation. Raises `UndecodableImage` if it cannot be loaded."""
     try:
-        image.load()
+        load_pixels(image)
         copy = image.copy()
     except Exception as error:  # Each Pillow decoder raises its own exception types.
         is_closed = getattr(image, "tile", None) and not is_undecoded(image)

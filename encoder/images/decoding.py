@@ -10,6 +10,7 @@ from contextlib import suppress
 from PIL import Image, PngImagePlugin
 from PIL.Image import Resampling
 
+from ...common.jpeg import load_pixels
 from ...protocol.errors import ImageError, ImageTooLarge, UndecodableImage
 from .avif import read_crop
 from .colors import convert_to_rgb
@@ -50,7 +51,7 @@ def _decode_once(data: bytes, side_min: int | None) -> Image.Image:
     try:
         image = open_image(data, PIXELS_MAX)  # Reads only the header.
         exact_size = configure_draft(image, data, side_min)
-        image.load()
+        load_pixels(image)
         stretch_narrow_png(image, data)
         rgb = convert_to_rgb(image)
         if image.format == "AVIF" and (crop := read_crop(data, image.size)) is not None:

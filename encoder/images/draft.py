@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING
 
+from ...common.jpeg import FRAME_MARKERS, PROGRESSIVE_FRAMES, START_OF_SCAN, iter_segments
 from ...protocol.errors import ImageTooLarge
 
 if TYPE_CHECKING:
@@ -22,11 +23,6 @@ JPEG_PIXELS_MAX = 16_384 * 12_288
 DRAFT_MARGIN = 3
 _SCALES = (8, 4, 2)
 _JPEG = ("JPEG", "MPO")
-
-_START_OF_SCAN = 0xDA
-_STANDALONE_MARKERS = frozenset({0x00, 0x01, *range(0xD0, 0xDA)})
-_FRAME_MARKERS = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}  # These three are not start-of-frame markers.
-_PROGRESSIVE_FRAMES = frozenset({0xC2, 0xC6, 0xCA, 0xCE})
 
 # Each scan of a progressive JPEG refines every pixel, so libjpeg buffers all coefficients (two bytes each) regardless
 # of the output size. The limit equals the coefficients plus the pixels of a progressive JPEG of PIXELS_MAX. With the
@@ -72,21 +68,17 @@ def configure_draft(image: ImageFile, data: bytes, side_min: int | None) -> tupl
 
 def _estimate_coefficient_bytes(data: bytes) -> int:
     """Return the size in bytes of libjpeg's coefficient buffer, or 0 for a single-scan JPEG such as cameras write."""
-    offset, frame, is_progressive = 2, b"", False
-    while offset + 4 <= len(data):
-        marker, length = data[offset + 1], int.from_bytes(data[offset + 2 : offset + 4], "big")
-        if data[offset] != 0xFF or marker == 0xFF or marker in _STANDALONE_MARKERS:  # Padding or a standalone marker.
-            offset += 1
-            continue
-        if marker in _FRAME_MARKERS:
-            frame, is_progressive = data[offset + 4 : offset + 2 + length], marker in _PROGRESSIVE_FRAMES
-        elif marker == _START_OF_SCAN:
+    frame, scan, is_progressive = b"", b"", False
+    for marker, body, _ in iter_segments(data):
+        if marker in FRAME_MARKERS:
+            frame, is_progressive = body, marker in PROGRESSIVE_FRAMES
+        elif marker == START_OF_SCAN:
+            scan = body
             break
-        offset += 2 + length
     # A frame header holds the precision, height, width and component count, followed by each component's ID, sampling
     # factors and quantization table.
     height, width, components = struct.unpack_from(">xHHB", frame)
-    if not is_progressive and data[offset + 4] == components:
+    if not is_progressive and scan[0] == components:
         return 0
     sampled = [(sampling >> 4, sampling & 15) for sampling in frame[7::3][:components]]
     widest, highest = max(across for across, _ in sampled), max(down for _, down in sampled)

@@ -1,0 +1,126 @@
+"""Reads the structure of JPEG files, and loads those that lack only their end marker, as some cameras write them.
+
+Pillow is optional for clients, so import this module only from code that already requires it.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import zlib
+from collections.abc import Iterator
+from hashlib import shake_128
+from itertools import islice
+from typing import NamedTuple
+
+from PIL import Image
+from PIL.JpegImagePlugin import JpegImageFile
+
+START_OF_SCAN = 0xDA
+FRAME_MARKERS = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}  # These three are not start-of-frame markers.
+PROGRESSIVE_FRAMES = frozenset({0xC2, 0xC6, 0xCA, 0xCE})
+SEGMENTS_MAX = 10_000  # In a file without an end marker. A progressive JPEG has about 25.
+
+_HUFFMAN_DCT_FRAMES = (0xC0, 0xC1, 0xC2)
+_FIRST_RESTART = 0xD0
+_END = b"\xff\xd9"
+_MARKER = re.compile(rb"\xff[^\x00\x01\xd0-\xd8\xff]")  # Skips stuffed bytes, padding and restart markers.
+_COEFFICIENTS = 64
+
+# Random bits decode to typical image data with any Huffman table. 0xFF would start a marker. The first bytes differ
+# widely, because they alone decide the outcome if a file ends within its last block.
+_PROBES = tuple(
+    start + shake_128(start).digest(1024).replace(b"\xff", b"") for start in (b"\xf7\xbd", b"\xb6\xed", b"\x6f\xdb")
+)
+_FULL_SIZE_PIXELS_MAX = 64_000_000  # A larger image is probed at half size, which is the most that a node decodes.
+_CHECKSUM_ROWS = 64
+_ZERO_FILL = bytes(8)
+
+
+class Segment(NamedTuple):
+    marker: int
+    body: bytes
+    end: int
+    """The offset after the body, which is beyond the file if the segment is truncated."""
+
+
+def iter_segments(data: bytes) -> Iterator[Segment]:
+    """Yield the marker segments of a JPEG file, skipping the entropy-coded data. An end marker has an empty body."""
+    offset = 2
+    while match := _MARKER.search(data, offset):
+        offset = start = match.end()
+        if match[0] != _END:
+            offset += max(2, int.from_bytes(data[start : start + 2], "big"))
+        yield Segment(match[0][1], data[start + 2 : offset], offset)
+
+
+def load_pixels(image: Image.Image) -> None:
+    """Like `image.load()`, but also accept a JPEG that is complete except for its end marker."""
+    try:
+        image.load()
+    except OSError:
+        if not isinstance(image, JpegImageFile) or (file := image.fp) is None:
+            raise
+        file.seek(0)
+        if not _lacks_only_end_marker(file.read()):
+            raise
+        ending = [b"", _END]
+        vars(image)["load_read"] = lambda size: file.read(size) or ending.pop()  # Pillow's hook for format plugins.
+        try:
+            image.load()
+        finally:
+            del vars(image)["load_read"]
+
+
+def _lacks_only_end_marker(data: bytes) -> bool:
+    """Return whether the JPEG file `data` has every scan, and every block of its last scan, but no end marker.
+
+    Given an end marker, libjpeg fills in whatever is missing, and Pillow hides its warning. We therefore decode the
+    file with and without noise before the marker. libjpeg skips noise after a complete scan, but decodes it as the
+    rest of a truncated one, which changes the pixels.
+    """
+    segments = list(islice(iter_segments(data), SEGMENTS_MAX + 1))
+    frames = [segment for segment in segments if segment.marker in FRAME_MARKERS]
+    if len(segments) > SEGMENTS_MAX or len(frames) != 1 or frames[0].marker not in _HUFFMAN_DCT_FRAMES:
+        return False
+    last = segments[-1]
+    if last.marker != START_OF_SCAN or last.end >= len(data) or not _has_all_scans(frames[0], segments):
+        return False
+    if frames[0].marker in PROGRESSIVE_FRAMES and data.endswith(_ZERO_FILL):
+        data = data.rstrip(b"\0")  # The unwritten part of a preallocated file would pass for image data.
+    data = data.rstrip(b"\xff")  # This may be the first half of the marker.
+    # If the file ends between two restart intervals, libjpeg resumes decoding only at the next marker in the cycle.
+    restarts = sum(data.count(bytes([0xFF, _FIRST_RESTART + number]), last.end) for number in range(8))
+    restart = bytes([0xFF, _FIRST_RESTART + restarts % 8])
+    try:
+        expected = _checksum_pixels(data + _END)
+        return all(_checksum_pixels(b"".join([data, noise, restart, noise, _END])) == expected for noise in _PROBES)
+    except OSError:
+        return False
+
+
+def _has_all_scans(frame: Segment, segments: list[Segment]) -> bool:
+    """Return whether the scan headers cover every coefficient of every component down to its lowest bit."""
+    missing = {component: set(range(_COEFFICIENTS)) for component in frame.body[6::3]}
+    for scan in (segment.body for segment in segments if segment.marker == START_OF_SCAN):
+        if len(scan) < 6:
+            return False
+        # A scan header holds the component count, each component's ID and tables, the first and last coefficient, and
+        # the bit positions before and after the scan.
+        first, last, bits = scan[-3:] if frame.marker in PROGRESSIVE_FRAMES else (0, _COEFFICIENTS - 1, 0)
+        if bits & 15 == 0:
+            for component in missing.keys() & scan[1:-3:2]:
+                missing[component].difference_update(range(first, last + 1))
+    return not any(missing.values())
+
+
+def _checksum_pixels(data: bytes) -> int:
+    with JpegImageFile(io.BytesIO(data)) as image:
+        scale = 1 if image.width * image.height <= _FULL_SIZE_PIXELS_MAX else 2
+        # Skip the conversion to RGB, whose clipping could hide a difference.
+        image.draft("YCbCr", (image.width // scale, image.height // scale))
+        checksum = 0
+        for top in range(0, image.height, _CHECKSUM_ROWS):  # Strips avoid a second copy of the image.
+            strip = image.crop((0, top, image.width, min(top + _CHECKSUM_ROWS, image.height)))
+            checksum = zlib.crc32(strip.tobytes(), checksum)
+        return checksum

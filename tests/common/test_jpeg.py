@@ -1,0 +1,90 @@
+"""Tests for JPEGs without an end marker, in the node's decoder and in the client's."""
+
+import io
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache.client.images.pillow import copy_image
+from edgecache.common import jpeg
+from edgecache.encoder.images.decoding import decode_image
+from edgecache.protocol.errors import UndecodableImage
+from PIL import Image
+
+PHOTO = Image.open(Path(__file__).parents[2] / "docs/photos/coffee.jpg").resize((48, 32))
+KINDS = {
+    "baseline": {},
+    "optimized": {"optimize": True, "subsampling": 0, "quality": 95},
+    "restarts": {"restart_marker_blocks": 2, "subsampling": 0},
+    "progressive": {"progressive": True},
+    "progressive restarts": {"progressive": True, "restart_marker_blocks": 2},
+}
+
+
+def save(image=PHOTO, **options):
+    file = io.BytesIO()
+    image.save(file, "JPEG", **options)
+    return file.getvalue()
+
+
+def decode_in_client(data):
+    return copy_image(Image.open(io.BytesIO(data))).image
+
+
+@pytest.mark.parametrize("decode", [decode_image, decode_in_client])
+@pytest.mark.parametrize("mode", ["RGB", "L", "CMYK"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_file_without_end_marker_has_the_same_pixels(kind, mode, decode):
+    whole = save(PHOTO.convert(mode), **KINDS[kind])
+    for data in (whole[:-1], whole[:-2], whole[:-2] + bytes(100)):
+        assert np.array_equal(decode(data), decode(whole))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_file_truncated_at_any_offset_is_refused(kind):
+    whole = save(**KINDS[kind])
+    for end in range(len(whole) - 2):
+        with pytest.raises(UndecodableImage):
+            decode_image(whole[:end])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_truncation_is_detected_even_if_a_reduced_size_would_hide_it(kind):
+    whole = save(**KINDS[kind])
+    assert decode_image(whole[:-2], 1).tobytes() == decode_image(whole, 1).tobytes()
+    assert decode_image(whole[:-2], 1).size == (6, 4)
+    with pytest.raises(UndecodableImage):
+        decode_image(whole[:-22], 1)
+
+
+def test_end_marker_of_a_thumbnail_is_ignored():
+    exif = Image.Exif()
+    exif[0x0112], exif[0x927C] = 6, save()
+    whole = save(exif=exif, progressive=True)
+    assert decode_image(whole[:-2]).size == (32, 48)
+    with pytest.raises(UndecodableImage):
+        decode_image(whole[:-20])
+
+
+def test_unwritten_part_of_a_preallocated_progressive_file_is_not_image_data():
+    with pytest.raises(UndecodableImage):
+        decode_image(save(progressive=True)[:-50] + bytes(5000))
+
+
+def test_client_refuses_truncated_file_and_closes_a_complete_one(tmp_path):
+    whole = save(progressive=True)
+    with pytest.raises(UndecodableImage):
+        decode_in_client(whole[:-20])
+    (tmp_path / "photo.jpg").write_bytes(whole[:-2])
+    image = Image.open(tmp_path / "photo.jpg")
+    file = image.fp
+    assert copy_image(image).image.tobytes() == image.tobytes() == decode_image(whole).tobytes()
+    assert file.closed
+
+
+def test_file_with_too_many_segments_is_not_repaired():
+    whole = save(progressive=True)
+    padded = whole[:2] + b"\xff\xfe\0\2" * jpeg.SEGMENTS_MAX + whole[2:]
+    assert decode_image(padded).size == PHOTO.size
+    with pytest.raises(UndecodableImage):
+        decode_image(padded[:-2])
