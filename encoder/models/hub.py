@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import errno
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import msgspec
-from huggingface_hub import HfApi, snapshot_download
+from huggingface_hub import snapshot_download
 from huggingface_hub.errors import (
     GatedRepoError,
     HFValidationError,
@@ -21,6 +19,7 @@ from huggingface_hub.errors import (
     RepositoryNotFoundError,
     RevisionNotFoundError,
 )
+from huggingface_hub.utils import filter_repo_objects  # type: ignore[attr-defined]
 
 from ...protocol.errors import EncoderUnavailable, InvalidValue
 from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
@@ -28,6 +27,8 @@ from ..description import Description, compute_fingerprint
 from ..images.preprocessing import Preprocessing
 from ..native import checkpoint
 from ..runtimes import require_extra
+from .hub_cache import CachedModel
+from .hub_client import list_files, resolve_commit
 from .model_files import hash_file
 
 # Other weight formats (.bin, .pt) are pickles, which can execute code, so they are never downloaded or opened. Remote
@@ -36,6 +37,7 @@ from .model_files import hash_file
 _ALLOW_PATTERNS = ["*.json", "*.safetensors"]
 # Skip pipeline components, exports and LAION's duplicate OpenCLIP weights (10 GB for the largest model).
 _IGNORE_PATTERNS = ["*/*", "open_clip_*"]
+_MAIN = "main"
 _WEIGHTS = "safetensors"
 _CONFIG = "config.json"
 _PREPROCESSOR_CONFIG = "preprocessor_config.json"
@@ -107,18 +109,38 @@ def resolve_model(source: str) -> Model:
         raise InvalidValue("no such directory, and no such model on the hub; a private one needs HF_TOKEN") from error
     except RevisionNotFoundError as error:
         raise InvalidValue(f"{repository} has no branch, tag or commit {revision!a} on the hub") from error
+    CachedModel(repository).remove_leftovers()
     return Model(directory, repository, directory.name)
+
+
+def copy_model(source: str, root: Path) -> None:
+    """Write the files of ORG/NAME or ORG/NAME@REVISION under `root`, in the layout of a Hugging Face cache.
+
+    Errors are as for `resolve_model`, plus `OSError`.
+    """
+    model = resolve_model(source)
+    copy = CachedModel(model.name, root)
+    names = _select_names(path.name for path in model.directory.iterdir())
+    copy.add_copies(model.version, [model.directory / name for name in names])
+    copy.write_ref(source.partition("@")[2] or _MAIN, model.version)
 
 
 def _fetch_snapshot(repository: str, revision: str | None) -> Path:
     """Return the directory of a Hub snapshot, downloading files only if the cached copy is missing or incomplete."""
-    fetch = partial(snapshot_download, repository, allow_patterns=_ALLOW_PATTERNS, ignore_patterns=_IGNORE_PATTERNS)
-    label = f"{repository} at revision {revision or 'main'}"
+    label = f"{repository} at revision {revision or _MAIN}"
     cached: Path | None = None
     try:
         # Do not check for updates. Devices must start offline, and a push to the repository must not change a fleet's
         # encoder.
-        cached = Path(fetch(revision=revision, local_files_only=True))
+        cached = Path(
+            snapshot_download(
+                repository,
+                revision=revision,
+                allow_patterns=_ALLOW_PATTERNS,
+                ignore_patterns=_IGNORE_PATTERNS,
+                local_files_only=True,
+            )
+        )
         if not _find_missing(cached):
             return cached
     except LocalEntryNotFoundError as error:
@@ -128,29 +150,43 @@ def _fetch_snapshot(repository: str, revision: str | None) -> Path:
         # If another program downloaded only the weights, try to fetch the rest from the same commit first.
         can_resume = cached is not None and _is_on_hub(repository, cached.name) and any(cached.glob("*.safetensors"))
         for candidate in [cached.name, revision] if cached is not None and can_resume else [revision]:
-            _check_family(Path(fetch(revision=candidate, allow_patterns=[_CONFIG])))
-            directory = Path(fetch(revision=candidate))
+            directory, names = _download_snapshot(repository, candidate)
             if not (missing := _find_missing(directory)):
                 return directory
-        names = HfApi().list_repo_files(repository, revision=directory.name)
     except (InvalidValue, RepositoryNotFoundError, RevisionNotFoundError):
         raise
     except Exception as error:  # The Hub's HTTP client, and hence its exceptions, differ between major versions.
-        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
-            raise EncoderUnavailable(f"cannot store {label}: {error}. Free some space or set HF_HOME.") from error
+        if isinstance(error.__cause__, GatedRepoError):  # Anyone may list the files of a gated model.
+            raise error.__cause__ from None
+        if cached is not None and not _find_missing(cached):
+            return cached
+        if isinstance(error, EncoderUnavailable):
+            raise
         if cached is None:
             raise EncoderUnavailable(
                 f"no such directory, not in the cache, and the hub cannot be reached: {error}"
             ) from error
-        if not (missing := _find_missing(cached)):
-            return cached
         problem = _explain_missing(
-            f"{label} in the cache", missing, [path.name for path in cached.iterdir()], repository
+            f"{label} in the cache", _find_missing(cached), [path.name for path in cached.iterdir()], repository
         )
         if isinstance(error, OfflineModeIsEnabled):
             raise InvalidValue(f"{problem}; HF_HUB_OFFLINE prevents downloading the rest") from error
         raise EncoderUnavailable(f"{problem}; the hub cannot be reached: {error}") from error
     raise InvalidValue(_explain_missing(label, missing, names, repository))
+
+
+def _download_snapshot(repository: str, revision: str | None) -> tuple[Path, list[str]]:
+    """Download a revision's usable files, and return their directory and the names of all files on the Hub."""
+    commit, cache = resolve_commit(repository, revision), CachedModel(repository)
+    files = {file.name: file for file in list_files(repository, commit)}
+    _check_family(cache.fetch(commit, [files[_CONFIG]] if _CONFIG in files else []))
+    directory = cache.fetch(commit, [files[name] for name in _select_names(files)])
+    cache.write_ref(revision or _MAIN, commit)
+    return directory, list(files)
+
+
+def _select_names(names: Iterable[str]) -> list[str]:
+    return list(filter_repo_objects(names, allow_patterns=_ALLOW_PATTERNS, ignore_patterns=_IGNORE_PATTERNS))
 
 
 def _check_family(directory: Path) -> None:
@@ -175,9 +211,9 @@ def _check_family(directory: Path) -> None:
 
 
 def _is_on_hub(repository: str, commit: str) -> bool:
-    """Return whether the Hub still has `commit`. Unlike a download, this fails fast if the Hub is unreachable."""
+    """Return whether the Hub still has `commit`. Raises the Hub client's exceptions if it is unreachable."""
     try:
-        HfApi().model_info(repository, revision=commit)
+        resolve_commit(repository, commit)
     except RevisionNotFoundError:
         return False
     return True

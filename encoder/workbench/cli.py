@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 from ...common.escaping import echo, escape_controls
 from ...protocol.errors import EdgeCacheError, InvalidValue
+from ..models.download_progress import show_progress
 from ..runtimes import Runtime, require_extra
+from ..spec import Kind, Spec
 from . import outputs
 from .parser import build_parser
 
@@ -25,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         options = build_parser().parse_args(arguments)
         _check_outputs(options)
-        with require_extra(options.extra):
+        with require_extra(options.extra), show_progress(getattr(options, "encoder", "the model")):
             _COMMANDS[options.command](options)
     except (EdgeCacheError, OSError) as error:
         echo(f"edgecache-encoder: {escape_controls(str(error))}", file=sys.stderr)
@@ -45,12 +49,35 @@ def _check_outputs(options: argparse.Namespace) -> None:
 
 def _run_download(options: argparse.Namespace) -> None:
     from ..load import load
-    from ..models.preset_download import show_progress
 
+    copy = None if options.to is None else _prepare_copy(options.encoder, options.to)
     echo(f"Preparing {options.encoder} ...", flush=True)
-    with show_progress(options.encoder) as on_progress:
-        encoder = load(options.encoder, on_progress=on_progress)
-    echo(f"{encoder.identity} is ready for offline use.")
+    echo(f"{load(options.encoder).identity} is ready for offline use.")
+    if copy is not None:
+        copy()
+        echo(f"Copy the contents of {options.to} into ~/.cache/huggingface/hub of the node's user on the device,")
+        echo("or copy the directory anywhere and set HF_HUB_CACHE to its path.")
+
+
+def _prepare_copy(encoder: str, directory: Path) -> Callable[[], None]:
+    """Check the arguments of `download --to` before a long download, and return a function that writes the files."""
+    from ..models.hub import copy_model
+    from ..models.preset_download import copy_preset
+    from ..presets import PRESETS
+
+    spec = Spec.parse(encoder)
+    if spec.kind is Kind.PRESET:
+        copy = partial(copy_preset, PRESETS[spec.source], directory)
+    elif spec.kind is Kind.HUGGINGFACE and not Path(spec.source).is_dir():
+        copy = partial(copy_model, spec.source, directory)
+    else:
+        raise InvalidValue(f"--to needs a preset or a model on the hub, but {encoder} is already on this device")
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        TemporaryFile(dir=directory).close()
+    except OSError as error:
+        raise InvalidValue(f"--to {directory}: expected a writable directory: {error.strerror}") from None
+    return copy
 
 
 def _run_fit(options: argparse.Namespace) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...common.command_line import OneLineParser, add_command
+from ...protocol.pooling import PRESET_NAMES
 from ..runtimes import Runtime
 from ..spec import SPEC_SYNTAX, TINY
 
@@ -42,7 +43,10 @@ def _add_command(commands: Commands, name: str, extra: str, summary: str, exampl
 def _add_download(commands: Commands) -> None:
     summary = "download and prepare a model, so that a node can start offline"
     download = _add_command(commands, "download", "images", summary, "dinov2-small")
-    download.add_argument("encoder", metavar="SPEC", help="dinov2-small, siglip-base or hf:ID")
+    download.add_argument("encoder", metavar="SPEC", help=f"{', '.join(PRESET_NAMES)} or hf:ID")
+    download.add_argument(
+        "--to", type=Path, metavar="DIR", help="also write the model to DIR as plain files, for an offline device"
+    )
 
 
 def _add_export(commands: Commands) -> None:

@@ -28,7 +28,7 @@ from ...protocol.texts import is_text
 from ..description import Description
 from . import wire
 
-LOAD_TIMEOUT_S = 600.0  # Loading may include downloading a large model.
+LOAD_TIMEOUT_S = 600.0  # Counted from the last progress report, so a download may take any time.
 ENCODE_TIMEOUT_S = 120.0  # Enough for eight 64-megapixel images with a large model on a slow board.
 EXIT_TIMEOUT_S = 1.0  # How long to wait for the exit status after the worker closes its output.
 LOG_LINE_BYTES_MAX = 1 << 16

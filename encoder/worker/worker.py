@@ -75,6 +75,7 @@ class EncoderWorker:
         self._idle_s = idle_s
         self._status = {"state": "loading", "runtime": "", "device": ""}
         self._progress_logged_at = -math.inf
+        self._load_started_at = 0.0
         self._threads = threads if threads is not None else max(1, min(THREADS_MAX, system.cpu_count() - 1))
         self._queue: Batcher[_Request] = Batcher(
             target_s=BATCH_TARGET_S, images_max=BATCH_IMAGES_MAX, bytes_max=BATCH_BYTES_MAX
@@ -214,7 +215,9 @@ class EncoderWorker:
     def _on_download(self, progress: wire.Downloading) -> None:
         state = f"downloading, {progress.done_bytes / 1e6:.0f} of {progress.total_bytes / 1e6:.0f} MB"
         self._status["state"] = state if progress.done_bytes < progress.total_bytes else "loading"
-        if (now := asyncio.get_running_loop().time()) >= self._progress_logged_at + PROGRESS_LOG_INTERVAL_S:
+        # Hours of downloading must not count as load time, which delays restarts in proportion.
+        self._load_started_at = now = asyncio.get_running_loop().time()
+        if now >= self._progress_logged_at + PROGRESS_LOG_INTERVAL_S:
             self._progress_logged_at = now
             _log.info("encoder %s: %s", self._spec, state)
 
@@ -232,11 +235,11 @@ class EncoderWorker:
         process = await WorkerProcess.spawn(self._spec, self._threads, self._device)
         self._process_id = process.id
         try:
-            started = loop.time()
+            self._load_started_at = loop.time()
             try:
                 description = await process.load(self._on_download)
             finally:
-                self._restarts.record_load(loop.time(), loop.time() - started)
+                self._restarts.record_load(loop.time(), loop.time() - self._load_started_at)
             if self.known is not None and description != self.known:
                 raise WorkerFailed("its weights have changed since the node started: restart the node", is_final=True)
             self.known = description

@@ -13,7 +13,6 @@ import logging
 import os
 import signal
 import sys
-import threading
 import traceback
 from contextlib import suppress
 from functools import partial
@@ -27,6 +26,7 @@ from ...protocol.errors import EdgeCacheError, ImageError, InvalidValue
 from ...protocol.pooling import get_text_shape
 from ...protocol.texts import is_text
 from ..load import Encoder, load
+from ..models.download_progress import report_downloads
 from . import wire
 
 REASON_CHARS_MAX = 1000
@@ -73,7 +73,8 @@ def main() -> int:
     try:
         threads = int(sys.argv[2]) if len(sys.argv) > 2 else 1
         device = sys.argv[3] if len(sys.argv) > 3 else "cpu"
-        encoder = load(sys.argv[1], threads, device, partial(_report_download, frames_out, threading.Lock()))
+        with report_downloads(partial(_report_download, frames_out)):
+            encoder = load(sys.argv[1], threads, device)
         wire.write(frames_out, _make_ready_message(encoder))
         while (frame := wire.read(frames_in)) is not None:
             _handle_request(encoder, canceler, frames_out, *frame)
@@ -96,9 +97,8 @@ def _make_ready_message(encoder: Encoder) -> wire.Ready:
     return wire.Ready(identity.name, identity.version, identity.fingerprint, *encoder.shape, runtime, device)
 
 
-def _report_download(frames_out: BinaryIO, lock: threading.Lock, done_bytes: int, total_bytes: int) -> None:
-    with lock:  # The Hub client may report from its own threads.
-        wire.write(frames_out, wire.Downloading(done_bytes, total_bytes))
+def _report_download(frames_out: BinaryIO, done_bytes: int, total_bytes: int) -> None:
+    wire.write(frames_out, wire.Downloading(done_bytes, total_bytes))
 
 
 def _handle_request(

@@ -7,17 +7,30 @@ import json
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import constants, file_download, hf_hub_url
+
+
+@dataclass
+class Link:
+    """Scripts and records the transfers of weights."""
+
+    faults: list[str] = field(default_factory=list)
+    """One for each request, such as "drop N" or "stall N" after N bytes. See `send_weights` for the others."""
+    starts: list[int] = field(default_factory=list)
+    """The first byte of each request."""
 
 
 @contextmanager
-def serving(root: Path) -> Iterator[str]:
+def serving(root: Path, link: Link | None = None) -> Iterator[str]:
     """Serve a hub and yield its URL. `root` holds ORG/NAME/COMMIT/FILE, and each ref's commit in ORG/NAME/refs.json."""
+
+    link = link or Link()
 
     class Hub(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -35,10 +48,13 @@ def serving(root: Path) -> Iterator[str]:
             files = {path.name: path.read_bytes() for path in sorted((model / commit).iterdir())}
             if kind == "resolve":
                 content = files[file[0]]
+                if self.command == "GET" and file[0].endswith(".safetensors"):
+                    return self.send_weights(content)
                 return self.respond(200, content, {"X-Repo-Commit": commit, "ETag": f'"{blob_id(content)}"'})
             if kind == "tree":
                 entries = [
                     {"type": "file", "path": name, "size": len(content), "oid": blob_id(content)}
+                    | ({"lfs": describe_large_file(content)} if name.endswith(".safetensors") else {})
                     for name, content in files.items()
                 ]
                 return self.respond(200, json.dumps(entries).encode(), {})
@@ -47,14 +63,38 @@ def serving(root: Path) -> Iterator[str]:
 
         do_HEAD = do_GET
 
-        def respond(self, status: int, body: bytes, headers: dict[str, str]) -> None:
+        def send_weights(self, content: bytes) -> None:
+            start = int(self.headers.get("Range", "bytes=0-").removeprefix("bytes=").rstrip("-"))
+            link.starts.append(start)
+            content_range = {"Content-Range": f"bytes {start}-{len(content) - 1}/{len(content)}"}
+            status, headers = (206, content_range) if start else (200, {})
+            match link.faults.pop(0).split() if link.faults else []:
+                case ["drop" | "stall" as fault, sent]:
+                    self.respond(status, content[start:], headers, int(sent))
+                    if fault == "stall":
+                        self.rfile.read()  # Until the client gives up.
+                    self.close_connection = True
+                case ["status", code]:
+                    self.respond(int(code), b"{}", {})
+                case ["redirect"]:  # The Hub sends large files from a CDN.
+                    self.respond(302, b"", {"Location": f"{self.path}?signature=1"})
+                case ["gated"]:
+                    self.respond(403, b"{}", {"X-Error-Code": "GatedRepo"})
+                case ["portal"]:
+                    self.respond(200, b"<html>Sign in</html>", {"Content-Type": "text/html"})
+                case ["no", "ranges"]:
+                    self.respond(200, content, {})
+                case _:
+                    self.respond(status, content[start:], headers)
+
+        def respond(self, status: int, body: bytes, headers: dict[str, str], sent_bytes: int | None = None) -> None:
             self.send_response(status)
             for name, value in headers.items():
                 self.send_header(name, value)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             if self.command != "HEAD":
-                self.wfile.write(body)
+                self.wfile.write(body[:sent_bytes])
 
         def log_message(self, format: str, *args: object) -> None:
             pass
@@ -75,8 +115,15 @@ def use_hub(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
     assert template.startswith(url)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+    # Old clients import the template by name.
+    monkeypatch.setattr(file_download, "HUGGINGFACE_CO_URL_TEMPLATE", template, raising=False)
     monkeypatch.setattr(constants, "ENDPOINT", url)
+    assert hf_hub_url("org/name", "file").startswith(url)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+
+
+def describe_large_file(content: bytes) -> dict[str, object]:
+    return {"oid": hashlib.sha256(content).hexdigest(), "size": len(content), "pointerSize": 130}
 
 
 def blob_id(content: bytes) -> str:

@@ -13,11 +13,13 @@ import torch
 
 transformers: Any = pytest.importorskip("transformers")
 
-from edgecache.encoder.models import huggingface  # noqa: E402
+from edgecache.encoder.models import hub_client, huggingface  # noqa: E402
+from edgecache.encoder.models.download_progress import report_downloads  # noqa: E402
+from edgecache.encoder.workbench import cli  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue  # noqa: E402
 from huggingface_hub import constants  # noqa: E402
 
-from tests.encoder.small_hub import serving, use_hub  # noqa: E402
+from tests.encoder.small_hub import Link, serving, use_hub  # noqa: E402
 
 OLD, NEW, CONVERTED = "0" * 39 + "1", "0" * 39 + "2", "0" * 39 + "3"
 SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -60,10 +62,11 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def online(hub: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    with serving(hub) as url:
+def online(hub: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Link]:
+    monkeypatch.setattr(hub_client, "RETRY_DELAYS_S", (0,))
+    with serving(hub, link := Link()) as url:
         use_hub(url, monkeypatch)
-        yield
+        yield link
 
 
 def add_to_cache(cache: Path, model: Path, commit: str, ref: str = "main") -> Path:
@@ -112,6 +115,49 @@ def test_unsupported_model_is_rejected_before_weight_download(config: dict[str, 
     with pytest.raises(InvalidValue, match=r"a model of type 'vivit', expected an image model .* runs as onnx:FILE"):
         huggingface.load("org/vit")
     assert not list(cache.rglob("*.safetensors"))
+
+
+def test_interrupted_download_resumes_with_progress(online: Link, cache: Path, vit: Path) -> None:
+    online.faults = ["none", "drop 100", "status 404"]
+    with pytest.raises(EncoderUnavailable, match=r"cannot download model-.* of org/vit: .*404"):
+        huggingface.load("org/vit")
+    assert [path.name for path in cache.glob("*/snapshots/*/*")] == ["config.json"]
+    online.starts.clear()
+    reports: list[tuple[int, int]] = []
+    with report_downloads(lambda *report: reports.append(report)):
+        assert huggingface.load("org/vit").identity.version == NEW
+    total = sum(path.stat().st_size for path in vit.iterdir() if path.name != "config.json")
+    assert reports[-1] == (total, total)
+    assert (online.starts[0], len(online.starts)) == (100, len(list(vit.glob("*.safetensors"))) - 1)
+    assert not list(cache.glob("*/partial"))
+
+
+def test_gated_model_asks_for_a_token(online: Link) -> None:
+    online.faults = ["gated"]
+    with pytest.raises(InvalidValue, match=r"is gated.*HF_TOKEN"):
+        huggingface.load("org/vit")
+
+
+@pytest.mark.usefixtures("online")
+@pytest.mark.parametrize("source", ["org/vit", "org/pickled@refs/pr/15"])
+def test_offline_copy_has_the_same_identity(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("edgecache.encoder.load.load", lambda spec: huggingface.load(source))  # Skips a runtime trial.
+    assert cli.main(["download", f"hf:{source}", "--to", str(tmp_path / "new/stick")]) == 0
+    identity = huggingface.load(source).identity
+    shutil.rmtree(tmp_path / "cache")
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "new/stick"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert huggingface.load(source).identity == identity
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"), [("edgecache/tiny", "needs a preset"), ("hf:.", "needs a preset"), ("hf:a/b", "writable")]
+)
+def test_offline_copy_is_checked_before_the_download(
+    spec: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert cli.main(["download", spec, "--to", __file__]) == 1
+    assert message in capsys.readouterr().err
 
 
 def without(*patterns: str) -> Callable[[Path], None]:

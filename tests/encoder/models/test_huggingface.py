@@ -265,10 +265,11 @@ def test_a_source_that_is_neither_directory_nor_id_is_refused() -> None:
 
 
 def test_unreachable_hub_is_retryable(monkeypatch: pytest.MonkeyPatch) -> None:
-    def unreachable(_source: str, local_files_only: bool = False, **_options: object) -> str:
+    def unreachable(*_arguments: object, local_files_only: bool = False, **_options: object) -> str:
         raise LocalEntryNotFoundError("not cached") if local_files_only else ConnectionError("no route")
 
     monkeypatch.setattr(hub, "snapshot_download", unreachable)
+    monkeypatch.setattr(hub, "resolve_commit", unreachable)
     with pytest.raises(EncoderUnavailable, match=r"not in the cache, and the hub cannot be reached: no route"):
         huggingface.load("somebody/some-model")
 

@@ -64,6 +64,11 @@ class Encoder:
             case ["double"]: return np.zeros(self.shape, np.float64)
         return np.full(self.shape, len(command), np.float32)
 
+def make_after_downloading():
+    from edgecache.encoder.models.download_progress import ProgressReporter
+    ProgressReporter(9_000_000).report(2_000_000)
+    time.sleep(60)
+
 def make_after_failing():
     count = pathlib.Path("failures")
     count.open("a").write(".")
@@ -393,6 +398,17 @@ async def test_close_stops_worker_and_fails_pending_requests(scripted: EncoderWo
     with pytest.raises(EncoderUnavailable, match="closed"):
         await scripted.encode(b"late")
     assert not is_running(pid)
+
+
+async def test_download_is_shown_in_the_status() -> None:
+    encoder = EncoderWorker("module:scripted:make_after_downloading")
+    try:
+        await encoder.start()
+        async with aio.timeout(30):
+            while encoder.status["state"] != "downloading, 2 of 9 MB":  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+    finally:
+        await encoder.close()
 
 
 async def test_close_during_load() -> None:

@@ -1,0 +1,58 @@
+"""Routes the progress of model downloads to whoever is waiting for them, however deep in a loader they start."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+
+from ...common.progress import ProgressBar
+from ..presets import ProgressCallback
+
+REPORT_INTERVAL_S = 0.1
+
+_listener: ContextVar[ProgressCallback | None] = ContextVar("download_listener", default=None)
+
+
+@contextmanager
+def report_downloads(on_progress: ProgressCallback) -> Iterator[None]:
+    """Call `on_progress` for the downloads in this block that have no callback of their own."""
+    token = _listener.set(on_progress)
+    try:
+        yield
+    finally:
+        _listener.reset(token)
+
+
+@contextmanager
+def show_progress(name: str) -> Iterator[ProgressCallback]:
+    """Show the downloads in this block on standard error, and yield the callback that does so."""
+    bar: ProgressBar | None = None  # Created on demand, because the files are usually there already.
+
+    def update(done_bytes: int, total_bytes: int) -> None:
+        nonlocal bar
+        bar = bar or stack.enter_context(ProgressBar(f"Downloading {name}", log_interval_s=5.0))
+        bar.update(done_bytes / max(total_bytes, 1), f"{done_bytes / 1e6:.0f} of {total_bytes / 1e6:.0f} MB")
+        if done_bytes == total_bytes:
+            bar.close()
+            bar = None
+
+    with ExitStack() as stack, report_downloads(update):
+        yield update
+
+
+class ProgressReporter:
+    """Reports one download, at most every `REPORT_INTERVAL_S` until it is complete."""
+
+    def __init__(self, total_bytes: int, on_progress: ProgressCallback | None = None) -> None:
+        self._total_bytes = total_bytes
+        self._on_progress = on_progress or _listener.get()
+        self._next_at = -math.inf
+
+    def report(self, done_bytes: int) -> None:
+        now = time.monotonic()
+        if self._on_progress is not None and (now >= self._next_at or done_bytes == self._total_bytes):
+            self._next_at = now + REPORT_INTERVAL_S
+            self._on_progress(min(done_bytes, self._total_bytes), self._total_bytes)
