@@ -123,7 +123,10 @@ class FileFrame:
     def pixels(self) -> NDArray[np.uint8]:
         from PIL import Image, ImageOps
 
+        from ...common.jpeg import load_pixels
+
         with Image.open(io.BytesIO(self._data)) as image:
+            load_pixels(image)
             return np.asarray(ImageOps.exif_transpose(image).convert("RGB"))
 
     def size(self) -> tuple[int, int] | None:

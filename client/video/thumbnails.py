@@ -74,10 +74,13 @@ def thumbnail_from_file(
     with suppress(Exception):  # Each Pillow decoder raises different errors. The encoder will report the problem.
         from PIL import Image
 
+        from ...common.jpeg import load_pixels
+
         data = Path(image).read_bytes() if isinstance(image, str | os.PathLike) else bytes(image)
         with Image.open(io.BytesIO(data)) as decoded:
             size = decoded.size
             decoded.draft("RGB", (SAMPLES, SAMPLES))  # Decode a JPEG at reduced resolution.
+            load_pixels(decoded)
             return _thumbnail_from_pillow(decoded, size, crop)
     return None
 

@@ -62,6 +62,8 @@ def fit_into_crop(image: Any, crop: float) -> NDArray[np.uint8]:
     """
     try:
         from PIL import Image, ImageOps
+
+        from ...common.jpeg import load_pixels
     except ImportError:
         raise InvalidValue("whole_frame needs Pillow: pip install '.[video]'") from None
 
@@ -72,7 +74,10 @@ def fit_into_crop(image: Any, crop: float) -> NDArray[np.uint8]:
         if getattr(image, "ndim", 1) > 1:
             image = Image.fromarray(np.asarray(image))
         elif not isinstance(image, Image.Image):
-            image = ImageOps.exif_transpose(Image.open(image if hasattr(image, "read") else io.BytesIO(image)))
+            image = Image.open(image if hasattr(image, "read") else io.BytesIO(image))
+            load_pixels(image)
+            image = ImageOps.exif_transpose(image)
+        load_pixels(image)
         if image.mode.startswith(("I", "F")):
             raise ValueError(f"mode {image.mode} has more than 8 bits")
         image = image.convert("RGBA" if image.has_transparency_data else "RGB")
