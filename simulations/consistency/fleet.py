@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
+from ...compat import TypeVarTuple, Unpack
 from ...node.store.cloud.cloud_tier import CloudTier
 from ...node.store.cloud.object_backend import ObjectBackend
 from ...node.store.cloud.queue import REMOVALS_MAX, WriteQueue
@@ -20,6 +22,9 @@ from ..machines.memory_directory import MemoryDirectory
 
 DISK_BYTES = 8 * 1024 * 1024  # Large enough that nothing is evicted.
 
+_DIRECTORIES = "features", "writes"
+_Ts = TypeVarTuple("_Ts")
+
 
 class Fleet:
     """Devices that run the real disk and cloud tiers on simulated media. `options` are passed to `Cluster`."""
@@ -27,10 +32,12 @@ class Fleet:
     def __init__(
         self, size: int, *, seed: int = 0, has_cloud: bool = False, queue_max: int = REMOVALS_MAX, **options: Any
     ) -> None:
+        self.has_cloud = has_cloud
         self.bucket = Bucket(seed)
         self.directories: defaultdict[tuple[int, str], MemoryDirectory] = defaultdict(MemoryDirectory)
         self._clients: dict[int, BucketClient] = {}
-        self._has_cloud = has_cloud
+        self._requests: defaultdict[int, dict[asyncio.Task[None], None]] = defaultdict(dict)
+        self._paused: dict[int, asyncio.Event] = {}
         self._queue_max = queue_max
         self._rng = random.Random(f"{seed}:fleet")
         options.setdefault("encoder", lambda index: None)
@@ -43,16 +50,75 @@ class Fleet:
             **options,
         )
 
+    def running_devices(self) -> list[int]:
+        """Return the devices that accept connections, including paused ones."""
+        return list(filter(self.cluster.is_running, range(len(self.cluster.nodes))))
+
+    def responsive_devices(self) -> list[int]:
+        """Return the devices that are running and not paused."""
+        return [index for index in self.running_devices() if index not in self._paused]
+
+    def serve(
+        self, index: int, handle: Callable[[Unpack[_Ts]], Awaitable[None]], *args: Unpack[_Ts]
+    ) -> asyncio.Task[None]:
+        """Start a client's request on a node. A pause delays the request or its response, and a stop cancels it."""
+
+        async def run() -> None:
+            await self._wait_until_resumed(index)
+            try:
+                await handle(*args)
+            finally:
+                await self._wait_until_resumed(index)
+
+        def finish(task: asyncio.Task[None]) -> None:
+            del self._requests[index][task]
+            if not task.cancelled():
+                task.exception()  # The client may have stopped listening.
+
+        task = asyncio.ensure_future(run())
+        self._requests[index][task] = None
+        task.add_done_callback(finish)
+        return task
+
+    async def pause(self, index: int, duration_s: float) -> None:
+        """Stop a node for `duration_s`, as SIGSTOP would."""
+        self._paused[index] = asyncio.Event()
+        self.cluster.network.freeze(f"n{index}")
+        await asyncio.sleep(duration_s)
+        self.cluster.network.thaw(f"n{index}")
+        self._paused.pop(index).set()
+
     async def kill(self, index: int, *, is_power_cut: bool = False) -> None:
         """Kill a node. Nothing that it does from now on reaches its disk or the bucket."""
         for place, directory in self.directories.items():
             if place[0] == index:
-                self.directories[place] = (
-                    directory.after_power_cut(self._rng) if is_power_cut else directory.after_process_crash()
-                )
+                copy = directory.after_power_cut(self._rng) if is_power_cut else directory.after_process_crash()
+                copy.free_bytes, copy.error = directory.free_bytes, directory.error
+                self.directories[place] = copy
         if index in self._clients:
             self._clients[index].is_connected = False
+        self._cancel_requests(index)
         await self.cluster.crash(index)
+
+    async def shut_down(self, index: int) -> None:
+        """Stop a node cleanly."""
+        self._cancel_requests(index)
+        await self.cluster.leave(index)
+
+    async def admit(self, home: Fleet, index: int) -> int:
+        """Start a stopped device of another fleet here, with its ID, disk and clock. Return its index in this fleet."""
+        here = len(self.cluster.nodes)
+        for name in _DIRECTORIES:
+            self.directories[here, name] = home.directories[index, name]
+        self.cluster.clock_errors_s[here] = home.cluster.clock_errors_s.get(index, 0.0)
+        await self.cluster.join(node_id=home.cluster.nodes[index].id)
+        return here
+
+    def set_disk(self, index: int, *, is_full: bool = False, is_failing: bool = False) -> None:
+        """Set the state of a device's disk. A full disk has no room for new files; a failing one refuses all writes."""
+        for name in _DIRECTORIES:
+            directory = self.directories[index, name]
+            directory.free_bytes, directory.error = 0 if is_full else None, errno.EIO if is_failing else None
 
     def partition(self, *side: int) -> None:
         """Cut the devices in `side` off from the others."""
@@ -68,6 +134,14 @@ class Fleet:
             for name in directory.names():
                 yield f"{name} on n{index}", directory.open(name).content
 
+    async def _wait_until_resumed(self, index: int) -> None:
+        while index in self._paused:
+            await self._paused[index].wait()
+
+    def _cancel_requests(self, index: int) -> None:
+        for task in self._requests[index]:
+            task.cancel()
+
     def _create_disk(self, index: int) -> DiskStore:
         directory, now = self.directories[index, "features"], asyncio.get_running_loop().time
         disk = DiskStore(lambda: directory, DISK_BYTES, threads=InlineExecutor(), entries_max=10_000, now=now)
@@ -79,7 +153,7 @@ class Fleet:
         return WriteLog(lambda: directory, InlineExecutor())
 
     def _create_cloud_tier(self, index: int) -> CloudTier | None:
-        if not self._has_cloud:
+        if not self.has_cloud:
             return None
         now = asyncio.get_running_loop().time
         client = self._clients[index] = BucketClient(self.bucket)

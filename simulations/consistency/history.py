@@ -6,62 +6,124 @@ The rules use only what a client could observe, plus the injected faults. They k
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+
+RECONNECT_S = 5.0  # A device counts as reachable again this long after a fault ends.
 
 
 @dataclass(slots=True, eq=False)
 class RecordedWrite:
-    """A put of a numbered value, or a delete if `value` is None."""
+    """A put of a numbered value, or a delete or clear if `value` is None. Its retries are part of it."""
 
     value: int | None
     coordinator: int
     started_at: float
     acknowledged_at: float = math.inf
+    client: str = ""
+    applied_at: float = math.inf
+    """When an attempt had reached every device. A retry after that must not take effect a second time."""
+    abandoned_at: float = math.inf
+    """When the client gave up waiting for a response."""
+    outdated_at: float = math.inf
+    """With correct clocks, the time after which any new write must win, even if it cannot know of this one."""
+    is_fill: bool = False
+    """A fill counts as made at its miss, by the device that reported the miss. Only deletes have to win over it."""
     is_durable: bool = False
+    is_saved: bool = False
+    """Whether some device has promised to remember this write after a restart, whatever the state of the disks."""
     witnesses: set[int] = field(default_factory=set)
-    """The devices that the coordinator could reach, except those that lost power right afterwards."""
+    """The devices that the coordinator could reach."""
+    forgetful: set[int] = field(default_factory=set)
+    """The devices that lost power right afterwards, or restarted before their disk could record the write."""
     replicas: set[int] = field(default_factory=set)
     """The devices that stored the value and have had no excuse to lose it."""
 
+    @property
+    def is_forgotten(self) -> bool:
+        """Whether the cluster may have no record of this write, so that the previous value is current."""
+        return not self.is_saved and self.witnesses <= self.forgetful
+
+    def is_known_to(self, device: int) -> bool:
+        """Return whether `device` must have received this write and must still remember it."""
+        return device in self.witnesses and device not in self.forgetful
+
     def precedes(self, other: RecordedWrite) -> bool:
-        """Return whether `other` must win: it started later and reached a device that knew of this write."""
-        return self.acknowledged_at < other.started_at and not self.witnesses.isdisjoint(other.witnesses)
+        """Return whether `other` must win over this write."""
+        ended_at = min(self.applied_at, self.acknowledged_at, self.abandoned_at)
+        if other.started_at <= ended_at or other.is_fill or other.is_forgotten:
+            return False
+        if self.abandoned_at < other.started_at:
+            return self.client == other.client
+        is_in_time_order = self.outdated_at < other.started_at and other.outdated_at < math.inf
+        return is_in_time_order or any(map(self.is_known_to, other.witnesses))
 
     def __str__(self) -> str:
+        if self.is_fill:
+            return f"fill {self.value} after a miss on n{self.coordinator} at {self.started_at:.3f} s"
         action = "delete" if self.value is None else f"put {self.value}"
-        return f"{action} via n{self.coordinator} from {self.started_at:.3f} to {self.acknowledged_at:.3f} s"
+        span = f"from {self.started_at:.3f} to {self.acknowledged_at:.3f} s"
+        return f"{action} by {self.client} via n{self.coordinator} {span}"
 
 
 class History:
-    """The writes to one key, in the order in which they started."""
+    """The writes to one key. A key gets either puts or fills, because a fill has no order among other values."""
 
     def __init__(self) -> None:
         self.writes: list[RecordedWrite] = []
 
-    def check_read(self, value: int, device: int, started_at: float) -> str | None:
-        """Return why a read on `device` must not have returned `value`, or None if the result is legal."""
+    def check_read(self, value: int, devices: Collection[int], started_at: float) -> str | None:
+        """Return why a read through one of `devices` must not have returned `value`, or None if that is legal."""
+        reader = " or ".join(f"n{device}" for device in sorted(devices))
         source = next((write for write in self.writes if write.value == value), None)
         if source is None:
-            return f"n{device} returned {value}, which was never written to this key"
+            return f"{reader} returned {value}, which was never written to this key"
         for later in self._successors(source):
-            if later.acknowledged_at < started_at and device in later.witnesses:
-                return f"stale read: n{device} returned ({source}) after ({later})"
+            if later.acknowledged_at < started_at and all(map(later.is_known_to, devices)):
+                return f"stale read: {reader} returned ({source}) after ({later})"
         return None
 
     def check_settled(self, values: list[int | None]) -> str | None:
         """Return why the devices of a healed, idle cluster must not return `values`, or None if they may."""
-        winners = [write for write in self.writes if not any(self._successors(write))]
+        winners = self._winners()
         expected = "; ".join(map(str, winners))
-        if len(set(values)) > 1:
+        if len(set(values)) > 1 and not self._is_filled():
             return f"divergence: the devices return {values} after ({expected})"
-        if values[0] is None:
-            is_lost = winners and all(write.replicas for write in winners)
-            return f"lost write: no device returns ({expected})" if is_lost else None
-        if all(write.value != values[0] for write in winners):
-            return f"stale read: all devices return {values[0]} after ({expected})"
+        for source in self.writes:
+            if source.value is not None and source.value in values and source not in winners:
+                return f"stale read: the settled cluster returns ({source}) after ({next(self._successors(source))})"
+        if values[0] is None and winners and all(write.replicas for write in winners):
+            return f"lost write: no device returns ({expected})"
         return None
+
+    def retainable(self, values: list[int | None]) -> set[int | None]:
+        """Return the values that may remain in storage while the settled cluster returns `values`."""
+        return {*values, *(write.value for write in self._winners() if write.is_fill or write.is_forgotten)}
+
+    def _is_filled(self) -> bool:
+        """Return whether the key has fills. Real ones are equal, so devices need not agree on one of them."""
+        return any(write.is_fill for write in self.writes)
+
+    def _winners(self) -> list[RecordedWrite]:
+        return [write for write in self.writes if not any(self._successors(write))]
 
     def _successors(self, write: RecordedWrite) -> Iterator[RecordedWrite]:
         """Iterate over the writes that must win over `write`, newest first."""
         return filter(write.precedes, reversed(self.writes))
+
+
+@dataclass(slots=True)
+class Outage:
+    """A period in which the devices in `side` cannot reach the others."""
+
+    side: Collection[int]
+    started_at: float
+    ended_at: float = math.inf
+
+
+def find_reachable(
+    device: int, devices: Iterable[int], outages: Iterable[Outage], started_at: float, ended_at: float
+) -> set[int]:
+    """Return those of `devices` that `device` could reach throughout a request."""
+    sides = [each.side for each in outages if each.started_at <= ended_at and started_at < each.ended_at + RECONNECT_S]
+    return {other for other in devices if all((device in side) == (other in side) for side in sides)}

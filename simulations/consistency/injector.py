@@ -1,0 +1,254 @@
+"""Injects faults into a fleet, and tells the workload which guarantees each fault suspends."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from ...node.inconclusive import InconclusiveMiss
+from ...node.writes.errors import NotSaved
+from ...protocol.keys import EncoderIdentity, FeatureKey
+from .history import RECONNECT_S, Outage
+from .numbered import numbered_key, numbered_payload, value_of
+from .workload import BULK, BULK_KEYS, KEYS
+
+if TYPE_CHECKING:
+    from ...node.node import Node
+    from .fleet import Fleet
+    from .workload import Workload
+
+FAULTS = (
+    "crash", "shutdown", "pause", "partition", "full restart", "cloud outage", "denied deletes", "burst", "full disk",
+    "failing disk", "clock jump", "move",
+)  # fmt: skip
+UNSYNCED_S = 5.0  # A crash may lose what a device stored this recently, unless the write was durable.
+DISK_RECOVERY_S = 35.0  # A node may take this long to notice that its disk works again.
+BURST_WRITERS, BURST_WRITES = 8, 14
+
+_SITE = EncoderIdentity.declared("site", "1")
+_CONTESTED_KEYS = [numbered_key(number, _SITE) for number in range(304, 310)]
+_SITE_FILLER = [numbered_key(number, _SITE).packed for number in range(1000, 1100)]
+# Deleting these repeatedly writes 340 KB to the write log, which uses up the space that the log has allocated.
+_LOG_FILLER, _LOG_FILLER_REPEATS = [numbered_key(number, BULK).packed for number in range(2000, 2256)], 18
+
+
+class FaultInjector:
+    """Applies the faults in `FAULTS`. Several may overlap. `create_site` returns another fleet of the given size."""
+
+    def __init__(
+        self, fleet: Fleet, workload: Workload, rng: random.Random, create_site: Callable[[int], Fleet]
+    ) -> None:
+        self._fleet = fleet
+        self._cluster = fleet.cluster
+        self._devices = range(len(fleet.cluster.nodes))
+        self._workload = workload
+        self._rng = rng
+        self._create_site = create_site
+        self._unused_keys = itertools.count(3000)
+        self._now = asyncio.get_running_loop().time
+
+    async def inject(self, fault: str) -> None:
+        """Apply the named fault after a random delay, with a random victim and duration."""
+        await asyncio.sleep(self._rng.uniform(0, 4))
+        if not (available := self._fleet.responsive_devices()):
+            return
+        self._workload.events[fault] += 1
+        victim, duration_s = self._rng.choice(available), self._rng.choice([0.3, 3.0, 12.0, 30.0])
+        match fault:
+            case "crash" | "shutdown":
+                await self._restart(victim, duration_s, is_clean=fault == "shutdown")
+            case "full restart":
+                await self._restart_all(available)
+            case "pause":
+                with self._outage(victim):
+                    await self._fleet.pause(victim, duration_s)
+            case "partition":
+                with self._partition(*self._rng.sample(self._devices, self._rng.randint(1, 2))):
+                    await asyncio.sleep(duration_s)
+            case "cloud outage":
+                self._fleet.bucket.is_down = True
+                await asyncio.sleep(duration_s)
+                self._fleet.bucket.is_down = False
+            case "denied deletes":
+                self._fleet.bucket.denies_deletes = True
+            case "burst":
+                await self._write_around(victim)
+            case "full disk" | "failing disk":
+                devices = self._rng.choice([[victim], self._devices])
+                await self._break_disks(devices, min(duration_s, 12.0), is_full=fault == "full disk")
+            case "clock jump":
+                await self._jump_clock(victim, duration_s)
+            case "move":
+                await self._move(victim)
+
+    # Outages
+
+    @contextmanager
+    def _outage(self, *side: int) -> Iterator[None]:
+        """Record that the devices in `side` are unreachable during the block."""
+        self._workload.outages.append(outage := Outage(side, self._now()))
+        yield
+        outage.ended_at = self._now()
+
+    @contextmanager
+    def _partition(self, *side: int) -> Iterator[None]:
+        with self._outage(*side):
+            self._fleet.partition(*side)
+            yield
+            self._cluster.network.heal()
+
+    async def _restart(self, device: int, downtime_s: float, *, is_clean: bool = False) -> None:
+        if device in self._fleet.responsive_devices():
+            with self._outage(device):
+                await self._stop(device, is_clean=is_clean)
+                await asyncio.sleep(downtime_s)
+                await self._cluster.restart(device)
+
+    async def _restart_all(self, devices: Sequence[int]) -> None:
+        await asyncio.gather(*(self._restart(device, self._rng.uniform(0, 6)) for device in devices))
+
+    async def _stop(self, device: int, *, is_clean: bool) -> None:
+        """Shut `device` down or crash it, and allow it to lose the writes that it could not save or had not synced."""
+        is_power_cut = not is_clean and self._rng.random() < 0.5
+        bad_periods = [each for each in self._workload.bad_disks[device] if each.ended_at > self._now()]
+        bad_since = min((period.started_at for period in bad_periods), default=math.inf)
+        unsynced_since = min(bad_since, math.inf if is_clean else self._now()) - UNSYNCED_S
+        for write in self._workload.all_writes():
+            if write.acknowledged_at > unsynced_since and not (write.is_durable and write.coordinator == device):
+                write.replicas.discard(device)
+                if is_power_cut or write.acknowledged_at >= bad_since:
+                    write.forgetful.add(device)
+                write.is_saved &= not is_power_cut
+        await (self._fleet.shut_down(device) if is_clean else self._fleet.kill(device, is_power_cut=is_power_cut))
+
+    # Bursts
+
+    async def _write_around(self, absent: int) -> None:
+        """Write a burst that `absent` misses, and then let it rewrite some of the keys before it can catch up."""
+        others = [device for device in self._fleet.responsive_devices() if device != absent]
+        if not others:
+            return
+        keys = self._rng.choice([BULK_KEYS, BULK_KEYS[:1]])
+        if self._rng.random() < 0.7:
+            with self._partition(absent):
+                await self._write_burst(keys, others[0])
+                await asyncio.sleep(1)
+                await self._rewrite(keys[-4:], absent)
+            return
+        with self._outage(absent):
+            await self._stop(absent, is_clean=True)
+            await self._write_burst(keys, others[0])
+            downtimes = asyncio.gather(*(self._restart(device, 8.0, is_clean=True) for device in others))
+            await asyncio.sleep(3)
+            await self._cluster.restart(absent)
+            await self._rewrite(keys[-4:], absent)
+            await downtimes
+
+    async def _write_burst(self, keys: Sequence[FeatureKey], device: int) -> None:
+        """Put `keys` in turn, as fast as `device` acknowledges them."""
+
+        async def write(first: int) -> None:
+            for number in range(first, BURST_WRITERS * BURST_WRITES, BURST_WRITERS):
+                await self._workload.put(keys[number % len(keys)], device)
+
+        await asyncio.gather(*map(write, range(BURST_WRITERS)))
+
+    async def _rewrite(self, keys: Sequence[FeatureKey], device: int | None = None) -> None:
+        """Overwrite or delete each of `keys`."""
+        actions = self._workload.put, self._workload.delete
+        await asyncio.gather(*(self._rng.choice(actions)(key, device=device) for key in keys))
+
+    # Disks and clocks
+
+    async def _break_disks(self, devices: Sequence[int], duration_s: float, *, is_full: bool) -> None:
+        """Make the disks of `devices` full or failing. Usually, restart the nodes before the disks recover."""
+        period = Outage(devices, self._now())
+        for device in devices:
+            self._workload.bad_disks[device].append(period)
+            self._fleet.set_disk(device, is_full=is_full, is_failing=not is_full)
+        for write in self._workload.all_writes():
+            if write.acknowledged_at > self._now() - UNSYNCED_S:
+                write.replicas.difference_update(devices)
+        if is_full and not self._fleet.has_cloud:  # Repeating these deletes in a bucket would triple the run time.
+            await self._fill_write_logs()
+        await self._rewrite(self._rng.sample(KEYS, 8))
+        await asyncio.sleep(duration_s)
+        if self._rng.random() < 0.7:
+            await self._restart_all(devices)
+        for device in devices:
+            self._fleet.set_disk(device)
+        period.ended_at = self._now() + DISK_RECOVERY_S
+
+    async def _fill_write_logs(self) -> None:
+        async def delete(device: int) -> None:
+            await self._cluster.nodes[device].writes.delete(_LOG_FILLER)
+
+        self._workload.record([], BULK)
+        for _ in range(_LOG_FILLER_REPEATS):
+            for device in self._fleet.responsive_devices()[:1]:
+                await asyncio.wait([self._fleet.serve(device, delete, device)])
+
+    async def _jump_clock(self, device: int, duration_s: float) -> None:
+        """Move the wall clock of `device` by between a minute and the whole Unix era, for `duration_s`."""
+        errors_s, workload = self._cluster.clock_errors_s, self._workload
+        jump_s, wrong_until = self._rng.choice([-1.8e9, -60.0, 60.0, 3e7]), workload.clocks_wrong_until
+        errors_s[device], workload.clocks_wrong_until = errors_s.get(device, 0.0) + jump_s, math.inf
+        await asyncio.sleep(duration_s)
+        errors_s[device] -= jump_s
+        # Writes that were dated in the future postdate their successors until that time has come.
+        workload.clocks_wrong_until = max(wrong_until, self._now() + max(jump_s, 0.0))
+
+    # Other sites
+
+    async def _move(self, device: int) -> None:
+        """Take `device` to a site where it works alone or in another cluster, overflow its tombstones, and return it.
+
+        Both sites write some of the same keys. Those writes have no order, but the values must converge.
+        """
+        residents = self._rng.choice([0, 2])
+        site = self._create_site(residents)
+        with self._outage(device):
+            await self._stop(device, is_clean=True)
+            for write in self._workload.all_writes():
+                write.replicas.discard(device)  # The other cluster may take its entries over.
+            async with site.cluster:
+                nodes = site.cluster.nodes
+                own_keys = [numbered_key(next(self._unused_keys), _SITE) for _ in range(2 * residents)]
+                kept = {key: await self._put_unordered(nodes[0], key) for key in own_keys}
+                visitor = await site.admit(self._fleet, device)
+                await asyncio.sleep(RECONNECT_S)
+                await self._check_kept(kept, nodes[:residents])
+                for key in _CONTESTED_KEYS:
+                    at_home = [self._cluster.nodes[other] for other in self._fleet.responsive_devices()[:1]]
+                    for node in self._rng.sample([nodes[0], *at_home], 1 + len(at_home)):
+                        with suppress(asyncio.CancelledError):  # Another fault may stop the node.
+                            await self._put_unordered(node, key)
+                self._workload.record([], _SITE)
+                with suppress(NotSaved):
+                    await nodes[0].writes.delete(_SITE_FILLER)
+                await asyncio.sleep(RECONNECT_S)
+                await site.shut_down(visitor)
+            await self._cluster.restart(device)
+
+    async def _put_unordered(self, node: Node, key: FeatureKey) -> int:
+        """Put a new value without recording an acknowledgment, and return the value."""
+        value = self._workload.record([key], _SITE, has_value=True).value
+        assert value is not None
+        with suppress(NotSaved):
+            await node.writes.put(numbered_payload(key, value))
+        return value
+
+    async def _check_kept(self, values: dict[FeatureKey, int], nodes: Sequence[Node]) -> None:
+        """Check that a visitor has not cost `nodes` their entries."""
+        for key, value in values.items():
+            for node in nodes:
+                found = None
+                with suppress(InconclusiveMiss):
+                    found = await node.lookup.get(key)
+                if found is None or value_of(found.payload) != value:
+                    self._workload.report(key, f"lost write: another cluster lost put {value} when a device joined it")
