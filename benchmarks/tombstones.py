@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from edgecache.node.store.disk.executors import ThreadedExecutor
-from edgecache.node.store.disk.files import RealDirectory
+from edgecache.node.store.disk.files import RealDirectory, disk_usage_bytes
 from edgecache.node.validity.retention import Retention
 from edgecache.node.validity.write_log import WriteLog
 from edgecache.node.validity.write_order import TOMBSTONES_MAX, WriteOrder
@@ -39,7 +39,7 @@ async def main(path):
     before_mb, started = peak_mb(), time.perf_counter()
     await write(order, log, COUNT)
     print(f"{COUNT:,} logged writes: {1e6 * (time.perf_counter() - started) / COUNT:.0f} µs each")
-    print(f"peak memory: +{peak_mb() - before_mb:.0f} MB, file: {(path / 'log').stat().st_size / 1e6:.0f} MB")
+    print(f"peak memory: +{peak_mb() - before_mb:.0f} MB, files: {disk_usage_bytes(path) / 1e6:.0f} MB")
     started = time.perf_counter()
     for _ in range(10_000):
         order.stamp_of_packed(random.randbytes(32) + bytes(32))

@@ -106,7 +106,7 @@ class WriteLog:
         self._backlog: list[bytes] | None = None  # Changes made while a snapshot is being written.
         self._lock = asyncio.Lock()
         self._compact_below_bytes = 0
-        self._is_dirty = self._is_closed = False
+        self._is_dirty = self._is_closed = self._is_spare_taken = False
         self._saved_at = -math.inf
         self._saved_changes = 0
 
@@ -279,10 +279,11 @@ class WriteLog:
         if _SPARE_FILE not in directory.names() or directory.size(_SPARE_FILE) < snapshot_bytes + LOG_BYTES_MIN // 4:
             return None
         directory.rename(_SPARE_FILE, _NEW_FILE)
+        self._is_spare_taken = True
         return directory.open(_NEW_FILE)
 
     def _reserve(self) -> None:
-        """Make the spare file as large as the log, if there is space. The previous log has just released its own."""
+        """Make the spare file as large as the log, if there is space."""
         with suppress(OSError):
             directory = self._ensure_directory()
             names, nbytes = directory.names(), directory.size(_FILE)
@@ -293,16 +294,24 @@ class WriteLog:
                 directory.rename(_NEW_FILE, _SPARE_FILE)
 
     def _commit(self, file: FrameFile) -> None:
-        """Sync the temporary `file` and atomically rename it over the log."""
+        """Sync the temporary `file` and rename it over the log."""
+        directory = self._ensure_directory()
         file.sync()
-        self._ensure_directory().rename(_NEW_FILE, _FILE)
-        self._ensure_directory().sync()
+        if self._is_spare_taken and _FILE in directory.names():  # Any space that is released would go to others.
+            directory.sync()
+            directory.rename(_FILE, _SPARE_FILE)
+            directory.sync()
+        self._is_spare_taken = False
+        directory.rename(_NEW_FILE, _FILE)
+        directory.sync()
 
     def _load(self) -> None:
         """Restore the snapshot and replay the log. A corrupt file is renamed."""
         directory, order = self._ensure_directory(), self._order
-        if _FILE not in directory.names():
-            return
+        if _FILE not in (names := directory.names()):
+            if _NEW_FILE not in names or _SPARE_FILE not in names:
+                return
+            directory.rename(_NEW_FILE, _FILE)  # `_commit` was interrupted between its renames.
         file = FrameFile(directory.open(_FILE))
         frames = file.read()
         tombstones: list[Tombstone] = []

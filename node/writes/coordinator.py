@@ -246,7 +246,10 @@ class WriteCoordinator:
         key = payload.key.packed
         if since is not None and self._writer.is_overtaken(payload.key, since):
             return PutResult(0, payload, is_overtaken=True)
-        was_on_disk = self._store.is_on_disk(key)
+        # A failing disk forgets the entries that it could not erase, but their tombstones remain.
+        was_on_disk = self._store.disk is not None and bool(
+            self._store.is_on_disk(key) or self._order.tombstones.get(key)
+        )
         for write in self._attempts([key], fence):
             entry_version = EntryVersion(write.stamp, created_s or self._retention.creation_time())
             payload = await offload_if_large(payload.nbytes, payload.with_entry_version, entry_version)

@@ -23,7 +23,7 @@ def cache(url, monkeypatch):
     monkeypatch.setattr(encoding, "WRITE_BEHIND_MODEL_MAX_S", 3600)
     with SyncClient(url, encode=lambda image: VALUES * (1 if image else np.nan), **ENCODER) as client:
         client.encode(os.urandom(40))  # A function's first output is never deferred.
-        until(lambda: client._client._pipeline.accepts_deferred_fills, "the socket is open")
+        until(lambda: client._client._http.socket, "the socket is open")
         yield client
 
 
@@ -95,7 +95,7 @@ import edgecache, edgecache.client.write_behind as queue
 queue.LINGER_S, queue.IDLE_POLLS_MAX = 0.2, 1
 cache = edgecache.SyncClient({url!r}, encode=lambda _: [1.0] * 64, **{ENCODER})
 cache.encode(b"first")
-while not cache._client._pipeline.accepts_deferred_fills:
+while not cache._client._http.socket:
     cache.stats()
 cache.encode(b"last")
 assert cache._writes.pending

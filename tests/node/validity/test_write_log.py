@@ -10,6 +10,7 @@ from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.node.validity import write_log
 from edgecache.node.validity.legacy import read_removals_file
 from edgecache.node.validity.retention import Retention
+from edgecache.node.validity.stamps import make_dot
 from edgecache.node.validity.write_log import WriteLog
 from edgecache.node.validity.write_order import WriteOrder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -59,7 +60,8 @@ async def test_saved_changes_survive_a_power_cut_at_any_step_of_a_compaction(mon
             after, _ = opened(directory.after_power_cut(rng))
             assert all(after.tombstones.get(name) >= stamp for name, stamp in saved.items())
             for name, stamp in rows(order.tombstones).items():
-                assert not after.progress.applied.covers(stamp) or after.tombstones.get(name) == stamp
+                dot = make_dot(stamp, order.tombstones.writer_of(name))
+                assert not after.progress.applied.covers(dot) or after.tombstones.get(name) == stamp
             await asyncio.sleep(0)
         assert saving.result()
         saved = expected
@@ -113,3 +115,40 @@ def test_damaged_file_of_an_older_release_is_set_aside(tmp_path, content):
     (path := tmp_path / "removals").write_bytes(content)
     assert read_removals_file(path) is None
     assert (tmp_path / "removals.corrupt").read_bytes() == content
+
+
+def test_history_and_scopes_survive_a_restart():
+    order, log = opened(directory := MemoryDirectory())
+    order.capacity = 4
+    order.join(77)
+    for number in range(8):
+        write(order, number)
+    list(order.trim())
+    assert asyncio.run(log.save(flushed))
+    after, _ = opened(directory.after_process_crash())
+    assert after.provenance() == order.provenance()
+    assert after.provenance().scopes
+
+
+async def test_log_is_compacted_on_a_full_disk_until_the_table_outgrows_its_reserve(monkeypatch):
+    monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 8000)
+    order, log = opened(directory := MemoryDirectory())
+    for number in range(1000):
+        directory.free_bytes = 0
+        write(order, number % 10)
+        assert order.is_saved() or await log.save(flushed)
+    assert rows(opened(directory.after_process_crash())[0].tombstones) == rows(order.tombstones)
+    for number in range(1000):
+        write(order, number)
+    assert not order.is_saved()
+    assert not await log.save(flushed)
+    directory.free_bytes = None
+    assert await log.save(flushed)
+    assert order.is_saved()
+
+
+async def test_crash_between_the_renames_on_a_full_disk_loses_nothing():
+    order, _ = opened(directory := MemoryDirectory())
+    write(order, 1)
+    directory.rename("log", "log.new")
+    assert rows(opened(directory.after_process_crash())[0].tombstones) == rows(order.tombstones)

@@ -7,11 +7,14 @@ import sys
 import pytest
 from edgecache.node.validity import legacy, stamp_table, write_order
 from edgecache.node.validity.legacy import LegacyView
+from edgecache.node.validity.scopes import EVERYTHING, DiscardScopes, expired_scope
 from edgecache.node.validity.stamp_table import StampTable
-from edgecache.node.validity.stamps import make_dot
+from edgecache.node.validity.stamps import SyncVectors, make_dot
 from edgecache.node.validity.tombstone_names import clear_name
 from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import messages
+from edgecache.protocol.errors import RemoteProtocolError
+from edgecache.protocol.fences import STAMPS_PER_S, Fence
 from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.payload import STAMP_MAX
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
@@ -135,3 +138,70 @@ def test_older_releases_see_the_newest_tombstones_and_where_they_end(monkeypatch
     assert view.checksums().forgotten == 2
     assert view.differing_partitions(messages.TombstoneChecksums(bytes(512))) == [3, 4, 5]
     assert view.partition(4) == messages.TombstonePartition(4, [b"\4" * 32], [4], [0])
+
+
+@pytest.mark.parametrize("writes_per_s", [100, 30_000])
+def test_stamps_keep_pace_with_the_wall_clock(writes_per_s):
+    now = 1.8e9
+    orders = [new_order(seed, uptime=lambda: now) for seed in range(3)]
+    for number in range(5000):
+        now += 1 / writes_per_s
+        write = orders[number % 3].issue([KEY.packed], now)
+        for order in orders:
+            order.observe(write.stamp)
+    assert 0 < write.stamp / STAMPS_PER_S - now < 0.002
+
+
+def test_stamps_that_are_ahead_are_superseded_and_their_lead_shrinks():
+    now = 1.8e9
+    order = new_order(uptime=lambda: now)
+    order.observe(ahead := int((now + 60) * STAMPS_PER_S))
+    for _ in range(5000):
+        now += 0.001
+        assert order.issue([], now).stamp > ahead
+    assert order.clock / STAMPS_PER_S - now < 58
+
+
+def test_two_writers_with_the_same_stamp_supersede_each_other():
+    order, payload = new_order(), numbered_payload(KEY, 1).with_stamp(70)
+    order.record([(KEY.packed, 70, 1), (KEY.packed, 70, 1), (KEY.packed, 70, 70)])  # The last is an older node's echo.
+    assert order.allows(payload)
+    order.record([(KEY.packed, 70, 2)])
+    assert not order.allows(payload)
+
+
+def test_floor_cannot_exhaust_the_stamps():
+    order = new_order()
+    assert order.issue([], 0, fence=Fence(1, STAMP_MAX, STAMP_MAX)).stamp < 0.6 * STAMP_MAX
+
+
+def test_older_release_gets_vectors_that_cover_exactly_the_coarse_stamps():
+    order = new_order()
+    order.stamps.is_coarse = True
+    order.apply(coarse := order.issue([KEY.packed], 1.8e9))
+    order.stamps.is_coarse = False
+    order.apply(fine := order.issue([KEY.packed], 1.8e9))
+    assert order.progress.pack(is_coarse=True) == messages.Progress([0, coarse.stamp], [0], [0], [0])
+    older = messages.Hello(1, "", "a", "a", "", "", 0, "", 0, 0, messages.ORDERED)
+    assert (coarse.previous_for(older), fine.previous_for(older)) == (0, write_order.UNCHAINED)
+
+
+def test_vectors_with_too_few_writer_ids_are_rejected():
+    with pytest.raises(RemoteProtocolError, match="2 bytes of writer IDs for 2 stamps"):
+        SyncVectors.unpack(messages.Progress([0, 5, 6], [0], [0], [0], bytes(2)))
+
+
+def test_evicted_scopes_cover_every_encoder():
+    scopes = DiscardScopes()
+    for number in range(1, messages.SCOPES_MAX + 10):
+        scopes.add(b"e%07d" % number, number, 1)
+    assert len(scopes.pack()) == messages.SCOPES_MAX
+    assert scopes.limits({1: (0, 1000)}, None)[EVERYTHING] == 10
+    assert EVERYTHING not in scopes.limits({1: (10, 1000)}, None)
+
+
+@pytest.mark.parametrize(("max_age_s", "limits"), [(None, {EVERYTHING: 9}), (61, {EVERYTHING: 9}), (60, {})])
+def test_aged_tombstones_concern_only_nodes_that_keep_entries_longer(max_age_s, limits):
+    scopes = DiscardScopes()
+    scopes.add(expired_scope(60), 9, 1)
+    assert scopes.limits({1: (0, 9)}, max_age_s) == limits

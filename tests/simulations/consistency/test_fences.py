@@ -1,0 +1,145 @@
+"""Writes that a client repeats or abandons, and fills that a later write overtakes."""
+
+import asyncio
+import random
+
+import pytest
+from edgecache.node.writes import recent_requests
+from edgecache.node.writes.errors import NotSaved
+from edgecache.protocol.fences import STAMPS_PER_S, Fence, FenceExpired, WriteClock
+from edgecache.simulations.consistency.checker import numbered_key
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import delete, put, put_everywhere, values
+
+KEY = numbered_key(1)
+WRITES = {
+    "put": lambda node, fence: put(node, 1, 2, fence=fence),
+    "delete": lambda node, fence: node.writes.delete([KEY.digest], fence=fence),
+    "clear": lambda node, fence: node.invalidator.clear(KEY.encoder.name, fence=fence),
+}
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+def connect(node):
+    clock = WriteClock(random.Random(0))
+    clock.record_clock(node.writes.clock(), now())
+    return clock
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@pytest.mark.parametrize("clock_error_s", [0, 1e6])
+@pytest.mark.parametrize("delay_s", [0, 5])
+@in_virtual_time
+async def test_abandoned_write_never_overtakes_a_later_one(kind, clock_error_s, delay_s):
+    async with (fleet := Fleet(3)).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        cluster.clock_errors_s[0] = clock_error_s
+        clock = connect(cluster.nodes[0])
+        clock.abandon(original := clock.fence(1, now()))
+        fleet.partition(0)
+
+        async def replay():
+            await asyncio.sleep(delay_s)
+            return await WRITES[kind](cluster.nodes[0], original)
+
+        late = asyncio.ensure_future(replay())
+        await WRITES[kind](cluster.nodes[1], clock.fence(1, now(), 60))
+        await put(cluster.nodes[1], 1, 3, fence=clock.fence(2, now(), 60))
+        await asyncio.sleep(6)
+        (outcome,) = await asyncio.gather(late, return_exceptions=True)
+        assert isinstance(outcome, FenceExpired) == bool(delay_s)
+        cluster.network.heal()
+        await asyncio.sleep(30)
+        assert await values(cluster, 1) == {3}
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@in_virtual_time
+async def test_repeat_of_a_write_whose_response_was_lost_has_no_second_effect(kind):
+    async with Fleet(3).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        clock = connect(cluster.nodes[0])
+        await WRITES[kind](cluster.nodes[0], original := clock.fence(1, now()))
+        clock.abandon(original)
+        await put(cluster.nodes[2], 1, 5)
+        await WRITES[kind](cluster.nodes[1], clock.fence(1, now()))
+        assert await values(cluster, 1) == {5}
+
+
+@in_virtual_time
+async def test_invalidation_takes_effect_once_and_in_order():
+    async with Fleet(2).cluster as cluster:
+        first, second = (node.invalidator for node in cluster.nodes)
+        clock = connect(cluster.nodes[0])
+        await first.invalidate("mine", "2", fence=(original := clock.fence(1, now())))
+        clock.abandon(original)
+        await first.invalidate("mine", "3")
+        await second.invalidate("mine", "2", fence=clock.fence(1, now()))
+        clock.abandon(replayed := clock.fence(2, now()))
+        await asyncio.sleep(3)
+        with pytest.raises(FenceExpired):
+            await first.invalidate("mine", "4", fence=replayed)
+        assert {node.versions.table.current_version("mine") for node in cluster.nodes} == {"3"}
+
+
+def test_only_recent_requests_are_remembered():
+    requests = recent_requests.RecentRequests()
+    for request in range(10 * recent_requests.REQUESTS_MAX):
+        requests.add(request, b"key", 7)
+    found = [requests.find(Fence(request - age, 1, 1), b"key") for age in (recent_requests.REQUESTS_MAX // 2, request)]
+    assert found == [7, None]
+
+
+@pytest.mark.parametrize("kind", ["delete", "clear"])
+@pytest.mark.parametrize("was_put", [False, True])
+@in_virtual_time
+async def test_fill_loses_to_a_delete_since_its_miss_and_the_next_fill_is_stored(kind, was_put):
+    async with Fleet(3).cluster as cluster:
+        node = cluster.nodes[0]
+        await put(node, 1 if was_put else 9, 1)
+        await delete(node, 1)
+        node.order.observe(node.order.clock + 1000 * STAMPS_PER_S)  # Only this node has seen such a stamp.
+        since = node.order.clock
+        await WRITES[kind](cluster.nodes[1], None)
+        assert (await put(node, 1, 7, is_fill=True, since=since)).is_overtaken
+        assert await values(cluster, 1) == {None}
+        assert (await put(node, 1, 8, is_fill=True, since=node.order.clock)).copies
+        assert await values(cluster, 1) == {8}
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@pytest.mark.parametrize("size", [1, 2])
+@in_virtual_time
+async def test_removal_is_refused_only_if_no_node_can_save_it(kind, size):
+    async with (fleet := Fleet(size)).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        fleet.set_disk(0, is_failing=True)
+        if size == 1:
+            with pytest.raises(NotSaved, match="No node could save the"):
+                await WRITES[kind](cluster.nodes[0], None)
+            assert cluster.nodes[0].is_serving()[1]["disk"].startswith("degraded")
+            fleet.set_disk(0)
+        await WRITES[kind](cluster.nodes[0], None)
+        await fleet.kill(0)
+        fleet.set_disk(0)
+        await cluster.restart(0)
+        await asyncio.sleep(10)
+        assert 1 not in await values(cluster, 1)
+
+
+@in_virtual_time
+async def test_invalidation_that_no_node_can_save_is_refused(monkeypatch):
+    async with Fleet(2).cluster as cluster:
+        results = [asyncio.get_running_loop().create_future() for _ in cluster.nodes]
+        for node, result in zip(cluster.nodes, results, strict=True):
+            monkeypatch.setattr(node.persistence._version_store, "save", lambda _, result=result: result)
+            result.set_result(False)
+        with pytest.raises(NotSaved):
+            await cluster.nodes[0].invalidator.invalidate("mine", "2")
+        monkeypatch.undo()
+        assert (await cluster.nodes[0].invalidator.invalidate("mine", "2")).is_current

@@ -1,0 +1,110 @@
+"""This version shares a cluster with each release, serves its clients and can be rolled back to it.
+
+The releases come from the git history, so these tests are skipped in a source archive.
+"""
+
+import io
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache import SyncClient
+
+from tests.system.nodes import until
+from tests.system.test_released import RELEASES
+
+pytestmark = [pytest.mark.soak, pytest.mark.parametrize("release", RELEASES)]
+
+MINE = {"encoder": "mine", "version": "1"}
+BURST = 1500  # This exceeds the number of writers that an older release can track.
+
+
+@pytest.fixture
+def older(release, tmp_path):
+    """The environment in which `import edgecache` finds `release`."""
+    archive = subprocess.run(
+        ["git", "archive", release], cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip(f"{release} is not in the git history")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(tmp_path / "release" / "edgecache", filter="data")
+    return {"PYTHONPATH": str(tmp_path / "release")}
+
+
+def start(nodes, data, *flags, environment=None):
+    flags = "--no-encoder", "--no-mdns", "--disk", "32MiB", "--data-dir", str(nodes.directory / data), *flags
+    program = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
+    return nodes.start(*flags, environment=environment, program=program)
+
+
+def digest(number):
+    return f"{number:064x}"
+
+
+def put(cache, number, value):
+    assert cache.put(digest(number), np.full((1, 8), value, np.float32))
+
+
+def read(cache, number):
+    hit = cache.get(digest(number))
+    return None if hit is None else round(float(hit.array[0, 0]))
+
+
+def test_older_node_joins_after_a_burst_and_both_keep_the_order(nodes, older, release):
+    new = start(nodes, "new")
+    with SyncClient(new.url, **MINE) as here:
+        for number in range(BURST):
+            put(here, number, 1)
+        old = start(nodes, "old", "--seed", new.peer, environment=older)
+        for node in new, old:
+            node.until_members(2)
+        with SyncClient(old.url, **MINE) as there:
+            until(lambda: read(there, 0) == 1, "the older node to read")
+            writers = [here, there] if release == "09a2fa1" else [here]  # The earlier releases do not order puts.
+            for value in range(2, 200):
+                put(writers[value % len(writers)], value % 3, value)
+                assert read(here, value % 3) == read(there, value % 3) == value
+            for number, cache in enumerate([here, there]):
+                assert cache.forget(digest(number))
+                assert read(here, number) is read(there, number) is None
+            assert all(len(cache.get_many(map(digest, range(3, 1003)))) == 1000 for cache in (here, there))
+            for version, cache in enumerate([here, there, here], 2):
+                cache.invalidate("mine", version)
+                path = f"/v1/features/{digest(5)}?encoder=mine&version={version - 1}"
+                assert new.get(path).status == old.get(path).status == 409
+    assert [node.get("/v1/stats").json()["protocol_errors"] for node in (new, old)] == [0, 0]
+    assert "not trusted" not in new.log.read_text() + old.log.read_text()
+
+
+def test_rollback_and_second_upgrade_keep_entries_and_deletes(nodes, older):
+    for value, environment in enumerate([older, None, older, None], 1):
+        node = start(nodes, "data", environment=environment)
+        with SyncClient(node.url, **MINE) as cache:
+            if value > 1:
+                assert [read(cache, number) for number in (0, 10 + value - 1, 20 + value - 1)] == [value - 1] * 2 + [
+                    None
+                ]
+            for number in (0, 10 + value, 20 + value):
+                put(cache, number, value)
+            assert cache.forget(digest(20 + value))
+        assert node.terminate() == 0
+
+
+def test_older_client_works(nodes, older):
+    program = f"""
+import asyncio, edgecache, numpy as np
+assert "release" in edgecache.__file__
+async def main():
+    async with edgecache.Client({start(nodes, "data").url!r}) as cache:
+        for value in range(1, 50):
+            await cache.put("{digest(1)}", np.full((1, 8), value, np.float32), **{MINE})
+            assert round(float((await cache.get("{digest(1)}", **{MINE})).array[0, 0])) == value
+            assert await cache.get("{digest(2)}", **{MINE}) is None
+            assert len(await cache.get_many(["{digest(1)}", "{digest(2)}"], **{MINE})) == 1
+asyncio.run(main())
+"""
+    subprocess.run([sys.executable, "-c", program], env=older, cwd=nodes.directory, check=True)
