@@ -16,7 +16,7 @@ from __future__ import annotations
 from ...protocol.messages import DimensionRecord
 
 # Larger than the registry's limit, because retired and not yet registered encoders count too.
-DIMENSIONS_MAX = 256
+DIMENSIONS_MAX = 512
 RETIREMENTS_MAX = 2**53
 STORED_WEIGHT_MAX, RUN_WEIGHT = 62, 63
 

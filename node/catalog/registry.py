@@ -10,8 +10,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
+from ...protocol.errors import InvalidValue
 from ...protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, EncoderIdentity
-from ...protocol.messages import HOLDS, RUNS, DimensionRecord
+from ...protocol.messages import ENCODERS_MAX, HOLDS, RUNS, DimensionRecord
 from ...protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
 from .feature_dimensions import UNKNOWN, FeatureDimensions
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
 
 
-IDENTITIES_MAX = 64
+IDENTITIES_MAX = 256  # One query must be able to name them all (`KEYS_MAX`).
 
 
 class Revision:
@@ -81,18 +82,31 @@ class EncoderRegistry:
     def register(self, identity: EncoderIdentity) -> bool:
         """Add or revive `identity` and return whether anything changed.
 
-        Beyond `IDENTITIES_MAX`, the oldest retired identity is evicted, or else the oldest one that is not local.
+        A full registry evicts an identity that this node does not use. If there is none, `identity` is not added.
         """
         is_revived = self._dimensions.is_retired(identity.digest) and self._dimensions.record_dimension(identity.digest)
-        if identity.digest in self._known and not is_revived:
-            return False
+        if identity.digest in self._known:
+            if not is_revived:
+                return False
+        elif not self._make_room() and identity != self.own:
+            return is_revived
         self._known[identity.digest] = identity
         self.in_use = None
         self._revision.record_shared_change()
-        while len(self._known) > IDENTITIES_MAX:
-            oldest = next((digest for digest in self._known if self._dimensions.is_retired(digest)), None)
-            del self._known[oldest or next(digest for digest, known in self._known.items() if known != self.own)]
         return True
+
+    def _make_room(self) -> bool:
+        """Evict an identity if the registry is full, and return whether there is room for another.
+
+        Retired identities go first, and then those for which members have reported the fewest entries.
+        """
+        if len(self._known) < IDENTITIES_MAX:
+            return True
+        unused = [digest for digest in self._known if not self.usage_flags(digest)]
+        if unused:
+            is_retired, record_of = self._dimensions.is_retired, self._dimensions.get
+            del self._known[min(unused, key=lambda digest: (not is_retired(digest), record_of(digest).weight))]
+        return bool(unused)
 
     def merge(self, identity: EncoderIdentity, record: DimensionRecord = UNKNOWN) -> None:
         """Merge a peer's announcement of `identity`. The dimension `record` may also mark it as retired."""
@@ -145,6 +159,13 @@ class EncoderRegistry:
         """Return all identities, including retired ones, whose retirement must also be gossiped."""
         return sorted(self._known.values(), key=lambda known: (known.name, known.version, known.fingerprint))
 
+    def pages(self) -> list[list[EncoderIdentity]]:
+        """Split `all_identities` into lists that each fit in a message, with the most used ones in the first."""
+        identities = self.all_identities()
+        if len(identities) > ENCODERS_MAX:
+            identities.sort(key=lambda known: self.dimension(known).weight, reverse=True)
+        return [identities[at : at + ENCODERS_MAX] for at in range(0, len(identities) or 1, ENCODERS_MAX)]
+
     def get(self, digest: bytes) -> EncoderIdentity | None:
         return self._known.get(digest)
 
@@ -177,17 +198,25 @@ class EncoderRegistry:
     def register_put(self, identity: EncoderIdentity, dim: int) -> bool:
         """Register the encoder and dimension of a put, and return whether to notify the members immediately.
 
-        Raises `DimensionMismatch` if the encoder's features have another dimension. Unnamed features may have any.
+        Raises:
+            DimensionMismatch: If the encoder's features have another dimension. Unnamed features may have any.
+            InvalidValue: If the encoder is new, and `IDENTITIES_MAX` others have entries on this node.
         """
-        if not dim or identity.name == UNNAMED:
-            return self.register(identity)
+        has_dimension = dim and identity.name != UNNAMED
         known = self._dimensions.get(identity.digest).dim
-        if known not in (0, dim):
+        if has_dimension and known not in (0, dim):
             raise DimensionMismatch(
                 f"{self.display_name(identity)}: its features have dimension {known}, but these have {dim}: "
                 "put them as another version (version=V), or under another name"
             )
         is_new = self.register(identity)
+        if identity.digest not in self._known and not self._count_entries(identity.digest):
+            raise InvalidValue(
+                f"{identity}: {IDENTITIES_MAX} other encoders have features on this node, which is the limit. "
+                "Delete some with edgecache clear --encoder NAME"
+            )
+        if not has_dimension:
+            return is_new
         if self._dimensions.record_dimension(identity.digest, dim, self._count_entries(identity.digest) + 1):
             self._revision.record_shared_change()
         return is_new or not known

@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import EncoderIdentity, without_fingerprint
+from ...protocol.messages import ENCODERS_MAX
 from .errors import StaleVersion, UnknownEncoder, format_names
-from .registry import IDENTITIES_MAX, EncoderRegistry, Revision
+from .registry import EncoderRegistry, Revision
 
 COUNTER_MAX = 2**53
 
@@ -73,7 +74,7 @@ class VersionTable:
 
         Raises:
             UnknownEncoder: If `version` has an unknown fingerprint suffix, which would invalidate all features.
-            InvalidValue: If `IDENTITIES_MAX` other names have a current version. Members would reject one more.
+            InvalidValue: If `ENCODERS_MAX` other names have a current version. Members would reject one more.
         """
         EncoderIdentity.declared(name, version)  # Validates the syntax.
         if not self._registry.find(name, version) and self._registry.find(name, without_fingerprint(version)):
@@ -115,7 +116,7 @@ class VersionTable:
         EncoderIdentity.declared(name, record.version)
         if not 0 < record.counter <= COUNTER_MAX:
             raise InvalidValue(f"invalidation counter {record.counter}: between 1 and {COUNTER_MAX}")
-        if name not in table and len(table) >= IDENTITIES_MAX:
+        if name not in table and len(table) >= ENCODERS_MAX:
             oldest = min(table, key=lambda key: (table[key], key))
             if (record, name) <= (table[oldest], oldest):
                 return False
@@ -162,5 +163,5 @@ class VersionTable:
 
 def _check_capacity(known: Mapping[str, VersionRecord], name: str, kind: str) -> None:
     """Raise `InvalidValue` if adding `name` would exceed the table's capacity."""
-    if name not in known and len(known) >= IDENTITIES_MAX:
-        raise InvalidValue(f"{name}: {IDENTITIES_MAX} other encoders have a {kind} version, which is the limit")
+    if name not in known and len(known) >= ENCODERS_MAX:
+        raise InvalidValue(f"{name}: {ENCODERS_MAX} other encoders have a {kind} version, which is the limit")

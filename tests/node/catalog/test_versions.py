@@ -19,7 +19,7 @@ from edgecache.node.catalog.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey
-from edgecache.protocol.messages import HOLDS, RUNS, DimensionRecord
+from edgecache.protocol.messages import ENCODERS_MAX, HOLDS, RUNS, DimensionRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -418,20 +418,20 @@ def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
 
 def test_current_and_pending_versions_are_bounded() -> None:
     versions = Versions()
-    for number in range(IDENTITIES_MAX):
+    for number in range(ENCODERS_MAX):
         versions.table.make_current(f"n{number}", "1")
         versions.table.make_pending(f"n{number}", "2")
     # `make_current` cancels the pending version.
     for add_version in (versions.table.make_pending, versions.table.make_current):
-        with pytest.raises(InvalidValue, match=f"^n64: {IDENTITIES_MAX} other encoders have a"):
+        with pytest.raises(InvalidValue, match=f"^n64: {ENCODERS_MAX} other encoders have a"):
             add_version("n64", "1")
         add_version("n3", "3")  # This name already has a version.
-    assert len(versions.table.current()) == IDENTITIES_MAX
+    assert len(versions.table.current()) == ENCODERS_MAX
 
 
 def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
     first, second = Versions(), Versions()
-    for number in range(IDENTITIES_MAX - 1):
+    for number in range(ENCODERS_MAX - 1):
         first.table.make_current(f"n{number}", "1")
         first.table.make_pending(f"m{number}", "1")
     for name, current in first.table.current().items():
@@ -452,5 +452,22 @@ def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
             versions.table.merge_pending(name, pending)
     assert first.table.current() == second.table.current()
     assert first.table.pending() == second.table.pending()
-    assert len(first.table.current()) == len(first.table.pending()) == IDENTITIES_MAX
+    assert len(first.table.current()) == len(first.table.pending()) == ENCODERS_MAX
     assert {"here", "there"} <= first.table.current().keys() & first.table.pending().keys()
+
+
+def test_encoders_with_entries_are_never_evicted_and_a_further_put_is_refused() -> None:
+    stored = set()
+    registry = Versions(count_entries=lambda digest: int(digest in stored)).registry
+    *held, extra = (EncoderIdentity.declared(f"n{number}", "1") for number in range(IDENTITIES_MAX + 1))
+    for identity in held:
+        registry.register_put(identity, 8)
+        stored.add(identity.digest)
+    registry.merge(extra)
+    with pytest.raises(InvalidValue, match=f"^n256@1: {IDENTITIES_MAX} other encoders have features"):
+        registry.register_put(extra, 8)
+    assert set(registry.known()) == set(held)
+    stored.remove(held[100].digest)
+    registry.register_put(extra, 8)
+    assert set(registry.known()) == {*held, extra} - {held[100]}
+    assert max(map(len, registry.pages())) == ENCODERS_MAX
