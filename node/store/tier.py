@@ -39,7 +39,7 @@ class Tier(Protocol):
 
     @property
     def capacity_bytes(self) -> int:
-        """The size limit, or 0 if the tier is unbounded."""
+        """The size limit, or 0 for the cloud, which is unbounded."""
 
     @property
     def queued_bytes(self) -> int:
@@ -159,7 +159,7 @@ class Cloud(Tier, Protocol):
 
 
 class DiskTier(Tier, Protocol):
-    """A local tier whose entries and access history survive a restart."""
+    """A local tier whose entries and access history survive a restart. With a capacity of 0, it is switched off."""
 
     def count_of(self, encoder: bytes) -> int:
         """Return the number of entries for an encoder digest."""
@@ -191,6 +191,13 @@ class DiskTier(Tier, Protocol):
     @property
     def written_bytes(self) -> int:
         """The number of bytes written since startup, which indicates flash wear."""
+
+    @property
+    def unerased_slots(self) -> int:
+        """The number of deleted entries whose data has yet to be zeroed."""
+
+    async def wait_until_erased(self) -> None:
+        """Wait until the data of all entries that were deleted so far is durably zeroed, or the disk has failed."""
 
     async def ready(self) -> None:
         """Wait for the initial load. Until it finishes, the tier is empty and rejects writes."""
@@ -226,7 +233,7 @@ class DiskTier(Tier, Protocol):
         """Return the keys of recent accesses in batches, oldest first, including those from before a restart."""
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until all earlier puts and deletes are synced.
+        """Wait until all earlier puts and deletes are synced, or only those of `key`.
 
         Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable.
         """

@@ -119,7 +119,7 @@ class SlotAllocator:
         except OSError as error:
             self._on_error("be written to", error)
             return False
-        return await self._delete(number)
+        return await self.delete_segment(number)
 
     async def _move_out(self, number: int, rows: list[int]) -> None:
         """Durably move the entries in `rows` out of segment `number`. Raises `OSError` on failure."""
@@ -146,8 +146,8 @@ class SlotAllocator:
             self._index.move(write.key, write.location)
         self._stats.moved += len(writes)
 
-    async def _delete(self, number: int) -> bool:
-        """Zero a drained segment and delete it. Returns False on a disk error.
+    async def delete_segment(self, number: int) -> bool:
+        """Zero an empty or drained segment and delete it. Returns False on a disk error.
 
         Unlinking alone would leave copies that no later delete can reach.
         """

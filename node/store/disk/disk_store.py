@@ -3,6 +3,7 @@
     put     Queues the entry, which is immediately visible to reads.
     batch   After 0.1 s or 8 MiB, slots are allocated, evicting if necessary, and one thread writes the entries.
     sync    After 2 s, or immediately on `flush`, the entries are made durable.
+    erase   Freed slots are zeroed between batches, and empty segments are then returned to the file system.
     get     Performs one read on a thread pool, unless it is page-cached. A corrupt entry is deleted.
 
 Written entries survive kill -9, and synced entries survive a power cut. Updates are copy-on-write: the old record
@@ -27,8 +28,9 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import xxhash
 
@@ -59,6 +61,8 @@ BATCH_WRITES = 256  # The bookkeeping for a batch blocks the event loop.
 BACKLOG_MAX = 2048  # Bulk operations pause while more writes than this are queued, or more slots await zeroing.
 SYNC_S = 2.0
 ZERO_BYTES = 2 * 1024 * 1024  # Freed slots zeroed per batch. A durable put may have to wait for this much.
+ZERO_SLOTS = 2 * BATCH_WRITES  # Small slots may need a system call each.
+SPARE_SEGMENTS = 2  # Empty segments that are kept, so that a put after each delete does not have to create one.
 QUEUE_BYTES_MAX = 32 * 1024 * 1024
 READS_MAX = 4  # SD cards and eMMC serve two to four concurrent requests, and callers wait for reads.
 RETRY_S = 30.0
@@ -67,6 +71,14 @@ HISTORY_SHARE = 64  # The old and new access history files together use at most 
 SAVE_HISTORY_S = 300.0
 
 _log = logging.getLogger(__name__)
+
+
+class _SyncWaiter(NamedTuple):
+    """A caller that waits for the first sync after `is_ready` becomes true. The write of its `key` goes first."""
+
+    is_ready: Callable[[], bool]
+    key: bytes | None
+    is_synced: asyncio.Future[bool]
 
 
 class DiskStore:
@@ -85,6 +97,8 @@ class DiskStore:
 
         `open_directory` runs on the writer thread after `start` and is retried if it fails. `capacity_bytes` includes
         the access history files. Closing the store also closes `threads`.
+
+        A capacity of 0 switches the store off: it rejects puts, but keeps its entries until they are deleted.
         """
         self.capacity_bytes = capacity_bytes
         self.last_error: str | None = None
@@ -110,7 +124,7 @@ class DiskStore:
         self._dirty: dict[int, None] = {}  # Segments modified since the last sync.
         self._synced_number = 0
         self._synced_at = 0.0
-        self._flush_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._waiters: list[_SyncWaiter] = []
         self._saved_at = 0.0
         self._history_bytes = 0
         self._history_digest = b""
@@ -120,6 +134,7 @@ class DiskStore:
         self._work = asyncio.Event()
         self._urgent = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._is_draining = False  # The last batch left writes in the queue, so the next one follows without a pause.
         self._is_closing = False
 
     # Startup
@@ -144,9 +159,7 @@ class DiskStore:
             self.last_error, self._is_full = f"the disk writer stopped: {error!r}", False
             self._is_loaded.set()
             self._has_progressed.set()
-            for _, done in self._flush_waiters:
-                if not done.done():
-                    done.set_result(None)
+            self._wake(self._waiters, is_synced=False)
 
     async def _load(self) -> None:
         """Rebuild the index from the segment files, or set `last_error` if they cannot be opened."""
@@ -163,7 +176,10 @@ class DiskStore:
         self._files, self.last_error = files, None
         self._index.on_drop, self._counts = self._on_index_drop, self._index.entries.counts.copy()
         self._index.reprieve = lambda key: self.reprieve(key)
-        _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
+        if self.capacity_bytes:
+            _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
+        else:
+            _log.info("The disk tier is off. Its %d entries are not served, but deletes still reach them.", len(self))
 
     # Queries that need no I/O
 
@@ -179,7 +195,7 @@ class DiskStore:
 
     @property
     def file_bytes(self) -> int:
-        """The total size of the store's files, which are preallocated and do not shrink when entries are deleted."""
+        """The total size of the store's files, including their free slots."""
         quarantined_bytes = self._allocator.quarantined_bytes if self._allocator is not None else 0
         return self._index.slots.allocated_bytes + quarantined_bytes + self._history_bytes
 
@@ -192,6 +208,11 @@ class DiskStore:
     def queued_bytes(self) -> int:
         """The total size of the entries waiting to be written."""
         return self._queue.nbytes
+
+    @property
+    def unerased_slots(self) -> int:
+        """The number of freed slots that still contain data."""
+        return len(self._index.to_zero)
 
     @property
     def evictions(self) -> int:
@@ -325,9 +346,9 @@ class DiskStore:
 
         Returns False if the entry is too large, the queue is full or the disk is unavailable.
         """
-        is_writable = self._files is not None and not self._is_closing and (self.last_error is None or self._is_full)
+        is_writable = self._files is not None and not self._is_closing and self._can_overwrite
         has_space = not self._queue.nbytes or self._queue.nbytes + len(data) <= QUEUE_BYTES_MAX
-        if not (is_writable and has_space and self.fits(len(data))):
+        if not (self.capacity_bytes and is_writable and has_space and self.fits(len(data))):
             self.stats.dropped += 1
             return False
         self._enqueue(key, data)
@@ -356,22 +377,33 @@ class DiskStore:
             await _wait_for_event(self._has_progressed, SYNC_S)
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until all earlier puts and deletes are synced.
+        """Wait until all earlier puts and deletes are synced, or only those of `key`, which then skip the queue.
 
         Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable.
         """
         number = self._queue.last_number
-        if self._synced_number < number and self._task is not None and not self._task.done():
-            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._flush_waiters.append((number, done))
-            self._work.set()
-            self._urgent.set()
-            await done
-        if self._synced_number < number:  # The writer has stopped.
+        is_completed = partial(self._queue.is_completed, number, key)
+        if self._synced_number < number and not await self._wait_for_sync(is_completed, key):
             return False
         if key is None:
-            return self.last_error is None or self._is_full
+            return self._can_overwrite
         return self._index.is_synced(key) and key in self
+
+    async def wait_until_erased(self) -> None:
+        """Wait until the data of all entries that were deleted so far is durably zeroed, or the disk has failed."""
+        await self.flush()
+        index, freed = self._index, self._index.freed
+        await self._wait_for_sync(lambda: index.is_zeroed(freed) or not self._has_slots_to_zero)
+
+    async def _wait_for_sync(self, is_ready: Callable[[], bool], key: bytes | None = None) -> bool:
+        """Wait for the first sync after `is_ready()` becomes true. Returns False if the writer has stopped."""
+        if self._task is None or self._task.done():
+            return False
+        waiter = _SyncWaiter(is_ready, key, asyncio.get_running_loop().create_future())
+        self._waiters.append(waiter)
+        self._work.set()
+        self._urgent.set()
+        return await waiter.is_synced
 
     async def close(self) -> None:
         """Flush pending writes and close the files."""
@@ -382,6 +414,8 @@ class DiskStore:
         self._urgent.set()
         if self._task is not None:
             await self._task
+        if self.unerased_slots:
+            _log.warning("%d deleted entries could not be erased. The next start resumes that.", self.unerased_slots)
         if self._files is not None:
             await self._threads.write(self._files.close)
         self._threads.close()
@@ -409,38 +443,65 @@ class DiskStore:
     # Background writer
 
     async def _run_writer(self) -> None:
-        """Write batches, zero freed slots and sync until the store is closed and no work remains."""
-        while self._has_work or not self._is_closing:
+        """Write, sync and erase until the store is closed and no work remains.
+
+        Each round does one bounded step of each, so that a queue that never empties starves none of them.
+        """
+        while self._has_work or self._waiters or not self._is_closing:
             await self._wait_for_work()
             if self.last_error is not None and self._now() >= self._retry_at:
                 await self._try_recover()
             if self._files is None:
                 self.stats.dropped += self._queue.clear()
-                if self._is_closing:
-                    break
-            while self._has_writes:
+            if self._has_writes:
                 await self._write_batch()
-                if self._queue and self._now() - self._synced_at >= SYNC_S:  # The queue may never become empty.
-                    await self._sync(self._synced_number)
-            # Read this while the queue is empty. A put that is superseded during zeroing would count as written.
-            written = self._queue.completed_number
-            if self._has_slots_to_zero:
-                await self._zero_freed_slots()
-            elif self._scrubber is not None and self._can_scrub and not self._flush_waiters:
-                await self._scrubber.step()
-            if self._dirty and (self._flush_waiters or self._is_closing or self._now() - self._synced_at >= SYNC_S):
-                await self._sync(written)
-            elif not self._dirty:
-                self._synced_number = written
-            self._wake_flush_waiters()
+            self._is_draining = bool(self._queue)
+            await self._sync_if_due()
+            await self._erase_step()
             self._has_progressed.set()
-            if self._files is not None and (self._is_closing or self._now() - self._saved_at >= SAVE_HISTORY_S):
+            if self._now() - self._saved_at >= SAVE_HISTORY_S or (self._is_closing and not self._has_work):
                 await self._save_history()
+
+    async def _sync_if_due(self) -> None:
+        """Sync if a waiter is ready, `SYNC_S` have passed or nothing else delays closing, and wake those waiters."""
+        written = self._queue.completed_number
+        ready = [waiter for waiter in self._waiters if waiter.is_synced.done() or waiter.is_ready()]
+        is_last = self._is_closing and not (self._has_writes or self._has_slots_to_zero)
+        if self._dirty:
+            if not (ready or is_last or self._now() - self._synced_at >= SYNC_S):
+                return
+            await self._sync()
+        self._synced_number = written
+        self._wake(ready, is_synced=True)
+
+    def _wake(self, waiters: list[_SyncWaiter], *, is_synced: bool) -> None:
+        for waiter in waiters:
+            if not waiter.is_synced.done():
+                waiter.is_synced.set_result(is_synced)
+        self._waiters = [waiter for waiter in self._waiters if not waiter.is_synced.done()]
+
+    async def _erase_step(self) -> None:
+        """Zero some freed slots. Failing that, and unless writes are waiting, scrub or delete an empty segment."""
+        if self._has_slots_to_zero:
+            await self._zero_freed_slots()
+        elif self._queue or self._waiters:
+            return
+        elif self._scrubber is not None and self._can_scrub:
+            await self._scrubber.step()
+        elif self._allocator is not None and (surplus := self._surplus_segments()):
+            await self._allocator.delete_segment(surplus[-1])
+
+    def _surplus_segments(self) -> list[int]:
+        """Return the empty segments to delete. Until they have been scrubbed, they may contain data."""
+        if not self._is_scrubbed or self._is_closing or not self._can_overwrite:
+            return []
+        return self._index.slots.empty_segments()[SPARE_SEGMENTS if self.capacity_bytes else 0 :]
 
     async def _save_history(self) -> None:
         """Persist the access history if it has changed."""
-        assert self._files is not None
         self._saved_at = self._now()
+        if self._files is None or not self.capacity_bytes:
+            return
         packed = await self._threads.write(self._index.history.copy().pack)
         if (digest := xxhash.xxh3_64_digest(packed)) == self._history_digest:
             return  # Let the disk of an idle node sleep.
@@ -454,6 +515,11 @@ class DiskStore:
             self._history_digest = digest
 
     @property
+    def _can_overwrite(self) -> bool:
+        """Whether the existing segments accept writes, as they do even on a full disk."""
+        return self.last_error is None or self._is_full
+
+    @property
     def _has_writes(self) -> bool:
         """Whether any queued write or header erasure is ready to run."""
         return bool(self._queue or (self._index.to_erase and self.last_error is None))
@@ -461,7 +527,7 @@ class DiskStore:
     @property
     def _has_slots_to_zero(self) -> bool:
         """Whether freed slots still contain data and the disk is healthy enough to zero them."""
-        return bool(self._index.to_zero) and (self.last_error is None or self._is_full)
+        return bool(self._index.to_zero) and self._can_overwrite
 
     @property
     def _is_scrubbed(self) -> bool:
@@ -481,16 +547,18 @@ class DiskStore:
 
     @property
     def _has_work(self) -> bool:
-        """Whether anything remains to be written, zeroed, scrubbed or synced."""
-        return bool(self._dirty or self._has_writes or self._has_slots_to_zero or self._can_scrub)
+        """Whether anything remains to be written, zeroed, scrubbed, deleted or synced."""
+        return bool(
+            self._dirty or self._has_writes or self._has_slots_to_zero or self._can_scrub or self._surplus_segments()
+        )
 
     async def _wait_for_work(self) -> None:
         """Sleep until a batch is ready, a sync is due or requested, or a failed disk should be retried."""
-        if not (self._has_work or self._flush_waiters or self._is_closing):
+        if not (self._has_work or self._waiters or self._is_closing):
             self._work.clear()
             due = self._saved_at + SAVE_HISTORY_S if self.last_error is None else self._retry_at
             await _wait_for_event(self._work, max(0.0, due - self._now()))
-        if not (self._flush_waiters or self._is_closing):
+        if not (self._waiters or self._is_closing or self._is_draining):
             self._urgent.clear()
             if not self._is_backlogged:
                 await _wait_for_event(self._urgent, BATCH_S)
@@ -502,8 +570,9 @@ class DiskStore:
         """
         assert self._files is not None
         assert self._allocator is not None
-        pending = self._queue.peek_batch(
-            min(BATCH_BYTES, self.capacity_bytes // 8), min(BATCH_WRITES, self._limits.entries_max)
+        urgent = dict.fromkeys(waiter.key for waiter in self._waiters if waiter.key is not None)
+        pending = self._queue.start_batch(
+            min(BATCH_BYTES, self.capacity_bytes // 8), min(BATCH_WRITES, self._limits.entries_max), urgent
         )
         batch: list[tuple[bytes, Entry]] = []
         writes: list[DiskWrite] = []
@@ -550,7 +619,7 @@ class DiskStore:
     async def _zero_freed_slots(self) -> None:
         """Zero about `ZERO_BYTES` of freed slots without syncing. A failure sets `last_error` and keeps the backlog."""
         assert self._files is not None
-        locations = self._index.next_to_zero(ZERO_BYTES)
+        locations = self._index.next_to_zero(ZERO_BYTES, ZERO_SLOTS)
         self._dirty.update(dict.fromkeys(location.segment for location in locations))
         try:
             await self._threads.write(self._files.zero, locations)
@@ -559,8 +628,8 @@ class DiskStore:
         else:
             self._index.mark_zeroed(locations)
 
-    async def _sync(self, written: int) -> None:
-        """Sync modified segments, free superseded records and mark writes up to queue number `written` as synced.
+    async def _sync(self) -> None:
+        """Sync modified segments and free superseded records.
 
         If the sync fails, the unsynced entries are dropped and `last_error` is set.
         """
@@ -575,15 +644,7 @@ class DiskStore:
             self._index.finish_sync(has_failed=True)
         else:
             self._index.finish_sync(has_failed=False)
-        self._synced_number = written
         self.stats.syncs += 1
-
-    def _wake_flush_waiters(self) -> None:
-        """Wake the `flush` callers whose writes have been synced."""
-        for number, done in self._flush_waiters:
-            if number <= self._synced_number and not done.done():
-                done.set_result(None)
-        self._flush_waiters = [(number, done) for number, done in self._flush_waiters if number > self._synced_number]
 
     # Failure handling
 
@@ -614,7 +675,7 @@ class DiskStore:
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""
-        sizes = self.used_bytes, self.file_bytes, self.capacity_bytes
+        sizes = self.used_bytes, self.file_bytes, self.capacity_bytes or self.file_bytes
         assert sizes[0] <= sizes[1] <= sizes[2], sizes
         self._queue.check()
         assert self._counts == Counter(key[DIGEST_BYTES:] for key in self)

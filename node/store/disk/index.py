@@ -8,6 +8,7 @@ the background. This includes evicted entries, because a later delete could no l
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
@@ -24,7 +25,10 @@ ENTRY_MEMORY_BYTES = _INDEX_ROW_BYTES + GHOST_ROW_BYTES
 
 
 class IndexLimits(NamedTuple):
-    """The bounds on the total size of the segments, the number of entries and the length of the access history."""
+    """The bounds on the total size of the segments, the number of entries and the length of the access history.
+
+    A capacity of 0 means that the store is switched off, and keeps whatever it holds.
+    """
 
     capacity_bytes: int
     entries_max: int
@@ -48,8 +52,10 @@ class DiskIndex:
         """Called with the key of each eviction victim. If it returns True, the entry moves to the main queue."""
         self.to_erase: list[SlotLocation] = []
         """Free slots whose headers must still be wiped."""
-        self.to_zero: dict[SlotLocation, None] = {}
-        """Free slots that still contain data."""
+        self.to_zero: dict[SlotLocation, int] = {}
+        """Free slots that still contain data, each with the value of `freed` when it was added."""
+        self.freed = 0
+        """The number of slots that have been scheduled for erasure."""
         self._queues = EvictionQueues(
             limits.capacity_bytes, rows_max, lambda row: slots.layout(entries.segments[row]).slot_bytes, entries.key_at
         )
@@ -83,6 +89,10 @@ class DiskIndex:
         """Return whether `key` is on disk and synced."""
         row = self.entries.find(key)
         return row > 0 and self.entries.sequences[row] <= self._synced_sequence
+
+    def is_zeroed(self, freed: int) -> bool:
+        """Return whether the first `freed` slots that were scheduled for erasure have been zeroed or reused."""
+        return next(iter(self.to_zero.values()), freed + 1) > freed
 
     def rows_in(self, segment: int) -> Rows:
         """Return the rows of the entries in a segment."""
@@ -176,7 +186,8 @@ class DiskIndex:
     def schedule_erasure(self, locations: Iterable[SlotLocation]) -> None:
         for location in locations:
             self.to_erase.append(location)
-            self.to_zero[location] = None
+            self.freed += 1
+            self.to_zero.setdefault(location, self.freed)
 
     def cancel_erasure(self, locations: Iterable[SlotLocation]) -> set[SlotLocation]:
         """Cancel the erasure of slots that are about to get new records, and return those that still contain data."""
@@ -186,10 +197,10 @@ class DiskIndex:
         self.mark_zeroed(reused)
         return reused
 
-    def next_to_zero(self, budget_bytes: int) -> list[SlotLocation]:
+    def next_to_zero(self, budget_bytes: int, slots_max: int) -> list[SlotLocation]:
         """Return the slots that have waited longest to be zeroed, about `budget_bytes` in total."""
         locations = []
-        for location in self.to_zero:
+        for location in islice(self.to_zero, slots_max):
             locations.append(location)
             budget_bytes -= self.slots.layout(location.segment).slot_bytes
             if budget_bytes <= 0:
@@ -205,7 +216,7 @@ class DiskIndex:
         """Discard all references to a segment that has been drained and deleted."""
         self.slots.remove_segment(number)
         self.to_erase = [location for location in self.to_erase if location.segment != number]
-        self.to_zero = {location: None for location in self.to_zero if location.segment != number}
+        self.to_zero = {location: freed for location, freed in self.to_zero.items() if location.segment != number}
         for key, locations in list(self._replaced.items()):
             self._replaced[key] = [location for location in locations if location.segment != number]
 

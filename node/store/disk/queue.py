@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 
 
 @dataclass(slots=True, eq=False)
@@ -15,6 +15,7 @@ class PendingWrite:
     number: int
     was_accessed: bool = False
     """Whether the entry was accessed while queued."""
+    is_started: bool = False
 
     @property
     def nbytes(self) -> int:
@@ -46,21 +47,38 @@ class PutQueue:
         return self._puts.get(key)  # type: ignore[call-overload, no-any-return]
 
     def add(self, key: bytes, data: memoryview | None) -> None:
-        """Queue a put, or a delete if `data` is None, replacing any pending write for `key`."""
+        """Queue a put, or a delete if `data` is None, replacing any pending write for `key`.
+
+        The replacement inherits the place of a write that has not started. Otherwise a flush that waits for that write
+        would return too early, or never if the key is overwritten continually.
+        """
         self.last_number += 1
-        if (previous := self._puts.pop(key, None)) is not None:
+        number = self.last_number
+        if (previous := self._puts.get(key)) is not None:
             self.nbytes -= previous.nbytes
-        self._puts[key] = put = PendingWrite(data, self.last_number)
+            if previous.is_started:
+                del self._puts[key]
+            else:
+                number = previous.number
+        self._puts[key] = put = PendingWrite(data, number)
         self.nbytes += put.nbytes
 
-    def peek_batch(self, bytes_max: int, writes_max: int | None = None) -> list[tuple[bytes, PendingWrite]]:
-        """Return the oldest writes, up to `bytes_max`, without removing them. The first write may exceed the limit."""
+    def start_batch(
+        self, bytes_max: int, writes_max: int | None = None, urgent: Collection[bytes] = ()
+    ) -> list[tuple[bytes, PendingWrite]]:
+        """Return the writes of the `urgent` keys and then the oldest ones, which stay queued until `mark_done`.
+
+        Only a batch of one write may exceed `bytes_max`.
+        """
         batch: list[tuple[bytes, PendingWrite]] = []
         batch_bytes = 0
-        for key, put in islice(self._puts.items(), writes_max):
+        keys = chain(filter(self._puts.__contains__, urgent), (key for key in self._puts if key not in urgent))
+        for key in islice(keys, writes_max):
+            put = self._puts[key]
             batch_bytes += put.nbytes
             if batch and batch_bytes > bytes_max:
                 break
+            put.is_started = True
             batch.append((key, put))
         return batch
 
@@ -72,8 +90,14 @@ class PutQueue:
 
     @property
     def completed_number(self) -> int:
-        """The number up to which every write has completed or been superseded."""
+        """The number up to which every write has completed. It is valid only between batches."""
         return next(iter(self._puts.values())).number - 1 if self._puts else self.last_number
+
+    def is_completed(self, number: int, key: bytes | None = None) -> bool:
+        """Return whether the writes up to `number`, or only those of `key`, have completed. Call it between batches."""
+        if key is None:
+            return self.completed_number >= number
+        return key not in self._puts or self._puts[key].number > number
 
     def clear(self) -> int:
         """Drop all pending writes and return how many of them were puts."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +22,7 @@ PARALLEL_SLOTS_MIN = 100_000
 def recover(open_directory: Callable[[], Directory], limits: IndexLimits) -> tuple[SegmentFiles, DiskIndex]:
     """Open the directory and index its records. Raises `OSError` on failure.
 
-    Segments beyond the capacity are deleted, and corrupt ones are quarantined.
+    Segments beyond the capacity are deleted unless it is 0, and corrupt ones are quarantined.
     """
     directory = open_directory()
     try:
@@ -33,8 +34,11 @@ def recover(open_directory: Callable[[], Directory], limits: IndexLimits) -> tup
 
 
 def _build_index(files: SegmentFiles, limits: IndexLimits) -> DiskIndex:
-    segments = files.open_segments(limits.capacity_bytes)
-    index = DiskIndex(limits, rows_min=sum(segment.slots for segment in segments))
+    segments = files.open_segments(limits.capacity_bytes or math.inf)
+    slots = sum(segment.slots for segment in segments)
+    if not limits.capacity_bytes:
+        limits = IndexLimits(sum(segment.nbytes for segment in segments), slots, accesses_max=0)
+    index = DiskIndex(limits, rows_min=slots)
     for segment, scans in zip(segments, _scan_all(files, segments), strict=True):
         if scans is None:
             continue

@@ -12,6 +12,7 @@ import logging
 import re
 import struct
 from collections.abc import Container, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -70,7 +71,7 @@ class SegmentFiles:
 
     # Startup
 
-    def open_segments(self, capacity_bytes: int) -> list[Segment]:
+    def open_segments(self, capacity_bytes: float) -> list[Segment]:
         """Open the newest segments that fit in `capacity_bytes`, quarantine corrupt ones and delete the rest."""
         total_bytes = self.quarantined_bytes()
         for name in reversed(self._directory.names()):
@@ -294,6 +295,16 @@ class SegmentFiles:
         """Close the files and the directory."""
         self._handles.clear()
         self._directory.close()
+
+
+def may_have_segments(path: Path) -> bool:
+    """Return whether the directory at `path` contains segment files, assuming that it does if it cannot be listed."""
+    try:
+        return any(_NAME.fullmatch(file.name) for file in path.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError:
+        return True
 
 
 def is_disk_full(error: OSError) -> bool:

@@ -136,6 +136,10 @@ class SlotTable:
             return None
         return Segment(self._next, slot_bytes, nbytes)
 
+    def empty_segments(self) -> list[int]:
+        """Return the numbers of the segments that have no occupied slot."""
+        return [number for number, segment in self._segments.items() if not segment.used]
+
     def skip(self, number: int) -> None:
         """Skip a segment number whose file name is already taken."""
         self._next = max(self._next, number + 1)

@@ -4,6 +4,7 @@ import asyncio
 import random
 
 import pytest
+from edgecache.node.store.disk.disk_store import SPARE_SEGMENTS
 from edgecache.node.store.disk.records import HEADER_BYTES
 from edgecache.node.store.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -71,5 +72,23 @@ async def test_slot_that_a_power_cut_left_half_zeroed_is_erased_after_a_restart(
     await asyncio.sleep(5)
     assert not contains(contents, values[1])
     assert [await store.get(key(number)) for number in range(3)] == [values[0], None, values[2]]
+    store.check()
+    await store.close()
+
+
+@in_virtual_time
+async def test_emptied_segments_are_zeroed_and_returned_to_the_file_system():
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    for number in range(30):
+        store.put(key(number), data(number))
+    await store.flush()
+    files = list(map(directory.open, directory.names()))
+    for number in range(1, 30):
+        store.remove(key(number))
+    await asyncio.sleep(5)
+    assert len(directory.names()) == 1 + SPARE_SEGMENTS < len(files)
+    assert not any(contains([file.durable for file in files], data(number)) for number in range(1, 30))
+    assert await store.get(key(0)) == data(0)
     store.check()
     await store.close()
