@@ -30,6 +30,7 @@ from .store.disk.disk_store import READS_MAX, DiskStore
 from .store.disk.executors import ThreadedExecutor
 from .store.disk.files import RealDirectory, disk_usage_bytes
 from .store.disk.index import ENTRY_MEMORY_BYTES
+from .store.disk.segments import may_have_segments
 from .store.memory.monitor import MemoryMonitor
 from .store.memory.shared import SharedMemory
 from .validity.legacy import read_removals_file
@@ -67,11 +68,8 @@ async def build_machine(
     network = _create_network(keys, identity.id, stats)
     conversions = await asyncio.to_thread(_load_conversions, config)
     cloud = await _create_cloud(config, settings, identity, network)
-    disk = await asyncio.to_thread(_create_disk, config, identity, settings.memory_bytes)
-    no_disk = None
-    if isinstance(disk, str):
-        disk, no_disk = None, disk
-    elif disk is not None:
+    disk, no_disk = await asyncio.to_thread(_create_disk, config, identity, settings.memory_bytes)
+    if disk is not None:
         disk.start()
         await asyncio.sleep(0)  # Let its thread read the index while this one replays the write log.
     host = settings.peer_listen[0]
@@ -116,26 +114,29 @@ def _create_shared_memory(config: Config, memory_bytes: int) -> SharedMemory | N
         return None
 
 
-def _create_disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | str | None:
-    """Create the disk tier. Return None if it is disabled, or a string that explains why it is unavailable."""
-    if config.disk_bytes == 0:
-        return None
+def _create_disk(config: Config, identity: Identity, memory_bytes: int) -> tuple[DiskStore | None, str | None]:
+    """Return the disk tier and, if it is off although the user did not ask for that, the reason.
+
+    A tier that is off is still opened if it has files, so that deletes reach them.
+    """
     if identity.data_dir is None:
-        return "no data directory can be written"
+        return None, None if config.disk_bytes == 0 else "no data directory can be written"
     path = identity.data_dir / DISK_DIRECTORY
-    capacity_bytes = config.disk_bytes
+    capacity_bytes, reason = config.disk_bytes, None
     if capacity_bytes is None:
         capacity_bytes = default_disk_bytes(identity.data_dir, disk_usage_bytes(path), is_cloud=config.role == "cloud")
         if capacity_bytes == 0:
             reason = f"no disk tier: the default size for {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
             _log.warning("degraded: %s; memory only", reason)
-            return reason
-    return DiskStore(
+    if capacity_bytes == 0 and not may_have_segments(path):
+        return None, reason
+    disk = DiskStore(
         lambda: RealDirectory(path),
         capacity_bytes,
         threads=ThreadedExecutor(READS_MAX),
         entries_max=max(ENTRIES_MIN, memory_bytes // INDEX_SHARE // ENTRY_MEMORY_BYTES),
     )
+    return disk, reason
 
 
 def _load_conversions(config: Config) -> list[Conversion]:

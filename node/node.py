@@ -423,7 +423,7 @@ class Node:
         self._tasks.append(asyncio.ensure_future(self.encoders.load()))
         self._housekeeping = asyncio.get_running_loop().call_later(HOUSEKEEPING_S, self._run_housekeeping)
         self._tasks.append(asyncio.ensure_future(self.persistence.catch_up(lambda: self.roster.sync.is_catching_up)))
-        self._tasks.append(asyncio.ensure_future(self._sweep.expire_forever()))
+        self._tasks.append(asyncio.ensure_future(self._sweep.expiry.expire_forever()))
         self._tasks.append(asyncio.ensure_future(self.persistence.restore()))
         self._tasks.append(asyncio.ensure_future(self.resizer.watch()))
         if self._machine.is_monitored:
@@ -472,12 +472,10 @@ class Node:
             self._start_job(self.persistence.save)
 
     def _maintain_writes(self) -> None:
-        """Advance tombstone sync and, after startup, run any disk check, tombstone trim or cloud repair that is due."""
+        """Advance tombstone sync and, after startup, run any tombstone trim or cloud repair that is due."""
         self.roster.sync.tick()
         if not (self.persistence.is_restored.is_set() and self.persistence.has_caught_up.is_set()):
             return
-        if not self._sweep.is_disk_checked:  # The disk failed to open at startup.
-            self._start_job(self._sweep.check_disk)
         if self._settings.max_age_s is not None:
             self.order.age(HOUSEKEEPING_S, self._settings.max_age_s)
         if self.order.needs_trim and not self.roster.sync.is_catching_up:
@@ -609,8 +607,9 @@ class Node:
     # -- shutdown -----------------------------------------------------------------------------------------------
 
     async def leave(self) -> None:
-        """Shut down gracefully: hand over features that would be lost, notify the members and stop."""
+        """Shut down gracefully: hand over features that would be lost, notify the members, erase and stop."""
         self._is_leaving = True
+        self.store.sweeps.hurry()
         await self.client_handler.drain()  # A put acknowledged after the handover would be lost.
         await self.rebalancer.close()
         if self._machine.discovery is not None:
@@ -626,10 +625,17 @@ class Node:
         await demote_all(self.store, DEMOTE_TIMEOUT_S)
         if self._cloud_repair is not None:
             await self._cloud_repair.drain(drain_until - loop.time())
-        await self.stop()
+        await self._stop_serving()
+        await self.persistence.finish_erasure()
+        await self._close_storage()
 
     async def stop(self) -> None:
         """Stop immediately without notifying the members, which see this as a crash."""
+        await self._stop_serving()
+        await self._close_storage()
+
+    async def _stop_serving(self) -> None:
+        """Close all connections and end all background tasks, so that no further write arrives."""
         self._is_leaving = True
         await self.client_handler.drain(0)
         await self.rebalancer.close()
@@ -658,6 +664,8 @@ class Node:
             self.shared_memory_server.close()
         if self._machine.encoder is not None:
             await self._machine.encoder.close()
+
+    async def _close_storage(self) -> None:
         self.store.report_accesses()
         await self.store.close()
         await self.persistence.close()

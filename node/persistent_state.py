@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING
 
 from ..common.discovery.address_book import AddressBook, SavedPeer
 from ..compat import aio
-from .store.restarts import sample_per_encoder
+from .store.restarts import finish_erasure, sample_per_encoder
 from .store.warm_start import warm_memory
 from .validity.legacy import LEGACY_TOMBSTONE_TTL_S
 
 if TYPE_CHECKING:
     from .catalog.version_store import VersionStore
     from .members.membership import Member
+    from .store.tier import DiskTier
     from .store.tiered_store import TieredStore
     from .validity.admission import ValidityChecker
     from .validity.sweeper import Sweeper
@@ -30,9 +31,15 @@ if TYPE_CHECKING:
 CATCH_UP_TIMEOUT_S = 2.0
 # The timeout for a device whose clock shows that it was off for more than a month.
 CATCH_UP_LATE_TIMEOUT_S = 60.0
+DISK_POLL_S = 1.0
 DOWNTIME_S_MAX = 10 * 365 * 24 * 3600.0  # A longer downtime means that the clock had not been set before.
 
 _log = logging.getLogger(__name__)
+
+
+def _has_loaded(disk: DiskTier) -> bool:
+    """Return whether a `disk` that is ready has read its files, as opposed to having failed to open them."""
+    return disk.last_error is None or len(disk) > 0
 
 
 class PersistentState:
@@ -57,7 +64,7 @@ class PersistentState:
         """Set once this node has synchronized with a member or has timed out waiting for one."""
         self._store = store
         self._sweep = sweep
-        self._versions, self._retention = validity.versions, validity.retention
+        self._versions, self._order, self._retention = validity.versions, validity.order, validity.retention
         self._version_store = version_store
         self._write_log = write_log
         self._address_book = address_book
@@ -75,8 +82,9 @@ class PersistentState:
                     LEGACY_TOMBSTONE_TTL_S <= self._retention.wall() - write_log.saved_wall_s < DOWNTIME_S_MAX
                 )
         self._writable_at = now() + CATCH_UP_TIMEOUT_S if expects_others or self.peers() else 0.0
-        if store.disk is not None:
+        if store.erasable_disk is not None:
             store.disable_disk_reads()
+            sweep.expiry.withhold_if_doubtful()
 
     def peers(self) -> list[SavedPeer]:
         """Return the peers in the address book."""
@@ -128,20 +136,46 @@ class PersistentState:
             await aio.wait_for(self.has_caught_up.wait(), timeout_s)
 
     async def restore(self) -> None:
-        """Register the encoders found on disk, validate and open the disk tier, and warm the memory tier from it."""
-        if self._store.disk is None:
+        """Validate and open the disk tier, and warm the memory tier from it. A disk that fails to load is retried."""
+        if (disk := self._store.erasable_disk) is None:
             self.is_restored.set()
             return
-        await self._store.disk.tier.ready()
-        async for payload in sample_per_encoder(self._store):
-            self._versions.registry.register_payload(payload)
-        if len(self._store.disk.tier):
+        await disk.ready()
+        if not _has_loaded(disk):
+            self._open_disk()
+            while not _has_loaded(disk):  # noqa: ASYNC110  The disk itself retries only every 30 s.
+                await asyncio.sleep(DISK_POLL_S)
+            self._store.disable_disk_reads()
+        await self._survey_disk(disk)
+        if len(disk):
             await self.has_caught_up.wait()
         await self._sweep.check_disk()
-        self._store.enable_disk_reads()
-        self.is_restored.set()
+        self._open_disk()
+        await self._sweep.expiry.release_when_credible()
         if loaded := await warm_memory(self._store):
             _log.info("loaded %d features from disk into memory", loaded)
+
+    async def _survey_disk(self, disk: DiskTier) -> None:
+        """Withhold the entries of unknown age, and register the encoders found on disk."""
+        await self._sweep.expiry.withhold_postdated(disk)
+        async for payload in sample_per_encoder(self._store):
+            self._versions.registry.register_payload(payload)
+            self._order.stamp_of(payload.key)  # Clears must reach even an encoder for which the registry has no room.
+
+    def _open_disk(self) -> None:
+        self._store.enable_disk_reads()
+        self.is_restored.set()
+
+    async def finish_erasure(self) -> None:
+        """Erase everything that is known to be deleted, even if startup was interrupted. `restore` must have ended."""
+        if (disk := self._store.erasable_disk) is None:
+            return
+        await disk.ready()
+        if not self._sweep.is_disk_checked and _has_loaded(disk):
+            await self._survey_disk(disk)
+            await self._sweep.check_disk()
+        await self.save()  # Lets the next start resume if this process is killed.
+        await finish_erasure(self._store)
 
     def needs_save(self, now: float) -> bool:
         """Return whether any unsaved changes are due to be written."""
@@ -170,7 +204,7 @@ class PersistentState:
 
     async def _flush_store(self) -> bool:
         """Flush the disk tier, if there is one. Return False if that fails or invalid entries may remain."""
-        return self._store.disk is None or (self._sweep.is_settled and await self._store.flush())
+        return self._store.erasable_disk is None or (self._sweep.is_settled and await self._store.flush())
 
     async def save(self) -> None:
         """Save the changes that are due."""

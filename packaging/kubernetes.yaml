@@ -18,7 +18,7 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       # A node that ends hands over what it alone holds.
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 300
       securityContext:
         fsGroup: 10001
         seccompProfile:

@@ -206,6 +206,9 @@ class FakeTier:
     def get_nowait(self, key):
         return None
 
+    async def wait_until_erased(self) -> None:
+        pass
+
     async def wait_for_backlog(self):
         pass
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+import logging
+from collections.abc import AsyncIterator, Iterator
 from itertools import islice
 
 from ...compat import aio
@@ -17,23 +18,30 @@ from .tiered_store import QUEUED_BYTES_MAX, TieredStore
 SAMPLES_MAX = 256
 # Demotion at shutdown takes several rounds, because each round may evict other hot entries from disk.
 DEMOTE_ROUNDS_MAX = 4
+ERASURE_REPORT_S = 2.0
+
+_log = logging.getLogger(__name__)
 
 
 async def sample_per_encoder(store: TieredStore) -> AsyncIterator[Payload]:
     """Yield one payload per encoder on disk. After a restart, these may be the only record of an encoder."""
-    for encoder in store.disk.tier.encoder_digests() if store.disk is not None else ():
+    for encoder in store.erasable_disk.encoder_digests() if store.erasable_disk is not None else ():
         if (payload := await _sample(store, encoder)) is not None:
             yield payload
 
 
 async def _sample(store: TieredStore, encoder: bytes) -> Payload | None:
     """Return a payload of an encoder on disk. After `SAMPLES_MAX` invalid ones, settle for any that is intact."""
-    assert store.disk is not None
-    keys = (key for keys in store.disk.tier.scan([encoder]) for key in keys if key.endswith(encoder))
-    for key in islice(keys, SAMPLES_MAX):
+    disk = store.erasable_disk
+    assert disk is not None
+
+    def scan() -> Iterator[bytes]:
+        return (key for keys in disk.scan([encoder]) for key in keys if key.endswith(encoder))
+
+    for key in islice(scan(), SAMPLES_MAX):
         if (payload := await store.read(key)) is not None:
             return payload
-    for key in keys:
+    for key in scan():  # Reading has deleted the invalid entries, but not those that are withheld.
         with contextlib.suppress(CorruptPayload):
             return parse(await store.read_record(key) or b"", key)
     return None
@@ -41,17 +49,43 @@ async def _sample(store: TieredStore, encoder: bytes) -> Payload | None:
 
 async def write_back(store: TieredStore) -> None:
     """Write the entries that arrived while the disk was loading, replacing any older values on it."""
-    assert store.disk is not None
+    disk = store.erasable_disk
+    assert disk is not None
     for keys in in_batches(store.memory.keys()):
         for payload in filter(None, map(store.memory.peek, keys)):
-            if (
-                entry_version := store.disk.tier.entry_version_of(payload.key.packed)
-            ) is not None and entry_version < payload.entry_version:
-                store.disk.invalidate_reads(payload.key.packed)
-                store.disk.tier.remove(payload.key.packed)
-            store.demote(payload)
-            await store.wait_for_disk()
+            key = payload.key.packed
+            if (entry_version := disk.entry_version_of(key)) is not None and entry_version < payload.entry_version:
+                disk.remove(key)
+                if store.disk is not None:
+                    store.disk.invalidate_reads(key)
+            if store.disk is not None:
+                store.demote(payload)
+            await disk.wait_for_backlog()
         await asyncio.sleep(0)
+
+
+async def finish_erasure(store: TieredStore) -> None:
+    """Erase all deleted entries from disk at shutdown, however long that takes.
+
+    A service manager kills a slow process without warning, so what remains is logged at intervals.
+    """
+    if (disk := store.erasable_disk) is None:
+        return
+    erasure = asyncio.ensure_future(store.sweeps.wait_until_erased())
+    try:
+        is_slow = False
+        while not (await asyncio.wait([erasure], timeout=ERASURE_REPORT_S if is_slow else ERASURE_REPORT_S / 10))[0]:
+            is_slow = True
+            _log.warning(
+                "still erasing: %d deleted entries await zeroing, and %d bulk deletes have up to %d entries left. "
+                "If the node is stopped now, the next start resumes the erasure",
+                disk.unerased_slots, len(store.sweeps.active), store.sweeps.count_remaining(),
+            )  # fmt: skip
+        erasure.result()
+        if is_slow and not disk.unerased_slots:
+            _log.info("erasure is complete")
+    finally:
+        erasure.cancel()
 
 
 async def demote_all(store: TieredStore, timeout_s: float) -> None:

@@ -45,7 +45,7 @@ class Sweep:
     hides_shared_memory: bool = True
     """Whether clients, which cannot check the rule, must use the socket until the memory tier has been swept."""
     must_finish: bool = False
-    """Whether shutdown waits for the sweep, because the next process would not repeat it."""
+    """Whether even an abrupt stop waits for the sweep, because the next process would not repeat it."""
     exempt: set[bytes] = field(default_factory=set)
     """Keys that the rule selects, but that were stored after the sweep started."""
     on_done: Callable[[int], None] = lambda dropped: None
@@ -76,6 +76,7 @@ class SweepRunner:
         self._rules_hiding_shared_memory = 0
         self._tasks: TaskSet[None] = TaskSet()
         self._turn = asyncio.Lock()
+        self._is_hurried = False
 
     def remove_outdated(self, is_current: Callable[[EncoderIdentity], bool], known: Sequence[EncoderIdentity]) -> int:
         """Delete the local entries of outdated encoders and return their number.
@@ -176,6 +177,25 @@ class SweepRunner:
         while self.active:
             await next(iter(self.active)).done.wait()
 
+    async def wait_until_erased(self) -> None:
+        """Wait until the running sweeps have ended, and all entries deleted by then are zeroed on disk."""
+        for sweep in list(self.active):
+            await sweep.done.wait()
+        if self._disk is not None:
+            await self._disk.wait_until_erased()
+
+    def count_remaining(self) -> int:
+        """Return an upper bound on the number of entries on disk that the running sweeps have yet to delete."""
+        if self._disk is None:
+            return 0
+        if any(sweep.encoders is None for sweep in self.active):
+            return len(self._disk)
+        return sum(map(self._disk.count_of, {encoder for sweep in self.active for encoder in sweep.encoders or ()}))
+
+    def hurry(self) -> None:
+        """Stop pausing between slices, because the node is shutting down."""
+        self._is_hurried = True
+
     async def close(self) -> None:
         """Complete the sweeps that must finish, and abandon the others."""
         for sweep in [sweep for sweep in self.active if sweep.must_finish]:
@@ -187,7 +207,7 @@ class SweepRunner:
             if not sweep.is_memory_pending and self._disk is not None:
                 await self._disk.wait_for_backlog()  # Outside the lock, so that a slow disk delays no sweep of memory.
             async with self._turn:
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(0 if self._is_hurried else PAUSE_S)
                 self._advance(sweep, SLICE_KEYS)
 
     def _advance(self, sweep: Sweep, budget_keys: float) -> None:

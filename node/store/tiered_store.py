@@ -7,6 +7,8 @@
 
 With a `Doorkeeper`, features are written to disk only when they are requested or received a second time.
 
+A disk tier that is switched off takes no part in reads and writes. Deletes still reach it, through `erasable_disk`.
+
 Every payload from a lower tier is checked against its checksum and the requested key. Corrupt entries are deleted. Both
 corruption and I/O errors count as misses. `sweeps.py` runs bulk deletes, and `restarts.py` startup and shutdown.
 """
@@ -26,7 +28,7 @@ from ...protocol.errors import CorruptPayload
 from ...protocol.links import LABEL_ENCODER_PREFIX
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
-from .sweeps import SweepRunner
+from .sweeps import PAUSE_S, SweepRunner
 from .tier import in_batches
 
 if TYPE_CHECKING:
@@ -116,7 +118,13 @@ class TieredStore:
             memory, disk, entry_version_of=self.entry_version_of, count_of=self.count_of, remove=self.remove
         )
         self._is_servable = is_servable
-        self.disk = LowerTier(disk, self._is_servable_from_disk) if disk is not None else None
+        self.erasable_disk = disk
+        """The disk tier even if it is switched off, in which case `disk` is None."""
+        self.is_withheld: Callable[[EntryVersion], bool] | None = None
+        """Selects entries on disk that must be kept but not served. `release_withheld` ends that."""
+        if disk is not None:
+            memory.add_overhead(lambda: disk.index_bytes)
+        self.disk = LowerTier(disk, self._is_servable_from_disk) if disk is not None and disk.capacity_bytes else None
         self.cloud = LowerTier(cloud, is_servable_from_cloud or is_servable) if cloud is not None else None
         self._cloud = cloud
         self._disk_readable = asyncio.Event()
@@ -125,8 +133,8 @@ class TieredStore:
         self._pending_accesses: dict[bytes, None] = {}  # Memory accesses not yet reported to the disk.
         # Bind these directly so that this class adds no overhead to a memory hit.
         self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
-        if disk is not None:
-            memory.add_overhead(lambda: disk.index_bytes)
+        if self.disk is not None:
+            self.disk.on_rejected = self._remove_rejected
             memory.on_evict = self.demote
             memory.accesses.on_flush = lambda keys: self._pending_accesses.update(dict.fromkeys(keys))
 
@@ -203,7 +211,7 @@ class TieredStore:
 
     def is_on_disk(self, key: bytes) -> bool:
         """Return whether `key` is on disk and disk reads are enabled."""
-        return self.disk is not None and self.is_disk_readable and key in self.disk.tier and not self.is_hidden(key)
+        return self.disk is not None and self.is_disk_readable and key in self.disk.tier and self._is_visible(key)
 
     def is_hidden(self, key: bytes) -> bool:
         """Return whether `key` is still stored, but a sweep is going to delete it."""
@@ -213,8 +221,34 @@ class TieredStore:
             and self.sweeps.hides(key, entry_version)
         )
 
+    def _is_visible(self, key: bytes) -> bool:
+        """Return whether `key` is neither hidden by a sweep nor withheld."""
+        return not (self.is_hidden(key) or self._withholds(key))
+
+    def _withholds(self, key: bytes) -> bool:
+        return (
+            self.is_withheld is not None
+            and (entry_version := self.entry_version_of(key)) is not None
+            and self.is_withheld(entry_version)
+        )
+
+    async def release_withheld(self) -> None:
+        """Stop withholding entries, and report the keys on disk to the change listeners, which have not seen them."""
+        self.is_withheld = None
+        if self.disk is not None and self._on_change is not None:
+            for keys in self.disk.tier.scan():
+                for key in keys:
+                    self._on_change(key)
+                await asyncio.sleep(PAUSE_S)
+
     def _is_servable_from_disk(self, payload: Payload) -> bool:
-        return self._is_servable(payload) and not self.is_hidden(payload.key.packed)
+        return self._is_servable(payload) and self._is_visible(payload.key.packed)
+
+    def _remove_rejected(self, payload: Payload) -> None:
+        """Delete an entry that was read from disk but may not be served, unless it is withheld."""
+        assert self.disk is not None
+        if not self._withholds(payload.key.packed):
+            self.disk.tier.remove(payload.key.packed)
 
     def size_of(self, key: bytes) -> int:
         """Return the size of a payload without any I/O, or 0 if there is no such entry."""
@@ -226,7 +260,7 @@ class TieredStore:
         """Return the label of a local entry, even a hidden one, or None if there is no such entry. This does no I/O."""
         if (entry_version := self.memory.entry_version_of(key)) is not None:
             return entry_version
-        return None if self.disk is None else self.disk.tier.entry_version_of(key)
+        return None if self.erasable_disk is None else self.erasable_disk.entry_version_of(key)
 
     def is_disk_miss_inconclusive(self, key: bytes) -> bool:
         """Return whether the disk might hold `key` despite a miss, because reads are disabled or too slow."""
@@ -382,6 +416,10 @@ class TieredStore:
         if self.disk is not None and (is_durable or not skip_disk):
             self.disk.counters.puts += 1
             is_stored = self._write(self.disk, payload) or is_stored
+        # An old value must not return when a disk is switched on again. Features that were only recomputed can stay.
+        off = self.erasable_disk if self.disk is None else None
+        if off is not None and not (is_new and off.entry_version_of(key) == payload.entry_version):
+            off.remove(key)
         if self.cloud is not None and is_new:
             self.cloud.counters.puts += 1
             self._write(self.cloud, payload)
@@ -433,12 +471,14 @@ class TieredStore:
         return True
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until all earlier puts and deletes are synced to disk.
+        """Wait until all earlier puts and deletes are synced to disk, or only those of `key`.
 
         Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable. Returns False
         if there is no disk.
         """
-        return self.disk is not None and await self.disk.tier.flush(key)
+        if self.erasable_disk is None or (self.disk is None and key is not None):
+            return False
+        return await self.erasable_disk.flush(key)
 
     # Deletes
 
@@ -456,7 +496,8 @@ class TieredStore:
         was_present = self.memory.remove(key, reason)
         if self.disk is not None:
             self.disk.invalidate_reads(key)
-            was_present |= self.disk.tier.remove(key)
+        if self.erasable_disk is not None:
+            was_present |= self.erasable_disk.remove(key)
             if self._on_change is not None:
                 self._on_change(key)
         return was_present
@@ -489,13 +530,13 @@ class TieredStore:
 
     def count_of(self, encoder: bytes) -> int:
         """Return the larger of the entry counts in memory and on disk for an encoder digest."""
-        return count_of(self.memory, self.disk.tier if self.disk is not None else None, encoder)
+        return count_of(self.memory, self.erasable_disk, encoder)
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
         """Return the keys in memory or on disk for an image digest, across all encoders."""
         keys = dict.fromkeys(self.memory.keys_of_image(digest))
-        if self.disk is not None:
-            keys.update(dict.fromkeys(self.disk.tier.keys_of_image(digest)))
+        if self.erasable_disk is not None:
+            keys.update(dict.fromkeys(self.erasable_disk.keys_of_image(digest)))
         return list(keys)
 
     # Whole-store operations
@@ -503,7 +544,7 @@ class TieredStore:
     def keys(self) -> list[bytes]:
         """Return all local keys, starting with those in memory. This blocks, so a node uses `scan_keys` instead."""
         keys = dict.fromkeys(chain(self.memory.keys(), self.disk.tier if self.disk is not None else ()))
-        return [key for key in keys if not self.is_hidden(key)]
+        return [key for key in keys if self._is_visible(key)]
 
     def scan_keys(self, encoder: bytes | None = None) -> Iterator[list[bytes]]:
         """Yield all local keys, or those of an encoder digest, in small batches that start with the memory tier.
@@ -535,8 +576,8 @@ class TieredStore:
         found: list[bytes | memoryview | None]
         found = [None if cached is None else cached.data for cached in self.memory.peek_many(keys)]
         missing = [at for at, data in enumerate(found) if data is None]
-        if self.sweeps.active:
-            missing = [at for at in missing if not self.is_hidden(keys[at])]
+        if self.sweeps.active or self.is_withheld is not None:
+            missing = [at for at in missing if self._is_visible(keys[at])]
         if missing and self.disk is not None and self.is_disk_readable:
             extra_bytes = 0
             for at, data in zip(missing, await self.disk.tier.read_many([keys[at] for at in missing]), strict=True):
@@ -547,11 +588,11 @@ class TieredStore:
 
     async def read_record(self, key: bytes) -> memoryview | None:
         """Return the unparsed payload on disk, even if it is hidden or invalid, or None."""
-        if self.disk is None:
+        if self.erasable_disk is None:
             return None
-        if (data := self.disk.tier.get_nowait(key)) is None:
+        if (data := self.erasable_disk.get_nowait(key)) is None:
             with contextlib.suppress(CorruptPayload, OSError):
-                data = await self.disk.tier.get(key)
+                data = await self.erasable_disk.get(key)
         return None if data is None else memoryview(data)
 
     async def close(self) -> None:
@@ -559,6 +600,8 @@ class TieredStore:
         await self.sweeps.close()
         for _, lower in self.lower_tiers:
             await lower.close()
+        if self.disk is None and self.erasable_disk is not None:
+            await self.erasable_disk.close()
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""

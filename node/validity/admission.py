@@ -32,11 +32,11 @@ class ValidityChecker:
         """Advance this node's clocks to those of the member that created `payload`."""
         self.order.observe(payload.stamp)
         if self.retention.max_age_s is not None:
-            self.retention.observe(payload.entry_version.created_s)
+            self.retention.observe(payload.entry_version.created_s, "an entry from another node")
 
     def is_valid(self, payload: Payload) -> bool:
-        """Return whether `payload` has its encoder's shape, and is neither superseded nor expired."""
-        if self.retention.max_age_s is not None and self.retention.is_expired(payload.entry_version.created_s):
+        """Return whether `payload` has its encoder's shape, and is neither superseded, expired nor withheld."""
+        if self.retention.max_age_s is not None and not self.retention.may_serve(payload.entry_version.created_s):
             return False
         return self.versions.registry.has_expected_shape(payload) and self.order.allows(payload)
 

@@ -3,10 +3,14 @@
 An entry carries its creation time in its header, so copying it never resets its age. Ages are measured on a cluster
 clock that never goes back. It is the maximum of the wall clock, the peers' clocks, and its own last value plus the
 elapsed time. A wrong wall clock can therefore shorten an entry's life, but it cannot stop the entry from aging.
+
+After a restart with an unset or earlier wall clock, the downtime is unknown. The cluster clock then gives only a lower
+bound on the age of older entries, which are withheld until the wall clock is set or a peer supplies the time.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -16,6 +20,10 @@ from ...protocol.messages import TIME_S_MAX, ClusterTime
 SWEEPS_PER_AGE = 100
 PLAUSIBLE_FROM_S = 1_735_689_600  # 2025. An earlier wall clock has not been set.
 PLAUSIBLE_UNTIL_S = 3_786_912_000  # 2090, which leaves 16 years before the header's 32 bits run out.
+JUMP_S = 1.0  # Smaller steps are within the precision of creation times.
+DRIFT = 1e-4  # The rates of two ordinary crystals differ by less than this.
+
+_log = logging.getLogger(__name__)
 
 
 def uptime_s() -> float:
@@ -36,39 +44,73 @@ class Retention:
         self.sweep_every_s = math.inf if max_age_s is None else max_age_s / SWEEPS_PER_AGE
         self.wall = wall
         self._uptime = uptime
-        self._offset_s = 1 - uptime()
-        self._valid_from_s = 0.0  # Entries created before this have an unknown age.
+        self.withheld_before_s = 0.0
+        """Entries created before this time have an unknown age."""
+        self._started_s = uptime()
+        self._offset_s = (max(wall_s, 1) if (wall_s := wall()) < PLAUSIBLE_UNTIL_S else 1) - self._started_s
+        self._own_offset_s = self._offset_s  # Without anything that this node has learned since startup.
+        self._saved: tuple[ClusterTime, float] | None = None  # The previous process's clocks, until they are credible.
         self._is_starting = False
 
     def now(self) -> float:
         """Return the cluster time in Unix seconds."""
         if (wall_s := self.wall()) < PLAUSIBLE_UNTIL_S:
-            self.observe(wall_s)
+            if self._saved is not None and (resumed := self._resume(*self._saved, wall_s)) is not None:
+                self._saved, self.withheld_before_s, wall_s = None, 0.0, max(wall_s, resumed.now_s)
+            self.observe(wall_s, "this device's clock")
         return min(self._uptime() + self._offset_s, TIME_S_MAX)
 
-    def observe(self, time_s: float) -> None:
-        """Advance the cluster clock to at least `time_s`."""
-        self._offset_s = max(self._offset_s, time_s - self._uptime())
+    def observe(self, time_s: float, source: str) -> None:
+        """Advance the cluster clock to at least `time_s`, and log a jump along with its `source`."""
+        if (jump_s := self._advance(time_s)) > JUMP_S and self.max_age_s is not None:
+            _log.warning(
+                "the cluster clock jumped %.0f s ahead to follow %s, so %s", jump_s, source, self._describe_loss(jump_s)
+            )
+
+    def _advance(self, time_s: float) -> float:
+        """Advance the cluster clock to at least `time_s`, and return by how much."""
+        previous_s, self._offset_s = self._offset_s, max(self._offset_s, time_s - self._uptime())
+        return self._offset_s - previous_s
+
+    def _describe_loss(self, jump_s: float) -> str:
+        assert self.max_age_s is not None
+        if jump_s >= self.max_age_s:
+            return "--max-age expires all stored features"
+        return f"--max-age expires the features that were more than {self.max_age_s - jump_s:.0f} s old"
 
     def creation_time(self) -> int:
         """Return the creation time for a new entry, or 0 if there is no age limit."""
         return 0 if self.max_age_s is None else int(self.now())
 
     def is_expired(self, created_s: int) -> bool:
-        """Return whether an entry is too old or has no known age.
+        """Return whether an entry is too old or has no creation time.
 
         Hits do not check the time, so an entry expires two sweeps before it reaches the limit.
         """
-        if self.max_age_s is None:
-            return False
-        if not created_s or (created_s < self._valid_from_s and not self._is_starting):
-            return True
-        return self.now() - created_s >= self.max_age_s - 2 * self.sweep_every_s
+        return self.max_age_s is not None and (not created_s or created_s <= self.oldest_valid_s())
+
+    def is_withheld(self, created_s: int) -> bool:
+        """Return whether an entry may have aged by an unknown amount. It must be kept, but not served."""
+        return created_s < self.withheld_before_s
+
+    def may_serve(self, created_s: int) -> bool:
+        """Return whether an entry is known to be within the age limit."""
+        return not (self.is_expired(created_s) or self.is_withheld(created_s))
+
+    @property
+    def is_withholding(self) -> bool:
+        """Whether any entry that has not expired could be withheld."""
+        return self.max_age_s is not None and max(self.oldest_valid_s(), 0) < self.withheld_before_s
+
+    @property
+    def is_clock_doubtful(self) -> bool:
+        """Whether stored entries that seem to be from the future are more credible than the clock."""
+        return self.is_withholding or (self.max_age_s is not None and self.now() < PLAUSIBLE_FROM_S)
 
     def oldest_valid_s(self) -> float:
         """Return a creation time after which no entry has expired yet. Requires an age limit."""
         assert self.max_age_s is not None
-        return max(self._valid_from_s, self.now() - self.max_age_s + 2 * self.sweep_every_s)
+        return self.now() - self.max_age_s + 2 * self.sweep_every_s
 
     def is_postdated(self, created_s: int) -> bool:
         """Return whether an entry claims to be from the future, so that its age is unknown."""
@@ -76,30 +118,65 @@ class Retention:
 
     def reading(self) -> ClusterTime | None:
         """Return the cluster clock in the form that is saved and sent to peers, or None without an age limit."""
-        return None if self.max_age_s is None else ClusterTime(self.now(), self._valid_from_s)
+        return None if self.max_age_s is None else ClusterTime(self.now(), self.withheld_before_s)
 
     def restore(self, saved: ClusterTime, saved_wall_s: float) -> None:
-        """Resume from the cluster time that the previous process `saved` at the wall time `saved_wall_s`.
-
-        If the downtime is unknown, stored entries expire at `finish_startup` unless a peer supplies the time first.
-        """
+        """Resume from the cluster time that the previous process `saved` at the wall time `saved_wall_s`."""
+        if self.max_age_s is None:
+            return
         self._is_starting = True
-        if PLAUSIBLE_FROM_S <= saved_wall_s <= (wall_s := self.wall()) < PLAUSIBLE_UNTIL_S:
-            self.observe(saved.now_s + wall_s - saved_wall_s)
-            self._valid_from_s = saved.valid_from_s
-        elif self.wall() >= max(saved.now_s, PLAUSIBLE_FROM_S) and self.wall() < PLAUSIBLE_UNTIL_S:
-            self._valid_from_s = saved.valid_from_s  # The wall clock was unset and has been set since.
-        else:
-            self._valid_from_s = min(math.floor(saved.now_s) + 1, TIME_S_MAX)
-            self.observe(self._valid_from_s)
+        if (resumed := self._resume(saved, saved_wall_s, self.wall())) is None:
+            self._saved = saved, saved_wall_s
+            self.withhold_until(saved.now_s)
+            return
+        self._advance(resumed.now_s)
+        if resumed.valid_from_s:  # An earlier downtime is still unknown.
+            self._saved, self.withheld_before_s = (resumed, 0.0), resumed.valid_from_s
+        self._own_offset_s = self._offset_s
+        if (downtime_s := self.now() - saved.now_s) > self.sweep_every_s:
+            _log.log(
+                logging.WARNING if downtime_s >= self.max_age_s else logging.INFO,
+                "by its clock, this node was off for %.0f s, so %s", downtime_s, self._describe_loss(downtime_s),
+            )  # fmt: skip
+
+    def _resume(self, saved: ClusterTime, saved_wall_s: float, wall_s: float) -> ClusterTime | None:
+        """Return the present cluster time, or None if `wall_s` does not show the downtime.
+
+        A wall clock counts only if it puts this process's start after the save, which ticking alone cannot achieve.
+        """
+        started_wall_s = wall_s - (self._uptime() - self._started_s)
+        if not PLAUSIBLE_FROM_S <= started_wall_s < PLAUSIBLE_UNTIL_S:
+            return None
+        if PLAUSIBLE_FROM_S <= saved_wall_s <= started_wall_s:
+            return ClusterTime(saved.now_s + wall_s - saved_wall_s, saved.valid_from_s)
+        return ClusterTime(wall_s, 0.0) if started_wall_s >= saved.now_s else None
+
+    def withhold_until(self, time_s: float) -> None:
+        """Withhold the entries created up to `time_s`, when the previous process is last known to have run."""
+        self._saved = self._saved or (ClusterTime(time_s, 0.0), 0.0)
+        self.withheld_before_s = max(self.withheld_before_s, min(math.floor(time_s) + 1, TIME_S_MAX))
+        self._advance(self.withheld_before_s)
+        self._own_offset_s = self._offset_s
 
     def merge(self, peer: ClusterTime | None) -> None:
         """Adopt a peer's clock if it is ahead. A peer that kept running also knows how long this node was off."""
-        if peer is not None and self.max_age_s is not None:
-            if self._is_starting and peer.now_s >= self._valid_from_s:
-                self._valid_from_s = min(self._valid_from_s, peer.valid_from_s)
-            self.observe(peer.now_s)
+        if peer is None or self.max_age_s is None:
+            return
+        is_unset = self.now() < PLAUSIBLE_FROM_S <= peer.now_s
+        if peer.now_s >= self.withheld_before_s and (self._is_starting or self._knows_downtime(peer)):
+            self.withheld_before_s = min(self.withheld_before_s, peer.valid_from_s)
+        self.observe(peer.now_s, "a peer's clock")
+        if is_unset and peer.valid_from_s:  # Adopt the doubt with the clock, or this node would vouch for that clock.
+            self.withhold_until(peer.valid_from_s - 1)
+
+    def _knows_downtime(self, peer: ClusterTime) -> bool:
+        """Return whether a peer withholds nothing and knows more than this node, whose clock it may have adopted."""
+        assert self.max_age_s is not None
+        uptime_s = self._uptime()
+        is_ahead = peer.now_s - uptime_s - self._own_offset_s > JUMP_S + DRIFT * (uptime_s - self._started_s)
+        return is_ahead and peer.valid_from_s <= max(0.0, peer.now_s - self.max_age_s)
 
     def finish_startup(self) -> None:
-        """Stop waiting for a peer to supply the time."""
+        """Note that peers may have adopted this node's clock, so that agreeing with them no longer proves anything."""
         self._is_starting = False
+        self._own_offset_s = self._offset_s

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from typing import TYPE_CHECKING
 
 from ...protocol.fences import STAMPS_PER_S
 from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ..store.restarts import write_back
 from ..store.sweeps import Sweep
+from .expiry import Expiry
 from .stamps import UNKNOWN_WRITER
 from .tombstone_names import clear_name, is_clear
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from ...protocol.payload import EntryVersion
     from ..store.tier import DiskTier
     from ..store.tiered_store import TieredStore
     from .admission import ValidityChecker
@@ -25,12 +24,6 @@ if TYPE_CHECKING:
 # A power cut loses the last seconds of the write log. Their stamps are near the saved clock, unless a peer's clock was
 # far behind. That peer then has the tombstone.
 RESTORE_WINDOW = 60 * STAMPS_PER_S
-EXPIRY_SWEEPS_MAX = 8  # The limit on overlapping sweeps of the disk. Memory has one sweep of its own.
-# A finished sweep proves that no entry reaches the age limit within two sweep intervals of its start. These values
-# notice a late successor at least a quarter of an interval before then.
-LATE_AFTER_INTERVALS = 1.5
-CHECKS_PER_INTERVAL = 4
-CLOCK_CHECK_S = 1.0  # How soon expiry notices that the clock has jumped.
 
 _log = logging.getLogger(__name__)
 
@@ -39,22 +32,25 @@ class Sweeper:
     """Applies invalidations, tombstones and the age limit to one node's memory and disk."""
 
     def __init__(self, validity: ValidityChecker, store: TieredStore) -> None:
-        self.is_disk_checked = store.disk is None
+        self.is_disk_checked = store.erasable_disk is None
         """Whether the entries that the previous process left on disk have been validated or hidden."""
+        self.expiry = Expiry(validity.retention, store)
         self._validity = validity
         self._order = validity.order
         self._store = store
         self._distrusted: dict[bytes, int] = {}
         self.saved_clock = 0
         """The highest stamp in the write log at startup."""
-        self._startup_sweep: Sweep | None = None
         store.memory.add_overhead(lambda: self._order.nbytes)
 
     @property
     def is_settled(self) -> bool:
-        """Whether all entries that discarded tombstones may have superseded are deleted, rather than just hidden."""
+        """Whether all entries that tombstones supersede are deleted, rather than just hidden or not yet checked.
+
+        This includes withheld entries and those in a disk tier that is switched off.
+        """
         sweeps = self._store.sweeps.active
-        return self.is_disk_checked and not any(sweep.must_finish or sweep is self._startup_sweep for sweep in sweeps)
+        return self.is_disk_checked and not any(sweep.reason == "forgotten" for sweep in sweeps)
 
     def drop_outdated(self) -> int:
         """Drop the entries of outdated encoder versions, and return their number."""
@@ -90,12 +86,10 @@ class Sweeper:
     async def check_disk(self) -> None:
         """Drop the invalid entries that the previous process left on disk, and restore lost tombstones of puts.
 
-        Requires a disk tier. Sets `is_disk_checked` unless the disk could not be read.
+        Requires a disk tier, which may be off but must have been loaded. Sets `is_disk_checked`.
         """
-        assert self._store.disk is not None
-        disk, order, retention = self._store.disk.tier, self._order, self._validity.retention
-        if disk.last_error is not None and not len(disk):
-            return
+        disk, order, retention = self._store.erasable_disk, self._order, self._validity.retention
+        assert disk is not None
         await write_back(self._store)  # Sweeps judge a key by its entry in memory, if it has one.
         if self._distrusted:  # Entries in memory arrived later.
             self._drop_below(self._distrusted, exempt=set(self._store.memory.keys()))
@@ -103,12 +97,14 @@ class Sweeper:
         for encoder in self._validity.versions.registry.known():
             order.stamp_of(FeatureKey(bytes(DIGEST_BYTES), encoder))  # Clears count only for encoders seen here.
         if retention.max_age_s is not None:
-            self._expire(includes_postdated=True)
+            self.expiry.expire(includes_postdated=True)
         if len(order.tombstones):
-            self._startup_sweep = Sweep(
-                lambda key, entry_version: entry_version.stamp < order.stamp_of_packed(key), hides_shared_memory=False
+            self._store.sweeps.start(
+                Sweep(
+                    lambda key, entry_version: entry_version.stamp < order.stamp_of_packed(key),
+                    hides_shared_memory=False,
+                )
             )
-            self._store.sweeps.start(self._startup_sweep)
         await self._restore_tombstones(disk)
         self.is_disk_checked = True
 
@@ -122,51 +118,6 @@ class Sweeper:
                 if stamp > max(order.stamp_of_packed(key), order.horizon) and not self._store.is_hidden(key):
                     order.add_to_outbox(row[:2] for row in order.record([(key, stamp, UNKNOWN_WRITER)]))
             await asyncio.sleep(0)
-
-    async def expire_forever(self) -> None:
-        """Drop entries before they reach the age limit. Returns immediately if there is no limit."""
-        retention = self._validity.retention
-        in_memory: Sweep | None = None
-        on_disk: list[Sweep] = []
-        memory_started_at = disk_started_at = clean_at = -math.inf
-        while retention.max_age_s is not None:
-            await asyncio.sleep(min(retention.sweep_every_s / CHECKS_PER_INTERVAL, CLOCK_CHECK_S))
-            now = retention.now()
-            if in_memory is None and now - memory_started_at >= retention.sweep_every_s:
-                in_memory, memory_started_at = self._expire(scans_disk=False), now
-            if in_memory is not None and in_memory.done.is_set():
-                in_memory, clean_at = None, memory_started_at
-            is_late = now - clean_at >= LATE_AFTER_INTERVALS * retention.sweep_every_s
-            self._store.sweeps.set_memory_guard(self._is_expired, is_late)
-            on_disk = [sweep for sweep in on_disk if not sweep.done.is_set()]
-            if len(on_disk) < EXPIRY_SWEEPS_MAX and now - disk_started_at >= retention.sweep_every_s:
-                disk_started_at = now
-                on_disk.append(self._expire(scans_memory=False))
-
-    def _is_expired(self, key: bytes, entry_version: EntryVersion) -> bool:
-        return self._validity.retention.is_expired(entry_version.created_s)
-
-    def _expire(self, *, includes_postdated: bool = False, scans_memory: bool = True, scans_disk: bool = True) -> Sweep:
-        """Start a sweep of the entries that have expired by now and, optionally, of those dated in the future."""
-        retention = self._validity.retention
-        oldest_s = retention.oldest_valid_s()
-        newest_s = retention.now() + retention.sweep_every_s if includes_postdated else math.inf
-
-        def is_expired(key: bytes, entry_version: EntryVersion) -> bool:
-            return retention.is_expired(entry_version.created_s) or (
-                includes_postdated and retention.is_postdated(entry_version.created_s)
-            )
-
-        sweep = Sweep(
-            is_expired,
-            prefilter=lambda _, created_s: (created_s <= oldest_s) | (created_s > newest_s),
-            reason="expired",
-            is_memory_pending=scans_memory,
-            scans_disk=scans_disk,
-            hides_shared_memory=False,  # `expire_forever` hides it only if a sweep is late.
-        )
-        self._store.sweeps.start(sweep)
-        return sweep
 
     async def trim(self) -> None:
         """Bring the tombstone table back within its limit. A tombstone must outlive the entries that it hides."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -81,3 +82,17 @@ def test_symlinked_disk_directory_is_not_followed(nodes: Nodes, tmp_path: Path) 
     assert put(node, 1, durable=False) == 201
     assert "cannot be opened" in node.get("/readyz").json()["parts"]["disk"]
     assert list(outside.iterdir()) == []
+
+
+def test_deletes_reach_a_tier_that_is_switched_off(nodes: Nodes, tmp_path: Path) -> None:
+    flags = ("--no-encoder", "--no-mdns", "--data-dir", str(tmp_path / "kept"))
+    node = nodes.start(*flags, "--disk", "64MiB")
+    assert [put(node, number, durable=True) for number in (1, 2)] == [201, 201]
+    node.kill()
+    node = nodes.start(*flags, "--disk", "0")
+    assert (node.get(url(1)).status, node.get("/readyz").json()["parts"]["disk"]) == (404, "none")
+    assert node.request("DELETE", url(1) + "&durable=true").status == 204
+    node.kill()
+    shutil.rmtree(tmp_path / "kept" / "writes")  # No tombstone hides the entry.
+    node = nodes.start(*flags, "--disk", "64MiB")
+    assert [node.get(url(number)).status for number in (1, 2)] == [404, 200]

@@ -2,15 +2,15 @@
 
 import asyncio
 import gc
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
 from edgecache.node.store import sweeps
 from edgecache.node.store.sweeps import Sweep
 from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.validity.expiry import Expiry
 from edgecache.node.validity.retention import Retention
-from edgecache.node.validity.sweeper import Sweeper
 from edgecache.protocol.payload import EntryVersion
 from edgecache.protocol.shared_memory import CHAINS_AT
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -98,7 +98,7 @@ async def expiring_store():
     entry_version = EntryVersion(0, retention.creation_time())
     for entry in OLD:
         store.put(entry.with_entry_version(entry_version))
-    task = asyncio.create_task(Sweeper(MagicMock(retention=retention), store).expire_forever())
+    task = asyncio.create_task(Expiry(retention, store).expire_forever())
     return store, np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT), task
 
 

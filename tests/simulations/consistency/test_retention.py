@@ -1,6 +1,7 @@
 """With an age limit, nothing extends an entry's life."""
 
 import asyncio
+import logging
 
 import pytest
 from edgecache.common.objectstore import names
@@ -10,7 +11,7 @@ from edgecache.simulations.consistency.checker import numbered_key, numbered_pay
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import files_with, get, is_in_bucket, put, put_everywhere, values
+from .helpers import delete, files_with, get, is_in_bucket, put, put_everywhere, values
 
 AGE_S = 100.0
 
@@ -83,3 +84,89 @@ async def test_entry_of_unknown_age_is_dropped_from_disk_and_ignored_in_the_buck
         await asyncio.sleep(30)
         assert is_in_bucket(fleet, 2)
         assert files_with(fleet, 2) == [names.feature_name(payload.key.packed)]
+
+
+async def reboot(fleet, index, error_s, downtime_s=10):
+    await fleet.kill(index)
+    await asyncio.sleep(downtime_s)
+    fleet.cluster.clock_errors_s[index] = error_s
+    node = await fleet.cluster.restart(index)
+    await node.persistence.is_restored.wait()
+    return node
+
+
+@pytest.mark.parametrize("error_s", [-EPOCH_S, -1e6, -15])
+@pytest.mark.parametrize(("reboots", "downtime_s", "survives"), [(1, 10, True), (2, 10, True), (1, 90, False)])
+@in_virtual_time
+async def test_entries_are_withheld_until_the_clock_is_set(error_s, reboots, downtime_s, survives):
+    async with (fleet := Fleet(1, max_age_s=AGE_S)).cluster as cluster:
+        await put_everywhere(cluster, 1, 2)
+        for _ in range(reboots):
+            node = await reboot(fleet, 0, error_s - downtime_s, downtime_s)
+            await asyncio.sleep(20)  # A clock that is slightly behind passes the time of the last save.
+            key = numbered_key(1).packed
+            assert (await get(node, 1), await node.store.read(key), key in node.store) == (None, None, False)
+            assert await node.store.read_many([key]) == [None]
+        await delete(node, 2)
+        cluster.clock_errors_s[0] = 0
+        await asyncio.sleep(3)
+        assert await get(node, 1) == (1 if survives else None)
+        assert (bool(files_with(fleet, 1)), files_with(fleet, 2)) == (survives, [])
+
+
+@in_virtual_time
+async def test_withheld_entries_are_erased_at_the_limit_if_the_clock_is_never_set():
+    async with (fleet := Fleet(1, max_age_s=AGE_S)).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        await reboot(fleet, 0, -EPOCH_S)
+        await asyncio.sleep(AGE_S / 2)
+        assert files_with(fleet, 1)
+        await asyncio.sleep(AGE_S / 2)
+        assert files_with(fleet, 1) == []
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+@in_virtual_time
+async def test_entries_newer_than_the_saved_time_are_withheld_too(has_log):
+    async with (fleet := Fleet(1, max_age_s=AGE_S)).cluster as cluster:
+        await asyncio.sleep(30)
+        await put(cluster.nodes[0], 1, 1, is_fill=True)  # A fill does not touch the write log.
+        await asyncio.sleep(3)
+        if not has_log:
+            del fleet.directories[0, "writes"]
+        node = await reboot(fleet, 0, -EPOCH_S)
+        await asyncio.sleep(35)
+        assert await get(node, 1) is None
+        cluster.clock_errors_s[0] = 0
+        await asyncio.sleep(2)
+        assert await get(node, 1) == 1
+
+
+@in_virtual_time
+async def test_only_a_peer_that_knows_the_time_ends_the_withholding():
+    async with (fleet := Fleet(2, max_age_s=10 * AGE_S)).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        await fleet.kill(1)
+        await reboot(fleet, 0, -EPOCH_S)
+        cluster.clock_errors_s |= {1: -EPOCH_S, 2: -EPOCH_S}
+        await cluster.restart(1)
+        await cluster.join()  # A new device adopts the others' clock and repeats it.
+        await asyncio.sleep(60)
+        assert await values(cluster, 1) == {None}
+        cluster.clock_errors_s[2] = 0
+        await asyncio.sleep(60)
+        assert all(numbered_key(1).packed in node.store for node in cluster.nodes[:2])
+        assert await values(cluster, 1) == {1}
+
+
+@in_virtual_time
+async def test_every_node_logs_a_clock_jump_once(caplog):
+    async with Fleet(2, max_age_s=AGE_S).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        cluster.clock_errors_s[0] = 1e6
+        await asyncio.sleep(60)
+        assert await values(cluster, 1) == {None}
+    assert [message for _, level, message in caplog.record_tuples if level == logging.WARNING] == [
+        f"the cluster clock jumped 1000000 s ahead to follow {source}, so --max-age expires all stored features"
+        for source in ("this device's clock", "a peer's clock")
+    ]
