@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 BROADCAST_TIMEOUT_S = 2.0
-SWEEP_WAIT_S = 2.0
+ERASURE_WAIT_S = 10.0  # Well within the clients' default timeout.
 
 _log = logging.getLogger(__name__)
 
@@ -90,8 +90,8 @@ class Invalidator:
         if not is_synced and not self._connections.nodes():
             raise NotSaved("clear", self._persistence.write_error)
         with suppress(TimeoutError):  # The encoder keeps its dimension until its last entry has been deleted.
-            async with aio.timeout(SWEEP_WAIT_S):
-                await self._store.sweeps.wait()
+            async with aio.timeout(ERASURE_WAIT_S):
+                await self._store.sweeps.wait_until_erased()
         return dropped
 
     # -- current versions -------------------------------------------------------------------------------------------

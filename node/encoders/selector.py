@@ -43,11 +43,12 @@ class EncoderSelector:
         self._persistence = persistence
         self._reachability = reachability
 
-    async def find_candidates(self, query: FeatureQuery) -> EncoderCandidates:
+    async def find_candidates(self, query: FeatureQuery, *, for_delete: bool = False) -> EncoderCandidates:
         """Return the encoders to try for a lookup by digest, or raise the resolution error if there are none.
 
         A query without an encoder prefers the one that the nodes run and falls back to unnamed features. A name and a
-        version identify a user-declared encoder even if this node has never seen it.
+        version identify a user-declared encoder even if this node has never seen it. `for_delete` completes an
+        unknown name with the version that a put would get.
         """
         encoders: list[EncoderIdentity] = []
         failure = None
@@ -62,6 +63,8 @@ class EncoderSelector:
         is_unknown = isinstance(failure, UnknownEncoder | InconclusiveMiss)
         if is_unknown and not encoders and 0 < len(version or "") <= ENCODER_VERSION_CHARS_MAX:
             encoders.append(EncoderIdentity.declared(name, version or ""))
+        if is_unknown and not encoders and for_delete and version is None:
+            return EncoderCandidates([self._versions.resolver.resolve(name, None, declare=True)], failure)
         if failure is not None and not encoders:
             raise failure
         return EncoderCandidates(encoders, failure)

@@ -126,13 +126,15 @@ class WritesApi:
         async with deadline(query):
             names, candidates = [query.storage_digest(digest)], EncoderCandidates([])
             if query.encoder is not None or query.version is not None:
-                candidates = await self._node.encoder_selector.find_candidates(query)
+                candidates = await self._node.encoder_selector.find_candidates(query, for_delete=True)
                 names = [
                     names[0] + each.digest for encoder in candidates.encoders for each in links.with_derived(encoder)
                 ]
             dropped = await self._node.writes.delete(names, self._describe_client(request), fence=query.fence)
             is_saved = not query.durable or await self._node.writes.flush()
-            if dropped == 0:  # None means that an unreachable member may hold some and will delete them on its return.
+            is_version_assumed = query.encoder is not None and query.version is None and candidates.error is not None
+            # None means that an unreachable member may hold some and will delete them on its return.
+            if dropped == 0 or (is_version_assumed and not dropped):
                 raise candidates.error or Problem(404, f"no node held features of {describe_image(request, digest)}")
             if not is_saved:
                 raise Problem(507, "The features were deleted, but this node's disk could not make that durable.")

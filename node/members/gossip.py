@@ -143,7 +143,7 @@ class Gossip:
 
         If the members do not fit in one message, successive calls rotate through them.
         """
-        encoders = [self.describe_encoder(known) for known in self._versions.registry.all_identities()]
+        encoders = [self.describe_encoder(known) for known in self._versions.registry.pages()[0]]
         members = self._membership.snapshot()
         if remote_state is not None:
             remote_keys = {_state_key(member) for member in remote_state.members}
@@ -162,6 +162,11 @@ class Gossip:
                 break
             state.members.append(member)
         return state
+
+    def further_encoders(self) -> list[messages.State]:
+        """Return messages with the encoders that do not fit in `local_state`."""
+        pages = self._versions.registry.pages()[1:]
+        return [messages.State([], list(map(self.describe_encoder, page)), []) for page in pages]
 
     def current_versions(self) -> list[messages.CurrentVersion]:
         """Return the current encoder versions in wire format, for example to broadcast after an invalidation."""

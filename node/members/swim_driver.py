@@ -304,5 +304,8 @@ class SwimDriver:
         except RemoteProtocolError as error:
             self._connections.abort_with_error(connection, error)
             return False
-        local_state = adapt_message(self._gossip.local_state(response.response), connection.hello)
-        return await connection.request(local_state, PUSH_PULL_TIMEOUT_S) is not None
+        # A release that keeps only one message's worth of encoders ends up with the most used ones.
+        for state in (*self._gossip.further_encoders(), self._gossip.local_state(response.response)):
+            if await connection.request(adapt_message(state, connection.hello), PUSH_PULL_TIMEOUT_S) is None:
+                return False
+        return True

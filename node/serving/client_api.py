@@ -109,7 +109,7 @@ class ClientApi:
         except EdgeCacheError:
             return None
         registry = versions.registry
-        if encoder == registry.own or not versions.table.is_current(encoder):
+        if encoder == registry.own or registry.get(encoder.digest) is None or not versions.table.is_current(encoder):
             return None
         if {payload.dim for payload in unbound} != {dim := registry.dimension(encoder).dim}:
             return None  # A new encoder or dimension must be announced.

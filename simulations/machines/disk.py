@@ -93,6 +93,7 @@ class ModeledDisk:
         self.capacity_bytes = capacity_bytes
         self.queued_bytes = 0
         self.evictions = 0
+        self.unerased_slots = 0
         self.index_bytes = 0
         self.written_bytes = 0
         self.last_error: str | None = None
@@ -201,6 +202,9 @@ class ModeledDisk:
 
     async def wait_for_backlog(self) -> None:
         """Return immediately, because writes are applied at once."""
+
+    async def wait_until_erased(self) -> None:
+        """Return immediately, because deleted entries leave no data behind."""
 
     async def ranked_keys(self) -> Iterator[list[bytes]]:
         """Return the keys in batches, from most to least recently used."""

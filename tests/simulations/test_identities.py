@@ -174,3 +174,14 @@ async def test_promoted_fine_tune_replaces_the_other() -> None:
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
         await third.invalidator.invalidate("modelled", keys[1].encoder.version_with(8))
         assert [await third.lookup.get(key) is not None for key in keys] == [False, True]
+
+
+@in_virtual_time
+async def test_a_new_member_learns_more_encoders_than_fit_in_one_message() -> None:
+    async with Cluster(1, encoder=lambda index: None) as cluster:
+        for number in range(150):
+            key = FeatureKey(digest_of(b"image"), EncoderIdentity.declared(f"n{number}", "1"))
+            await cluster.nodes[0].encoders.announce(key.encoder, 8)
+            await cluster.nodes[0].writes.put(payloads.encode(np.ones((1, 8), np.float32), key))
+        registry = (await cluster.join()).versions.registry
+        await cluster.wait_until(lambda: len(registry.known()) == 150, 30)

@@ -221,3 +221,8 @@ async def test_non_fingerprint_suffix_is_part_of_the_version(client: Client, nod
     node.versions.registry.register(TUNED)
     response = await client.get(URL, params={"encoder": "vit", "version": f"local~{digits}"})
     assert response.status == (404 if len(digits) < 64 else 400)
+
+
+async def test_delete_under_an_unknown_name_records_a_tombstone(client: Client, node: LocalNode) -> None:
+    assert (await client.delete(URL, params={"encoder": "elsewhere"})).status == 404
+    assert not node.order.allows(stored(EncoderIdentity.declared("elsewhere", "1")))

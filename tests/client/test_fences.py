@@ -1,0 +1,78 @@
+"""Fences and fills through real clients, on the socket and over HTTP."""
+
+import os
+
+import edgecache
+import pytest
+from edgecache import SyncClient
+from edgecache.client.transports import http
+from edgecache.protocol.fences import STAMPS_PER_S
+from edgecache.protocol.keys import digest_of
+
+from tests.client.test_pipeline import ENCODER, VALUES, limit_transports
+from tests.client.test_pipeline import url as url
+from tests.system.nodes import until
+
+
+@pytest.fixture(params=["socket", "http"])
+def cache(url, request, monkeypatch):
+    limit_transports(monkeypatch, request.param)
+    with SyncClient(url, **ENCODER) as client:
+        client.put(os.urandom(32), VALUES)
+        until(lambda: request.param == "http" or client._client._http.socket, "the socket is open")
+        yield client
+
+
+@pytest.fixture
+def user(url):
+    with SyncClient(url, **ENCODER) as client:
+        yield client
+
+
+@pytest.mark.parametrize("action", ["forget", "clear"])
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_delete_during_a_computation_wins_and_the_next_computation_is_stored(cache, user, action, is_batch):
+    image, calls = os.urandom(40), []
+
+    def model(_):
+        if not calls:
+            user.forget(digest_of(image)) if action == "forget" else user.clear(ENCODER["encoder"])
+        calls.append(1)
+        return VALUES
+
+    for is_stored in (False, True):
+        cache.encode_many([image], encode=model) if is_batch else cache.encode(image, encode=model)
+        assert cache.has(digest_of(image)) == is_stored
+
+
+def test_clear_during_a_cached_call_wins_and_the_next_call_is_stored(cache, user):
+    name, calls = os.urandom(8).hex(), []
+
+    @edgecache.cached(name=name, version="1", client=cache)
+    def model(text):
+        if not calls:
+            user.clear(name)
+        calls.append(text)
+        return VALUES
+
+    for _ in range(3):
+        model("photo")
+        cache.stats()
+    assert len(calls) == 2
+
+
+def test_write_with_an_outdated_clock_is_sent_again(cache):
+    clock, digest = cache._client._http.clock, os.urandom(32)
+    for write in (lambda: cache.put(digest, VALUES), lambda: cache.forget(digest)):
+        clock._offset -= 3600 * STAMPS_PER_S
+        assert write()
+    assert not cache.has(digest)
+
+
+def test_expired_write_has_no_effect(cache, monkeypatch):
+    monkeypatch.setattr(http, "FENCES_MAX", 1)
+    cache.put(digest := os.urandom(32), VALUES)
+    cache._client._http.clock._offset -= 3600 * STAMPS_PER_S
+    with pytest.raises(edgecache.Refused, match="too long to arrive"):
+        cache.forget(digest)
+    assert cache.has(digest)
