@@ -47,7 +47,7 @@ def test_http_reference_matches_openapi() -> None:
             names = {one["$ref"].rpartition("/")[2] for one in call.get("parameters", [])}
             responses = set(call["responses"]) - common if names else set()
             actual[f"{method.upper()} {path.replace('{digest}', 'DIGEST')}"] = (
-                names - {"prefer", "timeout", "namespace", "fill", "since", "fence"},
+                names - {"prefer", "timeout", "namespace", "fill", "fill_since", "fence"},
                 responses,
             )
     assert documented == actual

@@ -187,7 +187,7 @@ _PARAMETERS: _Json = {
         "description": "The digest and the encoder determine these features, so only the replicas need to be contacted",
         "schema": {"type": "string", "enum": ["true", "deferred"]},
     },
-    "since": {
+    "fill_since": {
         "name": SINCE_HEADER,
         "in": "header",
         "description": "For a fill, this header of the miss. The node drops the fill if its key was written later",
@@ -339,7 +339,7 @@ def _operation(
             for parameter in (
                 *(("namespace",) if name not in ("findSimilar", "addLabel") else ()),
                 *(("prefer", "timeout") if name in _READS else ()),
-                *(("fill", "since") if name == "putFeatures" else ()),
+                *(("fill", "fill_since") if name == "putFeatures" else ()),
                 *(("fence",) if name in _FENCED else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
             )

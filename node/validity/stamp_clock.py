@@ -13,10 +13,11 @@ from .stamps import WRITER_BITS
 # however wrong a clock is. A client's floor may use a sixteenth of the rest.
 WALL_S_MAX = 2**32
 FLOOR_MAX = WALL_S_MAX * STAMPS_PER_S + STAMP_MAX // 32
-# Steps are random, so that two nodes rarely give a key the same stamp. They average half of the time since the last
-# step, plus 16 ticks. Stamps therefore keep up with 65,000 writes a second, and any lead on the wall clock shrinks.
-JITTER = 32
-STEP_MAX = STAMPS_PER_S // 16
+# Two nodes must rarely give a key the same stamp. A stamp therefore ends in the low bits of its writer ID, which still
+# allows 65,000 writes a second, and includes a random step. That step averages half of the time since the last write,
+# so any lead on the wall clock shrinks. When there is no lead, it is at most 4 ms.
+LANES = 16
+STEP_MAX, STEP_MAX_ON_TIME = STAMPS_PER_S // 16, STAMPS_PER_S // 256
 
 
 class StampClock:
@@ -51,12 +52,14 @@ class StampClock:
 
     def issue(self, writer: int, wall_s: float, fence: Fence | None = None) -> int:
         """Return the stamp for a new write by `writer`. Raises `FenceExpired` if `fence` does not allow one."""
-        self.check(fence, wall_s, STEP_MAX + JITTER)
+        self.check(fence, wall_s, STEP_MAX + 2 * LANES)
         now = self.read(wall_s)
         if self.is_coarse:
             stamp = max((self.latest >> WRITER_BITS) + 1, now >> WRITER_BITS) << WRITER_BITS | writer
         else:
-            idle = 0 if now > self.latest else min((self._uptime() - self._advanced_at) * STAMPS_PER_S, STEP_MAX)
-            stamp = now + 1 + int(self._rng.random() * (JITTER + idle))
+            idle = (self._uptime() - self._advanced_at) * STAMPS_PER_S
+            step = int(self._rng.random() * min(idle, STEP_MAX_ON_TIME if now > self.latest else STEP_MAX))
+            stamp = now + step + 1
+            stamp += (writer - stamp) % LANES
         self.observe(stamp := min(stamp, STAMP_MAX))
         return stamp

@@ -22,7 +22,7 @@ from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX
 from .history import History
 from .scopes import EVERYTHING, DiscardScopes, expired_scope, scope_of
-from .stamp_clock import StampClock
+from .stamp_clock import LANES, StampClock
 from .stamp_table import Row, Selector, StampTable, Tombstone
 from .stamps import UNKNOWN_WRITER, WRITER_BITS, WRITER_MASK, StampVector, SyncVectors, make_dot, stamps_by_writer
 from .tombstone_names import EVERY_IMAGE, clear_name, is_clear
@@ -201,7 +201,9 @@ class WriteOrder:
         Raises `FenceExpired` if `fence` allows no stamp.
         """
         if self.writer is None:  # Each process takes a new ID, since a power cut may have lost the last stamps.
-            while not self.writer or self.progress.latest.entry(self.writer):
+            latest = self.progress.latest
+            lanes = {dot % LANES for dot in sorted(latest)[-(LANES - 4) :]}
+            while not self.writer or latest.entry(self.writer) or self.writer % LANES in lanes:
                 self.writer = self._rng.getrandbits(WRITER_BITS)
         stamp = self.stamps.issue(self.writer, wall_s, fence)
         if not self._issued:

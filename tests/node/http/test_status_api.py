@@ -190,6 +190,8 @@ def test_openapi_has_no_dangling_references() -> None:
         "prefer",
         "timeout",
         "fill",
+        "fill_since",
+        "fence",
         "k",
         "pooling",
         *PUT_PARAMETERS,

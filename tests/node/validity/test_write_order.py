@@ -149,7 +149,7 @@ def test_stamps_keep_pace_with_the_wall_clock(writes_per_s):
         write = orders[number % 3].issue([KEY.packed], now)
         for order in orders:
             order.observe(write.stamp)
-    assert 0 < write.stamp / STAMPS_PER_S - now < 0.002
+    assert 0 < write.stamp / STAMPS_PER_S - now < 0.005
 
 
 def test_stamps_that_are_ahead_are_superseded_and_their_lead_shrinks():
