@@ -72,7 +72,6 @@ class PersistentState:
         self._now = now
         self.had_long_downtime = False
         """Whether this device's clock says that it was off for more than a month."""
-        self._order = validity.order
         version_store.restore(self._versions)
         if write_log is not None:
             write_log.open(validity.order, self._retention)
