@@ -37,10 +37,10 @@ UNBOUND_SEARCHABLE_KEY = SearchableKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
 
 # Marks a put whose key determines its features. It is a header because older nodes reject unknown query parameters.
 FILL_HEADER = "EdgeCache-Fill"
-# Every response of a node that honors fences has this header: the stamp that a write would get now (`fences.py`).
+# The stamp that a write would get now (`fences.py`). It comes with /v1/cluster and with the response to a fenced write.
 CLOCK_HEADER = "EdgeCache-Clock"
 FENCE_HEADER = "EdgeCache-Fence"
-# A response has the highest stamp that the node has seen. A fill that sends it back loses to every later write.
+# A miss has the highest stamp that the node has seen. A fill that sends it back loses to every later write.
 SINCE_HEADER = "EdgeCache-Since"
 # When the client needs the response, in ms. Unlike `timeout_ms`, this does not extend the wait for unresponsive nodes.
 TIMEOUT_HEADER = "EdgeCache-Timeout"

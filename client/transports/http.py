@@ -151,7 +151,7 @@ class HttpTransport:
         The bearer `tokens` are tried in turn. The cluster `keys` verify nodes and encrypt both transports.
         """
         self.clock = WriteClock(random.Random())
-        self._has_response = False
+        self._clockless_url = ""  # The last node that was asked for its clock. Older releases do not report it.
         self._keys = keys
         if url is None and tokens:
             url = DEFAULT_URL  # Skip mDNS, because anyone who responded would receive the token.
@@ -314,10 +314,11 @@ class HttpTransport:
 
     async def _send_write(self, url: str, request: _HttpRequest, deadline: float) -> HttpResponse:
         """Send a write with a fence, and again with a later one for as long as the node finds it expired."""
-        if not self._has_response:  # Any response has the node's clock.
-            probe = _HttpRequest("GET", "/healthz", {}, {}, None, _HEALTH_BYTES_MAX, False, 0)
+        if not self.clock.is_set and url != self._clockless_url:
+            probe = _HttpRequest("GET", "/v1/cluster", {}, {}, None, CLUSTER_BYTES_MAX, False, 0)
             with suppress(CorruptPayload):
                 await self._send_watched(url, probe, deadline)
+            self._clockless_url = url
         delay_s = len(request.body or b"") / UPLOAD_BYTES_PER_S
         for _ in range(FENCES_MAX):
             fence = self.clock.fence(request.write_id, sent_at := time.monotonic(), delay_s)
@@ -343,10 +344,11 @@ class HttpTransport:
         return await self._await_with_health_checks(url, sending, timeout_s)
 
     def _record_clock(self, headers: Mapping[str, str]) -> None:
-        self._has_response = True
-        with suppress(InvalidValue, KeyError):
-            self.clock.record_clock(parse_stamp(headers[CLOCK_HEADER], CLOCK_HEADER), time.monotonic())
-            self.clock.latest = parse_stamp(headers[SINCE_HEADER], SINCE_HEADER)
+        with suppress(InvalidValue):
+            if CLOCK_HEADER in headers:
+                self.clock.record_clock(parse_stamp(headers[CLOCK_HEADER], CLOCK_HEADER), time.monotonic())
+            if SINCE_HEADER in headers:
+                self.clock.latest = parse_stamp(headers[SINCE_HEADER], SINCE_HEADER)
 
     async def _await_with_health_checks(
         self, url: str, sending: Coroutine[Any, Any, HttpResponse], timeout_s: float

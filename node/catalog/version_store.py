@@ -72,7 +72,7 @@ class VersionStore:
         return self._path is not None and versions.revision.changes != self._saved_changes and self._files.is_ready
 
     async def save(self, versions: Versions) -> bool:
-        """Write the changed files on a thread and return whether everything is now saved. Never raises."""
+        """Write the changed files on a thread and return False if that fails. Never raises."""
         if self._path is None:
             return True
         async with self._files.lock:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ...protocol.http import BODY_BYTES_MAX, CLOCK_HEADER, SINCE_HEADER
+from ...protocol.http import BODY_BYTES_MAX, CLOCK_HEADER, FENCE_HEADER, SINCE_HEADER
 from .access_guard import AccessGuard
 from .embeddings import EmbeddingsApi
 from .fast_path import FAST_PATH, HttpFastPath
@@ -54,8 +54,11 @@ def http_app(
     app.add_routes(StatusApi(node, metrics).routes())
 
     async def add_clock_headers(request: web.Request, response: web.StreamResponse) -> None:
-        response.headers[CLOCK_HEADER] = str(node.writes.clock())
-        if request.path.startswith("/v1/") and response.status not in (401, 403):  # It reveals the last write's time.
+        is_cluster = request.path == "/v1/cluster"
+        if is_cluster or FENCE_HEADER in request.headers:
+            response.headers[CLOCK_HEADER] = str(node.writes.clock())
+        is_miss = response.status in (404, 504) and request.path.startswith("/v1/features")
+        if is_miss or (is_cluster and response.status == 200):
             response.headers[SINCE_HEADER] = str(node.order.clock)
 
     app.on_response_prepare.extend([on_response_prepare, add_clock_headers])

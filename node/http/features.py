@@ -21,7 +21,7 @@ from ...common.tasks import offload_if_large
 from ...compat import aio
 from ...protocol import api
 from ...protocol.errors import InvalidValue
-from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
+from ...protocol.http import BODY_BYTES_MAX, SINCE_HEADER, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
 from ..lookup.query import FeatureQuery, deadline
@@ -218,6 +218,8 @@ class FeaturesApi:
         )
         headers = {hdrs.CONTENT_TYPE: media_type, "EdgeCache-Encoder": ", ".join(encoders)}
         headers["Server-Timing"] = f"lookup;dur={elapsed_ms(started):.3f}"
+        if missing or inconclusive:
+            headers[SINCE_HEADER] = str(self._node.order.clock)
         if size <= JOINED_BYTES_MAX:
             return web.Response(body=b"".join(parts), headers=headers)
         response = web.StreamResponse(headers=headers)

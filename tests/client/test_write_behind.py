@@ -122,6 +122,6 @@ def test_deferred_write_does_not_undo_a_delete_and_the_image_stays_cacheable(cac
 
 def test_older_node_gets_no_deferred_writes(cache, other) -> None:
     queued = encode_new(cache)
-    cache._client._http.socket.accepts_deferred_fills = False
+    cache._client._http.socket.honors_fences = False
     assert other.has(encode_new(cache))
     assert not cache.has(queued)

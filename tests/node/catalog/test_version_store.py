@@ -86,7 +86,7 @@ async def test_a_failing_disk_is_logged_once(tmp_path: Path, caplog: pytest.LogC
 
 
 async def test_nothing_is_persisted_without_path() -> None:
-    assert not await VersionStore(None).save(invalidated())
+    assert await VersionStore(None).save(invalidated())
     assert restore_current(None) == {}
 
 

@@ -1,5 +1,7 @@
 """Tests that the shared JSON structs match the node's responses and accept those of other releases."""
 
+from unittest.mock import ANY
+
 import msgspec
 import pytest
 from edgecache.node.eviction.policies import POLICIES
@@ -26,7 +28,13 @@ async def test_stats_match_their_struct(cluster, policy: str) -> None:
 async def test_readiness_matches_its_struct(client, node: LocalNode, is_serving: bool) -> None:
     if not is_serving:
         await node.leave()
-    parts = {"node": "serving" if is_serving else "leaving", "encoder": "known", "members": "1", "disk": "none"}
+    parts = {
+        "node": "serving" if is_serving else "leaving",
+        "encoder": "known",
+        "members": "1",
+        "disk": "none",
+        "bookkeeping": ANY,
+    }
     assert msgspec.convert(await (await client.get("/readyz")).json(), api.Readiness).parts == parts
 
 

@@ -77,6 +77,7 @@ async def test_health_and_readiness_have_their_own_paths(cluster, serve: Serve) 
     node = await cluster.start(disk=(disk := FakeTier()))
     client = await serve(node)
     parts = {"node": "serving", "encoder": "known", "members": "1", "disk": "ok"}
+    parts["bookkeeping"] = "0 bytes (0% of the memory), including 0 for 0 of at most 16384 tombstones"
     assert (await client.get("/healthz")).status == 200
     ready = await client.get("/readyz")
     assert (ready.status, (await ready.json())["parts"]) == (200, parts)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from typing import TYPE_CHECKING, Any
+from unittest.mock import ANY
 
 import pytest
 from aiohttp import web
@@ -66,7 +67,13 @@ async def test_unauthenticated_probe_gets_only_the_status(host: str, client: Cli
         response = await client.get(path, headers={"Host": host})
         assert (response.status, await response.json()) == (200, {"status": word})
     with_token = await client.get("/readyz", headers={"Host": host, "Authorization": f"Bearer {TOKEN}"})
-    assert (await with_token.json())["parts"] == {"node": "serving", "encoder": "known", "members": "1", "disk": "none"}
+    assert (await with_token.json())["parts"] == {
+        "node": "serving",
+        "encoder": "known",
+        "members": "1",
+        "disk": "none",
+        "bookkeeping": ANY,
+    }
     await node.leave()
     not_ready = await client.get("/readyz")
     assert (not_ready.status, "parts" in await not_ready.json()) == (503, False)

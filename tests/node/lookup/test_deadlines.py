@@ -192,5 +192,7 @@ async def test_key_that_was_put_does_not_turn_the_other_fills_of_its_batch_into_
         node, entries = await cluster.start(**OPTIONS), build_entries(20)
         await node.encoders.announce(MINE, 1000)
         await node.writes.put(entries[7])
-        assert node.writes.put_alone([(entry.key, entry) for entry in entries], "", is_fill=True) == [True] * 20
+        assert node.writes.put_alone([(entry.key, entry) for entry in entries], "", is_fill=True) is None
+        for entry in entries:
+            assert (await node.writes.put(entry, is_fill=True)).copies
         assert len(node.order.tombstones) == 1

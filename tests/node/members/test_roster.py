@@ -184,5 +184,5 @@ async def test_cloud_node_refuses_members_but_accepts_clients() -> None:
 async def test_invalid_tombstone_is_refused(row):
     harness = RosterHarness()
     with pytest.raises(RemoteProtocolError, match="invalid tombstone"):
-        harness.roster.sync.merge([row])
+        harness.roster.sync.merge([(*row, 1)])
     await harness.roster.close()
