@@ -80,14 +80,14 @@ def test_older_node_joins_after_a_burst_and_both_keep_the_order(nodes, older, re
     assert "not trusted" not in new.log.read_text() + old.log.read_text()
 
 
-def test_rollback_and_second_upgrade_keep_entries_and_deletes(nodes, older):
+def test_rollback_and_second_upgrade_keep_entries_and_deletes(nodes, older, release):
     for value, environment in enumerate([older, None, older, None], 1):
         node = start(nodes, "data", environment=environment)
         with SyncClient(node.url, **MINE) as cache:
             if value > 1:
-                assert [read(cache, number) for number in (0, 10 + value - 1, 20 + value - 1)] == [value - 1] * 2 + [
-                    None
-                ]
+                assert (read(cache, 9 + value), read(cache, 19 + value)) == (value - 1, None)
+                is_lost = value == 4 and release != "09a2fa1"  # See docs/upgrading.md.
+                assert read(cache, 0) == (None if is_lost else value - 1)
             for number in (0, 10 + value, 20 + value):
                 put(cache, number, value)
             assert cache.forget(digest(20 + value))
