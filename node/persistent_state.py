@@ -140,7 +140,7 @@ class PersistentState:
             self.is_restored.set()
             return
         await disk.ready()
-        if not _has_loaded(disk):
+        if is_late := not _has_loaded(disk):
             self._open_disk()
             while not _has_loaded(disk):  # noqa: ASYNC110  The disk itself retries only every 30 s.
                 await asyncio.sleep(DISK_POLL_S)

@@ -228,7 +228,7 @@ class CloudRepair:
     async def adopt(self) -> None:
         """Finish the cloud changes of coordinators that died or lost their outbox in a power cut."""
         self._adopted_for, progress = self._roster.membership.version, self._order.progress
-        if not progress.uploaded.covers_all(progress.applied):
+        if not progress.uploaded.covers_all(progress.latest):
             for _ in self._order.adopt(await self._roster.sync.live_writers()):
                 await asyncio.sleep(0)
 

@@ -233,8 +233,12 @@ class TieredStore:
         )
 
     async def release_withheld(self) -> None:
-        """Stop withholding entries, and report the keys on disk to the change listeners, which have not seen them."""
+        """Stop withholding entries, and announce them."""
         self.is_withheld = None
+        await self.announce_disk_keys()
+
+    async def announce_disk_keys(self) -> None:
+        """Report the keys on disk to the change listeners, if they became visible after the disk was first listed."""
         if self.disk is not None and self._on_change is not None:
             for keys in self.disk.tier.scan():
                 for key in keys:

@@ -123,7 +123,7 @@ class WriteOrder:
         self._rng = rng
         self._has_cloud = has_cloud
         self._issued = 0
-        self._adopted = StampVector(has_floor=False)
+        self._adopted, self._taken_over = StampVector(has_floor=False), StampVector(has_floor=False)
         self.writer: int | None = None
         """This process's writer ID, chosen at its first write in the current history."""
         self._early: dict[int, int] = {}  # Dots by their predecessors.
@@ -440,12 +440,17 @@ class WriteOrder:
     def adopt(self, live_writers: Container[int | None]) -> Iterator[None]:
         """Take over the unconfirmed cloud changes of processes that are gone. Yields between slices."""
         applied, uploaded = self.progress.applied, self.progress.uploaded
-        orphans = [dot for dot in applied if dot & WRITER_MASK not in live_writers and not uploaded.covers(dot)]
+        # After a crash, the last writes can be in `latest` only. They are never confirmed, since some may be missing.
+        known = [*applied, *(dot for dot in self.progress.latest if not self._taken_over.covers(dot))]
+        orphans = [dot for dot in known if dot & WRITER_MASK not in live_writers and not uploaded.covers(dot)]
+        complete = [dot for dot in orphans if applied.entry(dot) == dot]
         confirmed = stamps_by_writer((uploaded.entry(dot) or dot & WRITER_MASK for dot in orphans), STAMP_MAX)
         for rows, _ in self.tombstones.scan(lambda stamps, writers: stamps > confirmed[writers]):
             self.add_to_outbox(row[:2] for row in rows)
             yield
         for dot in orphans:
+            self._taken_over.add(dot)
+        for dot in complete:
             self._adopted.add(dot)
 
     def confirm_uploads(self) -> None:

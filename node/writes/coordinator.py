@@ -358,7 +358,9 @@ class WriteCoordinator:
 
     async def _run_shielded(self, write: Coroutine[Any, Any, _T]) -> _T:
         """Finish a write even if its caller gives up, because a half-delivered write leaves the nodes disagreeing."""
-        result: _T = await asyncio.shield(self._writes.start(write))
+        task = self._writes.start(write)
+        task.add_done_callback(lambda task: task.cancelled() or task.exception())  # Its caller may have left.
+        result: _T = await asyncio.shield(task)
         return result
 
     def _broadcast(self, write: OrderedWrite, exclude: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
