@@ -150,6 +150,8 @@ class PersistentState:
             await self.has_caught_up.wait()
         await self._sweep.check_disk()
         self._open_disk()
+        if is_late:
+            await self._store.announce_disk_keys()
         await self._sweep.expiry.release_when_credible()
         if loaded := await warm_memory(self._store):
             _log.info("loaded %d features from disk into memory", loaded)

@@ -41,25 +41,28 @@ class StampClock:
         """Return the lowest stamp that a write can get at the Unix time `wall_s`."""
         return max(self.latest, int(min(wall_s, WALL_S_MAX) * STAMPS_PER_S))
 
-    def check(self, fence: Fence | None, wall_s: float, margin: int = 0) -> None:
-        """Advance past the floor of `fence`. Raises `FenceExpired` unless the clock is `margin` below its ceiling."""
-        if fence is None:
-            return
-        self.observe(min(fence.floor, FLOOR_MAX))
+    def check(self, fence: Fence | None, wall_s: float, margin: int = 0) -> int:
+        """Advance past the floor of `fence`, and return `read(wall_s)`.
+
+        Raises `FenceExpired` unless that is `margin` below the ceiling.
+        """
+        if fence is not None and fence.floor > self.latest:
+            self.observe(min(fence.floor, FLOOR_MAX))
+        now = self.read(wall_s)
         # No client could predict coarse stamps under load.
-        if min(self.read(wall_s) + margin, STAMP_MAX) > fence.ceiling and not self.is_coarse:
+        if fence is not None and now + margin > fence.ceiling and fence.ceiling < STAMP_MAX and not self.is_coarse:
             raise FenceExpired("The write took too long to arrive, and its client may have given up. Send it again.")
+        return now
 
     def issue(self, writer: int, wall_s: float, fence: Fence | None = None) -> int:
         """Return the stamp for a new write by `writer`. Raises `FenceExpired` if `fence` does not allow one."""
-        self.check(fence, wall_s, STEP_MAX + 2 * LANES)
-        now = self.read(wall_s)
+        now, uptime_s = self.check(fence, wall_s, STEP_MAX + 2 * LANES), self._uptime()
         if self.is_coarse:
             stamp = max((self.latest >> WRITER_BITS) + 1, now >> WRITER_BITS) << WRITER_BITS | writer
         else:
-            idle = (self._uptime() - self._advanced_at) * STAMPS_PER_S
+            idle = (uptime_s - self._advanced_at) * STAMPS_PER_S
             step = int(self._rng.random() * min(idle, STEP_MAX_ON_TIME if now > self.latest else STEP_MAX))
             stamp = now + step + 1
             stamp += (writer - stamp) % LANES
-        self.observe(stamp := min(stamp, STAMP_MAX))
-        return stamp
+        self.latest, self._advanced_at = min(stamp, STAMP_MAX), uptime_s
+        return self.latest

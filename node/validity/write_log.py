@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -122,7 +122,7 @@ class WriteLog:
             self.saved_wall_s, self._files = legacy.saved_at, []
         self._legacy = None
         self._saved = self._checkpoint()
-        order.on_change = lambda change, rows: self._append(_ChangeEntry(change, cast("Sequence[_Row]", rows)))
+        order.on_change = lambda change, rows: self._append(_ChangeEntry(change, rows))  # type: ignore[arg-type]
         order.is_saved = lambda: self._committed in self._files
         if self.error is not None:
             return

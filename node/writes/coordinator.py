@@ -188,8 +188,8 @@ class WriteCoordinator:
     ) -> list[bool] | None:
         """Do what `put` does for several unbound payloads, and return whether each was stored.
 
-        This requires `can_put_alone`, and distinct keys of one current encoder whose shape the payloads have. It
-        returns None, with nothing stored, if the entries are not routine and need `put`.
+        This requires `can_put_alone`, and distinct keys of one current encoder whose shape the payloads have. After
+        None, the caller must store them with `put`.
         """
         writer, hints = self._writer, self._streams.eviction_hints(stream)
         if fence is not None and fence.floor and any(writer.requests.find(fence, key.packed) for key, _ in entries):
@@ -207,10 +207,12 @@ class WriteCoordinator:
                 results = writer.put_alone(entries, hints, fence)
         except FenceExpired:
             return None
+        if not is_fill and not self._order.is_saved():  # The log has just filled up or failed.
+            return None
         self._stats.puts += len(entries)
         for key, _ in entries:
             self._replicator.add_hints_for_departed(key.packed)
-        return results if is_fill or self._order.is_saved() else [False] * len(entries)  # `put` saves or refuses them.
+        return results
 
     def _fill_alone(self, key: FeatureKey, unbound: Payload, hints: EvictionHints, *, is_bulk: bool) -> bool:
         fill = unbound.with_key(key, self._writer.version_for_fill(key))

@@ -158,7 +158,8 @@ class LocalWriter:
         so nothing can have superseded it. Raises `FenceExpired` before it stores anything.
         """
         order, retention, names = self._order, self._validity.retention, [key.packed for key, _ in entries]
-        order.observe(max(order.horizon, *[self._highest_stamp(key) for key, _ in entries]))
+        # The clock is past every tombstone, but a stored entry may have come from the disk or the cloud without one.
+        order.observe(max(order.stamp_of(entries[0][0]), *map(self._sweep.highest_stamp, names)))
         write = order.issue(names, retention.wall(), None, fence)
         order.add_to_outbox((name, write.stamp) for name in names)
         self._record(write)
