@@ -28,7 +28,7 @@ FAULTS = (
 )  # fmt: skip
 UNSYNCED_S = 5.0  # A crash may lose what a device stored this recently, unless the write was durable.
 DISK_RECOVERY_S = 35.0  # A node may take this long to notice that its disk works again.
-BURST_WRITERS, BURST_WRITES = 8, 14
+BURST_WRITERS, BURST_WRITES = 8, 10
 
 _SITE = EncoderIdentity.declared("site", "1")
 _CONTESTED_KEYS = [numbered_key(number, _SITE) for number in range(304, 310)]

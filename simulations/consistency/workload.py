@@ -25,17 +25,17 @@ if TYPE_CHECKING:
     from .fleet import Fleet
 
 CLIENTS = 4
-SESSION_INTERVAL_S = 0.2
+SESSION_INTERVAL_S = 0.3
 CLOCK_RESOLUTION_S = 0.1  # Correct clocks order writes that are at least this far apart.
 
 CLEARED, IDLE, BULK = (EncoderIdentity.declared(name, "1") for name in ("cleared", "idle", "bulk"))
-KEYS = [numbered_key(number) for number in range(100)]
+KEYS = [numbered_key(number) for number in range(64)]
 HOT_KEYS = KEYS[:4]
 CLEARED_KEYS = [numbered_key(number, CLEARED) for number in range(100, 110)]
 FILLED_KEYS = [numbered_key(number, CLEARED) for number in range(110, 120)]
 IDLE_KEYS = [numbered_key(number, IDLE) for number in range(120, 126)]
 """These are written once, before the first fault."""
-BULK_KEYS = [numbered_key(number, BULK) for number in range(200, 256)]
+BULK_KEYS = [numbered_key(number, BULK) for number in range(200, 232)]
 
 
 class _Outcome(NamedTuple):

@@ -24,6 +24,7 @@ ROOT = Path(__file__).parents[2]
 DEVICES = range(3)
 FAULTS = [("pause", 0), ("kill", 1), ("pause", 2), ("shutdown", 0), ("pause", 1), ("kill", 2)]
 PAUSE_S = 6.0  # Long enough for clients to fail over, and to make further writes elsewhere.
+RESPONSE_S = 2.0  # How long a busy client may take to read a response that was sent just before a pause.
 DOWNTIME_S = 2.0
 CALM_S = 8.0  # The time between faults. It exceeds `RECONNECT_S`, so that reads on every node are checked.
 
@@ -36,7 +37,7 @@ class Site:
             ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(6)]
         self._nodes, self._http_ports, self._peer_ports = nodes, ports[:3], ports[3:]
         self.running = [self._start(device) for device in DEVICES]
-        self.outages = []
+        self.outages, self.pauses = [], []
         self.wait_for_members()
 
     def inject(self, fault, device):
@@ -45,6 +46,7 @@ class Site:
         if fault == "pause":
             node.process.send_signal(signal.SIGSTOP)
             time.sleep(PAUSE_S)
+            self.pauses.append(Outage([device], outage.started_at + RESPONSE_S, time.monotonic()))
             node.process.send_signal(signal.SIGCONT)
         else:
             node.kill() if fault == "kill" else node.terminate()
@@ -90,14 +92,16 @@ def run_clients(site, directory):
     return sorted(calls, key=lambda call: call.started_at)
 
 
-def to_write(call, outages):
-    """Return what a call promises. It may have gone to any of `call.nodes`, so only what all of them reach counts."""
-    write = RecordedWrite(call.value, call.nodes[0], call.started_at, client=call.client, is_fill=call.kind == "fill")
+def to_write(call, site):
+    """Return what a call promises. If several nodes may have responded, only what all of them reach counts."""
+    silent = [pause.side[0] for pause in site.pauses if pause.started_at < call.ended_at < pause.ended_at]
+    nodes = [node for node in call.nodes if node not in silent] or call.nodes
+    write = RecordedWrite(call.value, nodes[0], call.started_at, client=call.client, is_fill=call.kind == "fill")
     if call.error is None:
         write.acknowledged_at = call.ended_at
         write.witnesses = set(DEVICES)
-        for node in call.nodes:
-            write.witnesses &= find_reachable(node, DEVICES, outages, call.started_at, call.ended_at)
+        for node in nodes:
+            write.witnesses &= find_reachable(node, DEVICES, site.outages, call.started_at, call.ended_at)
         if write.is_fill:
             write.witnesses &= set(call.nodes)
         if call.copies >= 2:  # Only one node fails at a time, so it does not matter which ones they are.
@@ -105,12 +109,12 @@ def to_write(call, outages):
     return write
 
 
-def build_histories(calls, outages):
+def build_histories(calls, site):
     """Return the history of each (encoder, key)."""
     histories = defaultdict(History, {(call.encoder, call.key): History() for call in calls if call.key})
     for call in calls:
         if call.kind in ("put", "fill", "delete", "clear"):
-            write = to_write(call, outages)
+            write = to_write(call, site)
             names = [name for name in histories if name[0] == call.encoder] if call.kind == "clear" else None
             for name in [(call.encoder, call.key)] if names is None else names:
                 histories[name].writes.append(write)
@@ -123,7 +127,7 @@ def build_histories(calls, outages):
 def test_real_clients_keep_the_guarantees_through_pauses_and_restarts(nodes, tmp_path):
     site = Site(nodes)
     calls = run_clients(site, tmp_path)
-    histories = build_histories(calls, site.outages)
+    histories = build_histories(calls, site)
 
     violations = []
     for call in calls:
@@ -134,7 +138,8 @@ def test_real_clients_keep_the_guarantees_through_pauses_and_restarts(nodes, tmp
     for (encoder, key), history in histories.items():
         values = [value_of(reader.get(digest(key), encoder=encoder, version="1")) for reader in readers]
         violations.append((key, history.check_settled(values)))
-    assert not (found := [f"{key}: {text}" for key, text in violations if text]), "\n".join(found)
+    found = {key: f"{key}: {text}" for key, text in violations if text}
+    assert not found, "\n".join(found.values())
 
     succeeded = [call for call in calls if call.error is None]
     assert {call.kind for call in succeeded} == {"get", "put", "delete", "clear", "encode", "fill"}
