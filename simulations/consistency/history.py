@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
 RECONNECT_S = 5.0  # A device counts as reachable again this long after a fault ends.
+REPORTED_WRITES_MAX = 4
 
 
 @dataclass(slots=True, eq=False)
@@ -62,6 +63,8 @@ class RecordedWrite:
         if self.is_fill:
             return f"fill {self.value} after a miss on n{self.coordinator} at {self.started_at:.3f} s"
         action = "delete" if self.value is None else f"put {self.value}"
+        if self.acknowledged_at == math.inf:
+            return f"unacknowledged {action} from {self.started_at:.3f} s"
         span = f"from {self.started_at:.3f} to {self.acknowledged_at:.3f} s"
         return f"{action} by {self.client} via n{self.coordinator} {span}"
 
@@ -86,7 +89,7 @@ class History:
     def check_settled(self, values: list[int | None]) -> str | None:
         """Return why the devices of a healed, idle cluster must not return `values`, or None if they may."""
         winners = self._winners()
-        expected = "; ".join(map(str, winners))
+        expected = "; ".join(map(str, winners[-REPORTED_WRITES_MAX:]))
         if len(set(values)) > 1 and not self._is_filled():
             return f"divergence: the devices return {values} after ({expected})"
         for source in self.writes:

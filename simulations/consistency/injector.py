@@ -8,6 +8,7 @@ import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from ...node.inconclusive import InconclusiveMiss
@@ -37,6 +38,15 @@ _SITE_FILLER = [numbered_key(number, _SITE).packed for number in range(1000, 110
 _LOG_FILLER, _LOG_FILLER_REPEATS = [numbered_key(number, BULK).packed for number in range(2000, 2256)], 18
 
 
+class _Stop(Enum):
+    SHUTDOWN = auto()
+    KILL = auto()
+    POWER_CUT = auto()
+
+
+_CRASHES = _Stop.KILL, _Stop.POWER_CUT
+
+
 class FaultInjector:
     """Applies the faults in `FAULTS`. Several may overlap. `create_site` returns another fleet of the given size."""
 
@@ -60,10 +70,12 @@ class FaultInjector:
         self._workload.events[fault] += 1
         victim, duration_s = self._rng.choice(available), self._rng.choice([0.3, 3.0, 12.0, 30.0])
         match fault:
-            case "crash" | "shutdown":
-                await self._restart(victim, duration_s, is_clean=fault == "shutdown")
+            case "crash":
+                await self._restart(victim, duration_s, self._rng.choice(_CRASHES))
+            case "shutdown":
+                await self._restart(victim, duration_s, _Stop.SHUTDOWN)
             case "full restart":
-                await self._restart_all(available)
+                await self._restart_all(available, _CRASHES)
             case "pause":
                 with self._outage(victim):
                     await self._fleet.pause(victim, duration_s)
@@ -79,7 +91,7 @@ class FaultInjector:
             case "burst":
                 await self._write_around(victim)
             case "full disk" | "failing disk":
-                devices = self._rng.choice([[victim], self._devices])
+                devices = self._devices if self._rng.random() < 0.6 else [victim]
                 await self._break_disks(devices, min(duration_s, 12.0), is_full=fault == "full disk")
             case "clock jump":
                 await self._jump_clock(victim, duration_s)
@@ -102,19 +114,20 @@ class FaultInjector:
             yield
             self._cluster.network.heal()
 
-    async def _restart(self, device: int, downtime_s: float, *, is_clean: bool = False) -> None:
+    async def _restart(self, device: int, downtime_s: float, how: _Stop) -> None:
         if device in self._fleet.responsive_devices():
             with self._outage(device):
-                await self._stop(device, is_clean=is_clean)
+                await self._stop(device, how)
                 await asyncio.sleep(downtime_s)
                 await self._cluster.restart(device)
 
-    async def _restart_all(self, devices: Sequence[int]) -> None:
-        await asyncio.gather(*(self._restart(device, self._rng.uniform(0, 6)) for device in devices))
+    async def _restart_all(self, devices: Sequence[int], ways: Sequence[_Stop]) -> None:
+        rng = self._rng
+        await asyncio.gather(*(self._restart(device, rng.uniform(0, 6), rng.choice(ways)) for device in devices))
 
-    async def _stop(self, device: int, *, is_clean: bool) -> None:
+    async def _stop(self, device: int, how: _Stop) -> None:
         """Shut `device` down or crash it, and allow it to lose the writes that it could not save or had not synced."""
-        is_power_cut = not is_clean and self._rng.random() < 0.5
+        is_clean, is_power_cut = how is _Stop.SHUTDOWN, how is _Stop.POWER_CUT
         bad_periods = [each for each in self._workload.bad_disks[device] if each.ended_at > self._now()]
         bad_since = min((period.started_at for period in bad_periods), default=math.inf)
         unsynced_since = min(bad_since, math.inf if is_clean else self._now()) - UNSYNCED_S
@@ -141,9 +154,9 @@ class FaultInjector:
                 await self._rewrite(keys[-4:], absent)
             return
         with self._outage(absent):
-            await self._stop(absent, is_clean=True)
+            await self._stop(absent, _Stop.SHUTDOWN)
             await self._write_burst(keys, others[0])
-            downtimes = asyncio.gather(*(self._restart(device, 8.0, is_clean=True) for device in others))
+            downtimes = asyncio.gather(*(self._restart(device, 8.0, _Stop.SHUTDOWN) for device in others))
             await asyncio.sleep(3)
             await self._cluster.restart(absent)
             await self._rewrite(keys[-4:], absent)
@@ -176,10 +189,11 @@ class FaultInjector:
                 write.replicas.difference_update(devices)
         if is_full and not self._fleet.has_cloud:  # Repeating these deletes in a bucket would triple the run time.
             await self._fill_write_logs()
-        await self._rewrite(self._rng.sample(KEYS, 8))
+        histories = self._workload.histories
+        await self._rewrite([key for key in KEYS if key in histories and histories[key].writes[-1].value][-8:])
         await asyncio.sleep(duration_s)
-        if self._rng.random() < 0.7:
-            await self._restart_all(devices)
+        if self._rng.random() < 0.8:
+            await self._restart_all(devices, [self._rng.choice(list(_Stop))])
         for device in devices:
             self._fleet.set_disk(device)
         period.ended_at = self._now() + DISK_RECOVERY_S
@@ -213,7 +227,7 @@ class FaultInjector:
         residents = self._rng.choice([0, 2])
         site = self._create_site(residents)
         with self._outage(device):
-            await self._stop(device, is_clean=True)
+            await self._stop(device, _Stop.SHUTDOWN)
             for write in self._workload.all_writes():
                 write.replicas.discard(device)  # The other cluster may take its entries over.
             async with site.cluster:
