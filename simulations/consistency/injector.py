@@ -91,8 +91,12 @@ class FaultInjector:
             case "burst":
                 await self._write_around(victim)
             case "full disk" | "failing disk":
-                devices = self._devices if self._rng.random() < 0.6 else [victim]
-                await self._break_disks(devices, min(duration_s, 12.0), is_full=fault == "full disk")
+                others = [device for device in self._devices if device != victim]
+                devices, duration_s = self._rng.choice([[victim], others, self._devices]), min(duration_s, 12.0)
+                breaking = self._break_disks(devices, duration_s, is_full=fault == "full disk")
+                # A device that is off meanwhile brings back whatever the others fail to remember having deleted.
+                absent = [] if victim in devices else [self._restart(victim, duration_s + 8, _Stop.KILL)]
+                await asyncio.gather(*absent, breaking)
             case "clock jump":
                 await self._jump_clock(victim, duration_s)
             case "move":
