@@ -14,7 +14,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
 from itertools import chain, islice
 
+import numpy as np
+from numpy.typing import NDArray
 from uhashring import HashRing
+
+from ...protocol.messages import MEMBERS_MAX
 
 NodeId = str
 
@@ -23,6 +27,7 @@ VIRTUAL_NODES_MIN = 32
 VIRTUAL_NODES_MAX = 64
 _REFERENCE_CAPACITY_BYTES = 1024**3
 _HOLDERS_CACHE_SIZE = 16_384
+_position_of = HashRing(hash_fn="ketama").hashi
 
 
 def virtual_nodes(capacity_bytes: int) -> int:
@@ -92,26 +97,40 @@ def rebalance_targets(
     return new if all(me < node for node in others if node not in new) else []
 
 
+@lru_cache(2 * MEMBERS_MAX)
+def _member_positions(node: NodeId, count: int) -> NDArray[np.uint64]:
+    """Return the positions of one member's points, which do not depend on the other members."""
+    points = HashRing(nodes={node: {"vnodes": count}}, hash_fn="ketama").get_points()
+    return np.array([position for position, _ in points], np.uint64)
+
+
 class _Points:
-    """The ring's sorted points. This avoids uhashring's iterator, which copies half of them (48,000 for 300 nodes)."""
+    """The ring's sorted points. uhashring would insert them one by one, which takes seconds for 1,000 members."""
 
     def __init__(self, virtual_nodes: Mapping[NodeId, int]) -> None:
-        ring = HashRing(nodes={node: {"vnodes": count} for node, count in virtual_nodes.items()}, hash_fn="ketama")
-        points = ring.get_points()
-        self._positions = array("L", [position for position, _ in points])
-        self._nodes = [str(node) for _, node in points]
-        self._position_of = ring.hashi
         self._members = tuple(virtual_nodes)
+        # Each point is a 32-bit position followed by the index of its member.
+        parts = [
+            _member_positions(*member) << np.uint64(32) | np.uint64(index)
+            for index, member in enumerate(virtual_nodes.items())
+        ]
+        points = np.sort(np.concatenate([np.empty(0, np.uint64), *parts]))
+        positions = (points >> np.uint64(32)).astype(np.uint32)
+        points = points[
+            np.append(positions[1:] != positions[:-1], True)[: len(points)]
+        ]  # The last member wins a collision.
+        self._positions = array("I", (points >> np.uint64(32)).astype(np.uint32).tobytes())
+        self._indexes = array("I", points.astype(np.uint32).tobytes())
 
     def walk(self, key: bytes) -> Iterator[NodeId]:
         """Yield every node once, starting at the first point after the hash of `key`."""
         if len(self._members) == 1:
             yield self._members[0]
             return
-        first = bisect(self._positions, self._position_of(key.hex()))
+        first = bisect(self._positions, _position_of(key.hex()))
         seen: set[NodeId] = set()
-        for index in chain(range(first, len(self._nodes)), range(first)):
-            node = self._nodes[index]
+        for index in chain(range(first, len(self._indexes)), range(first)):
+            node = self._members[self._indexes[index]]
             if node not in seen:
                 seen.add(node)
                 yield node

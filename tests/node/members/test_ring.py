@@ -6,6 +6,7 @@ from hashlib import sha256
 
 import pytest
 from edgecache.node.members.ring import Ring, virtual_nodes
+from uhashring import HashRing
 
 GIB = 1024**3
 KEYS = [sha256(bytes([n % 256, n // 256])).digest() * 2 for n in range(4000)]
@@ -57,3 +58,11 @@ def test_keys_are_evenly_distributed() -> None:
 )
 def test_a_bigger_device_gets_more_virtual_nodes(capacity: int, expected: int) -> None:
     assert virtual_nodes(capacity) == expected
+
+
+def test_holders_are_those_of_uhashring() -> None:
+    ring = Ring({f"n{number}": 2 ** (27 + number % 8) for number in range(20)}, 2)
+    reference = HashRing({node: {"vnodes": count} for node, count in ring.virtual_nodes.items()}, hash_fn="ketama")
+    for number in range(500):
+        key = number.to_bytes(64, "big")
+        assert list(ring.holders(key)) == [node["nodename"] for node in reference.range(key.hex(), 2)]
