@@ -478,7 +478,7 @@ class Node:
             return
         if self._settings.max_age_s is not None:
             self.order.age(HOUSEKEEPING_S, self._settings.max_age_s)
-        if self.order.needs_trim and not self.roster.sync.is_catching_up:
+        if self._sweep.is_trim_due and not self.roster.sync.is_catching_up:
             self._start_job(self._sweep.trim)
         for job in self._cloud_repair.due_jobs() if self._cloud_repair is not None else ():
             self._start_job(job)

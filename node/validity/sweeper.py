@@ -11,6 +11,7 @@ from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ..store.restarts import write_back
 from ..store.sweeps import Sweep
 from .expiry import Expiry
+from .scopes import EVERYTHING
 from .stamps import UNKNOWN_WRITER
 from .tombstone_names import clear_name, is_clear
 
@@ -119,11 +120,19 @@ class Sweeper:
                     order.add_to_outbox(row[:2] for row in order.record([(key, stamp, UNKNOWN_WRITER)]))
             await asyncio.sleep(0)
 
+    @property
+    def is_trim_due(self) -> bool:
+        """Whether to call `trim`. Until the disk has been checked, the table may grow to twice its limit."""
+        order = self._order
+        return order.needs_trim and (self.is_disk_checked or len(order.tombstones) > 2 * order.capacity)
+
     async def trim(self) -> None:
         """Bring the tombstone table back within its limit. A tombstone must outlive the entries that it hides."""
         while self._order.needs_trim:
             await self._wait_for_deletes()
             for _ in self._order.trim():
+                if not self.is_disk_checked and self._order.horizon:  # The disk has yet to open.
+                    self._distrusted[EVERYTHING] = max(self._order.horizon, self._distrusted.get(EVERYTHING, 0))
                 await asyncio.sleep(0)
                 await self._wait_for_deletes()
 

@@ -51,7 +51,7 @@ def test_clear_during_a_cached_call_wins_and_the_next_call_is_stored(cache, user
     @edgecache.cached(name=name, version="1", client=cache)
     def model(text):
         if not calls:
-            user.clear(name)
+            user.clear(f"function:{name}")
         calls.append(text)
         return VALUES
 

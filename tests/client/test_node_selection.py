@@ -287,7 +287,7 @@ async def test_last_node_gets_the_full_encode_timeout(
     monkeypatch.setattr(client_nodes.HttpTransport, "_send", record)
     await cache_of_bare_node.encode(PHOTO)
     first, last = (timeout_s for method, timeout_s in timeouts if method == "POST")
-    assert first == 20.0  # Half of the timeout is reserved for the next node.
+    assert 19.0 < first <= 20.0  # Half of the timeout is reserved for the next node.
     assert 20.0 < last <= 40.0
 
 

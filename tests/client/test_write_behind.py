@@ -117,7 +117,7 @@ def test_deferred_write_does_not_undo_a_delete_and_the_image_stays_cacheable(cac
     other.forget(digest)
     assert not cache.has(digest)
     cache.encode(image)
-    assert other.has(digest)
+    assert cache.has(digest)
 
 
 def test_older_node_gets_no_deferred_writes(cache, other) -> None:

@@ -120,7 +120,7 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
 ) -> None:
     calls = []
 
-    async def invalidate(name: str, version: str, *, immediately: bool, by: str) -> InvalidationResult:
+    async def invalidate(name: str, version: str, *, immediately: bool, by: str, fence: object) -> InvalidationResult:
         calls.append((name, version, immediately, by))
         return InvalidationResult(version, immediately, 0 if not immediately else 812, {"edgecache/tiny@1": 812})
 

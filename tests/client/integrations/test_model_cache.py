@@ -24,7 +24,9 @@ def test_late_fill_loses_to_other_writes_and_the_next_one_refills(url, tokens, m
         other.forget(DELETED)
         client.stats()  # This flushes the queue.
         assert (other.has(FIRST), other.get(REPLACED).shape, other.has(DELETED)) == (True, (1, 64), False)
+        assert not cache.get([DELETED], name, "1", 10)
         cache.put({DELETED: values}, name, "1", {})
+        client.stats()
         assert other.has(DELETED)
 
 
@@ -34,6 +36,7 @@ def test_first_fill_after_a_clear_is_stored(url) -> None:
         client.clear("cleared")
         cache = ModelCache(client, exact=True)
         assert cache.probe_node()
+        assert not cache.get([FIRST], "cleared", "1", 10)
         cache.put({FIRST: np.ones(64)}, "cleared", "1", {})
         assert client.has(FIRST)
         with pytest.raises(InvalidValue, match="deferred"):

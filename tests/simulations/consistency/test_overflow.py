@@ -137,3 +137,21 @@ async def test_expiry_of_tombstones_on_older_releases_is_respected(downtime_s, d
         node.roster.sync.respond_to_legacy(TombstoneChecksums(bytes(512), discarded))
         await node.persistence.is_restored.wait()
         assert bool(node.store.keys()) == is_trusted
+
+
+@pytest.mark.parametrize("deletes", [LIMIT + 4, 4 * LIMIT])
+@in_virtual_time
+async def test_disk_that_opens_late_serves_nothing_that_was_replaced_meanwhile(deletes):
+    async with (fleet := Fleet(2, tombstones_max=LIMIT)).cluster as cluster:
+        await put_everywhere(cluster, DELETED, RETAINED)
+        fleet.set_disk(1, is_failing=True)
+        await fleet.kill(1)
+        node = await cluster.restart(1)
+        await asyncio.sleep(5)
+        for key in (DELETED, *range(1000, 1000 + deletes)):
+            await delete(cluster.nodes[0], key)
+        await asyncio.sleep(5)
+        fleet.set_disk(1)
+        await asyncio.sleep(60)
+        assert await values(cluster, DELETED) == {None}
+        assert len(node.order.tombstones) <= LIMIT
