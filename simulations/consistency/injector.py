@@ -33,7 +33,7 @@ BURST_WRITERS, BURST_WRITES = 8, 10
 
 _SITE = EncoderIdentity.declared("site", "1")
 _CONTESTED_KEYS = [numbered_key(number, _SITE) for number in range(304, 310)]
-_SITE_FILLER = [numbered_key(number, _SITE).packed for number in range(1000, 1100)]
+_SITE_FILLER = [numbered_key(number, _SITE) for number in range(1000, 1100)]
 # Deleting these repeatedly writes 340 KB to the write log, which uses up the space that the log has allocated.
 _LOG_FILLER, _LOG_FILLER_REPEATS = [numbered_key(number, BULK).packed for number in range(2000, 2256)], 18
 
@@ -247,8 +247,9 @@ class FaultInjector:
                         with suppress(asyncio.CancelledError):  # Another fault may stop the node.
                             await self._put_unordered(node, key)
                 self._workload.record([], _SITE)
+                # Image deletes name every encoder. Only in another cluster can they be of no concern to this one.
                 with suppress(NotSaved):
-                    await nodes[0].writes.delete(_SITE_FILLER)
+                    await nodes[0].writes.delete([key.digest if residents else key.packed for key in _SITE_FILLER])
                 await asyncio.sleep(RECONNECT_S)
                 await site.shut_down(visitor)
             await self._cluster.restart(device)

@@ -35,7 +35,7 @@ CLEARED_KEYS = [numbered_key(number, CLEARED) for number in range(100, 110)]
 FILLED_KEYS = [numbered_key(number, CLEARED) for number in range(110, 120)]
 IDLE_KEYS = [numbered_key(number, IDLE) for number in range(120, 126)]
 """These are written once, before the first fault."""
-BULK_KEYS = [numbered_key(number, BULK) for number in range(200, 232)]
+BULK_KEYS = [numbered_key(number, BULK) for number in range(200, 256)]
 
 
 class _Outcome(NamedTuple):

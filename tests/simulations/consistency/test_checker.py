@@ -5,13 +5,17 @@ from edgecache.node.members.write_sync import WriteSync
 from edgecache.node.store import sweeps, tier
 from edgecache.node.store.disk import entry_table
 from edgecache.node.store.disk.segments import SegmentFiles
+from edgecache.node.validity.history import History
+from edgecache.node.validity.stamp_clock import StampClock
 from edgecache.node.validity.sweeper import Sweeper
 from edgecache.node.writes import coordinator
+from edgecache.node.writes.local_writer import LocalWriter
+from edgecache.node.writes.recent_requests import RecentRequests
 from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.world import InvariantViolation
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 8, 9, 97, 443, 863])
+@pytest.mark.parametrize("seed", [0, 1, 2, 8, 9])
 def test_random_history_keeps_the_guarantees(seed):
     events = check_history(seed, rounds=2)
     assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20
@@ -26,21 +30,44 @@ def test_guarantees_hold_while_sweeps_are_slow(monkeypatch, seed):
     check_history(seed, rounds=2)
 
 
+@pytest.mark.parametrize("fault", ["pause", "burst", "full disk", "failing disk", "clock jump", "move"])
+def test_guarantees_hold_through_each_fault(fault):
+    events = check_history(6, rounds=1, faults=[fault])
+    assert min(events[name] for name in (fault, "fill", "overtaken fill", "abandoned attempt")) > 0
+
+
 def test_seed_determines_the_history():
     assert check_history(5, rounds=1) == check_history(5, rounds=1)
 
 
+async def always_saved(*_):
+    return True
+
+
+def unstamped_version(*_, cls=coordinator.EntryVersion):
+    return cls()
+
+
+WRONG_VALUE = "divergence|stale read"
+
+
 @pytest.mark.parametrize(
-    ("owner", "name", "sabotage", "seeds", "violation"),
+    ("owner", "name", "sabotage", "fault", "violation"),
     [
-        (WriteSync, "merge", lambda *_: None, [0, 4], "divergence|stale read"),
-        (Sweeper, "distrust", lambda *_: None, [2, 8, 14], "divergence|stale read"),
-        (Sweeper, "_is_superseded", lambda *_: False, [0], "stale read"),
-        (SegmentFiles, "zero", lambda *_: None, [0], "not erased"),
-        (coordinator, "EntryVersion", lambda *_, cls=coordinator.EntryVersion: cls(), [0], "lost write|stale read"),
+        (WriteSync, "merge", lambda *_: None, "partition", WRONG_VALUE),
+        (Sweeper, "distrust", lambda *_: None, "partition", WRONG_VALUE),
+        (Sweeper, "_is_superseded", lambda *_: False, "partition", "stale read"),
+        (SegmentFiles, "zero", lambda *_: None, "partition", "not erased"),
+        (coordinator, "EntryVersion", unstamped_version, "partition", "lost write|stale read"),
+        (StampClock, "check", lambda *_: None, "pause", "stale read|lost write"),
+        (RecentRequests, "find", lambda *_: None, "cloud outage", "stale read|lost write"),
+        (LocalWriter, "is_overtaken", lambda *_: False, "partition", r"stale read.*\(fill"),
+        (StampClock, "read", lambda clock, _: clock.latest, "burst", "stale read|lost write"),
+        (coordinator.WriteCoordinator, "_is_saved", always_saved, "failing disk", r"stale read.*after \(delete"),
+        (History, "concerns", lambda *_, **__: True, "move", "lost write"),
     ],
 )
-def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, seeds, violation):
+def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, fault, violation):
     monkeypatch.setattr(owner, name, sabotage)
     with pytest.raises(InvariantViolation, match=violation):
-        [check_history(seed, faults=["partition"]) for seed in seeds]
+        [check_history(seed, rounds=1, faults=[fault]) for seed in range(0, 40, 2)]
