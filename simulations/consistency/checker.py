@@ -22,10 +22,10 @@ from .numbered import numbered_key as numbered_key
 from .numbered import numbered_payload as numbered_payload
 from .numbered import value_of as value_of
 from .numbered import values_in
-from .workload import IDLE_KEYS, Workload
+from .workload import IDLE_KEYS, KEYS, Workload
 
 SETTLE_S = 60.0
-SMALL_TABLE, SMALL_QUEUE = 48, 4
+SMALL_TABLE, SMALL_QUEUE = 24, 4
 
 
 def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) -> dict[str, int]:
@@ -45,7 +45,8 @@ class HistoryChecker:
         self._faults = faults
         self._rng = random.Random(f"{seed}:history")
         self._devices = range(self._rng.randint(3, 5))
-        limits = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if seed % 3 == 2 else {}
+        self._overflows = seed % 3 == 2
+        limits = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
         memory_bytes = self._rng.choice([30_000, 2_000_000])
         self._fleet = Fleet(
             len(self._devices), seed=seed, has_cloud=bool(seed % 2), memory_bytes=memory_bytes, **limits
@@ -64,7 +65,7 @@ class HistoryChecker:
             workload = Workload(self._fleet, self._rng, deletes_images=self._rng.random() < 0.5)
             workload.clocks_wrong_until = math.inf if self._cluster.clock_errors_s else 0.0
             injector = FaultInjector(self._fleet, workload, self._rng, self._create_site)
-            await asyncio.gather(*map(workload.put, IDLE_KEYS))
+            await asyncio.gather(*map(workload.put, [*IDLE_KEYS, *KEYS[::2]]))
             await asyncio.sleep(UNSYNCED_S)
             for _ in range(rounds):
                 first_write = len(workload.writes)
@@ -76,7 +77,8 @@ class HistoryChecker:
                 load.cancel()
                 await workload.finish()
                 await asyncio.sleep(SETTLE_S)
-                self._excuse_distrust(workload, first_write)
+                # Large tables discard nothing, so only what a device took to another site can have been discarded.
+                self._excuse_distrust(workload, first_write, math.inf if self._overflows else injector.moved_at)
                 await self._check_settled(workload)
                 if workload.violations:
                     raise InvariantViolation(f"{workload.violations[0]} (seed {self._seed})")
@@ -88,14 +90,15 @@ class HistoryChecker:
         site.bucket.is_down = True
         return site
 
-    def _excuse_distrust(self, workload: Workload, first_write: int) -> None:
+    def _excuse_distrust(self, workload: Workload, first_write: int, discardable_until: float) -> None:
         """Allow each device that distrusted its data to have lost the encoders whose writes it could have missed."""
+        discardable = [each for each in workload.writes[first_write:] if each[1].started_at <= discardable_until]
         for device, node in enumerate(self._cluster.nodes):
             if (missed := node.order.missed.pack()) == self._missed.get(device, [0]):
                 continue
             self._missed[device] = missed
             workload.events["device that distrusted its data"] += 1
-            encoders = {encoder for encoder, write in workload.writes[first_write:] if not write.is_known_to(device)}
+            encoders = {encoder for encoder, write in discardable if not write.is_known_to(device)}
             for encoder, write in workload.writes:
                 if encoder in encoders or None in encoders:
                     write.replicas.discard(device)

@@ -53,6 +53,8 @@ class FaultInjector:
     def __init__(
         self, fleet: Fleet, workload: Workload, rng: random.Random, create_site: Callable[[int], Fleet]
     ) -> None:
+        self.moved_at = -math.inf
+        """When a device last left for another site."""
         self._fleet = fleet
         self._cluster = fleet.cluster
         self._devices = range(len(fleet.cluster.nodes))
@@ -232,6 +234,7 @@ class FaultInjector:
         site = self._create_site(residents)
         with self._outage(device):
             await self._stop(device, _Stop.SHUTDOWN)
+            self.moved_at = self._now()
             for write in self._workload.all_writes():
                 write.replicas.discard(device)  # The other cluster may take its entries over.
             async with site.cluster:
