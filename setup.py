@@ -1,12 +1,17 @@
 """Builds the C extensions if a compiler is available. All other metadata is in `pyproject.toml`."""
 
+import copy
 import os
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from glob import glob
+from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.bdist_wheel import bdist_wheel
+from setuptools.command.build_ext import build_ext
+from setuptools.errors import CompileError
 
 # Fused multiply-add would round differently from numpy and change the features.
 FLAGS = ["-O3", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"]
@@ -39,6 +44,39 @@ VIT = Extension(
 BUILD_DIRECTORY = tempfile.TemporaryDirectory(prefix="edgecache-build-")
 
 
+class BuildExtensions(build_ext):
+    """Adapts the extensions to the compiler, which may target another machine than this one."""
+
+    def build_extensions(self) -> None:
+        # ARMv6, the target of 32-bit Raspberry Pi OS, calls a library for 64-bit atomics.
+        probe = Path(BUILD_DIRECTORY.name, "lock_free_atomics.c")
+        probe.write_text('_Static_assert(__GCC_ATOMIC_LLONG_LOCK_FREE == 2, "linking libatomic instead");\n')
+        if not self._try_compile(NATIVE, str(probe)):
+            NATIVE.libraries.append("atomic")
+        super().build_extensions()
+
+    def build_extension(self, extension: Extension) -> None:
+        """Compile each kernel separately, so that a compiler that lacks one instruction set still builds the others."""
+        kernels = [source for source in extension.sources if Path(source).name.startswith("kernel_")]
+        with ThreadPoolExecutor(min(4, os.cpu_count() or 1)) as pool:
+            objects = list(pool.map(lambda source: self._try_compile(extension, source), kernels))
+        omitted = [Path(source).stem for source, built in zip(kernels, objects, strict=True) if not built]
+        for name in omitted:
+            self.warn(f"omitting {name}, which does not compile")
+        rest = copy.copy(extension)
+        rest.sources = [source for source in extension.sources if source not in kernels]
+        rest.extra_objects = [path for built in objects for path in built]
+        rest.define_macros = [*extension.define_macros, *((name, "kernel_omitted") for name in omitted)]
+        super().build_extension(rest)
+
+    def _try_compile(self, extension: Extension, source: str) -> list[str]:
+        """Return the object file of `source` in a list, which is empty if it does not compile."""
+        try:
+            return self.compiler.compile([source], self.build_temp, extra_postargs=extension.extra_compile_args)
+        except CompileError:
+            return []
+
+
 class Wheel(bdist_wheel):
     """Tags the wheel as pure Python if no extension was compiled."""
 
@@ -50,7 +88,7 @@ class Wheel(bdist_wheel):
 setup(
     script_name="setup.py",  # Excludes this file from the package, whose root is this directory.
     ext_modules=[NATIVE, VIT],
-    cmdclass={"bdist_wheel": Wheel},
+    cmdclass={"bdist_wheel": Wheel, "build_ext": BuildExtensions},
     options={
         "bdist_wheel": {"py_limited_api": "cp311"} if IS_ABI3 else {},
         "build_ext": {"parallel": 2},

@@ -64,7 +64,7 @@ def _load_verified(model: Model, threads: int) -> ImageEncoder:
     Raises `NeedsFloat` or `InvalidValue` with the reason otherwise.
     """
     if not kernels.is_accelerated():
-        raise InvalidValue("it needs the C extension and a CPU with AVX2 or NEON")
+        raise InvalidValue("it needs the C extension and a CPU with SSSE3 or NEON")
     digests = model.hash_files(find_weight_files(model.directory))
     inputs = (digests, model.hash_files(model.processor_files), _describe_software())
     path = get_cache_directory() / f"{sha256(repr(inputs).encode()).hexdigest()[:32]}.trial"
@@ -86,7 +86,7 @@ def _load_verified(model: Model, threads: int) -> ImageEncoder:
 
 def _describe_software() -> list[str]:
     """Return everything besides the model that can change a trial's result."""
-    parts = [recipes.LOSSLESS.fingerprint, platform.machine()]
+    parts = [recipes.LOSSLESS.fingerprint, platform.machine(), kernels.choose_kernel()]
     for package in ("torch", "transformers"):
         with suppress(PackageNotFoundError):
             parts.append(version(package))

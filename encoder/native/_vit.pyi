@@ -6,10 +6,10 @@ range or does not match its buffer.
 
 from .layers import Bytes, Floats
 
-def list_kernels() -> list[str]:
-    """Return the names of the kernels that this CPU supports, fastest first."""
+def list_kernels() -> dict[str, bool]:
+    """Return the kernels that this CPU supports, fastest first, and whether each was compiled."""
 
-def create_context(kernel_index: int, threads: int, /) -> object:
+def create_context(kernel: str, threads: int, /) -> object:
     """Start a thread pool, which lives as long as the returned object."""
 
 def transform(

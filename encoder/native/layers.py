@@ -1,10 +1,10 @@
-"""The data that kernels operate on. `c/kernel.h` mirrors these definitions."""
+"""The kernel interface and the data that kernels operate on. `c/kernel.h` mirrors these definitions."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -111,6 +111,21 @@ class Linear:
         )
         weights = rest.view(self.precision.dtype).reshape(outputs // PANEL, -1, PANEL, 4 // self.precision)
         return LinearArrays(center, gain, scale, bias, weights)
+
+
+class Kernel(Protocol):
+    """The operations of a transformer. All matrices are contiguous and have one row per token."""
+
+    name: str
+
+    def transform(self, transform: Transform, values: Floats, out: Floats) -> None:
+        """Apply `transform` to each row."""
+
+    def linear(self, layer: Linear, packed: Bytes, values: Floats, out: Floats) -> None:
+        """Apply the layer's transform and then its weights."""
+
+    def attend(self, precision: Precision, heads: int, qkv: Floats, out: Floats) -> None:
+        """Apply self-attention, in INT16 or float32 and with a base-2 softmax, to `qkv` (tokens, 3 × dim)."""
 
 
 def round_up(value: int, step: int) -> int:

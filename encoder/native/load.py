@@ -14,8 +14,8 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from .calibration import draw_images
 from .checkpoint import Checkpoint
-from .kernels import Kernel, open_kernel
-from .layers import Bytes, Floats
+from .kernels import open_kernel
+from .layers import Bytes, Floats, Kernel
 from .packed_file import DamagedFile, PackedFile
 from .packing import pack_model
 from .plan import Plan

@@ -9,8 +9,7 @@ import numpy as np
 
 from .checkpoint import Checkpoint
 from .folding import read_constants, read_layers
-from .kernels import Kernel
-from .layers import GROUP, PANEL, Bytes, Floats, Linear, Precision
+from .layers import GROUP, PANEL, Bytes, Floats, Kernel, Linear, Precision
 from .plan import Plan
 from .reference import SCALE_MIN, choose_scales, pad_rows, rotate, sum_rows
 from .tower import allocate, walk_layers

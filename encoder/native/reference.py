@@ -26,7 +26,7 @@ _Real = TypeVar("_Real", np.float32, np.float64)
 
 
 class NumpyKernel:
-    """Implements `kernels.Kernel`."""
+    """Implements `layers.Kernel`."""
 
     name = "numpy"
 

@@ -8,8 +8,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from .kernels import Kernel
-from .layers import CACHE_LINE_BYTES, Bytes, Floats, Transform
+from .layers import CACHE_LINE_BYTES, Bytes, Floats, Kernel, Transform
 from .plan import Plan
 
 

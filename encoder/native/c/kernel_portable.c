@@ -43,6 +43,13 @@ INLINE void dot_int16(const char *rows, ptrdiff_t stride, const char *panel, int
     }
 }
 
+/* Multiply by `n` panels that are `gap` bytes apart. Only kernels that define TILE_PANELS get more than one. */
+INLINE void dot(int precision, int n, const char *rows, ptrdiff_t stride, const char *panel, ptrdiff_t gap, int bytes,
+                IntegerTile sums) {
+    if (precision == INT8) dot_int8(rows, stride, panel, bytes, sums);
+    else dot_int16(rows, stride, panel, bytes, sums);
+}
+
 #include "operations.h"
 
-const Kernel kernel_portable = {"portable", transform, linear, attend};
+const Kernel kernel_portable = {transform, linear, attend};

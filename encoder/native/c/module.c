@@ -4,6 +4,7 @@
 #include <Python.h>
 #include <pthread.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "kernel.h"
 
@@ -123,13 +124,23 @@ static void destroy_context(Context *context) {
 
 static void destroy_capsule(PyObject *capsule) { destroy_context(PyCapsule_GetPointer(capsule, CAPSULE)); }
 
+/* Return the kernel called `name`, or NULL if this CPU or this build lacks it. */
+static const Kernel *find_kernel(const char *name) {
+    Candidate candidates[CANDIDATES_MAX];
+    for (Candidate *one = candidates, *end = one + list_candidates(candidates); one < end; one++)
+        if (!strcmp(one->name, name) && one->is_supported && one->kernel->linear) return one->kernel;
+    return NULL;
+}
+
 static PyObject *create_context(PyObject *self, PyObject *args) {
-    int index, threads;
-    if (!PyArg_ParseTuple(args, "ii", &index, &threads)) return NULL;
-    if (!supported_kernel(index)) return PyErr_Format(PyExc_ValueError, "this CPU has no kernel %d", index);
+    const char *name;
+    int threads;
+    if (!PyArg_ParseTuple(args, "si", &name, &threads)) return NULL;
+    const Kernel *kernel = find_kernel(name);
+    if (!kernel) return PyErr_Format(PyExc_ValueError, "kernel %s is unavailable", name);
     Context *context = malloc(sizeof *context);
     if (!context) return PyErr_NoMemory();
-    context->kernel = supported_kernel(index);
+    context->kernel = kernel;
     context->pool = pool_create(threads);
     pthread_mutex_init(&context->in_use, NULL);
     PyObject *capsule = context->pool ? PyCapsule_New(context, CAPSULE, destroy_capsule) : PyErr_NoMemory();
@@ -138,13 +149,12 @@ static PyObject *create_context(PyObject *self, PyObject *args) {
 }
 
 static PyObject *list_kernels(PyObject *self, PyObject *unused) {
-    PyObject *names = PyList_New(0);
-    for (int i = 0; names && supported_kernel(i); i++) {
-        PyObject *name = PyUnicode_FromString(supported_kernel(i)->name);
-        if (!name || PyList_Append(names, name)) Py_CLEAR(names);
-        Py_XDECREF(name);
-    }
-    return names;
+    Candidate candidates[CANDIDATES_MAX];
+    PyObject *kernels = PyDict_New();
+    for (Candidate *one = candidates, *end = one + list_candidates(candidates); kernels && one < end; one++)
+        if (one->is_supported && PyDict_SetItemString(kernels, one->name, one->kernel->linear ? Py_True : Py_False))
+            Py_CLEAR(kernels);
+    return kernels;
 }
 
 static PyMethodDef functions[] = {

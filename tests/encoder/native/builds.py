@@ -12,6 +12,7 @@ import pytest
 
 SOURCES = Path(__file__).parents[3] / "encoder" / "native" / "c"
 SERVER = Path(__file__).with_name("serve_kernel.c")
+VNNI_EMULATOR = Path(__file__).with_name("emulate_vnni.c")
 FLAGS = ["-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", "-fno-strict-aliasing", "-pthread"]
 
 
@@ -24,9 +25,12 @@ def find_library(compiler: str, name: str) -> str:
     return path if Path(path).is_absolute() else pytest.skip(f"{compiler} has no {name}")
 
 
-def build(compiler: str, main: Path, out: Path, *flags: str) -> Path:
-    sources = [path for path in SOURCES.glob("*.c") if path.name != "module.c"]
-    subprocess.run([require(compiler), *FLAGS, *flags, f"-I{SOURCES}", main, *sources, "-o", out], check=True)
+def build(compiler: str, main: Path, out: Path, *flags: str | Path, kernels: str = "*") -> Path:
+    """Build `main` with the kernels whose files match `kernel_{kernels}.c`."""
+    omitted = set(SOURCES.glob("kernel_*.c")) - set(SOURCES.glob(f"kernel_{kernels}.c"))
+    sources = sorted(set(SOURCES.glob("*.c")) - omitted - {SOURCES / "module.c"})
+    macros = [f"-D{path.stem}=kernel_omitted" for path in omitted]
+    subprocess.run([require(compiler), *FLAGS, *flags, *macros, f"-I{SOURCES}", main, *sources, "-o", out], check=True)
     return out
 
 
@@ -35,7 +39,7 @@ class RemoteKernel:
 
     def __init__(self, process: subprocess.Popen) -> None:
         self._process = process
-        self.name = process.stdout.readline().decode().strip()
+        self.supported = process.stdout.readline().decode().split()
 
     def transform(self, transform, values, out) -> None:
         self._call(0, (*out.shape, transform.kind, 0, 0, 0), values, transform.coefficients, out)

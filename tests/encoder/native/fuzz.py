@@ -85,7 +85,7 @@ def fuzz_calls(rounds: int) -> Counter:
             elif fault == 1:
                 sizes[generator.randrange(len(sizes))] -= 1
             # A new context has no spare scratch memory that could hide an overrun.
-            context = extension.create_context(generator.randrange(len(extension.list_kernels())), heads)
+            context = extension.create_context(generator.choice(kernels.NAMES[:-1]), heads)
             try:
                 function(context, *numbers, *(bytearray(generator.randbytes(4 * size)) for size in sizes))
                 outcomes["ran"] += 1

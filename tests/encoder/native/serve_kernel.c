@@ -1,17 +1,24 @@
 /* Runs kernel calls from standard input, so that tests can use an emulated CPU without a Python built for it.
 
+   The arguments are a kernel and a number of threads. The first line of output names the kernels that the CPU supports.
    A call is eight integers (operation, buffer count, six arguments) and length-prefixed buffers, in the order of
    `_vit.pyi`. The response is the last buffer. */
 
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "kernel.h"
 
 int main(int argc, char **argv) {
-    const Kernel *kernel = supported_kernel(atoi(argv[1]));
-    Pool *pool = pool_create(3);
-    puts(kernel->name);
+    Candidate candidates[CANDIDATES_MAX];
+    const Kernel *kernel = NULL;
+    for (Candidate *one = candidates, *end = one + list_candidates(candidates); one < end; one++) {
+        if (one->is_supported) printf("%s ", one->name);
+        if (!strcmp(one->name, argv[1])) kernel = one->kernel;
+    }
+    puts("");
+    Pool *pool = pool_create(atoi(argv[2]));
     int32_t call[8], *n = call + 2, size = 0;
     while (!fflush(stdout) && fread(call, sizeof call, 1, stdin)) {
         void *buffers[4] = {0}, *out = NULL;

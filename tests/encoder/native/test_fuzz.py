@@ -47,5 +47,5 @@ def test_threads_do_not_race(tmp_path):
     builds.find_library("gcc", "libtsan.so")
     server = builds.build("gcc", builds.SERVER, tmp_path / "serve", "-O1", "-g", "-fsanitize=thread")
     model = save_model(tmp_path, dim=200)
-    with builds.serve(server, "0") as kernel:
+    with builds.serve(server, kernels.NAMES[0], "3") as kernel:
         assert digest_model(model, kernel) == digest_model(model, kernels.open_kernel())

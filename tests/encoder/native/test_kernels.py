@@ -1,8 +1,9 @@
-"""Every kernel returns the reference's bits, on this CPU and on emulated Arm CPUs."""
+"""Every kernel returns the reference's bits, on this CPU, with emulated VNNI and on emulated Arm CPUs."""
 
 from __future__ import annotations
 
 import math
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -11,6 +12,7 @@ from edgecache.encoder.native import kernels, recipes
 from edgecache.encoder.native.layers import TOKENS_MAX, WIDTH_MAX, Linear, Precision, Transform, TransformKind
 from edgecache.encoder.native.packing import pack_layer
 from edgecache.encoder.native.reference import NumpyKernel, rotate
+from edgecache.encoder.native.self_check import matches_reference
 from edgecache.protocol.errors import InvalidValue
 
 from tests.encoder.native import builds
@@ -18,8 +20,14 @@ from tests.encoder.native.models import digest_model, noise, save_model
 
 pytestmark = pytest.mark.xdist_group("native-kernels")
 
-# Raspberry Pi 4 and 5. Each has the index of a kernel and the name that dispatch must give it.
-EMULATED = [("cortex-a72", 0, "neon"), ("cortex-a76", 0, "neon-dotprod"), ("cortex-a72", 1, "portable")]
+# Raspberry Pi 4 and 5. Each has a kernel and the position that dispatch must give it.
+ARM = [("cortex-a72", 0, "neon"), ("cortex-a76", 0, "neon-dotprod"), ("cortex-a72", 1, "portable")]
+# Each VNNI kernel that this CPU cannot run, and the kernel that has its other instructions.
+VNNI = [
+    pytest.param(("trapped", base, name), marks=pytest.mark.soak, id=f"trapped-{name}")
+    for name, base in [("avx-vnni", "avx2"), ("avx512-vnni", "avx512"), ("avx512-vnni-amd", "avx512")]
+    if name not in kernels.NAMES
+]
 LOCAL = [("local", threads, name) for name in kernels.NAMES for threads in ((1,) if name == "numpy" else (1, 2, 7))]
 TRANSFORMS = [Transform(), Transform.norm(1e-6), Transform.activation("gelu"), Transform.activation("swiglu")]
 needs_extension = pytest.mark.skipif(kernels.NAMES == ("numpy",), reason="the C extension is not built")
@@ -33,17 +41,23 @@ def arm_server(tmp_path_factory):
     )
 
 
-@pytest.fixture(scope="module", params=LOCAL + EMULATED, ids=lambda case: "-".join(map(str, case)))
-def kernel(request):
-    cpu, number, name = request.param
+@pytest.fixture(scope="module", params=LOCAL + ARM + VNNI, ids=lambda case: "-".join(map(str, case)))
+def kernel(request, tmp_path_factory):
+    cpu, detail, name = request.param
     if cpu == "local":
-        yield kernels.open_kernel(number, name)
-        return
-    with builds.serve(
-        builds.require("qemu-aarch64"), "-cpu", cpu, request.getfixturevalue("arm_server"), str(number)
-    ) as remote:
-        assert remote.name == name
-        yield remote
+        yield kernels.open_kernel(detail, name)
+    elif cpu == "trapped":
+        if detail not in kernels.NAMES or sys.platform != "linux":
+            pytest.skip(f"needs Linux and {detail}")
+        out, stem = tmp_path_factory.mktemp("vnni") / "serve", name.replace("-", "_")
+        server = builds.build("gcc", builds.SERVER, out, "-O3", builds.VNNI_EMULATOR, kernels=stem)
+        with builds.serve(server, name, "1") as remote:  # The pool's other threads block SIGILL.
+            yield remote
+    else:
+        qemu = builds.require("qemu-aarch64")
+        with builds.serve(qemu, "-cpu", cpu, request.getfixturevalue("arm_server"), name, "3") as remote:
+            assert remote.supported[detail] == name
+            yield remote
 
 
 def compare(kernel, operation, *arguments, shape):
@@ -59,9 +73,13 @@ def test_packed_bytes_and_features_are_pinned(kernel, tmp_path):
     assert (recipes.ARITHMETIC_VERSION, digest_model(save_model(tmp_path), kernel)) == (1, "503aec6b467c9915")
 
 
+def test_self_check_passes(kernel):
+    assert matches_reference(kernel)
+
+
 @pytest.mark.parametrize("precision", Precision)
 def test_linear_layers_match_the_reference(kernel, precision):
-    for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53)]:
+    for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53), (7, 20, 100)]:
         for index, transform in enumerate(TRANSFORMS):
             layer = Linear(inputs, outputs, precision, transform, is_residual=index % 2 == 1)
             values = 9 * noise(index, rows, inputs * (2 if transform.kind is TransformKind.GATE else 1))
