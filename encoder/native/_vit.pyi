@@ -23,6 +23,7 @@ def linear(
     precision: int,
     outputs: int,
     is_residual: bool,
+    is_full_range: bool,
     values: Floats,
     coefficients: Floats,
     packed: Bytes,

@@ -34,7 +34,9 @@ class PackedFile:
     """The file in `directory` for one plan and `source`, a string that identifies the weights and the recipe."""
 
     def __init__(self, directory: Path, plan: Plan, source: str) -> None:
-        key = sha256(msgspec.json.encode([source, plan])).digest()
+        # Omitting unset options keeps the names of files that were packed before an option existed.
+        fields = {name: value for name, value in msgspec.to_builtins(plan).items() if value is not False}
+        key = sha256(msgspec.json.encode([source, fields])).digest()
         self.path = directory / f"{key[:16].hex()}.vit"
         self._header = _MAGIC + key
         self._sizes = plan.list_section_bytes()

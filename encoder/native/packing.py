@@ -55,7 +55,7 @@ def pack_layer(layer: Linear, weight: Floats, bias: Floats, statistics: ChannelS
     for start in range(0, layer.outputs, _CHUNK_OUTPUTS):
         chunk = slice(start, min(start + _CHUNK_OUTPUTS, layer.outputs))
         arrays.bias[chunk] = bias[chunk] + sum_rows(weight[chunk] * center)[:, 0]
-        codes, arrays.scale[chunk] = _quantize_weights(layer.precision, pad_rows(weight[chunk] / gain, GROUP))
+        codes, arrays.scale[chunk] = _quantize_weights(layer, pad_rows(weight[chunk] / gain, GROUP))
         panels, lanes = np.divmod(np.arange(chunk.start, chunk.stop), PANEL)
         arrays.weights.view(np.uint32)[panels, :, lanes, 0] = codes.astype(layer.precision.dtype).view(np.uint32)
     return packed
@@ -89,15 +89,18 @@ def _choose_gains(weight: Floats, deviation: Floats) -> Floats:
     return gains
 
 
-def _quantize_weights(precision: Precision, weight: Floats) -> tuple[Floats, Floats]:
+def _quantize_weights(layer: Linear, weight: Floats) -> tuple[Floats, Floats]:
     """Return the codes (outputs, inputs) and the scale of each output."""
-    if precision is Precision.FLOAT32:
+    if (precision := layer.precision) is Precision.FLOAT32:
         return weight, np.ones(len(weight), np.float32)
     if precision is Precision.INT16:
         scales = choose_scales(precision, weight.reshape(len(weight), -1, GROUP)).max(axis=(1, 2))
     else:
         weight = rotate(weight) / np.float32(GROUP)
-        scales = np.maximum(_measure_reach(weight), _measure_reach(-weight)) / _INT8_REACH_MAX + SCALE_MIN
+        if layer.is_full_range:
+            scales = choose_scales(precision, weight)[:, 0]
+        else:
+            scales = np.maximum(_measure_reach(weight), _measure_reach(-weight)) / _INT8_REACH_MAX + SCALE_MIN
     return np.rint(weight / scales[:, None]), scales
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ...protocol.errors import InvalidValue
@@ -28,6 +28,7 @@ class Plan:
     height: int
     width: int
     blocks: tuple[BlockPrecisions, ...]
+    is_full_range: bool = False
 
     def __post_init__(self) -> None:
         shape = self.shape
@@ -67,7 +68,7 @@ class Plan:
                 Linear(dim, self.hidden_width, block.up, norm),
                 Linear(shape.mlp_width, dim, block.down, activation, is_residual=True),
             ]
-        return layers
+        return [replace(layer, is_full_range=self.is_full_range) for layer in layers]
 
     def list_section_bytes(self) -> list[int]:
         """Return the size of the constants (see `folding.read_constants`), followed by that of each layer."""

@@ -22,18 +22,20 @@ class Recipe:
     """Calibration pixels lie within ± this value. ImageNet normalization gives about 2."""
     probe_error_max: float | None = None
     """If set, the recipe is used only if every calibration token is within this cosine distance of float32."""
+    is_full_range: bool = False
+    """See `Linear.is_full_range`."""
 
     @property
     def fingerprint(self) -> str:
         """A string that changes whenever the features would."""
         bits = "/".join(",".join(map(str, block)) for block in self.bits)
-        return f"native-{ARITHMETIC_VERSION}:{bits}:{self.pixel_range}:{self.probe_error_max}"
+        options = ":full-range" if self.is_full_range else ""
+        return f"native-{ARITHMETIC_VERSION}:{bits}:{self.pixel_range}:{self.probe_error_max}{options}"
 
     def make_plan(self, shape: VitShape, height: int, width: int) -> Plan:
         rows = (self.bits[min(index, len(self.bits) - 1)] for index in range(shape.depth))
-        return Plan(
-            shape, height, width, tuple(BlockPrecisions(*(Precision(bits // 8) for bits in row)) for row in rows)
-        )
+        blocks = tuple(BlockPrecisions(*(Precision(bits // 8) for bits in row)) for row in rows)
+        return Plan(shape, height, width, blocks, self.is_full_range)
 
 
 _FLOAT32 = (32, 32, 32, 32, 32)

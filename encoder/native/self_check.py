@@ -17,6 +17,7 @@ _TOKENS, _INPUTS, _OUTPUTS, _HEAD_DIM = 19, 140, 85, 20
 # The weights stay within the bounds that packing guarantees.
 _LAYERS = (
     (Linear(_INPUTS, _OUTPUTS, Precision.INT8, Transform.norm(1e-6)), 32),
+    (Linear(_INPUTS, _OUTPUTS, Precision.INT8, Transform(), is_full_range=True), 127),
     (Linear(_INPUTS, _OUTPUTS, Precision.INT16, Transform.activation("gelu"), is_residual=True), 4000),
     (Linear(_INPUTS, _OUTPUTS, Precision.FLOAT32, Transform()), 1),
 )

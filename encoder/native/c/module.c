@@ -91,9 +91,9 @@ static PyObject *linear(PyObject *self, PyObject *args) {
     Input input;
     Linear layer;
     Py_buffer values, coefficients, packed, out;
-    if (!PyArg_ParseTuple(args, "O&iiiiipy*y*y*w*", parse_context, &context, &input.rows, &input.width,
-                          &input.transform, &layer.precision, &layer.outputs, &layer.is_residual, &values,
-                          &coefficients, &packed, &out))
+    if (!PyArg_ParseTuple(args, "O&iiiiippy*y*y*w*", parse_context, &context, &input.rows, &input.width,
+                          &input.transform, &layer.precision, &layer.outputs, &layer.is_residual,
+                          &layer.is_full_range, &values, &coefficients, &packed, &out))
         return NULL;
     if (bind_input(&input, &values, &coefficients) && bind_layer(&layer, input.width, &packed) &&
         check_matrix("out", &out, input.rows, layer.outputs))

@@ -57,6 +57,20 @@ INLINE Words add_word(int precision, Words sum, Words a, Words w) {
     else __asm__ volatile(VNNI "vpdpwssd %2, %1, %0" : "+" REGISTER(sum) : REGISTER(a), REGISTER(w));
     return sum;
 }
+#else
+/* Full-range INT8 weights would saturate vpmaddubsw, so they are multiplied as INT16. */
+#define WIDENS_FULL_RANGE 1
+
+/* Convert consecutive panels, which together have `bytes` INT8 weights per output, to INT16. */
+FUNCTION void widen_panels(const char *from, char *to, int bytes) {
+    for (const char *end = from + PANEL * bytes; from < end; from += 4 * PANEL, to += 8 * PANEL)
+        UNROLLED(j, PANEL_VECTORS) {
+            Codes w = (Codes)load_codes(from + sizeof(Words) * j);
+            Words even = (Words)WIDE(srai_epi16)(WIDE(slli_epi16)(w, 8), 8), odd = (Words)WIDE(srai_epi16)(w, 8);
+            store((float *)to + LANES * j, (Floats)((even & 0xffff) | odd << 16));
+            store((float *)to + LANES * j + PANEL, (Floats)(even >> 16 | (odd & 0xffff0000)));
+        }
+}
 #endif
 
 /* Add the products of two consecutive words of a row and the matching words of each output. */

@@ -42,17 +42,17 @@ class RemoteKernel:
         self.supported = process.stdout.readline().decode().split()
 
     def transform(self, transform, values, out) -> None:
-        self._call(0, (*out.shape, transform.kind, 0, 0, 0), values, transform.coefficients, out)
+        self._call(0, (*out.shape, transform.kind), values, transform.coefficients, out)
 
     def linear(self, layer, packed, values, out) -> None:
         numbers = (len(values), layer.inputs, layer.transform.kind, layer.precision, layer.outputs, layer.is_residual)
-        self._call(1, numbers, values, layer.transform.coefficients, packed, out)
+        self._call(1, (*numbers, layer.is_full_range), values, layer.transform.coefficients, packed, out)
 
     def attend(self, precision, heads, qkv, out) -> None:
-        self._call(2, (precision, len(qkv), heads, out.shape[1] // heads, 0, 0), qkv, out)
+        self._call(2, (precision, len(qkv), heads, out.shape[1] // heads), qkv, out)
 
     def _call(self, operation, numbers, *buffers) -> None:
-        self._process.stdin.write(struct.pack("<8i", operation, len(buffers), *numbers))
+        self._process.stdin.write(struct.pack("<9i", operation, len(buffers), *numbers, *[0] * (7 - len(numbers))))
         self._process.stdin.writelines(struct.pack("<i", buffer.nbytes) + buffer.tobytes() for buffer in buffers)
         self._process.stdin.flush()
         assert self._process.stdout.readinto(buffers[-1]) == buffers[-1].nbytes

@@ -1,7 +1,7 @@
 /* Runs kernel calls from standard input, so that tests can use an emulated CPU without a Python built for it.
 
    The arguments are a kernel and a number of threads. The first line of output names the kernels that the CPU supports.
-   A call is eight integers (operation, buffer count, six arguments) and length-prefixed buffers, in the order of
+   A call is nine integers (operation, buffer count, seven arguments) and length-prefixed buffers, in the order of
    `_vit.pyi`. The response is the last buffer. */
 
 #include <stdio.h>
@@ -19,7 +19,7 @@ int main(int argc, char **argv) {
     }
     puts("");
     Pool *pool = pool_create(atoi(argv[2]));
-    int32_t call[8], *n = call + 2, size = 0;
+    int32_t call[9], *n = call + 2, size = 0;
     while (!fflush(stdout) && fread(call, sizeof call, 1, stdin)) {
         void *buffers[4] = {0}, *out = NULL;
         for (int i = 0; i < call[1]; i++)
@@ -29,7 +29,7 @@ int main(int argc, char **argv) {
         if (call[0] == 0) {
             kernel->transform(pool, &input, out);
         } else if (call[0] == 1) {
-            Linear layer = {.precision = n[3], .outputs = n[4], .is_residual = n[5]};
+            Linear layer = {.precision = n[3], .outputs = n[4], .is_residual = n[5], .is_full_range = n[6]};
             point_at_arrays(&layer, input.width, buffers[2]);
             kernel->linear(pool, &input, &layer, out);
         } else {

@@ -29,6 +29,7 @@ VNNI = [
     if name not in kernels.NAMES
 ]
 LOCAL = [("local", threads, name) for name in kernels.NAMES for threads in ((1,) if name == "numpy" else (1, 2, 7))]
+INTEGERS = [(Precision.INT8, False), (Precision.INT8, True), (Precision.INT16, False)]
 TRANSFORMS = [Transform(), Transform.norm(1e-6), Transform.activation("gelu"), Transform.activation("swiglu")]
 needs_extension = pytest.mark.skipif(kernels.NAMES == ("numpy",), reason="the C extension is not built")
 
@@ -77,11 +78,11 @@ def test_self_check_passes(kernel):
     assert matches_reference(kernel)
 
 
-@pytest.mark.parametrize("precision", Precision)
-def test_linear_layers_match_the_reference(kernel, precision):
+@pytest.mark.parametrize(("precision", "is_full_range"), [*INTEGERS, (Precision.FLOAT32, False)])
+def test_linear_layers_match_the_reference(kernel, precision, is_full_range):
     for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53), (7, 20, 100)]:
         for index, transform in enumerate(TRANSFORMS):
-            layer = Linear(inputs, outputs, precision, transform, is_residual=index % 2 == 1)
+            layer = Linear(inputs, outputs, precision, transform, index % 2 == 1, is_full_range)
             values = 9 * noise(index, rows, inputs * (2 if transform.kind is TransformKind.GATE else 1))
             values[1:2] = 0
             values[2:3, 0] = 1e6
@@ -90,13 +91,13 @@ def test_linear_layers_match_the_reference(kernel, precision):
             compare(kernel, "linear", layer, packed, values, shape=(rows, outputs))
 
 
-@pytest.mark.parametrize("precision", [Precision.INT8, Precision.INT16])
-def test_largest_integer_sums_do_not_overflow(kernel, precision):
+@pytest.mark.parametrize(("precision", "is_full_range"), INTEGERS)
+def test_largest_integer_sums_do_not_overflow(kernel, precision, is_full_range):
     patterns = [[1], [-1], [1, -1], [1, 0, 0, 0, -1, 0, 0, 0], [1, 0, 0, 0, 1, 0, 0, 0], [1] * 4 + [0] * 124]
     values = np.array([np.tile(pattern, WIDTH_MAX // len(pattern)) for pattern in patterns], np.float32)
     if precision is Precision.INT8:
         values = rotate(values)  # The layer's own rotation restores the patterns.
-    layer = Linear(WIDTH_MAX, 6, precision, Transform())
+    layer = Linear(WIDTH_MAX, 6, precision, Transform(), is_full_range=is_full_range)
     actual = compare(kernel, "linear", layer, pack_layer(layer, values, np.zeros(6, np.float32)), values, shape=(6, 6))
     np.testing.assert_allclose(actual, values @ values.T, rtol=0.02)
 
