@@ -26,8 +26,10 @@ from ...common.discovery.interfaces import (
 )
 from ...common.discovery.mdns import browse_nodes
 from ...common.discovery.multicast import probe_multicast
+from ...common.extensions import SlowPath, diagnose_codec
 from ...common.network.cluster_key import ClusterKey
 from ...compat import aio
+from ...encoder.native.kernels import diagnose_kernels
 from ...protocol.api import ClusterInfo, NodeInfo, Readiness
 from ...protocol.errors import EdgeCacheError
 from ..transports.http import HttpTransport, describe_connection_error
@@ -98,6 +100,7 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
         check_node(url, cluster),
         *check_transport(cluster, transport),
         *check_health(cluster, readiness),
+        *check_compiled_code(diagnose_codec(), *diagnose_kernels()),
         *check_key(cluster),
         *check_interfaces(cluster, interfaces, announcements),
         *(check_multicast(interface, error) for interface, error in zip(interfaces, echoes, strict=True)),
@@ -190,6 +193,14 @@ def check_health(cluster: ClusterInfo | str, readiness: Readiness | str) -> list
         Check(part, False, parts.get(f"{part}_trouble") or state.removeprefix("degraded: "), "see the node's log")
         for part, state in parts.items()
         if state.startswith("degraded")
+    ]
+
+
+def check_compiled_code(slow_codec: SlowPath | None, kernel: str, slow_kernel: SlowPath | None) -> list[Check]:
+    """Check that this installation uses its C extensions. The fallbacks are correct, so they do not count as faults."""
+    return [
+        Check(name, None, f"{slow.cause}, so {slow.cost}", slow.remedy) if slow else Check(name, True, detail)
+        for name, detail, slow in [("feature codec", "compiled", slow_codec), ("encoder kernel", kernel, slow_kernel)]
     ]
 
 

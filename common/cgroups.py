@@ -1,0 +1,45 @@
+"""Locates this process's cgroups and reads their CPU quota. Systems without cgroups have no limits."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+
+def find_cgroups(controller: str, root: Path = Path("/")) -> tuple[list[Path], bool]:
+    """Return the visible directories of this process's cgroup and its ancestors, and whether they are cgroup v2.
+
+    The innermost comes first. A container may see the host's path while only its own cgroup is mounted. In that case,
+    only the mount point is returned.
+    """
+    mounted = root / "sys/fs/cgroup"
+    is_v2 = (mounted / "cgroup.controllers").exists()
+    mounted, name = (mounted, "") if is_v2 else (mounted / controller, controller)
+    own = PurePosixPath("/")
+    for line in read_text(root / "proc/self/cgroup").splitlines():
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if name in controllers.split(","):
+            own = PurePosixPath(path)
+    directories = (mounted / str(part).lstrip("/") for part in (own, *own.parents))
+    return [directory for directory in directories if directory.is_dir()], is_v2
+
+
+def read_cpu_quota(root: Path = Path("/")) -> float | None:
+    """Return how many CPUs' worth of time this process may use, as set by `docker run --cpus`, or None if unlimited."""
+    quotas = []
+    with suppress(OSError):
+        directories, is_v2 = find_cgroups("cpu", root)
+        names = ["cpu.max"] if is_v2 else ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+        for directory in directories:
+            with suppress(ValueError, ZeroDivisionError):  # No quota is "max" in v2 and -1 in v1.
+                quota_us, period_us = map(int, " ".join(read_text(directory / name) for name in names).split())
+                quotas.append(quota_us / period_us)
+    return min((quota for quota in quotas if quota > 0), default=None)
+
+
+def read_text(path: Path) -> str:
+    """Return a kernel file's contents, or an empty string if it cannot be read."""
+    try:
+        return path.read_text(encoding="ascii", errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,36 @@
+"""Tests for reading CPU quotas."""
+
+import os
+
+import pytest
+from edgecache.common import system
+from edgecache.common.cgroups import read_cpu_quota
+
+V1_PERIOD = {"cpu/cpu.cfs_period_us": "100000"}
+
+
+@pytest.mark.parametrize(
+    ("membership", "files", "expected"),
+    [
+        ("0::/a/b", {"cgroup.controllers": "", "a/cpu.max": "150000 100000", "a/b/cpu.max": "400000 100000"}, 1.5),
+        ("0::/a", {"cgroup.controllers": "", "a/cpu.max": "max 100000"}, None),
+        ("0::/on/the/host", {"cgroup.controllers": "", "cpu.max": "25000 50000"}, 0.5),
+        ("0::/", {"cgroup.controllers": "", "cpu.max": "1 0"}, None),
+        ("3:cpu,cpuacct:/docker/1\n2:cpuset:/", {"cpu/cpu.cfs_quota_us": "200000", **V1_PERIOD}, 2),
+        ("3:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", **V1_PERIOD}, None),
+        ("", {}, None),
+    ],
+)
+def test_tightest_quota_applies(membership, files, expected, tmp_path):
+    files = {"proc/self/cgroup": membership} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    assert read_cpu_quota(tmp_path) == expected
+
+
+@pytest.mark.parametrize(("quota", "expected"), [(None, 8), (0.25, 1), (1.2, 1), (2.9, 3), (64, 8)])
+def test_cpu_count_respects_the_quota(quota, expected, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)), raising=False)
+    monkeypatch.setattr(system, "read_cpu_quota", lambda: quota)
+    assert system.cpu_count() == expected
