@@ -21,7 +21,7 @@ def describe_encoder(spec: str) -> Description | None:
     if parsed.kind is Kind.PRESET:
         from .presets import PRESETS
 
-        return PRESETS[parsed.source].description
+        return PRESETS[parsed.source].describe(is_pooled=parsed.is_pooled)
     if parsed.kind is Kind.PROFILE:
         from .shortcuts import profile
 

@@ -56,7 +56,7 @@ def load(text: str, threads: int = 1, device: str = CPU, on_progress: ProgressCa
     spec = Spec.parse(text)
     spec.check_device(device)
     if spec.kind is Kind.PRESET:
-        return _load_preset(spec.source, threads, on_progress)
+        return _load_preset(spec, threads, on_progress)
     if spec.kind is Kind.ONNX:  # ONNX Runtime selects the device itself.
         exported = cast("ImageEncoder", load_reference(text, threads))
         if device not in (AUTO, CPU, exported.device):
@@ -85,7 +85,7 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
                 from .models import tiny
             return tiny.load()
         case Kind.PRESET:
-            return _load_preset(spec.source, threads)
+            return _load_preset(spec, threads)
         case Kind.HUGGINGFACE:
             with require_extra("hf"):
                 from .models import backbone, hub, huggingface
@@ -111,23 +111,23 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
             return _load_from_factory(spec.source)
 
 
-def _load_preset(name: str, threads: int, on_progress: ProgressCallback | None = None) -> Encoder:
+def _load_preset(spec: Spec, threads: int, on_progress: ProgressCallback | None = None) -> Encoder:
     with require_extra("images"):
         from .models import preset_encoder
         from .presets import PRESETS
-    return preset_encoder.load(PRESETS[name], threads, on_progress)
+    return preset_encoder.load(PRESETS[spec.source], threads, on_progress, is_pooled=spec.is_pooled)
 
 
 def _load_native(spec: Spec, threads: int) -> Encoder | None:
     """Return a Hugging Face model on the native runtime, or None if `spec` needs another runtime."""
-    if spec.kind is not Kind.HUGGINGFACE or spec.is_projected or spec.is_pooled:
+    if spec.kind is not Kind.HUGGINGFACE:
         return None
     if not all(map(find_spec, ("torch", "transformers"))):  # Let the fallback report this before any download.
         return None
     with require_extra("hf"):
         from .models import hub, runtime_choice
     model = hub.resolve_model(spec.source)
-    return runtime_choice.load_native(model, threads) if model.is_known_vit else None
+    return runtime_choice.load_native(model, threads, spec.output) if model.is_known_vit else None
 
 
 def _load_from_factory(source: str) -> Encoder:

@@ -11,10 +11,13 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from ..protocol.keys import EncoderIdentity
-from ..protocol.pooling import DINOV2_SMALL, SIGLIP_BASE
+from ..protocol.pooling import DINOV2_SMALL, SIGLIP2_BASE, SIGLIP_BASE
 from .description import Description, compute_fingerprint
 from .images.preprocessing import Preprocessing
 from .native import recipes
+from .spec import POOLED_SUFFIX
+
+_BILINEAR = 2
 
 ProgressCallback = Callable[[int, int], None]
 """Receives the number of bytes downloaded so far and the total."""
@@ -41,10 +44,15 @@ class Preset:
 
     @property
     def description(self) -> Description:
+        return self.describe(is_pooled=False)
+
+    def describe(self, *, is_pooled: bool) -> Description:
+        """Return the description of the preset, or of its variant that keeps only the first token."""
+        name, shape = (self.name + POOLED_SUFFIX, (1, self.shape[1])) if is_pooled else (self.name, self.shape)
         digests = [(file.name, bytes.fromhex(file.sha256)) for file in self.files]
         digests.append(("recipe", sha256(self.recipe.fingerprint.encode()).digest()))
-        fingerprint = compute_fingerprint(digests, self.preprocessing, self.shape)
-        return Description(EncoderIdentity(self.name, self.version, fingerprint), self.shape)
+        fingerprint = compute_fingerprint(digests, self.preprocessing, shape)
+        return Description(EncoderIdentity(name, self.version, fingerprint), shape)
 
 
 PRESETS = {
@@ -78,6 +86,26 @@ PRESETS = {
         ),
         Preprocessing(224, 224, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
         recipes.SIGLIP_BASE,
+        shape=(1 + 196, 768),
+    ),
+    SIGLIP2_BASE: Preset(
+        SIGLIP2_BASE,
+        "google/siglip2-base-patch16-224",
+        "75de2d55ec2d0b4efc50b3e9ad70dba96a7b2fa2",
+        (
+            PresetFile("config.json", 253, "fe8b5fe6d5734360678fd71c11c21e1ea3364bd8598d34295d9206335973ffd7"),
+            PresetFile(
+                "tokenizer.json", 34_363_039, "cb9140fae3ac5122c972d37adf83e1248471a38147ad76f8215c8872c6fd8322"
+            ),
+            PresetFile(
+                "tokenizer_config.json", 47_164, "14afe629fe4959b9e0d51e1852b8d9f7ad074f90a1a7125a4fcdd17f06e78fc8"
+            ),
+            PresetFile(
+                "model.safetensors", 1_500_800_904, "612923381c76ec5a9bed335d1c48827e3f2e506ac31b044b63b2031fadee6a0b"
+            ),
+        ),
+        Preprocessing(224, 224, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5), resample=_BILINEAR),
+        recipes.SIGLIP2_BASE,
         shape=(1 + 196, 768),
     ),
 }

@@ -20,7 +20,7 @@ SPEC_SYNTAX = (
     "module:python.path:factory"
 )
 POOLED_SUFFIX = "?output=pooled"
-"""Suffix of a model ID that selects the model's pooled output instead of its tokens."""
+"""Suffix of a preset or model ID that selects the model's pooled output instead of its tokens."""
 PROJECTED_SUFFIX = "?output=projected"
 """Suffix of a model ID that selects the joint image-text embedding space."""
 PROFILE_SUFFIX = ".toml"
@@ -56,6 +56,11 @@ class Spec:
     is_projected: bool = False
     is_pooled: bool = False
 
+    @property
+    def output(self) -> str:
+        """The spec's `?output=` suffix, or an empty string."""
+        return PROJECTED_SUFFIX if self.is_projected else POOLED_SUFFIX if self.is_pooled else ""
+
     def check_device(self, device: str) -> None:
         """Raise `InvalidValue` if `device` is a GPU and this kind of encoder cannot be moved to one."""
         if device not in ("auto", "cpu") and self.kind not in (Kind.TINY, Kind.HUGGINGFACE, Kind.VIT, Kind.ONNX):
@@ -66,8 +71,10 @@ class Spec:
         """Parse a spec. Raises `InvalidValue` unless `text` has one of the forms in `SPEC_SYNTAX`."""
         if text == TINY:
             return cls(Kind.TINY)
-        if text in PRESET_NAMES:
-            return cls(Kind.PRESET, text)
+        if (preset := text.partition("?")[0]) in PRESET_NAMES:
+            if text not in (preset, preset + POOLED_SUFFIX):
+                raise InvalidValue(f"encoder {text!a}: the only suffix of a preset is {POOLED_SUFFIX}")
+            return cls(Kind.PRESET, preset, is_pooled=text != preset)
         if text.lower().endswith(PROFILE_SUFFIX) and text.isprintable():
             return cls(Kind.PROFILE, text)
         kind, _, source = text.partition(":")

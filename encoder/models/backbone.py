@@ -13,7 +13,7 @@ from PIL import Image
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from ...protocol.errors import ImageTooLarge, InvalidValue
+from ...protocol.errors import InvalidValue
 from ..description import Description
 from ..images.preprocessing import Preprocessing
 from ..native.checkpoint import read_config
@@ -21,9 +21,7 @@ from ..runtimes import Array, require_extra
 from ..spec import POOLED_SUFFIX
 from .hub import Model, is_timm_config
 from .torch_encoder import ModuleEncoder, check_finite_weights
-
-# Image processors resize the shorter side before they crop, so their memory use grows with the aspect ratio.
-ASPECT_RATIO_MAX = 100
+from .variants import check_aspect_ratio, choose_backbone_decoding, list_backbone_files
 
 _Transform = Callable[[Image.Image], Array]
 """Maps an RGB image to pixels (3, height, width)."""
@@ -40,10 +38,7 @@ class BackboneEncoder(ModuleEncoder):
         self._transform: _Transform = tower.transform
 
     def prepare_pixels(self, image: Image.Image) -> Array:
-        if max(image.size) > ASPECT_RATIO_MAX * min(image.size):
-            raise ImageTooLarge(
-                f"image is {image.width} × {image.height}; the aspect ratio limit is {ASPECT_RATIO_MAX}:1. Crop it."
-            )
+        check_aspect_ratio(image)
         return self._transform(image)
 
 
@@ -63,10 +58,7 @@ def load(model: Model, *, is_pooled: bool = False) -> BackboneEncoder:
         raise
     except Exception as error:  # Both libraries raise arbitrary exceptions for files and models they cannot use.
         raise InvalidValue(f"cannot run {model.name} as an image encoder: {type(error).__name__}: {error}") from error
-    # Only the JPEG decoder uses this, to keep enough resolution for whatever crop the library takes.
-    decoding = Preprocessing(height, width, (0, 0, 0), (1, 1, 1), shorter_side=2 * max(height, width))
-    weights = [path for path in model.directory.glob("*.safetensors") if not path.name.startswith("open_clip_")]
-    digests = model.hash_files([*weights, *model.processor_files])
+    decoding, digests = choose_backbone_decoding(height, width), model.hash_files(list_backbone_files(model))
     return BackboneEncoder(
         model.describe(digests, decoding, shape, POOLED_SUFFIX if is_pooled else ""), decoding, tower
     )

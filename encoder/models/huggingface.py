@@ -18,8 +18,8 @@ from ..spec import PROJECTED_SUFFIX
 from . import checkpoint
 from .hub import resolve_model
 from .projected import ProjectedEncoder, Projector
-from .tokenizer import TOKENIZER, TOKENIZER_CONFIG
 from .torch_encoder import TorchEncoder
+from .variants import list_projected_files
 
 
 def load(source: str) -> TorchEncoder:
@@ -60,8 +60,7 @@ def load_projected(source: str) -> ProjectedEncoder:
         )
     with torch.inference_mode():
         _, tokens, dim = projector(torch.zeros(1, 3, projector.side, projector.side)).shape
-    extra_files = [path for path in (directory / TOKENIZER, directory / TOKENIZER_CONFIG) if path.exists()]
-    digests = model.hash_files([*find_weight_files(directory), *extra_files])
+    digests = model.hash_files(list_projected_files(model))
     description = model.describe(digests, preprocessing, (tokens, dim), PROJECTED_SUFFIX)
     return ProjectedEncoder(description, preprocessing, projector)
 

@@ -45,7 +45,8 @@ class ImageEncoder:
     def encode_text(self, file: bytes) -> NDArray[np.float32]:
         """Return the embedding (1, dim) of a wrapped text. Encoders with a text tower override this."""
         raise UnsupportedImage(
-            "this encoder does not accept text: use siglip-base, or run CLIP or SigLIP as hf:ID?output=projected"
+            "this encoder does not accept text: use siglip-base or siglip2-base, "
+            "or run CLIP or SigLIP as hf:ID?output=projected"
         )
 
     def prepare_pixels(self, image: Image.Image) -> NDArray[np.float32]:

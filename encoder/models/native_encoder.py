@@ -22,4 +22,4 @@ class NativeEncoder(ImageEncoder):
         # torch is faster for a model that needs float32.
         tower = load_tower(directory, size, recipe, get_cache_directory(), weights_id, threads, allow_float=False)
         super().__init__(description, preprocessing, tower)
-        self.runtime = tower.runtime
+        self.tower, self.runtime = tower, tower.runtime

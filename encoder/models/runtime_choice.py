@@ -24,16 +24,21 @@ from ..images.preprocessing import Preprocessing
 from ..native import kernels, recipes
 from ..native.checkpoint import find_weight_files
 from ..native.load import NeedsFloat
+from ..spec import POOLED_SUFFIX, PROJECTED_SUFFIX
 from .agreement import LOSSLESS_COSINE
+from .embedding_encoder import EmbeddingEncoder, PooledEncoder
 from .hub import Model
 from .image_encoder import ImageEncoder
 from .model_files import get_cache_directory
 from .native_encoder import NativeEncoder
+from .variants import choose_backbone_decoding, list_backbone_files, list_projected_files
 
 # The native runtime needs a fraction of torch's memory, so torch must win by more than measurement noise.
 SPEEDUP_MIN = 0.9
 TRIAL_TIMEOUT_S = 300.0  # Half of the worker's load timeout, which leaves time to load the model in torch instead.
 _TRIAL_BYTES_MAX = 4096
+
+_Digests = list[tuple[str, bytes]]
 
 _log = logging.getLogger(__name__)
 
@@ -47,41 +52,75 @@ class Trial(msgspec.Struct, frozen=True):
     preprocessing: dict[str, Any]
     """Untyped, because decoding as `Preprocessing` would turn 1 into 1.0 and change the fingerprint."""
     shape: tuple[int, int]
+    variant_shape: tuple[int, int] = (0, 0)
+    """The shape of the `?output=` variant's features, if the trial was for one."""
 
 
-def load_native(model: Model, threads: int) -> ImageEncoder | None:
-    """Return `model` on the native runtime, or log why torch should run it and return None."""
+def load_native(model: Model, threads: int, output: str = "") -> ImageEncoder | None:
+    """Return `model` on the native runtime, or log why torch should run it and return None.
+
+    `output` is the suffix of its spec, if any.
+    """
     try:
-        return _load_verified(model, threads)
+        return _load_verified(model, threads, output)
     except InvalidValue as error:
         _log.warning("using torch instead of the native runtime: %s", error)
         return None
 
 
-def _load_verified(model: Model, threads: int) -> ImageEncoder:
+def _load_verified(model: Model, threads: int, output: str) -> ImageEncoder:
     """Load `model` on the native runtime if a trial, run once and saved, shows it to be lossless and faster than torch.
 
     Raises `NeedsFloat` or `InvalidValue` with the reason otherwise.
     """
     if not kernels.is_accelerated():
         raise InvalidValue("it needs the C extension and a CPU with SSSE3 or NEON")
-    digests = model.hash_files(find_weight_files(model.directory))
-    inputs = (digests, model.hash_files(model.processor_files), _describe_software())
+    digests = hash_model(model, output)
+    inputs = (digests, output, _describe_software())
     path = get_cache_directory() / f"{sha256(repr(inputs).encode()).hexdigest()[:32]}.trial"
-    trial = _read_trial(path) or _save_trial(path, _run_trial(model.directory))
+    trial = _read_trial(path) or _save_trial(path, _run_trial(model.directory, output))
     if trial.worst_cosine is None:
         raise NeedsFloat
     if trial.worst_cosine < LOSSLESS_COSINE:
         raise InvalidValue(f"its worst token has a cosine of {trial.worst_cosine:.5f}; {LOSSLESS_COSINE} is required")
     if trial.speedup < SPEEDUP_MIN:
         raise InvalidValue(f"it runs at {trial.speedup:.2f} times the speed of torch on this CPU")
+    return open_native(model, digests, trial, output, threads)
+
+
+def hash_model(model: Model, output: str) -> _Digests:
+    """Hash every file that the trial or an identity depends on, once."""
+    return model.hash_files({*_list_files(model, ""), *_list_files(model, output), *model.processor_files})
+
+
+def open_native(model: Model, digests: _Digests, trial: Trial, output: str, threads: int) -> ImageEncoder:
+    """Load `model` under the identity that it has in torch. Its variants share one file of packed weights."""
+
+    def select_digests(output: str) -> _Digests:
+        names = {"config.json", *(path.name for path in _list_files(model, output))}
+        return [(name, digest) for name, digest in digests if name in names]
+
     fields: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value for name, value in trial.preprocessing.items()
     }
     preprocessing = Preprocessing(**fields)
-    return NativeEncoder(
-        model.describe(digests, preprocessing, trial.shape), preprocessing, model.directory, recipes.LOSSLESS, threads
-    )
+    description = model.describe(select_digests(""), preprocessing, trial.shape)
+    base = NativeEncoder(description, preprocessing, model.directory, recipes.LOSSLESS, threads)
+    if not output:
+        return base
+    if output == PROJECTED_SUFFIX:
+        description = model.describe(select_digests(output), preprocessing, trial.variant_shape, output)
+        return EmbeddingEncoder(description, base, model.directory, is_projected=True)
+    decoding = choose_backbone_decoding(preprocessing.height, preprocessing.width)
+    description = model.describe(select_digests(output), decoding, trial.variant_shape, output)
+    return PooledEncoder(description, base, model.directory)
+
+
+def _list_files(model: Model, output: str) -> list[Path]:
+    """Return the files in the identity of the variant `output`, besides `config.json`."""
+    if output == POOLED_SUFFIX:
+        return list_backbone_files(model)
+    return list_projected_files(model) if output else find_weight_files(model.directory)
 
 
 def _describe_software() -> list[str]:
@@ -93,13 +132,13 @@ def _describe_software() -> list[str]:
     return parts
 
 
-def _run_trial(directory: Path) -> Trial:
+def _run_trial(directory: Path, output: str = "") -> Trial:
     """Compare the native runtime's accuracy and speed with torch in a subprocess.
 
     Raises `InvalidValue` if that fails.
     """
     _log.info("comparing runtimes for this model, which is needed only once")
-    command = [*python_command("-m", f"{__package__}.runtime_trial"), str(directory)]
+    command = [*python_command("-m", f"{__package__}.runtime_trial"), str(directory), output]
     try:
         done = subprocess.run(command, input="", capture_output=True, text=True, timeout=TRIAL_TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import string
+import threading
 import unicodedata
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,11 +15,15 @@ import msgspec
 from ...common.extras import install_command
 from ...protocol.errors import ImageError, ImageTooLarge, InvalidValue, UnsupportedImage
 from ...protocol.texts import NO_TRUNCATION, read_truncation, unwrap_text
+from ..native.load import release_free_memory
 
 TOKENIZER: Final = "tokenizer.json"
 TOKENIZER_CONFIG: Final = "tokenizer_config.json"
 # Bounds the time and memory spent on a text that is far longer than any model's context.
 TEXT_CHARS_MAX: Final = 100_000
+# SigLIP 2's tokenizer.json has 34 MB, takes 2 s to load and then occupies 100 MB. SigLIP's and CLIP's have about 2 MB.
+RESIDENT_FILE_BYTES_MAX: Final = 8_000_000
+IDLE_S: Final = 300.0
 
 _PUNCTUATION: Final = str.maketrans("▁", " ", string.punctuation)
 
@@ -25,13 +31,44 @@ _log = logging.getLogger(__name__)
 
 
 class OptionalTokenizer:
-    """A `TextTokenizer` whose failures affect only texts, so that its encoder still accepts images."""
+    """A `TextTokenizer` whose failures affect only texts, so that its encoder still accepts images.
+
+    A large tokenizer is in memory only from a text until `IDLE_S` after the last one.
+    """
 
     def __init__(self, directory: Path, family: str, tokens_max: int) -> None:
+        self._arguments = directory, family, tokens_max
         self._tokenizer: TextTokenizer | None = None
         self._failure = ""
+        self._unloading: threading.Timer | None = None
+        self._is_large = False
+        with suppress(OSError):
+            self._is_large = (directory / TOKENIZER).stat().st_size > RESIDENT_FILE_BYTES_MAX
+        if not self._is_large:
+            self._load()
+
+    def encode_file(self, file: bytes) -> list[int]:
+        """Like `TextTokenizer.encode_file`, but raise `UnsupportedImage` if the tokenizer is unusable or fails."""
+        if self._is_large:
+            self._postpone_unloading()
+        if (tokenizer := self._tokenizer or self._load()) is None:
+            raise UnsupportedImage(self._failure)
         try:
-            self._tokenizer = TextTokenizer(directory, family, tokens_max)
+            return tokenizer.encode_file(file)
+        except BaseException as error:
+            if isinstance(error, ImageError) or not _is_failure(error):
+                raise
+            raise UnsupportedImage(
+                f"cannot tokenize the text ({_describe(error)}). If other texts fail too, check the model's "
+                f"{TOKENIZER}, or run {_reinstall_command()} and restart the node."
+            ) from error
+
+    def _load(self) -> TextTokenizer | None:
+        """Load the tokenizer, unless that has failed before."""
+        if self._failure:
+            return None
+        try:
+            self._tokenizer = tokenizer = TextTokenizer(*self._arguments)
         except BaseException as error:
             if not _is_failure(error):
                 raise
@@ -41,20 +78,19 @@ class OptionalTokenizer:
             else:
                 self._failure = f"text is disabled: {_explain_load_failure(error)}"
                 _log.warning("%s", self._failure)
+            return None
+        return tokenizer
 
-    def encode_file(self, file: bytes) -> list[int]:
-        """Like `TextTokenizer.encode_file`, but raise `UnsupportedImage` if the tokenizer is unusable or fails."""
-        if self._tokenizer is None:
-            raise UnsupportedImage(self._failure)
-        try:
-            return self._tokenizer.encode_file(file)
-        except BaseException as error:
-            if isinstance(error, ImageError) or not _is_failure(error):
-                raise
-            raise UnsupportedImage(
-                f"cannot tokenize the text ({_describe(error)}). If other texts fail too, check the model's "
-                f"{TOKENIZER}, or run {_reinstall_command()} and restart the node."
-            ) from error
+    def _postpone_unloading(self) -> None:
+        if self._unloading is not None:
+            self._unloading.cancel()
+        self._unloading = threading.Timer(IDLE_S, self._unload)
+        self._unloading.daemon = True
+        self._unloading.start()
+
+    def _unload(self) -> None:
+        self._tokenizer = None
+        release_free_memory()
 
 
 class TextTokenizer:

@@ -219,9 +219,7 @@ def parse_shape(config: Mapping[str, Any]) -> VitShape:
     if not 1 <= width <= 8 * _SIZES_MAX["hidden_size"]:
         raise InvalidValue(f"MLP width {width}, expected 1 to {8 * _SIZES_MAX['hidden_size']}")
     if activation != SWIGLU:
-        if activation not in _ACTIVATIONS:
-            raise InvalidValue(f"activation {activation!a}, expected one of {', '.join(_ACTIVATIONS)}")
-        activation = _ACTIVATIONS[activation]
+        activation = parse_activation(activation)
     return VitShape(
         image_side=side,
         stem=(),
@@ -242,6 +240,13 @@ def parse_shape(config: Mapping[str, Any]) -> VitShape:
         scales_layers=is_dino,
         antialiases_position=family == "dinov2_with_registers",
     )
+
+
+def parse_activation(name: str) -> str:
+    """Return our name for one of transformers' activations. Raises `InvalidValue` if it is unsupported."""
+    if name not in _ACTIVATIONS:
+        raise InvalidValue(f"activation {name!a}, expected one of {', '.join(_ACTIVATIONS)}")
+    return _ACTIVATIONS[name]
 
 
 def _extract_vision_config(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -315,18 +320,23 @@ def _strip_prefix(name: str) -> str:
     return name
 
 
+def index_checkpoint(directory: Path) -> dict[str, StoredTensor]:
+    """Return all tensors under transformers' names, without the prefix of the vision tower's parent model."""
+    files = find_weight_files(directory)
+    return {_strip_prefix(name): tensor for path in files for name, tensor in index_tensors(path).items()}
+
+
 def _index_tower(directory: Path, family: str) -> dict[str, StoredTensor]:
     """Return the vision tower's tensors under our names. Raises `InvalidValue` for unknown names."""
     tensors: dict[str, StoredTensor] = {}
     unknown: list[str] = []
-    for path in find_weight_files(directory):
-        for full_name, tensor in index_tensors(path).items():
-            if _IGNORED_TENSORS.match(name := _strip_prefix(full_name)):
-                continue
-            if (translated := _translate_name(name, family)) is None:
-                unknown.append(name)
-            else:
-                tensors[translated] = tensor
+    for name, tensor in index_checkpoint(directory).items():
+        if _IGNORED_TENSORS.match(name):
+            continue
+        if (translated := _translate_name(name, family)) is None:
+            unknown.append(name)
+        else:
+            tensors[translated] = tensor
     if unknown:
         raise InvalidValue(f"unexpected tensors for {family}: {_format_names(unknown)}")
     if family.startswith("clip"):  # CLIP's last hidden state precedes the final norm, so drop that norm.

@@ -64,7 +64,7 @@ def load_tower(
             raise
         logger.info("%s; using float32", error)
     finally:
-        _release_free_memory()
+        release_free_memory()
     return load_tower(directory, size, FLOAT32, cache_directory, weights_id, threads)
 
 
@@ -120,7 +120,7 @@ def _measure_worst_distance(features: Floats, exact: Floats) -> float:
     return float(1 - (sum_rows(a * b) / np.sqrt(sum_rows(a * a) * sum_rows(b * b))).min())
 
 
-def _release_free_memory() -> None:
-    """Return packing's temporary arrays to the system. glibc would keep them for the life of the process."""
+def release_free_memory() -> None:
+    """Return freed temporary arrays to the system. glibc would keep them for the life of the process."""
     with suppress(AttributeError, OSError):
         ctypes.CDLL(None).malloc_trim(0)

@@ -53,3 +53,7 @@ DINOV2_SMALL = Recipe((_INT8,) * 11 + ((16, 16, 16, 8, 8),))
 
 # The mean token cosine is 0.994 in INT8 alone, 0.9980 with six blocks in INT16, and 0.9988 with eight.
 SIGLIP_BASE = Recipe((_INT16,) * 8 + (_INT8,), pixel_range=1)
+
+# On video frames, 3.1% of the tokens fall below 0.99 with bounded weights. With full-range weights, 0.8% do with two
+# blocks in INT16, and 0.2% with three.
+SIGLIP2_BASE = Recipe((_INT16,) * 3 + (_INT8,), pixel_range=1, is_full_range=True)

@@ -53,7 +53,7 @@ class NumpyKernel:
 
         for head, (queries, keys, values) in enumerate(qkv.reshape(len(qkv), 3, heads, -1).transpose(2, 1, 0, 3)):
             scores = project(queries, keys)  # (tokens, tokens)
-            shares = _exp2(scores - scores.max(axis=1, keepdims=True))
+            shares = exp2(scores - scores.max(axis=1, keepdims=True))
             out.reshape(len(qkv), heads, -1)[:, head] = project(shares, values.T) * (1 / sum_rows(shares))
 
 
@@ -139,10 +139,11 @@ def _apply_transform(transform: Transform, rows: Floats) -> Floats:
 
 
 def _activate(coefficients: Floats, x: Floats) -> Floats:
-    return x / (_exp2(x * _evaluate(coefficients, np.minimum(x * x, 36))) + np.float32(1))
+    return x / (exp2(x * _evaluate(coefficients, np.minimum(x * x, 36))) + np.float32(1))
 
 
-def _exp2(x: Floats) -> Floats:
+def exp2(x: Floats) -> Floats:
+    """Return 2^x, with x clamped to ±40."""
     x = np.clip(x, -40, 40)
     whole = np.rint(x)
     power = _evaluate(_EXP2_SERIES, x - whole)

@@ -6,8 +6,9 @@ The safetensors library validates the file, but its numpy reader rejects bfloat1
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -30,16 +31,27 @@ class StoredTensor:
 
     def read(self) -> NDArray[np.float32]:
         """Return the values as float32. Raises `InvalidValue` if they are unreadable or not floating-point."""
-        if self.dtype not in _STORAGE_TYPES:
-            raise InvalidValue(f"{self.path.name} has {self.dtype} weights, expected {', '.join(_STORAGE_TYPES)}")
+        storage = self._get_storage_type()
         try:
-            values = np.fromfile(self.path, _STORAGE_TYPES[self.dtype], math.prod(self.shape), offset=self.offset)
+            values = np.fromfile(self.path, storage, math.prod(self.shape), offset=self.offset)
             values = values.reshape(self.shape)
         except (OSError, ValueError) as error:
             raise InvalidValue(f"{self.path.name} cannot be read: {error}") from error
         if self.dtype == "BF16":  # bfloat16 is the upper half of a float32.
             return (values.astype(np.uint32) << 16).view(np.float32)
         return values.astype(np.float32, copy=False)
+
+    def select_row(self, index: int) -> StoredTensor:
+        """Return one entry along the first axis. Raises `InvalidValue` if `index` is out of range."""
+        if not 0 <= index < self.shape[0]:
+            raise InvalidValue(f"row {index} of a tensor in {self.path.name} that has {self.shape[0]}")
+        row_bytes = self._get_storage_type().itemsize * math.prod(self.shape[1:])
+        return replace(self, offset=self.offset + index * row_bytes, shape=self.shape[1:])
+
+    def _get_storage_type(self) -> np.dtype[Any]:
+        if self.dtype not in _STORAGE_TYPES:
+            raise InvalidValue(f"{self.path.name} has {self.dtype} weights, expected {', '.join(_STORAGE_TYPES)}")
+        return np.dtype(_STORAGE_TYPES[self.dtype])
 
 
 def index_tensors(path: Path) -> dict[str, StoredTensor]:

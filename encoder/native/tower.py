@@ -18,14 +18,14 @@ class NativeTower:
     def __init__(self, plan: Plan, sections: Sequence[Bytes], kernel: Kernel) -> None:
         self.plan, self.sections = plan, sections
         self.shape = (plan.tokens, plan.shape.dim)
-        self._kernel = kernel
+        self.kernel = kernel
         self._layers = plan.list_layers()
 
     @property
     def runtime(self) -> str:
         """A description such as "native int8+int16 (avx2)"."""
         precisions = sorted({precision for block in self.plan.blocks for precision in block})
-        return f"native {'+'.join(precision.name.lower() for precision in precisions)} ({self._kernel.name})"
+        return f"native {'+'.join(precision.name.lower() for precision in precisions)} ({self.kernel.name})"
 
     def __call__(self, pixels: Floats) -> Floats:
         if pixels.shape[1:] != (3, self.plan.height, self.plan.width):
@@ -37,9 +37,9 @@ class NativeTower:
         constants, *weights = self.sections
         features = allocate(len(pixels), *self.shape)
         for image, tokens in zip(pixels, features, strict=True):
-            steps = walk_layers(self.plan, constants, self._kernel, image, tokens)
+            steps = walk_layers(self.plan, constants, self.kernel, image, tokens)
             for (values, out), layer, packed in zip(steps, self._layers, weights, strict=True):
-                self._kernel.linear(layer, packed, values, out)
+                self.kernel.linear(layer, packed, values, out)
         return features
 
 

@@ -52,7 +52,9 @@ def test_every_spec_kind_parses(text: str, expected: Spec) -> None:
     ],
 )
 def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
-    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, edgecache/tiny, hf:") as exc_info:
+    with pytest.raises(
+        InvalidValue, match="expected dinov2-small, siglip-base, siglip2-base, edgecache/tiny, hf:"
+    ) as exc_info:
         describe_encoder(text)
     assert str(exc_info.value).isprintable()
 

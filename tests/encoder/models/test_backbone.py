@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 import transformers
-from edgecache.encoder.load import load
+from edgecache.encoder.load import load, load_reference
 from edgecache.protocol.errors import ImageTooLarge, InvalidValue
 from PIL import Image
 
@@ -91,7 +91,7 @@ def test_random_masking_is_refused(tmp_path):
 
 def test_untrained_pooler_is_refused(tmp_path):
     with pytest.raises(InvalidValue, match="lack 2 tensors, such as pooler"):
-        load(save(tmp_path, "ViT", head="ForImageClassification", **VIT) + "?output=pooled")
+        load_reference(save(tmp_path, "ViT", head="ForImageClassification", **VIT) + "?output=pooled")
 
 
 def test_variable_input_size_is_refused(tmp_path):

@@ -1,9 +1,11 @@
 """Tests for choosing between the native runtime and torch."""
 
+import os
 import subprocess
 import sys
 
 import msgspec
+import numpy as np
 import pytest
 from edgecache.encoder.load import load, load_reference
 from edgecache.encoder.models import runtime_choice
@@ -11,8 +13,11 @@ from edgecache.encoder.models.agreement import compute_worst_cosine
 from edgecache.encoder.models.model_files import get_cache_directory
 from edgecache.encoder.models.runtime_trial import run_trial
 from edgecache.encoder.native import kernels
+from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
+from edgecache.protocol.texts import wrap_text
 
 from tests.encoder.models.test_huggingface import photograph, saved, update_config
+from tests.encoder.models.test_projected import with_texts
 
 
 class Trials:
@@ -21,9 +26,9 @@ class Trials:
     def __init__(self):
         self.count, self.overrides = 0, {"speedup": 1.5}
 
-    def __call__(self, directory):
+    def __call__(self, directory, output):
         self.count += 1
-        return msgspec.structs.replace(run_trial(directory), **self.overrides)
+        return msgspec.structs.replace(run_trial(directory, output), **self.overrides)
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +59,38 @@ def test_native_runtime_keeps_identity_and_features(kind, tmp_path, trials):
         assert (encoder.identity, encoder.shape) == (reference.identity, reference.shape)
         assert compute_worst_cosine(*encoder.encode_batch(files), *reference.encode_batch(files)) >= 0.9999
     assert trials.count == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "output"),
+    [(kind, "pooled") for kind in ("clip", "siglip", "dinov2", "deit")]
+    + [("clip", "projected"), ("siglip", "projected")],
+)
+def test_variants_keep_their_identity_and_share_packed_weights(kind, output, tmp_path, trials):
+    directory = (with_texts if output == "projected" else saved)(kind, tmp_path / "model")
+    spec, files = f"hf:{directory}?output={output}", [photograph()[1]] + [wrap_text("a cat")] * (output == "projected")
+    reference, encoder = load_reference(spec), load(spec)
+    assert encoder.runtime.startswith("native")
+    assert (encoder.identity, encoder.shape) == (reference.identity, reference.shape)
+    assert encoder.preprocessing.side_min == reference.preprocessing.side_min
+    for image in (photograph()[0], photograph()[0].resize((333, 517))):
+        np.testing.assert_allclose(encoder.prepare_pixels(image), reference.prepare_pixels(image), atol=1e-6)
+    for actual, expected in zip(encoder.encode_batch(files), reference.encode_batch(files), strict=True):
+        np.testing.assert_allclose(actual, expected, atol=5e-3, strict=True)
+    assert len(list(get_cache_directory().glob("*.vit"))) == 1
+
+
+def test_model_without_a_pooler_is_refused(spec, trials):
+    with pytest.raises(InvalidValue, match=r"lack .* pooler"):
+        load(f"{spec}?output=pooled")
+
+
+def test_text_is_refused_after_the_weights_are_replaced(tmp_path, trials):
+    directory = with_texts("siglip", tmp_path / "model")
+    encoder = load(f"hf:{directory}?output=projected")
+    os.utime(directory / "model.safetensors", (0, 0))
+    with pytest.raises(EncoderUnavailable, match="changed while the model was in use"):
+        encoder.encode_batch([wrap_text("a cat")])
 
 
 def test_later_loads_do_not_import_torch(spec, trials):

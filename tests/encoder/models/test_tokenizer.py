@@ -4,8 +4,10 @@ import json
 import random
 import string
 import sys
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import tokenizers
@@ -191,3 +193,26 @@ def test_real_siglip_tokens_match_transformers():
         text = "".join(generator.choices(pieces, k=generator.choice([1, 3, 8, 100])))
         expected = reference(text, padding="max_length", truncation=True).input_ids
         assert tokenizer.encode(text, TRUNCATE_TO_FIT) == expected, ascii(text)
+
+
+def test_large_tokenizer_is_in_memory_only_while_texts_arrive(tmp_path, monkeypatch):
+    timers, loaded = [], weakref.WeakSet()
+
+    def start_timer(delay_s, callback):
+        timers.append(Mock(fire=callback))
+        return timers[-1]
+
+    def load(*arguments):
+        loaded.add(tokenizer := TextTokenizer(*arguments))
+        return tokenizer
+
+    monkeypatch.setattr("threading.Timer", start_timer)
+    monkeypatch.setattr("edgecache.encoder.models.tokenizer.TextTokenizer", load)
+    monkeypatch.setattr("edgecache.encoder.models.tokenizer.RESIDENT_FILE_BYTES_MAX", 10)
+    write_files(tmp_path)
+    tokenizer = OptionalTokenizer(tmp_path, "clip", 4)
+    for _ in range(2):
+        assert not loaded
+        assert [spell(tokenizer.encode_file(wrap_text(text))) for text in "ab"] == ["a <end>", "b <end>"]
+        assert (len(loaded), timers[-2].cancel.called, timers[-1].cancel.called) == (1, True, False)
+        timers[-1].fire()

@@ -77,7 +77,11 @@ def fuzz_calls(rounds: int) -> Counter:
         packed = Linear(width, outputs, precision, Transform()).packed_bytes // 4
         for function, numbers, sizes in [
             (extension.transform, [rows, width, kind], [values, 6, rows * width]),
-            (extension.linear, [rows, width, kind, precision, outputs, rows % 2, width % 2], [values, 6, packed, rows * outputs]),
+            (
+                extension.linear,
+                [rows, width, kind, precision, outputs, rows % 2, width % 2],
+                [values, 6, packed, rows * outputs],
+            ),
             (extension.attend, [precision, rows, heads, outputs], [3 * mixed, mixed]),
         ]:
             if (fault := generator.randrange(4)) == 0:

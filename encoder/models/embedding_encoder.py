@@ -1,0 +1,84 @@
+"""Adds a model's pooling head and text tower to its vision tower on the native runtime."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from ...protocol.errors import EncoderUnavailable, ImageError, UnsupportedImage
+from ..description import Description
+from ..native.checkpoint import detect_family, find_weight_files, index_checkpoint, parse_shape, read_config
+from ..native.float_layers import Weights
+from ..native.heads import load_head
+from ..native.load import release_free_memory
+from ..native.text_tower import TextTower
+from ..runtimes import Array
+from .image_encoder import ImageEncoder
+from .native_encoder import NativeEncoder
+from .tokenizer import TOKENIZER, TOKENIZER_CONFIG, OptionalTokenizer
+from .variants import choose_backbone_decoding, preprocess_like_transformers
+
+
+class EmbeddingEncoder(ImageEncoder):
+    """Encodes an image as its embedding, followed by the tokens of `base` unless `description` has only one token.
+
+    With `is_projected`, the embedding is in the model's joint space, and texts are accepted too.
+    """
+
+    def __init__(self, description: Description, base: NativeEncoder, directory: Path, *, is_projected: bool) -> None:
+        super().__init__(description, base.preprocessing, base.tower)
+        self.runtime = base.runtime
+        config, weights = read_config(directory), Weights(base.tower.kernel, index_checkpoint(directory))
+        self._head = load_head(weights, detect_family(config), parse_shape(config), is_projected=is_projected)
+        self._texts = (
+            _TextEncoder(directory, TextTower(weights, config), config["model_type"]) if is_projected else None
+        )
+        release_free_memory()
+
+    def run_tower(self, pixels: Array) -> Array:
+        tokens = super().run_tower(pixels)
+        return self._head(tokens) if self.shape[0] == 1 else np.concatenate([self._head(tokens), tokens])
+
+    def encode_text(self, file: bytes) -> Array:
+        return self._texts.encode(file) if self._texts else super().encode_text(file)
+
+
+class PooledEncoder(EmbeddingEncoder):
+    """Runs `hf:ID?output=pooled`, whose identity stands for the pixels that `backbone.py` prepares."""
+
+    def __init__(self, description: Description, base: NativeEncoder, directory: Path) -> None:
+        super().__init__(description, base, directory, is_projected=False)
+        self._resizing = base.preprocessing
+        self.preprocessing = choose_backbone_decoding(self._resizing.height, self._resizing.width)
+
+    def prepare_pixels(self, image: Image.Image) -> Array:
+        return preprocess_like_transformers(image, self._resizing)
+
+
+class _TextEncoder:
+    """Embeds texts with files that are read on demand, and that must therefore still be the ones in the identity."""
+
+    def __init__(self, directory: Path, tower: TextTower, family: str) -> None:
+        self._paths = [*find_weight_files(directory), directory / TOKENIZER, directory / TOKENIZER_CONFIG]
+        self._versions = self._read_versions()
+        self._tower, self._tokenizer = tower, OptionalTokenizer(directory, family, tower.tokens_max)
+
+    def encode(self, file: bytes) -> Array:
+        """Raises `EncoderUnavailable` if the files have changed, which makes the node load the model again."""
+        try:
+            return self._tower(self._tokenizer.encode_file(file))
+        except ImageError:
+            raise
+        except ValueError as error:  # The tokenizer produced no tokens, or ones that the model lacks.
+            raise UnsupportedImage(f"cannot embed the text: {error}") from error
+        finally:
+            release_free_memory()
+            if self._read_versions() != self._versions:
+                raise EncoderUnavailable(f"the files in {self._paths[0].parent} changed while the model was in use")
+
+    def _read_versions(self) -> list[tuple[int, int]]:
+        return [
+            (status.st_size, status.st_mtime_ns) for status in (path.stat() for path in self._paths if path.exists())
+        ]
