@@ -48,7 +48,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || 
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart constraints clean
+.PHONY: help install demo test test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-arm bench-restart constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -129,8 +129,12 @@ format: $(VENV)/ready  ## format the code and sort imports
 	$(BIN)/ruff check --fix .
 
 bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md
+	$(BIN)/python -m benchmarks.vit_runtime
 	$(BIN)/python -m benchmarks.miss
 	$(BIN)/python -m benchmarks $(ARGS)
+
+bench-arm: $(VENV)/ready  ## estimate the presets' speed on Arm, and fail if it fell (needs QEMU and llvm-mca; ARGS=--record)
+	$(BIN)/python -m benchmarks.arm_estimate $(ARGS)
 
 bench-restart: $(VENV)/ready  ## measure the hit ratio across a restart (ARGS=--kill uses SIGKILL)
 	$(BIN)/python -m benchmarks.restart $(ARGS)

@@ -1,4 +1,4 @@
-"""Measures a whole node per VGA cache miss, alternating with transformers and ONNX Runtime on the same JPEG files.
+"""Measures a whole node per VGA cache miss, alternating with transformers, ONNX Runtime and OpenVINO on the same files.
 
     python -m benchmarks.miss [--preset siglip-base] [--count N] [--photos DIRECTORY]
 
@@ -24,6 +24,8 @@ import numpy as np
 import psutil
 from edgecache.encoder.load import load, load_reference
 from edgecache.encoder.presets import PRESETS
+from edgecache.encoder.runtimes import Runtime, open_graph
+from edgecache.encoder.runtimes.processor import describe_arithmetic
 from PIL import Image, ImageOps
 
 from tests.system.nodes import Nodes
@@ -50,6 +52,7 @@ def make_jpegs(directory, count):
 
 
 def load_baselines(preset, scratch):
+    """Return transformers' image processor, and the model's forward pass on each of the other runtimes."""
     import onnxruntime
     import torch
     import transformers
@@ -65,12 +68,13 @@ def load_baselines(preset, scratch):
         def __init__(self):
             super().__init__()
             self.model = getattr(model, "vision_model", model)
+            self.model.use_head = False  # SigLIP's pooling head does not affect the tokens.
 
         def forward(self, pixels):
             return self.model(pixel_values=pixels).last_hidden_state[0]
 
     def preprocess(file):
-        return processor(Image.open(io.BytesIO(file)).convert("RGB"), return_tensors="pt")["pixel_values"]
+        return processor(Image.open(io.BytesIO(file)).convert("RGB"), return_tensors="pt")["pixel_values"].numpy()
 
     tower, exported, quantized = Tower().eval(), scratch / "float.onnx", scratch / "int8.onnx"
     with warnings.catch_warnings(action="ignore"):
@@ -78,11 +82,24 @@ def load_baselines(preset, scratch):
     quantize_dynamic(exported, quantized, op_types_to_quantize=["MatMul"], per_channel=True)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
-    session = onnxruntime.InferenceSession(quantized, options, ["CPUExecutionProvider"])
-    return {
-        TRANSFORMERS: torch.inference_mode()(lambda file: tower(preprocess(file)).numpy()),
-        ONNX: lambda file: session.run(None, {"pixels": preprocess(file).numpy()})[0],
+
+    def on_onnxruntime(path):
+        session = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
+        return lambda pixels: session.run(None, {"pixels": pixels})[0]
+
+    def on_openvino(is_bfloat16):
+        graph = open_graph(Runtime.OPENVINO, exported.read_bytes(), threads=1, is_bfloat16=is_bfloat16)
+        return lambda pixels: graph.run(pixels)[0]
+
+    towers = {
+        TRANSFORMERS: torch.inference_mode()(lambda pixels: tower(torch.from_numpy(pixels)).numpy()),
+        "ONNX Runtime float32": on_onnxruntime(exported),
+        ONNX: on_onnxruntime(quantized),
+        "OpenVINO float32": on_openvino(False),
     }
+    if "bf16" in describe_arithmetic():  # Other CPUs would only emulate it.
+        towers["OpenVINO bfloat16"] = on_openvino(True)
+    return preprocess, towers
 
 
 def request_miss(node, file):
@@ -97,7 +114,8 @@ def request_miss(node, file):
 def measure(preset, files, nodes):
     """Return each contender's latencies, CPU times and token cosines, and each node's RSS and startup time."""
     hf_spec = f"hf:{preset.repository}@{preset.commit}"
-    contenders = load_baselines(preset, nodes.directory)
+    preprocess, towers = load_baselines(preset, nodes.directory)
+    contenders = {name: lambda file, tower=tower: tower(preprocess(file)) for name, tower in towers.items()}
     for spec in (hf_spec, preset.name):
         load(spec)  # Leaves the packed weights on disk.
     warm_up, *files = files
@@ -122,7 +140,7 @@ def measure(preset, files, nodes):
             results[name]["ms"].append(1000 * (time.perf_counter() - started))
             results[name]["cpu_ms"].append(1000 * (read_cpu_s(processes[name]) - cpu_s))
             expected = outputs[TRANSFORMERS]
-            actual = outputs[name][-len(expected) :]  # siglip-base prepends its pooled output.
+            actual = outputs[name][-len(expected) :]  # The SigLIP presets prepend their pooled output.
             norms = np.linalg.norm(actual, axis=1) * np.linalg.norm(expected, axis=1)
             results[name]["cosines"].extend((actual * expected).sum(axis=1) / norms)
     for name in specs:
@@ -134,6 +152,11 @@ def read_cpu_s(processes):
     return sum(sum(process.cpu_times()[:2]) for process in processes)
 
 
+def compare(results, baseline, name):
+    """Return the median of each image's speedup. A machine's speed drifts less between neighboring runs."""
+    return np.median(np.divide(results[baseline]["ms"], results[name]["ms"]))
+
+
 def print_report(preset, results):
     ms = {name: np.median(result["ms"]) for name, result in results.items()}
     columns = "Median latency | CPU time | Speedup | Mean token cosine | Tokens below 0.99 | RSS | First response"
@@ -141,13 +164,16 @@ def print_report(preset, results):
     for name, result in results.items():
         cosines = np.array(result["cosines"])
         footprint = f"{result['rss_mb']:.0f} MB | {result['start_s']:.1f} s" if "rss_mb" in result else "|"
+        speedup = compare(results, TRANSFORMERS, name)
         print(
-            f"| {name} | {ms[name]:.0f} ms | {np.mean(result['cpu_ms']):.0f} ms | {ms[TRANSFORMERS] / ms[name]:.2f}× | "
+            f"| {name} | {ms[name]:.0f} ms | {np.mean(result['cpu_ms']):.0f} ms | {speedup:.2f}× | "
             f"{cosines.mean():.4f} | {np.mean(cosines < 0.99):.1%} | {footprint} |"
         )
+    openvino = min((name for name in results if name.startswith("OpenVINO")), key=ms.get)
     print(
-        f"\nThe preset is {ms[ONNX] / ms[PRESET]:.2f}× as fast as ONNX Runtime INT8, and two threads are "
-        f"{ms[PRESET] / ms[THREADED]:.2f}× as fast as one. It starts "
+        f"\nThe preset is {compare(results, ONNX, PRESET):.2f}× as fast as ONNX Runtime INT8 and "
+        f"{compare(results, openvino, PRESET):.2f}× as fast as {openvino}. Two threads are "
+        f"{compare(results, PRESET, THREADED):.2f}× as fast as one. It starts "
         f"{results[TORCH]['start_s'] / results[PRESET]['start_s']:.1f}× as fast as a node on torch."
     )
 

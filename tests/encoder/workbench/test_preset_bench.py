@@ -1,0 +1,38 @@
+"""Tests for benchmarking a preset, with a small model in its place."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from edgecache.encoder.load import load
+from edgecache.encoder.models import preset_encoder
+from edgecache.encoder.presets import PRESETS
+from edgecache.encoder.workbench.cli import main
+
+from tests.encoder.models.test_huggingface import photograph
+from tests.encoder.native.models import save_model
+
+
+@pytest.fixture(autouse=True)
+def _small_preset(tmp_path, monkeypatch):
+    preset, directory = PRESETS["dinov2-small"], save_model(tmp_path / "model")
+    preprocessing = replace(preset.preprocessing, height=24, width=24)
+    monkeypatch.setitem(PRESETS, preset.name, replace(preset, preprocessing=preprocessing, shape=(37, 36)))
+    monkeypatch.setattr(preset_encoder, "fetch_preset", lambda *_: directory)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+
+
+def test_result_can_be_passed_to_the_simulator(tmp_path, capsys):
+    assert main(["bench", "--encoder", "dinov2-small", "--count", "5", "--json", str(tmp_path / "out.json")]) == 0
+    result = json.loads((tmp_path / "out.json").read_text())
+    assert (result["images"], result["runtime"]) == (5, load("dinov2-small").runtime)
+    assert f"--encode-ms {result['encode_ms']:.0f} " in capsys.readouterr().out
+
+
+def test_unreadable_images_are_skipped(tmp_path, capsys):
+    command = ["bench", "--encoder", "dinov2-small", "--count", "3", "--images", str(tmp_path)]
+    (tmp_path / "broken.png").write_bytes(b"not an image")
+    assert main(command) == 1
+    assert "no readable images" in capsys.readouterr().err
+    (tmp_path / "photo.png").write_bytes(photograph()[1])
+    assert main(command) == 0
