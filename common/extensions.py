@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 from importlib import import_module
 from typing import NamedTuple
 
@@ -24,6 +25,8 @@ def diagnose_extension(module: str, cost: str) -> SlowPath | None:
     """Return why the extension `module` is unavailable, or None if it is in use. `cost` describes the fallback."""
     if os.environ.get("EDGECACHE_NATIVE") == "0":
         return SlowPath("EDGECACHE_NATIVE=0 disables the C extensions", cost, "unset EDGECACHE_NATIVE")
+    if platform.system() == "Windows":
+        return SlowPath("Windows has no C extensions", cost, "run under WSL")
     try:
         import_module(module)
     except ModuleNotFoundError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +29,9 @@ class EmbeddingEncoder(ImageEncoder):
     """
 
     def __init__(self, description: Description, base: NativeEncoder, directory: Path, *, is_projected: bool) -> None:
-        super().__init__(description, base.preprocessing, base.tower)
+        # A model with a class token pools nothing else.
+        kept_tokens = 1 if base.tower.plan.shape.class_tokens and description.shape[0] == 1 else None
+        super().__init__(description, base.preprocessing, partial(base.tower, kept_tokens=kept_tokens))
         self.runtime = base.runtime
         config, weights = read_config(directory), Weights(base.tower.kernel, index_checkpoint(directory))
         self._head = load_head(weights, detect_family(config), parse_shape(config), is_projected=is_projected)

@@ -27,7 +27,8 @@ class NativeTower:
         precisions = sorted({precision for block in self.plan.blocks for precision in block})
         return f"native {'+'.join(precision.name.lower() for precision in precisions)} ({self.kernel.name})"
 
-    def __call__(self, pixels: Floats) -> Floats:
+    def __call__(self, pixels: Floats, kept_tokens: int | None = None) -> Floats:
+        """Return all tokens, or only the first `kept_tokens`, which saves most of the last block."""
         if pixels.shape[1:] != (3, self.plan.height, self.plan.width):
             raise InvalidValue(
                 f"pixels of shape {pixels.shape}, expected (batch, 3, {self.plan.height}, {self.plan.width})"
@@ -37,14 +38,14 @@ class NativeTower:
         constants, *weights = self.sections
         features = allocate(len(pixels), *self.shape)
         for image, tokens in zip(pixels, features, strict=True):
-            steps = walk_layers(self.plan, constants, self.kernel, image, tokens)
+            steps = walk_layers(self.plan, constants, self.kernel, image, tokens, kept_tokens)
             for (values, out), layer, packed in zip(steps, self._layers, weights, strict=True):
                 self.kernel.linear(layer, packed, values, out)
-        return features
+        return features[:, :kept_tokens]
 
 
 def walk_layers(
-    plan: Plan, constants: Bytes, kernel: Kernel, image: Floats, tokens: Floats
+    plan: Plan, constants: Bytes, kernel: Kernel, image: Floats, tokens: Floats, kept_tokens: int | None = None
 ) -> Iterator[tuple[Floats, Floats]]:
     """Encode `image` into `tokens`, yielding the input and output of each linear layer for the caller to apply.
 
@@ -69,9 +70,11 @@ def walk_layers(
     mixed = buffer[: tokens.size].reshape(plan.tokens, -1)
     qkv = buffer[tokens.size : 4 * tokens.size].reshape(plan.tokens, -1)
     hidden = buffer[: plan.tokens * plan.hidden_width].reshape(plan.tokens, -1)
-    for block in plan.blocks:
+    for number, block in enumerate(plan.blocks, 1):
         yield tokens, qkv
         kernel.attend(block.attention, shape.heads, qkv, mixed)
+        if number == len(plan.blocks):  # From here on, no token depends on another.
+            mixed, tokens, hidden = mixed[:kept_tokens], tokens[:kept_tokens], hidden[:kept_tokens]
         yield mixed, tokens
         yield tokens, hidden
         yield hidden, tokens

@@ -19,7 +19,6 @@ from ..images.image_set import read_files
 from ..load import load
 from ..models.agreement import make_test_images
 from ..models.image_encoder import ImageEncoder
-from ..models.preset_download import show_progress
 from ..runtimes.processor import get_processor_name
 
 DEFAULT_DURATION_S = 20.0  # Long enough for a board without a fan to start throttling.
@@ -59,8 +58,7 @@ class PresetTimes(msgspec.Struct, frozen=True):
 def bench_preset(spec: str, images: Path | None, *, count: int, threads: int, minutes: float | None) -> PresetTimes:
     """Encode up to `count` images, by default synthetic VGA JPEGs. Raises `InvalidValue` if none is readable."""
     files = _make_jpegs() if images is None else read_files(images, min(count, _FILES_MAX))[0]
-    with show_progress(spec) as on_progress:
-        encoder = cast("ImageEncoder", load(spec, threads, on_progress=on_progress))
+    encoder = cast("ImageEncoder", load(spec, threads))
     files = [file for file in files if _is_readable(file, encoder.preprocessing.side_min)]
     if not files:
         raise InvalidValue(f"no readable images in {images}")

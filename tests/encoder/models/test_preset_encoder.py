@@ -1,23 +1,23 @@
-"""Tests for benchmarking a preset, with a small model in its place."""
+"""Tests for pooling and benchmarking a preset, with a small model in its place."""
 
 import json
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from edgecache.encoder.load import load
 from edgecache.encoder.models import preset_encoder
 from edgecache.encoder.presets import PRESETS
 from edgecache.encoder.workbench.cli import main
 
-from tests.encoder.models.test_huggingface import photograph
-from tests.encoder.native.models import save_model
+from tests.encoder.models.test_huggingface import photograph, saved
 
 
 @pytest.fixture(autouse=True)
 def _small_preset(tmp_path, monkeypatch):
-    preset, directory = PRESETS["dinov2-small"], save_model(tmp_path / "model")
-    preprocessing = replace(preset.preprocessing, height=24, width=24)
-    monkeypatch.setitem(PRESETS, preset.name, replace(preset, preprocessing=preprocessing, shape=(37, 36)))
+    preset, directory = PRESETS["dinov2-small"], saved("dinov2", tmp_path / "model")
+    preprocessing = replace(preset.preprocessing, height=32, width=32)
+    monkeypatch.setitem(PRESETS, preset.name, replace(preset, preprocessing=preprocessing, shape=(17, 32)))
     monkeypatch.setattr(preset_encoder, "fetch_preset", lambda *_: directory)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
@@ -36,3 +36,11 @@ def test_unreadable_images_are_skipped(tmp_path, capsys):
     assert "no readable images" in capsys.readouterr().err
     (tmp_path / "photo.png").write_bytes(photograph()[1])
     assert main(command) == 0
+
+
+def test_pooled_variant_is_the_first_token_and_shares_the_packed_weights(tmp_path):
+    (tokens,), (pooled,) = (
+        load(f"dinov2-small{end}").encode_batch([photograph()[1]]) for end in ("", "?output=pooled")
+    )
+    np.testing.assert_array_equal(pooled, tokens[:1], strict=True)
+    assert len(list(tmp_path.rglob("*.vit"))) == 1
