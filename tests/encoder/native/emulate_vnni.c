@@ -28,13 +28,13 @@ static void emulate(int signal, siginfo_t *info, void *context) {
     mcontext_t *machine = &((ucontext_t *)context)->uc_mcontext;
     uint8_t *code = info->si_addr, *area = (uint8_t *)machine->fpregs;
     int is_evex = code[0] == 0x62, opcode = code[3 + is_evex], operands = code[4 + is_evex];
-    int is_expected = is_evex ? (code[1] & 15) == 2 && (code[3] & 0xf7) == 0x40 /* 512 bits */
-                              : code[0] == 0xc4 && (code[1] & 31) == 2;         /* 256 bits */
+    int is_expected = is_evex ? (code[1] & 15) == 2 && !(code[3] & 0x97) : code[0] == 0xc4 && (code[1] & 31) == 2;
+    int lanes = is_evex ? 4 << (code[3] >> 5 & 3) : 8;
     if (!is_expected || (code[2] & 0x87) != 5 || (opcode != 0x50 && opcode != 0x52) || operands >> 6 != 3) abort();
     int to = (operands >> 3 & 7) | !(code[1] & 0x80) << 3 | (is_evex && !(code[1] & 0x10)) << 4;
     int left = (~code[2] >> 3 & 15) | (is_evex && !(code[3] & 8)) << 4;
     int right = (operands & 7) | !(code[1] & 0x20) << 3 | (is_evex && !(code[1] & 0x40)) << 4;
-    for (int lane = 0; lane < 8 << is_evex; lane++) {
+    for (int lane = 0; lane < lanes; lane++) {
         void *a = find_lane(area, left, lane), *b = find_lane(area, right, lane);
         uint32_t sum = 0;
         if (opcode == 0x50) for (int i = 0; i < 4; i++) sum += ((uint8_t *)a)[i] * ((int8_t *)b)[i]; /* vpdpbusd */

@@ -13,6 +13,7 @@ from edgecache.encoder.native.layers import TOKENS_MAX, WIDTH_MAX, Linear, Preci
 from edgecache.encoder.native.packing import pack_layer
 from edgecache.encoder.native.reference import NumpyKernel, rotate
 from edgecache.encoder.native.self_check import matches_reference
+from edgecache.encoder.runtimes.processor import describe_arithmetic
 from edgecache.protocol.errors import InvalidValue
 
 from tests.encoder.native import builds
@@ -144,3 +145,11 @@ def test_extension_rejects_invalid_sizes(rows, inputs, missing_bytes, message):
 def test_unavailable_kernel_is_rejected():
     with pytest.raises(InvalidValue, match=r"'mmx' is unavailable, expected one of .*numpy"):
         kernels.open_kernel(name="mmx")
+
+
+@needs_extension
+@pytest.mark.skipif(not describe_arithmetic().startswith("x86_64 "), reason="needs the CPU flags that Linux reports")
+def test_x86_detection_agrees_with_the_operating_system():
+    flags = {"avx2": "avx2", "avx512": "avx512f", "avx-vnni": "avx_vnni", "avx512-vnni": "avx512_vnni"}
+    expected = {name for name, flag in flags.items() if flag in describe_arithmetic().split()}
+    assert kernels._vit.list_kernels().keys() & flags.keys() == expected

@@ -27,7 +27,11 @@ PHOTOS = sorted((Path(__file__).parents[3] / "docs" / "photos").glob("*.jpg"))
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize(
     ("name", "holds_int16", "digest"),
-    [("dinov2-small", True, "8b81b709c25c1d27"), ("siglip-base", False, "49a4f1d649e51071")],
+    [
+        ("dinov2-small", True, "8b81b709c25c1d27"),
+        ("siglip-base", False, "49a4f1d649e51071"),
+        ("siglip2-base", False, "d2bdb9627901fa59"),
+    ],
 )
 def test_recipes_are_accurate_and_reproducible(name, holds_int16, digest, tmp_path):
     preset = PRESETS[name]
