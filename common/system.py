@@ -19,6 +19,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Literal
 
+from .cgroups import read_cpu_quota
+
 O_NONBLOCK: int = getattr(os, "O_NONBLOCK", 0)
 O_NOFOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 # Python names this flag only from 3.13 on, and its Linux value has another meaning on macOS.
@@ -31,10 +33,9 @@ _F_ADD_SEALS, _SEAL_SHRINK_GROW_AND_SEAL = 1033, 7  # fcntl(2)
 
 
 def cpu_count() -> int:
-    """Return the number of CPUs on which this process may run."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+    """Return the number of CPUs that this process can keep busy, given its affinity and its cgroup's quota."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return max(1, min(count, round(read_cpu_quota() or count)))
 
 
 def create_memory_file(name: str, *, sealable: bool = False) -> int:

@@ -99,8 +99,9 @@ def build_parser() -> argparse.ArgumentParser:
     add(
         "--encoder",
         metavar="SPEC",
-        help="model to run on a miss: dinov2-small (recommended), siglip-base, hf:ID-or-directory, vit:FILE, "
-        "onnx:FILE, PROFILE.toml or module:python.path:factory (default: edgecache/tiny if torch is installed)",
+        help="model to run on a miss: dinov2-small (recommended), siglip2-base, siglip-base, hf:ID-or-directory, "
+        "vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory "
+        "(default: edgecache/tiny if torch is installed)",
     )
     add("--no-encoder", action="store_true", default=None, help="only store, serve and share features")
     add("--device", metavar="auto|cpu|cuda|mps", help="where hf:, vit: and onnx: encoders run (default: auto)")

@@ -19,6 +19,7 @@ from aiohttp import web
 from ..common.command_line import discard_stdout
 from ..common.discovery.interfaces import is_loopback
 from ..common.escaping import echo
+from ..common.extensions import diagnose_codec
 from ..common.network import local
 from ..common.network.base import format_address
 from ..common.network.cluster_key import ClusterKey, read_keys
@@ -64,6 +65,8 @@ async def run(requested: Config, environment: Mapping[str, str], reload_config: 
     announce = _ReadyAnnouncer(_loopback_log_level(requested, config))
     raise_descriptor_limit()
     tune_allocator()
+    if slow_path := diagnose_codec():
+        _log.warning("%s", slow_path)
     identity_lock = await asyncio.to_thread(claim, config.data_dir, default_data_root(environment))
     stop = _stop_on_signals()
     try:

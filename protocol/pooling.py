@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 Pooling = Literal["mean", "model"]
 """`mean` averages all tokens. `model` is the model's own pooled output, which is stored as the first token."""
 
-DINOV2_SMALL, SIGLIP_BASE = PRESET_NAMES = "dinov2-small", "siglip-base"
+DINOV2_SMALL, SIGLIP_BASE, SIGLIP2_BASE = PRESET_NAMES = "dinov2-small", "siglip-base", "siglip2-base"
+TEXT_PRESET_NAMES = SIGLIP_BASE, SIGLIP2_BASE
 _DINOV2_PREFIX = "hf:facebook/dinov2-"  # DINOv2's pooled output is its class token.
 
 
@@ -47,8 +48,8 @@ def resolve_pooling(encoder: EncoderIdentity, tokens: int, requested: str | None
 
 
 def get_text_shape(encoder: EncoderIdentity, image_shape: tuple[int, int]) -> tuple[int, int]:
-    """Return the shape of a text's features. In `siglip-base`, a text has a pooled output but no patch tokens."""
-    return (1, image_shape[1]) if encoder.name == SIGLIP_BASE and not encoder.is_declared else image_shape
+    """Return the shape of a text's features. In the SigLIP presets, a text has a pooled output but no patch tokens."""
+    return (1, image_shape[1]) if encoder.name in TEXT_PRESET_NAMES and not encoder.is_declared else image_shape
 
 
 def pool_payload(payload: Payload, pooling: Pooling) -> NDArray[np.float32]:

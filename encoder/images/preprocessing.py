@@ -169,11 +169,12 @@ def preprocess_image(image: Image, preprocessing: Preprocessing) -> NDArray[np.f
         preprocessing.resample,
         box=_compute_crop_box(image.width, image.height, preprocessing),
     )
-    pixels = np.asarray(scaled, dtype=np.float32)  # (height, width, 3)
-    normed = (pixels * np.float32(preprocessing.scale) - np.array(preprocessing.mean, np.float32)) / np.array(
-        preprocessing.std, np.float32
-    )
-    return np.ascontiguousarray(normed.transpose(2, 0, 1))
+    # Transposing first gives numpy long rows instead of rows of three.
+    pixels: NDArray[np.float32] = np.asarray(scaled).transpose(2, 0, 1).astype(np.float32, order="C")
+    pixels *= np.float32(preprocessing.scale)
+    pixels -= np.array(preprocessing.mean, np.float32)[:, None, None]
+    pixels /= np.array(preprocessing.std, np.float32)[:, None, None]
+    return pixels
 
 
 def _compute_crop_box(width: int, height: int, preprocessing: Preprocessing) -> tuple[float, float, float, float]:

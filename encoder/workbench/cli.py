@@ -97,7 +97,24 @@ def _run_fit(options: argparse.Namespace) -> None:
     )
 
 
+def _run_preset_bench(options: argparse.Namespace) -> None:
+    if options.plot or options.batch > 1:
+        raise InvalidValue("--plot and --batch do not apply to presets, which have one configuration")
+    with require_extra("images"):
+        from .preset_bench import bench_preset
+
+    times = bench_preset(
+        options.encoder, options.images, count=options.count, threads=options.threads, minutes=options.minutes
+    )
+    echo(times.format())
+    if options.json:
+        options.json.write_bytes(times.to_json())
+
+
 def _run_bench(options: argparse.Namespace) -> None:
+    if Spec.parse(options.encoder).kind is Kind.PRESET:
+        _run_preset_bench(options)
+        return
     from .bench_command import bench
     from .measure import format_table
 

@@ -6,9 +6,9 @@ Clean page cache counts as free, because the kernel reclaims it on demand and th
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
+from ....common.cgroups import find_cgroups, read_text
 from .pressure import MemoryLimit, MemoryReading
 
 # cgroup v1 represents "no limit" as the largest multiple of the page size that fits in 63 bits.
@@ -20,17 +20,10 @@ class MemoryMonitor:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._meminfo = root / "proc/meminfo"
-        mounted = root / "sys/fs/cgroup"
-        paths = _parse_cgroup_paths(_read_text(root / "proc/self/cgroup"))
-        self._cgroups: list[tuple[Path, Callable[[Path], MemoryLimit | None]]] = []
-        pressures = []
-        if (mounted / "cgroup.controllers").exists():
-            directories = list(_walk_ancestors(mounted, paths.get("", PurePosixPath("/"))))
-            self._cgroups = [(directory, _read_cgroup_v2_limit) for directory in directories]
-            pressures = [directory / "memory.pressure" for directory in directories[:1]]
-        elif (mounted / "memory").is_dir():
-            directories = list(_walk_ancestors(mounted / "memory", paths.get("memory", PurePosixPath("/"))))
-            self._cgroups = [(directory, _read_cgroup_v1_limit) for directory in directories]
+        directories, is_v2 = find_cgroups("memory", root)
+        read_limit = _read_cgroup_v2_limit if is_v2 else _read_cgroup_v1_limit
+        self._cgroups = [(directory, read_limit) for directory in directories]
+        pressures = [directory / "memory.pressure" for directory in directories[:1] if is_v2]
         self._psi_paths = [*pressures, root / "proc/pressure/memory"]
 
     def read(self) -> MemoryReading:
@@ -45,14 +38,14 @@ class MemoryMonitor:
 
     def _read_machine_limit(self) -> MemoryLimit | None:
         """Return total and used memory from /proc/meminfo, or None if they are unavailable."""
-        numbers = _parse_counters(_read_text(self._meminfo))
+        numbers = _parse_counters(read_text(self._meminfo))
         total, available = numbers.get("MemTotal:"), numbers.get("MemAvailable:")
         return MemoryLimit(total * 1024, (total - available) * 1024) if total and available is not None else None
 
     def _read_stalled_share(self) -> float:
         """Return the 10 s PSI stall fraction for the cgroup, falling back to the machine and then to 0."""
         for path in self._psi_paths:
-            some = _read_text(path).partition("\n")[0].split()
+            some = read_text(path).partition("\n")[0].split()
             for word in some[1:]:
                 name, _, value = word.partition("=")
                 if name == "avg10":
@@ -84,32 +77,10 @@ def _read_cgroup_limit(
     if limit >= _UNLIMITED or (used_bytes := _read_int(directory / usage_file)) is None:
         return None
     # Read this last, because it takes a millisecond or more in a large cgroup.
-    stat = _parse_counters(_read_text(directory / "memory.stat"))
+    stat = _parse_counters(read_text(directory / "memory.stat"))
     cached = sum(stat.get(prefix + name, 0) for name in ("active_file", "inactive_file", "slab_reclaimable"))
     unwritten = sum(stat.get(prefix + name, 0) for name in ("file_dirty", "file_writeback", "dirty", "writeback"))
     return MemoryLimit(limit, max(0, used_bytes - max(0, cached - unwritten)))
-
-
-def _parse_cgroup_paths(text: str) -> dict[str, PurePosixPath]:
-    """Parse /proc/self/cgroup into a path for each controller. cgroup v2 uses the empty name."""
-    paths = {}
-    for line in text.splitlines():
-        _, _, rest = line.partition(":")
-        controllers, _, path = rest.partition(":")
-        paths.update(dict.fromkeys(controllers.split(","), PurePosixPath(path)))
-    return paths
-
-
-def _walk_ancestors(mounted: Path, path: PurePosixPath) -> Iterator[Path]:
-    """Yield the visible directories of cgroup `path` and its ancestors under `mounted`, innermost first.
-
-    A container may see the host's path while only its own cgroup is mounted. In that case, only the mount point is
-    yielded.
-    """
-    for part in (path, *path.parents):
-        directory = mounted / str(part).lstrip("/")
-        if directory.is_dir():
-            yield directory
 
 
 def _parse_counters(text: str) -> dict[str, int]:
@@ -124,13 +95,5 @@ def _parse_counters(text: str) -> dict[str, int]:
 
 def _read_int(path: Path) -> int | None:
     """Return the integer in a file, or None if it is unreadable or contains anything else."""
-    text = _read_text(path).strip()
+    text = read_text(path).strip()
     return int(text) if text.isdigit() else None  # "max" means unlimited.
-
-
-def _read_text(path: Path) -> str:
-    """Return a file's contents, or an empty string if it cannot be read."""
-    try:
-        return path.read_text(encoding="ascii", errors="replace")
-    except OSError:
-        return ""
