@@ -91,14 +91,18 @@ class HistoryChecker:
         return site
 
     def _excuse_distrust(self, workload: Workload, first_write: int, discardable_until: float) -> None:
-        """Allow each device that distrusted its data to have lost the encoders whose writes it could have missed."""
+        """Allow each device that distrusted its data to have lost the encoders whose writes it could have missed.
+
+        A disk that was out of order has missed writes too, even if its node has not.
+        """
         discardable = [each for each in workload.writes[first_write:] if each[1].started_at <= discardable_until]
         for device, node in enumerate(self._cluster.nodes):
-            if (missed := node.order.missed.pack()) == self._missed.get(device, [0]):
-                continue
-            self._missed[device] = missed
-            workload.events["device that distrusted its data"] += 1
-            encoders = {encoder for encoder, write in discardable if not write.is_known_to(device)}
+            unsaved = [each for each in discardable if workload.had_bad_disk(device, each[1].started_at)]
+            encoders = {encoder for encoder, _ in unsaved}
+            if (missed := node.order.missed.pack()) != self._missed.get(device, [0]):
+                self._missed[device] = missed
+                workload.events["device that distrusted its data"] += 1
+                encoders |= {encoder for encoder, write in discardable if not write.is_known_to(device)}
             for encoder, write in workload.writes:
                 if encoder in encoders or None in encoders:
                     write.replicas.discard(device)

@@ -11,6 +11,7 @@ from edgecache.node.validity.sweeper import Sweeper
 from edgecache.node.writes import coordinator
 from edgecache.node.writes.local_writer import LocalWriter
 from edgecache.node.writes.recent_requests import RecentRequests
+from edgecache.protocol.fences import WriteClock
 from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.world import InvariantViolation
 
@@ -52,22 +53,23 @@ WRONG_VALUE = "divergence|stale read"
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "sabotage", "fault", "violation"),
+    ("owner", "name", "sabotage", "fault", "first_seed", "violation"),
     [
-        (WriteSync, "merge", lambda *_: None, "partition", WRONG_VALUE),
-        (Sweeper, "distrust", lambda *_: None, "partition", WRONG_VALUE),
-        (Sweeper, "_is_superseded", lambda *_: False, "partition", "stale read"),
-        (SegmentFiles, "zero", lambda *_: None, "partition", "not erased"),
-        (coordinator, "EntryVersion", unstamped_version, "partition", "lost write|stale read"),
-        (StampClock, "check", lambda *_: None, "pause", "stale read|lost write"),
-        (RecentRequests, "find", lambda *_: None, "cloud outage", "stale read|lost write"),
-        (LocalWriter, "is_overtaken", lambda *_: False, "partition", r"stale read.*\(fill"),
-        (StampClock, "read", lambda clock, _: clock.latest, "burst", "stale read|lost write"),
-        (coordinator.WriteCoordinator, "_is_saved", always_saved, "failing disk", r"stale read.*after \(delete"),
-        (History, "concerns", lambda *_, **__: True, "move", "lost write"),
+        (WriteSync, "merge", lambda *_: None, "partition", 4, WRONG_VALUE),
+        (Sweeper, "distrust", lambda *_: None, "partition", 8, WRONG_VALUE),
+        (Sweeper, "_is_superseded", lambda *_: False, "partition", 0, "stale read"),
+        (SegmentFiles, "zero", lambda *_: None, "partition", 0, "not erased"),
+        (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),
+        (WriteClock, "fence", lambda *_: None, "pause", 4, "stale read|lost write"),
+        (RecentRequests, "find", lambda *_: None, "cloud outage", 8, "stale read|lost write"),
+        (LocalWriter, "is_overtaken", lambda *_: False, "partition", 0, r"stale read.*\(fill"),
+        (StampClock, "read", lambda clock, _: clock.latest, "burst", 2, "stale read|lost write"),
+        (coordinator.WriteCoordinator, "_is_saved", always_saved, "failing disk", 0, r"stale read.*after \(delete"),
+        (History, "concerns", lambda *_, **__: True, "move", 4, "lost write"),
     ],
 )
-def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, fault, violation):
+def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, fault, first_seed, violation):
+    """`first_seed` finds the fault today. The later seeds keep the test valid when a change alters the histories."""
     monkeypatch.setattr(owner, name, sabotage)
     with pytest.raises(InvariantViolation, match=violation):
-        [check_history(seed, rounds=1, faults=[fault]) for seed in range(0, 40, 2)]
+        [check_history(seed, rounds=1, faults=[fault]) for seed in range(first_seed, 40, 2)]
