@@ -75,7 +75,7 @@ class PersistentState:
         version_store.restore(self._versions)
         if write_log is not None:
             write_log.open(validity.order, self._retention)
-            sweep.saved_clock = validity.order.clock
+            sweep.record_startup()
             if write_log.saved_wall_s is not None:
                 self.had_long_downtime = (
                     LEGACY_TOMBSTONE_TTL_S <= self._retention.wall() - write_log.saved_wall_s < DOWNTIME_S_MAX

@@ -11,8 +11,7 @@ from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ..store.restarts import write_back
 from ..store.sweeps import Sweep
 from .expiry import Expiry
-from .scopes import EVERYTHING
-from .stamps import UNKNOWN_WRITER
+from .stamps import UNKNOWN_WRITER, StampVector
 from .tombstone_names import clear_name, is_clear
 
 if TYPE_CHECKING:
@@ -40,9 +39,15 @@ class Sweeper:
         self._order = validity.order
         self._store = store
         self._distrusted: dict[bytes, int] = {}
-        self.saved_clock = 0
-        """The highest stamp in the write log at startup."""
+        self._has_trimmed = False
+        self._saved_clock = 0
+        self._saved_discards = StampVector(has_floor=False)
         store.memory.add_overhead(lambda: self._order.nbytes)
+
+    def record_startup(self) -> None:
+        """Note what the write log contained, for `check_disk`."""
+        self._saved_clock = self._order.clock
+        self._saved_discards.merge(self._order.progress.discarded)
 
     @property
     def is_settled(self) -> bool:
@@ -80,9 +85,12 @@ class Sweeper:
         This also cancels the store's transfers. A later `check_disk` applies the same limits.
         """
         if not self.is_disk_checked:
-            self._distrusted |= {scope: max(stamp, self._distrusted.get(scope, 0)) for scope, stamp in limits.items()}
+            self._distrust_disk(limits)
         self._store.cancel_transfers()
         self._drop_below(limits, exempt=set())
+
+    def _distrust_disk(self, limits: Mapping[bytes, int]) -> None:
+        self._distrusted |= {scope: max(stamp, self._distrusted.get(scope, 0)) for scope, stamp in limits.items()}
 
     async def check_disk(self) -> None:
         """Drop the invalid entries that the previous process left on disk, and restore lost tombstones of puts.
@@ -92,6 +100,8 @@ class Sweeper:
         disk, order, retention = self._store.erasable_disk, self._order, self._validity.retention
         assert disk is not None
         await write_back(self._store)  # Sweeps judge a key by its entry in memory, if it has one.
+        if self._has_trimmed:  # The disk opened too late to be checked against those tombstones.
+            self._distrust_disk(order.limits_since(self._saved_discards))
         if self._distrusted:  # Entries in memory arrived later.
             self._drop_below(self._distrusted, exempt=set(self._store.memory.keys()))
         self.drop_outdated()
@@ -112,7 +122,7 @@ class Sweeper:
     async def _restore_tombstones(self, disk: DiskTier) -> None:
         """Record the tombstones of stored puts that a power cut has lost."""
         order = self._order
-        known = max(order.horizon, self.saved_clock - RESTORE_WINDOW)
+        known = max(order.horizon, self._saved_clock - RESTORE_WINDOW)
         for keys in disk.scan(select=lambda stamps, _: stamps > known):
             for key in keys:
                 stamp = entry_version.stamp if (entry_version := disk.entry_version_of(key)) else 0
@@ -131,8 +141,7 @@ class Sweeper:
         while self._order.needs_trim:
             await self._wait_for_deletes()
             for _ in self._order.trim():
-                if not self.is_disk_checked and self._order.horizon:  # The disk has yet to open.
-                    self._distrusted[EVERYTHING] = max(self._order.horizon, self._distrusted.get(EVERYTHING, 0))
+                self._has_trimmed = True
                 await asyncio.sleep(0)
                 await self._wait_for_deletes()
 

@@ -337,6 +337,12 @@ class WriteOrder:
         self.observe(max(peer.latest.highest_stamp, self.horizon))
         return Gaps(self.scopes.limits(gaps, max_age_s) if gaps else {}, is_foreign)
 
+    def limits_since(self, discarded: StampVector) -> dict[bytes, int]:
+        """Return the limits, as in `Gaps`, of the tombstones that have been discarded beyond `discarded`."""
+        newer = (dot for dot in self.progress.discarded if not discarded.covers(dot))
+        gaps = {dot & WRITER_MASK: (discarded.entry(dot) >> WRITER_BITS, dot >> WRITER_BITS) for dot in newer}
+        return self.scopes.limits(gaps, None)
+
     def complete_sync(self, peer: SyncVectors) -> None:
         """Note that this node now has every tombstone that `peer` had."""
         self.progress.merge(peer)

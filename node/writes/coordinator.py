@@ -56,7 +56,7 @@ class PutResult:
     copies: int
     payload: Payload
     is_overtaken: bool = False
-    """Whether a fill was dropped because its key was written while it was being computed."""
+    """Whether a fill was dropped in favor of another write to its key."""
 
 
 class WriteCoordinator:
@@ -132,8 +132,8 @@ class WriteCoordinator:
         `is_fill` means that the key determines the features. Unless the key has been written before, a fill goes only
         to the replicas and leaves no tombstone.
 
-        `since` is the highest stamp that the cluster had seen when the computation of a fill began. The fill loses to
-        every later write.
+        `since` is the highest stamp that the cluster had seen when the computation of a fill began. Such a fill
+        inherits the key's stamp, so it loses to every later write, even one that this node has yet to learn of.
 
         With `no_wait`, a fill that is stored here does not wait for slow replicas, which receive it afterward.
 
@@ -143,13 +143,13 @@ class WriteCoordinator:
             FenceExpired: If the client may have abandoned the put.
             NotSaved: If a restart could bring back the value that the put has replaced.
         """
-        is_ordered = self._needs_order(payload.key, is_fill)
+        is_ordered = since is None and self._needs_order(payload.key, is_fill)
         if is_ordered:
             await self._persistence.wait_until_writable()
-        if since is not None and self._writer.is_overtaken(payload.key, since):
-            return PutResult(0, payload, is_overtaken=True)
-        if is_ordered or since is None:
+        if since is None:
             self.check_fence(fence)
+        elif self._writer.is_overtaken(payload.key, since) or self._may_conflict(payload):
+            return PutResult(0, payload, is_overtaken=True)
         self._stats.puts += 1
         if is_fill:
             self._stats.observer.on_fill(payload)
@@ -157,7 +157,7 @@ class WriteCoordinator:
         if is_ordered:
             # On a lone node, a small put never suspends, so it cannot be canceled halfway.
             is_atomic = payload.nbytes <= INLINE_BYTES_MAX and self.can_put_alone()
-            write = self._put(payload, hints, created_s, fence, since)
+            write = self._put(payload, hints, created_s, fence)
             return await (write if is_atomic else self._run_shielded(write))
         started = self._now()
         stamp, now_s = self._writer.version_for_fill(payload.key)
@@ -223,6 +223,19 @@ class WriteCoordinator:
         """Return whether a write must supersede older values, as a put and the fill of a key that was put must."""
         return not is_fill or bool(self._order.tombstones.get(key.packed))
 
+    def _may_conflict(self, fill: Payload) -> bool:
+        """Return whether a put's value may still exist under the stamp that `fill` would inherit.
+
+        A fill may replace the local copy only to improve its fidelity.
+        """
+        key, selector = fill.key.packed, self._selector
+        if not self._order.tombstones.get(key):
+            return False
+        if key in self._store:
+            return (stored := self._store.peek(key)) is None or stored.fidelity >= fill.fidelity
+        holders = {*selector.holders(key), *selector.rings.previous_holders(key)} - {selector.me}
+        return bool(selector.peers.reported_holders(key)) or not all(map(selector.peers.is_healthy, holders))
+
     def _attempts(self, names: Sequence[bytes], fence: Fence | None, by: str | None = None) -> Iterator[OrderedWrite]:
         """Yield a write to `names`, and then again with a higher stamp for as long as the caller may try."""
         if fence is not None and (dot := self._writer.requests.find(fence, names[0])):
@@ -241,13 +254,9 @@ class WriteCoordinator:
             # Two writes with the same stamp cancel each other, so neither has won.
             attempts += self._order.tombstones.get(names[0]) != write.stamp + 1
 
-    async def _put(
-        self, payload: Payload, hints: EvictionHints, created_s: int, fence: Fence | None, since: int | None
-    ) -> PutResult:
-        """Stamp and replicate a put, retrying if a member reports a higher write stamp. A fill gives way instead."""
+    async def _put(self, payload: Payload, hints: EvictionHints, created_s: int, fence: Fence | None) -> PutResult:
+        """Stamp and replicate a put, retrying if a member reports a higher write stamp."""
         key = payload.key.packed
-        if since is not None and self._writer.is_overtaken(payload.key, since):
-            return PutResult(0, payload, is_overtaken=True)
         # A failing disk forgets the entries that it could not erase, but their tombstones remain.
         was_on_disk = self._store.disk is not None and bool(
             self._store.is_on_disk(key) or self._order.tombstones.get(key)
@@ -269,7 +278,7 @@ class WriteCoordinator:
             notified += [node for node, response in replicas.items() if response.stamp]
             responses = [local, *replicas.values(), *await self._broadcast(write, set(notified))]
             responses += await early_responses if early_responses is not None else []
-            if (has_won := self._observe_responses(write, responses)) or since is not None:
+            if has_won := self._observe_responses(write, responses):
                 break
         # Without a tombstone, it is enough that the old value has left the disk.
         if was_on_disk and not await self._is_saved(responses) and not await self._store.flush():

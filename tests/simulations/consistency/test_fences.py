@@ -143,3 +143,29 @@ async def test_invalidation_that_no_node_can_save_is_refused(monkeypatch):
             await cluster.nodes[0].invalidator.invalidate("mine", "2")
         monkeypatch.undo()
         assert (await cluster.nodes[0].invalidator.invalidate("mine", "2")).is_current
+
+
+@in_virtual_time
+async def test_fill_of_a_key_that_was_put_does_not_undo_a_delete_across_a_partition():
+    async with (fleet := Fleet(2)).cluster as cluster:
+        node = cluster.nodes[0]
+        await put(node, 1, 1)
+        await node.writes.delete([KEY.packed])
+        await asyncio.sleep(5)
+        fleet.partition(0)
+        since = node.order.clock
+        await delete(cluster.nodes[1], 1)
+        await put(node, 1, 7, is_fill=True, since=since)
+        cluster.network.heal()
+        await asyncio.sleep(30)
+        assert await values(cluster, 1) == {None}
+
+
+@in_virtual_time
+async def test_fill_after_a_lookup_that_timed_out_does_not_replace_a_put():
+    async with Fleet(4).cluster as cluster:
+        await put(cluster.nodes[0], 1, 1)
+        await asyncio.sleep(5)
+        for node in cluster.nodes:
+            assert (await put(node, 1, 7, is_fill=True, since=node.order.clock)).is_overtaken
+        assert await values(cluster, 1) == {1}
