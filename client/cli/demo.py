@@ -25,7 +25,7 @@ from ...common.command_line import OneLineParser
 from ...common.escaping import echo, escape_controls
 from ...common.extras import install_command
 from ...compat import aio
-from ...encoder.models.preset_download import fetch_preset, show_progress
+from ...encoder.models.download_progress import show_progress
 from ...encoder.presets import PRESETS
 from ...encoder.spec import TINY
 from ...protocol.errors import EdgeCacheError
@@ -75,6 +75,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _choose_encoder() -> str:
     """Download the preset and return its name, or fall back to the bundled model."""
+    from ...encoder.models.preset_download import fetch_preset  # Deferred because the Hub's client is slow to import.
+
     try:
         with show_progress(DINOV2_SMALL) as on_progress:
             fetch_preset(PRESETS[DINOV2_SMALL], on_progress)

@@ -6,11 +6,8 @@ from pathlib import Path
 
 from ...protocol.errors import EncoderUnavailable
 from ..presets import Preset, ProgressCallback
-from .download_progress import show_progress
 from .hub_cache import CachedModel
 from .hub_client import HubFile
-
-__all__ = ["copy_preset", "fetch_preset", "show_progress"]
 
 
 def fetch_preset(preset: Preset, on_progress: ProgressCallback | None = None) -> Path:

@@ -132,9 +132,10 @@ class Sweeper:
 
     @property
     def is_trim_due(self) -> bool:
-        """Whether to call `trim`. Until the disk has been checked, the table may grow to twice its limit."""
+        """Whether to call `trim`. The first one waits for the disk to be checked, or for twice the usual limit."""
         order = self._order
-        return order.needs_trim and (self.is_disk_checked or len(order.tombstones) > 2 * order.capacity)
+        may_trim = self.is_disk_checked or self._has_trimmed or len(order.tombstones) > 2 * order.capacity
+        return order.needs_trim and may_trim
 
     async def trim(self) -> None:
         """Bring the tombstone table back within its limit. A tombstone must outlive the entries that it hides."""

@@ -35,6 +35,8 @@ class Fleet:
         self.has_cloud = has_cloud
         self.bucket = Bucket(seed)
         self.directories: defaultdict[tuple[int, str], MemoryDirectory] = defaultdict(MemoryDirectory)
+        self.started_without_log: set[int] = set()
+        """The devices that have started on a failing disk."""
         self._clients: dict[int, BucketClient] = {}
         self._requests: defaultdict[int, dict[asyncio.Task[None], None]] = defaultdict(dict)
         self._paused: dict[int, asyncio.Event] = {}
@@ -150,6 +152,8 @@ class Fleet:
 
     def _create_write_log(self, index: int) -> WriteLog:
         directory = self.directories[index, "writes"]
+        if directory.error is not None:
+            self.started_without_log.add(index)
         return WriteLog(lambda: directory, InlineExecutor())
 
     def _create_cloud_tier(self, index: int) -> CloudTier | None:

@@ -206,7 +206,8 @@ async def test_an_incomplete_frame_times_out_and_stores_nothing(node: Node, monk
     monkeypatch.setattr(limits, "FRAME_TIMEOUT_S", 0.05)
     put = frame(Put(0), 1, bytes(features(b"another").data))
     assert b"partial message made no progress" in await _attack(node, frame(hello()), put[:-1])
-    opening = struct.pack("<IBBHII", 3 + 9, Put.kind, 0, 3, 1, 500_000) + encode(Put(0)) + bytes(9)
+    head = encode(Put(0))
+    opening = struct.pack("<IBBHII", len(head) + 9, Put.kind, 0, len(head), 1, 500_000) + head + bytes(9)
     assert b"partial message made no progress" in await _attack(node, frame(hello()), opening)
     assert len(node.store.memory) == 1
     assert node.stats.protocol_errors == 2

@@ -69,7 +69,7 @@ async def test_only_puts_after_delete_survive() -> None:
 async def test_deleted_entry_from_stale_peer_is_rejected() -> None:
     async with Cluster(2, encoder=lambda index: None) as cluster:
         cluster.nodes[1].store.put(make_payload(1.0))
-        cluster.nodes[0].order.record([(digest_of(IMAGE), 7)])
+        cluster.nodes[0].order.record([(digest_of(IMAGE), 7, 1)])
         assert await cluster.nodes[0].lookup.get(make_payload(1.0).key) is None
         assert await cluster.nodes[0].lookup.get_many([make_payload(1.0).key]) == {}
 

@@ -187,9 +187,10 @@ def test_backlog_is_delivered_by_node_without_local_replica(is_owner_unresponsiv
             others = [node for node in cluster.nodes if node not in (owner, replica)]
             cluster.network.freeze(replica.name)
             await others[0].writes.put(entry, is_fill=True)
-            for node in others:
-                node.local_writer.delete_unstamped([entry.key.packed])
             cluster.network.thaw(replica.name)
+            await asyncio.sleep(0.1)  # The replica reads what was sent over any connection that was already open.
+            for node in (*others, replica):
+                node.local_writer.delete_unstamped([entry.key.packed])
             if is_owner_unresponsive:  # Allow for one attempt, since an unresponsive holder may have the entry.
                 cluster.network.slow_down(owner.name, 2 * limits.QUERY_TIMEOUT_S)
                 await asyncio.sleep(2 * limits.HINT_RETRY_S)

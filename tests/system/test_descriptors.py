@@ -40,6 +40,7 @@ def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, i
             break  # its backlog is full
     assert len(crowd) > LIMIT
     assert read_response().startswith(b"HTTP/1.1 200")
+    until(lambda: not is_secured or "no more files" in node.log.read_text(), "the node has tried to accept a peer")
     for connection in crowd:
         connection.close()
     until(lambda: _is_healthy(node.url), "the node recovers")

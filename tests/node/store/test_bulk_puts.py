@@ -37,7 +37,7 @@ def test_raising_many_stamps_equals_raising_each():
     rng, individual, bulk = random.Random(0), StampTable(), StampTable()
     digests = [rng.randbytes(32) for _ in range(500)] + [number.to_bytes(32, "big") for number in range(500)]
     for _ in range(2):
-        rows = [(rng.choice(digests) + rng.choice([b"", bytes(32)]), rng.randrange(9)) for _ in range(2000)]
+        rows = [(rng.choice(digests) + rng.choice([b"", bytes(32)]), rng.randrange(9), 1) for _ in range(2000)]
         bulk.raise_many(rows)
         for row in rows:
             individual.raise_to(*row)
