@@ -69,10 +69,10 @@ class LocalWriter:
     def _record(self, write: OrderedWrite) -> list[bytes]:
         """Record the tombstones and the request ID of `write`, and return the names whose tombstones are new."""
         names = [name for name, _, _ in self._order.apply(write)]
-        if names and write.request:
+        if write.request:
             dot = write.dot
             for name in write.names if write.deleted_by is None else write.names[:1]:
-                self.requests.add(write.request, name, dot)
+                self.requests.add(write.request, name, dot, has_won=bool(names))
         return names
 
     def _highest_stamp(self, key: FeatureKey) -> int:

@@ -95,6 +95,15 @@ def test_only_recent_requests_are_remembered():
     assert found == [7, None]
 
 
+def test_write_that_lost_is_repeated_with_a_new_stamp_unless_it_was_final():
+    requests, fence = recent_requests.RecentRequests(), Fence(1, 1, 1)
+    found = []
+    for dot in (5, 5, 8, 5):
+        requests.add(1, b"key", dot, has_won=False)
+        found.append(requests.find(fence, b"key"))
+    assert found == [None, None, 8, 8]
+
+
 @pytest.mark.parametrize("kind", ["delete", "clear"])
 @pytest.mark.parametrize("was_put", [False, True])
 @in_virtual_time
