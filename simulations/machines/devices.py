@@ -23,6 +23,7 @@ MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
         "smolvlm-256m": (320, 576),
         "dinov2-small": (257, 384),
         "siglip-base": (197, 768),
+        "siglip2-base": (197, 768),
     }
 )
 
@@ -93,6 +94,7 @@ def _estimates(
     notes = {
         **dict.fromkeys(MODELS, encode),
         **dict.fromkeys(("dinov2-small", "siglip-base"), presets),
+        "siglip2-base": "siglip-base times 0.63 with Arm dot products, 0.94 without and 1.1 on x86 (native-runtime.md)",
         "smolvlm-256m": "scaled from ViT-B/16 by operation count",
         "encode_watts": watts,
         "answer_ms": f"0.37 ms on a server core, times {slowdown:g}",
@@ -112,6 +114,7 @@ _PROFILES = (
             "smolvlm-256m": 31.0,
             "dinov2-small": 0.274,
             "siglip-base": 0.742,
+            "siglip2-base": 0.696,
         },
         encode_watts=3.7,
         memory_bytes=1 * _GIB,
@@ -136,6 +139,7 @@ _PROFILES = (
             "smolvlm-256m": 13.3,
             "dinov2-small": 0.119,
             "siglip-base": 0.322,
+            "siglip2-base": 0.203,
         },
         encode_watts=5.5,
         memory_bytes=2 * _GIB,
@@ -160,6 +164,7 @@ _PROFILES = (
             "smolvlm-256m": 0.47,
             "dinov2-small": 0.119,
             "siglip-base": 0.322,
+            "siglip2-base": 0.203,
         },
         encode_watts=8.0,
         memory_bytes=2 * _GIB,
@@ -186,6 +191,7 @@ _PROFILES = (
             "smolvlm-256m": 6.0,
             "dinov2-small": 0.051,
             "siglip-base": 0.145,
+            "siglip2-base": 0.16,
         },
         encode_watts=12.0,
         memory_bytes=4 * _GIB,
@@ -211,6 +217,7 @@ _PROFILES = (
             "smolvlm-256m": 0.36,
             "dinov2-small": 0.119,
             "siglip-base": 0.322,
+            "siglip2-base": 0.203,
         },
         encode_watts=3.0,
         memory_bytes=1 * _GIB,

@@ -100,7 +100,7 @@ def test_a_fidelity_is_never_rounded_up(seed: int, min_fidelity: float) -> None:
     assert payload.fidelity >= min_fidelity
     if payload.fidelity < 1:
         measured = ChannelStats(InputTensor.from_array(array)).fidelity(0, array, payload.array())
-        assert payload.fidelity <= measured
+        assert payload.fidelity <= measured + 1e-9  # C sums in another order. One step of float32 is 6e-8.
         assert payload.fidelity == pytest.approx(measured, abs=1e-7)
 
 

@@ -269,7 +269,7 @@ async def test_permanent_failure_is_not_retried() -> None:
 
 
 def test_invalid_spec_and_thread_count_fail_immediately() -> None:
-    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, edgecache/tiny"):
+    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, siglip2-base, edgecache/tiny"):
         EncoderWorker("tensorrt:model.plan")
     with pytest.raises(InvalidValue, match="0 encoder threads, at least 1"):
         EncoderWorker("edgecache/tiny", threads=0)
