@@ -40,7 +40,7 @@ FETCH_TIMEOUT_S: Final = 10.0
 FETCH_TIMEOUT_MIN_S: Final = 0.25
 # How long a call waits to learn whether a node that has failed is back. A local one responds in a few milliseconds.
 PROBE_WAIT_S: Final = 0.05
-# At least half of this many misses are remembered. The fill of an older one counts as starting at the latest lookup.
+# At least half of this many misses are remembered. The fill of an older one loses to any write to its key.
 MISSES_MAX: Final = 4096
 
 
@@ -71,6 +71,7 @@ class ReadThroughCache:
         self._pipeline = pipeline
         self._http = http
         self._probes: TaskSet[None] = TaskSet()
+        self._has_evicted = False
         self._missed_at: dict[tuple[bytes, str | None], int] = {}  # The stamp of each miss, by digest and encoder.
 
     @property
@@ -123,10 +124,11 @@ class ReadThroughCache:
 
     def stamp_of_miss(self, digest: bytes, options: RequestOptions) -> int:
         """Return the `since` for the fill of `digest`, so that it cannot undo a delete made during its computation."""
-        return self._missed_at.get((digest, options.encoder), self._http.clock.latest)
+        return self._missed_at.get((digest, options.encoder), 0 if self._has_evicted else self._http.clock.latest)
 
     def _record_misses(self, digests: Sequence[bytes], options: RequestOptions) -> None:
         if len(self._missed_at) > MISSES_MAX:
+            self._has_evicted = True
             self._missed_at = dict(list(self._missed_at.copy().items())[-MISSES_MAX // 2 :])
         for digest in digests:
             self._missed_at.pop(key := (digest, options.encoder), None)

@@ -463,7 +463,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Provenance(msgspec.Struct, frozen=True, array_like=True):
-    """Tells whom the discarded tombstones concern (`node/validity/history.py` and `scopes.py`)."""
+    """The histories and encoders of discarded tombstones (`node/validity/history.py` and `scopes.py`)."""
 
     histories: Annotated[list[Stamp], Meta(min_length=1, max_length=HISTORIES_MAX)]
     """The histories that the sender has been part of. The last is the current one."""

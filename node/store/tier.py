@@ -197,7 +197,7 @@ class DiskTier(Tier, Protocol):
         """The number of deleted entries whose data has yet to be zeroed."""
 
     async def wait_until_erased(self) -> None:
-        """Wait until the data of all entries that were deleted so far is durably zeroed, or the disk has failed."""
+        """Wait until all deleted entries are zeroed and synced. Returns early if the disk fails."""
 
     async def ready(self) -> None:
         """Wait for the initial load. Until it finishes, the tier is empty and rejects writes."""

@@ -20,7 +20,7 @@ _FOREIGN = 1  # The history of an older release that was a stranger. No node is 
 
 
 class Standing(NamedTuple):
-    """A node's claim that another should adopt its history. The greater one wins."""
+    """The rank of a node's history. When two nodes meet, both adopt the history with the higher rank."""
 
     companions: int
     """The connected peers that share it, so that a device adopts the history of a cluster."""

@@ -82,7 +82,7 @@ class Change(IntEnum):
 
 
 class Gaps(NamedTuple):
-    """What a node has learned from the discards of a peer."""
+    """The discarded tombstones that a node never applied, as found by `compare`."""
 
     limits: dict[bytes, int]
     """By scope, the stamp below which entries may have been superseded by writes that this node missed."""
@@ -372,7 +372,7 @@ class WriteOrder:
             self.aged_s = 0.0
 
     def trim(self) -> Iterator[None]:
-        """Take one step towards clearing `needs_trim`. Yields between slices."""
+        """Run one pruning or overflow pass, yielding between slices. Repeat it while `needs_trim` is true."""
         if self._unpruned:
             yield from self._prune(next(iter(self._unpruned)))
             return
@@ -381,7 +381,7 @@ class WriteOrder:
         yield from self._remove_discarded()
 
     def _prune(self, encoder: bytes) -> Iterator[None]:
-        """Remove the tombstones of a cleared encoder. No node can miss them without also missing the clear."""
+        """Remove the tombstones of `encoder` that its latest clear supersedes."""
         cleared = self._cleared.get(encoder, 0)
         for rows, _ in self.tombstones.scan(lambda stamps, _: stamps < cleared, suffix=encoder):
             for name, stamp, _ in rows:
@@ -412,7 +412,7 @@ class WriteOrder:
             self.progress.discarded.add(dot)
 
     def _remove_discarded(self) -> Iterator[None]:
-        """Remove the discarded tombstones, and take over the cloud changes that their writers have not confirmed."""
+        """Remove the discarded tombstones from the table, queuing any unconfirmed cloud changes in the outbox."""
         progress, table = self.progress, self.tombstones
         limits, changes = stamps_by_writer(progress.discarded, 0), progress.discarded.changes
         for rows, _ in table.scan(lambda stamps, writers: stamps <= limits[writers]):

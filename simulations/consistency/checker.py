@@ -85,7 +85,7 @@ class HistoryChecker:
         return dict(workload.events)
 
     def _create_site(self, size: int) -> Fleet:
-        """Return an unrelated fleet whose tombstones overflow, and from which the bucket is unreachable."""
+        """Create a separate cluster with a small tombstone table and no access to the bucket."""
         site = Fleet(size, seed=self._rng.getrandbits(32), has_cloud=self._fleet.has_cloud, tombstones_max=SMALL_TABLE)
         site.bucket.is_down = True
         return site

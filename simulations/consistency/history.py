@@ -70,7 +70,7 @@ class RecordedWrite:
 
 
 class History:
-    """The writes to one key. A key gets either puts or fills, because a fill has no order among other values."""
+    """The writes to one key. Fills are unordered, so a key receives either puts or fills, but not both."""
 
     def __init__(self) -> None:
         self.writes: list[RecordedWrite] = []

@@ -5,6 +5,7 @@ import os
 import edgecache
 import pytest
 from edgecache import SyncClient
+from edgecache.client import read_through
 from edgecache.client.transports import http
 from edgecache.protocol.fences import STAMPS_PER_S
 from edgecache.protocol.keys import digest_of
@@ -76,3 +77,22 @@ def test_expired_write_has_no_effect(cache, monkeypatch):
     with pytest.raises(edgecache.Refused, match="too long to arrive"):
         cache.forget(digest)
     assert cache.has(digest)
+
+
+def test_fill_whose_miss_was_evicted_does_not_undo_a_delete(cache, user, monkeypatch):
+    monkeypatch.setattr(read_through, "MISSES_MAX", 4)
+
+    @edgecache.cached(name=(name := os.urandom(8).hex()), version="1", client=cache)
+    def model(text):
+        calls.append(text)
+        if calls == ["slow"]:
+            user.clear(f"function:{name}")
+            for _ in range(10):
+                cache.encode(os.urandom(40), encode=lambda _: VALUES)
+        return VALUES
+
+    calls = []
+    for _ in range(3):
+        model("slow")
+        cache.stats()
+    assert len(calls) == 2

@@ -390,7 +390,7 @@ class DiskStore:
         return self._index.is_synced(key) and key in self
 
     async def wait_until_erased(self) -> None:
-        """Wait until the data of all entries that were deleted so far is durably zeroed, or the disk has failed."""
+        """Wait until all deleted entries are zeroed and synced. Returns early if the disk fails."""
         await self.flush()
         index, freed = self._index, self._index.freed
         await self._wait_for_sync(lambda: index.is_zeroed(freed) or not self._has_slots_to_zero)
