@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ..common.escaping import escape_controls
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from .transports.http import HttpTransport
 
 FILL_HEADERS = {FILL_HEADER: "true"}
+HTTP_PUTS_MAX = 32  # Concurrent requests of a batch that cannot use the socket.
 
 
 @dataclass
@@ -147,7 +149,7 @@ class PutBatch(Request[list[int | Exception]]):
         self._nbytes = 0
 
     def accepts(self, request: PutRequest) -> bool:
-        """Return whether `request` fits. The node stores a batch concurrently, so a repeated digest does not."""
+        """Return whether `request` fits. A batch has one stamp, so a repeated digest does not."""
         return not self.requests or (
             len(self.requests) < messages.PUT_ITEMS_MAX
             and self._nbytes + request.item.size <= messages.PUT_BYTES_MAX
@@ -162,17 +164,29 @@ class PutBatch(Request[list[int | Exception]]):
         self._nbytes += request.item.size
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
-        return _build_exchanges(self.requests, transport, self._handle_response)
+        size = messages.PUT_ITEMS_MAX if transport.serves_batches else messages.UNBATCHED_PUT_ITEMS_MAX
+        for start in range(0, len(self.requests), size):
+            part = self.requests[start : start + size]
+            yield from _build_exchanges(part, transport, partial(self._handle_response, part))
 
-    def _handle_response(self, _transport: SocketTransport, response: SocketResponse | None) -> bool:
-        is_complete = _record_response(self.requests, response)
+    def _handle_response(
+        self, part: Sequence[PutRequest], _transport: SocketTransport, response: SocketResponse | None
+    ) -> bool:
+        _record_response(part, response)
         self.result = [request.result.copies for request in self.requests]
-        return is_complete
+        return not self._find_unsent()
+
+    def _find_unsent(self) -> list[int]:
+        results = enumerate(self.result)
+        return [index for index, copies in results if not copies and not self.requests[index].is_overtaken]
 
     async def send_http(self, http: HttpTransport) -> None:
-        unsent = [
-            index for index, copies in enumerate(self.result) if not copies and not self.requests[index].is_overtaken
-        ]
+        unsent = self._find_unsent()
+        for start in range(0, len(unsent), HTTP_PUTS_MAX):
+            await self._send_each(http, unsent[start : start + HTTP_PUTS_MAX])
+
+    async def _send_each(self, http: HttpTransport, unsent: Sequence[int]) -> None:
+        """Send the requests at the indexes `unsent` concurrently."""
         errors = await asyncio.gather(
             *(self.requests[index].send_http(http) for index in unsent), return_exceptions=True
         )
@@ -209,8 +223,11 @@ def _record_response(requests: Sequence[PutRequest], response: SocketResponse | 
     stored = response and response[0]
     if not isinstance(stored, messages.ClientStored) or len(stored.copies) != len(requests):
         return False
+    results = {
+        copies: Stored(copies=copies, version=stored.version, warning=stored.warning) for copies in set(stored.copies)
+    }
     for request, copies in zip(requests, stored.copies, strict=True):
-        request.complete(Stored(copies=copies, version=stored.version, warning=stored.warning))
+        request.complete(results[copies])
     for index in stored.overtaken:
         if 0 <= index < len(requests):
             requests[index].is_overtaken = True

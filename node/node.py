@@ -183,7 +183,8 @@ class Node:
             cluster=settings.cluster,
             http=settings.http,
             capacity_bytes=ring_capacity_bytes,
-            capabilities=capabilities | (messages.FINE_STAMPS if capabilities & messages.ORDERED else 0),
+            capabilities=capabilities
+            | (messages.FINE_STAMPS | messages.BATCHES if capabilities & messages.ORDERED else 0),
             advertise=settings.advertise,
         )
         self.roster = Roster(

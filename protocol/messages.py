@@ -22,6 +22,8 @@ PROTOCOL_VERSION: Final = 1
 KEYS_MAX = 512  # Per BatchGet, Has or Drop. Each takes 66 bytes, and a message head is limited to 65,535.
 MEMBERS_MAX = 1024
 NOT_STORED, DID_NOT_FIT, NOWHERE = -1, -2, -3  # Sentinels in Batch.sizes.
+PUT_ITEMS_MAX = 256  # Per PutMany or ClientPut. A response may list each key twice.
+UNBATCHED_PUT_ITEMS_MAX = 32  # Per ClientPut to a node without BATCHES.
 ENCODERS_MAX = 64
 INCARNATION_MAX = 2**53
 # Capability flags in Hello.capabilities.
@@ -39,6 +41,7 @@ POOLING: Final = 4096  # Honors FindSimilar.pooling.
 DEFERRED_FILLS: Final = 8192  # Honors ClientPut.deferred.
 LABELS: Final = 65536  # Honors FindSimilar.where.
 FINE_STAMPS: Final = 131072  # Keeps writer IDs apart from stamps, and honors ClientPut.fence and PutItem.since.
+BATCHES: Final = 262144  # Accepts PutMany, and a ClientPut of `PUT_ITEMS_MAX` items.
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -236,6 +239,8 @@ class Put(Message, frozen=True, array_like=True):
     previous: Stamp | None = None
     writer: Writer | None = None
     request: Stamp = 0
+    is_bulk: bool = False
+    """As in PutMany."""
 
 
 class Drop(Message, frozen=True, array_like=True):
@@ -274,6 +279,10 @@ class Applied(Message, frozen=True, array_like=True):
     stamp: Stamp
     is_saved: bool = True
     """Whether the write would survive a restart of the node. Older nodes do not say."""
+    rejected: list[bytes] = []
+    """The keys of the payloads in a PutMany that were not stored."""
+    overtaken: list[bytes] | None = None
+    """The names of a put that have a higher stamp than the put. None leaves that open."""
 
 
 # -- leases: a key's owner picks the node that encodes it ------------------------------------------------------
@@ -449,6 +458,20 @@ class Apply(Message, frozen=True, array_like=True):
     """Older nodes omit it, and keep it in the low 16 bits of `stamp`."""
     request: Stamp = 0
     """The ID of the client's request (`fences.py`), or 0."""
+
+
+class PutMany(Message, frozen=True, array_like=True):
+    """A Put of the concatenated payloads in the blob. Requires BATCHES. Response: Applied."""
+
+    kind = 44
+
+    sizes: Annotated[list[Annotated[int, Meta(ge=1)]], Meta(min_length=1, max_length=PUT_ITEMS_MAX)]
+    age_ms: int
+    write: Apply | None = None
+    """The put that the payloads belong to. It may also name keys that other nodes store."""
+    is_bulk: bool = False
+    """Whether the payloads are part of a load, which must not evict hot entries."""
+    left_ms: DurationMs = 0
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
@@ -663,8 +686,7 @@ class ClientBatchGet(Message, frozen=True, array_like=True):
 
 # -- client lookups in all tiers, and puts: only to nodes with the ability CLIENT_CALLS ---------------------------
 
-# The limits of one ClientPut. Larger features use HTTP, which budgets the memory of request bodies.
-PUT_ITEMS_MAX = 32
+# The limit of one ClientPut. Larger features use HTTP, which budgets the memory of request bodies.
 PUT_BYTES_MAX = 1024 * 1024
 
 
@@ -814,7 +836,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Ping, Ack, GetState, State, Leave, TombstoneChecksums, TombstonePartition, GetKeys, Keys,
         GetEstimate, EncodeEstimate, Encode, Encoded, NotEncoded, ClientGet, ClientBatchGet,
         GetActivity, Activity, FindSimilar, SimilarResult, Apply, GetTombstones, Tombstones,
-        ClientLookup, Located, Inconclusive, Declined, ClientPut, ClientStored, GetStamps, Stamps,
+        ClientLookup, Located, Inconclusive, Declined, ClientPut, ClientStored, GetStamps, Stamps, PutMany,
     )
 }  # fmt: skip
 
@@ -848,6 +870,7 @@ REQUESTS: Final = frozenset(
         Apply,
         GetTombstones,
         GetStamps,
+        PutMany,
     )
 )
 RESPONSES: Final = frozenset(
@@ -886,13 +909,32 @@ CLOUD_NODE_REQUESTS: Final = frozenset(
 )
 CLIENT_REQUESTS: Final = frozenset(m.kind for m in (ClientGet, ClientBatchGet, ClientLookup, ClientPut))
 WITH_BLOB: Final = frozenset(
-    m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindSimilar, Tombstones, Located, ClientPut)
+    m.kind
+    for m in (
+        Found,
+        Difference,
+        Batch,
+        Put,
+        Keys,
+        Encode,
+        Encoded,
+        FindSimilar,
+        Tombstones,
+        Located,
+        ClientPut,
+        PutMany,
+    )
 )
 
 _encoder = msgspec.msgpack.Encoder()
 _decoders: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     kind: msgspec.msgpack.Decoder(message) for kind, message in MESSAGES.items()
 }
+
+
+def to_ms(seconds: float) -> int:
+    """Convert `seconds` to protocol milliseconds. The minimum is 1, because 0 means unknown."""
+    return min(max(1, round(seconds * 1000)), MS_MAX)
 
 
 def encode(message: Message | Member) -> bytes:

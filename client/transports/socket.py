@@ -273,6 +273,7 @@ class SocketTransport:
         self.serves_all_tiers = False
         """Whether the node accepts ClientLookup and ClientPut. Older nodes serve only their memory."""
         self.honors_fences = False
+        self.serves_batches = False
         self.clock = clock or WriteClock(random.Random())
         self._timeout_s = timeout_s
         self._on_broken = on_broken
@@ -496,6 +497,7 @@ class SocketTransport:
         link.protocol.connection.limit_to_client_puts()
         self.serves_all_tiers = bool(link.hello.capabilities & messages.CLIENT_CALLS)
         self.honors_fences = bool(link.hello.capabilities & messages.FINE_STAMPS)
+        self.serves_batches = bool(link.hello.capabilities & messages.BATCHES)
         return link
 
 

@@ -72,9 +72,9 @@ class EncoderRegistry:
         if shape is not None and self._dimensions.record_running(own.digest, shape[1]):
             self._revision.record_shared_change()
 
-    def has_expected_shape(self, payload: Payload) -> bool:
-        """Return whether `payload` has its encoder's shape. Only the local encoder's shape can be checked."""
-        encoder, shape = payload.key.encoder, (payload.tokens, payload.dim)
+    def has_expected_shape(self, payload: Payload, encoder: EncoderIdentity | None = None) -> bool:
+        """Return whether `payload` has the shape of `encoder`, by default its own. Only a local one can be checked."""
+        encoder, shape = encoder or payload.key.encoder, (payload.tokens, payload.dim)
         if self.own_shape is None or encoder != self.own:
             return True
         return shape == self.own_shape or shape == get_text_shape(encoder, self.own_shape)

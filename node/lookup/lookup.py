@@ -429,7 +429,7 @@ class Lookup:
         state.mark_encoded()
         if state.scope is not LookupScope.LOCAL:
             await self._replicator.replicate_in_background(
-                payload, state.started, self._costs.replication_wait_s(queue_depth)
+                [payload], state.started, self._costs.replication_wait_s(queue_depth)
             )
         return FoundFeatures(payload, Source.ENCODER, self._name)
 

@@ -57,7 +57,9 @@ class _PeerSyncState:
     expected: int = 0
     """The dot of the last write received from the peer."""
     difference: int = 0
-    """The XOR of both table checksums, if the version vectors do not explain it."""
+    """The XOR of both table checksums, if the version vectors do not explain it and two pulls have found it."""
+    last_difference: int = 0
+    """The same as of the last pull. A batch that is still being delivered causes a passing one."""
     writer: int | None = None
     history: int | None = None
     repaired: int = 0
@@ -277,8 +279,9 @@ class WriteSync:
         mine = self._progress_for(peer)
         is_comparable = theirs.includes(mine) and theirs.discarded.covers_all(mine.discarded)
         if is_comparable and first.summary.checksum is not None and not order.needs_trim:
-            peer.difference = first.summary.checksum ^ order.tombstones.checksum
-            peer.is_due |= peer.difference not in (0, difference)
+            found = first.summary.checksum ^ order.tombstones.checksum
+            peer.difference, peer.last_difference = found if found == peer.last_difference else 0, found
+            peer.is_due |= found not in (0, difference)
         return True
 
     async def _fetch_page(

@@ -15,13 +15,13 @@ import msgspec
 
 from ...common.network.base import format_address
 from ...protocol import delta, messages, payload
-from ...protocol.compatibility import adapt_payload
 from ...protocol.connection import LARGE_BYTES
 from ...protocol.encode_errors import error_from_message
 from ...protocol.errors import CorruptPayload, RemoteProtocolError
 from ...protocol.keys import DIGEST_BYTES
 from .lease_table import LeaseBusy, LeaseGrant
 from .offer_table import NO_OFFER, Offer
+from .payload_sender import PayloadSender
 from .peers import DelegatedResult, Reply
 
 if TYPE_CHECKING:
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
 
 # Extra time for an owner to report that the awaited features did not arrive.
 AWAIT_GRACE_S = 0.1
-# The timeout for a large payload is extended by its transfer time at this rate (40 Mbit/s).
-LARGE_BYTES_PER_S = 5e6
 
 
 class PeerClient:
@@ -98,7 +96,7 @@ class PeerClient:
 
     async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
         """Fetch and verify the payload of `key` from `node`. Returns None if the request fails."""
-        request = messages.Get(key, _to_ms(timeout_s), self._resume_point(key))
+        request = messages.Get(key, messages.to_ms(timeout_s), self._resume_point(key))
         return await self._request_payload(node, key, request, timeout_s)
 
     async def claim(self, node: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
@@ -106,7 +104,7 @@ class PeerClient:
 
         Returns None if the request fails.
         """
-        request = messages.Claim(key, _to_ms(encode_s), _to_ms(timeout_s), self._resume_point(key))
+        request = messages.Claim(key, messages.to_ms(encode_s), messages.to_ms(timeout_s), self._resume_point(key))
         return await self._request_payload(node, key, request, timeout_s)
 
     async def wait_for(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
@@ -116,7 +114,7 @@ class PeerClient:
         """
         connection = self._connections.get(node)
         # The owner may take all of `timeout_s`. The grace period keeps the connection from being marked slow.
-        request = messages.Await(key, _to_ms(timeout_s))
+        request = messages.Await(key, messages.to_ms(timeout_s))
         return (
             await self._request_payload(node, key, request, timeout_s + AWAIT_GRACE_S)
             if connection is not None
@@ -267,7 +265,7 @@ class PeerClient:
         while pending and connection is not None:
             batch, pending = pending[: messages.KEYS_MAX], pending[messages.KEYS_MAX :]
             on_partial = partial(self._salvage_batch, connection, batch, found)
-            request = messages.BatchGet(batch, _to_ms(timeout_s))
+            request = messages.BatchGet(batch, messages.to_ms(timeout_s))
             response = await connection.request(request, timeout_s, on_partial=on_partial)
             if response is None or not isinstance(response.response, messages.Batch) or not self._check_trusted(node):
                 return found or None
@@ -336,7 +334,7 @@ class PeerClient:
         connection = await self._trusted_connection(node, timeout_s)
         for start in range(0, len(keys), messages.KEYS_MAX):
             batch = list(keys[start : start + messages.KEYS_MAX])
-            request = messages.Has(batch, _to_ms(timeout_s))
+            request = messages.Has(batch, messages.to_ms(timeout_s))
             response = await connection.request(request, timeout_s) if connection is not None else None
             if response is None or not isinstance(response.response, messages.HasResult):
                 return None
@@ -347,30 +345,21 @@ class PeerClient:
                     self._directory.record_miss(node, key)
         return stored
 
-    async def put(
-        self, node: NodeId, entry: Payload, age_s: float, timeout_s: float, write: OrderedWrite | None = None
+    async def put_many(
+        self,
+        node: NodeId,
+        payloads: Sequence[Payload],
+        age_s: float,
+        timeout_s: float,
+        write: OrderedWrite | None = None,
+        *,
+        is_bulk: bool = False,
     ) -> messages.Applied | None:
-        """Send `entry` to `node` and return its response, or None on failure. See `Peers.put` for the parameters.
-
-        An entry that the peer cannot read or fit is not sent and yields a count of 0. For a large entry, `timeout_s` is
-        extended by the transfer time.
-        """
+        """Send `payloads` to `node` and return its response, or None on failure. See `Peers.put_many`."""
         connection = self._connections.get(node) or await self._connections.connect(node, timeout_s)
-        compatible = adapt_payload(entry, connection.hello) if connection is not None else None
-        if connection is None or compatible is None or compatible.nbytes > connection.hello.capacity_bytes:
-            return None if connection is None else messages.Applied(0, 0)
-        order = () if write is None else (write.previous_for(connection.hello), write.writer, write.request)
-        request = messages.Put(round(age_s * 1000), *order)
-        if compatible.nbytes > LARGE_BYTES:
-            timeout_s += compatible.nbytes / LARGE_BYTES_PER_S
-        response = await connection.request(request, timeout_s, (compatible.data,), compatible.nbytes)
-        if response is None or not isinstance(message := response.response, messages.Done | messages.Applied):
+        if connection is None:
             return None
-        is_stored = message.count > 0
-        self._stats.bytes_out += compatible.nbytes * is_stored
-        if isinstance(message, messages.Done):
-            return messages.Applied(int(is_stored), 0)
-        return messages.Applied(int(is_stored), message.stamp, message.is_saved)
+        return await PayloadSender(connection, self._stats, age_s, timeout_s, is_bulk).send(payloads, write)
 
     async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`.
@@ -418,7 +407,7 @@ class PeerClient:
         if connection is None or not connection.hello.capabilities & (capability if where is None else messages.LABELS):
             return None
         data = query.astype("<f4", copy=False).tobytes()
-        request = messages.FindSimilar(key, count, _to_ms(timeout_s), pooling, where)
+        request = messages.FindSimilar(key, count, messages.to_ms(timeout_s), pooling, where)
         # The caller cancels after `timeout_s`. Doubling it here keeps a slow search from marking the whole link as
         # slow.
         response = await connection.request(request, 2 * timeout_s, (data,), len(data))
@@ -450,7 +439,7 @@ class PeerClient:
         connection = await self._trusted_connection(node, timeout_s)
         if connection is None or not connection.hello.capabilities & messages.IMAGES:
             return None
-        request = messages.Encode(key, digest, _to_ms(timeout_s), min_fidelity, is_leased)
+        request = messages.Encode(key, digest, messages.to_ms(timeout_s), min_fidelity, is_leased)
         response = await connection.request(request, timeout_s, (image,), len(image))
         match response.response if response is not None else None:
             case messages.Encoded(source, is_new):
@@ -476,8 +465,3 @@ class PeerClient:
             return None
         self._stats.bytes_in += verified.nbytes
         return verified
-
-
-def _to_ms(seconds: float) -> int:
-    """Convert `seconds` to protocol milliseconds. The minimum is 1, because 0 means unknown."""
-    return min(max(1, round(seconds * 1000)), messages.MS_MAX)

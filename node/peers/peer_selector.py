@@ -148,19 +148,19 @@ class PeerSelector:
         """Return the subset of `keys` that `node` stores, or None if it does not respond."""
         return await self._measure(node, self.peers.has(node, keys, timeout_s), _zero_size)
 
-    async def put(self, node: NodeId, payload: Payload, age_s: float, timeout_s: float) -> bool:
-        """Send `payload`, whose encode or put started `age_s` ago, to `node` and return whether it was stored."""
-        response = await self.replicate(node, payload, age_s, timeout_s)
-        return response is not None and response.count > 0
-
-    async def replicate(
-        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, write: OrderedWrite | None = None
+    async def put_many(
+        self,
+        node: NodeId,
+        payloads: Sequence[Payload],
+        age_s: float,
+        timeout_s: float,
+        write: OrderedWrite | None = None,
+        *,
+        is_bulk: bool = False,
     ) -> messages.Applied | None:
-        """Send `payload` to `node` and return its response, or None if the request fails.
-
-        `age_s` is the time since its encode or put started. A user's put comes with its `write`.
-        """
-        return await self._measure(node, self.peers.put(node, payload, age_s, timeout_s, write), _skip_measurement)
+        """Send `payloads` to `node` and return its response, or None if the request fails. See `Peers.put_many`."""
+        request = self.peers.put_many(node, payloads, age_s, timeout_s, write, is_bulk=is_bulk)
+        return await self._measure(node, request, _skip_measurement)
 
     async def _measure(
         self,

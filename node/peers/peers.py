@@ -94,14 +94,22 @@ class Peers(Protocol):
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         """Return the subset of `keys` that `node` stores, or None unless it responded for all of them."""
 
-    async def put(
-        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, write: OrderedWrite | None = None
+    async def put_many(
+        self,
+        node: NodeId,
+        payloads: Sequence[Payload],
+        age_s: float,
+        timeout_s: float,
+        write: OrderedWrite | None = None,
+        *,
+        is_bulk: bool = False,
     ) -> messages.Applied | None:
-        """Send `payload`, whose encode or put started `age_s` ago, to `node` for storage.
+        """Send `payloads`, whose encode or put started `age_s` ago, to `node` in as few messages as possible.
 
-        For a user's put, the peer also records the tombstone of `write`.
-        In the response, `count` is 1 if the payload was stored, and `stamp` is 0 unless a tombstone was recorded.
-        Returns None if the request fails.
+        For a user's put, the peer also records the tombstones of `write`. See `TieredStore.put` for `is_bulk`.
+
+        In the response, `count` is the number of payloads stored and `rejected` has the keys of the others. `stamp` is
+        0 unless all of `write` was recorded. Returns None if the peer does not respond.
         """
 
     async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:

@@ -34,7 +34,7 @@ async def hand_over(store: TieredStore, ring: Ring, peers: Peers, deadline: floa
             if (remaining_s := deadline - now()) <= 0:
                 return
             if payload is not None and (
-                response := await peers.put(node, payload, 0.0, min(PUT_TIMEOUT_S, remaining_s))
+                response := await peers.put_many(node, [payload], 0.0, min(PUT_TIMEOUT_S, remaining_s))
             ):
                 accepted += response.count
 

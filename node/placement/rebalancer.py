@@ -118,7 +118,7 @@ class Rebalancer:
                         continue
                     payload, is_resolved = await self._fetch(key, [other for other in holders if other != node])
                     if payload is not None:
-                        is_resolved = await selector.put(node, payload, 0.0, PUT_TIMEOUT_S)
+                        is_resolved = await self._put(node, payload)
                         await asyncio.sleep(payload.nbytes / BYTES_PER_S)
                     if is_resolved:
                         self._backlog.discard(node, key)
@@ -172,13 +172,17 @@ class Rebalancer:
 
     async def _send_window(self, window: list[tuple[NodeId, Payload]]) -> None:
         """Send payloads concurrently, add the failures to the backlog, and pause to stay within `BYTES_PER_S`."""
-        puts = (self._peer_selector.put(node, payload, 0.0, PUT_TIMEOUT_S) for node, payload in window)
+        puts = (self._put(node, payload) for node, payload in window)
         for (node, payload), is_stored in zip(window, await asyncio.gather(*puts), strict=True):
             if is_stored:
                 self._stats.moved += 1
             else:
                 self._backlog.add(node, payload.key.packed)
         await asyncio.sleep(sum(payload.nbytes for _, payload in window) / BYTES_PER_S)
+
+    async def _put(self, node: NodeId, payload: Payload) -> bool:
+        response = await self._peer_selector.put_many(node, [payload], 0.0, PUT_TIMEOUT_S)
+        return response is not None and response.count > 0
 
     def _targets(self, key: bytes, before: Ring, after: Ring) -> list[NodeId]:
         """Return the nodes to which this node must send `key` when the ring changes from `before` to `after`."""

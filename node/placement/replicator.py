@@ -3,25 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from itertools import islice
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container, Mapping, Sequence
+from itertools import chain, islice
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
 
 from ...common.tasks import TaskSet
+from ...protocol.fences import UPLOAD_BYTES_PER_S
 
 if TYPE_CHECKING:
     from ...protocol.messages import Applied
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId
+    from ..members.ring import NodeId, Ring
     from ..peers.peer_selector import PeerSelector
     from ..validity.write_order import OrderedWrite
 
-# If a replica takes longer than this, the next node on the ring receives the entry instead.
+# If a replica takes longer than this, the next node on the ring receives the entry instead. A batch also gets the
+# time to cross a slow link.
 PUT_TIMEOUT_S = 0.5
-# Replications that continue after their response: about 10 MB of typical payloads. Further ones are skipped.
+# Replications that continue after their response, each of one entry or one batch. Further ones are skipped.
 REPLICATIONS_MAX = 64
 HINTS_MAX = 1024  # Beyond this, the oldest hint is dropped and its key stays under-replicated.
 TRIES_MAX = 8
+
+
+class Replication(NamedTuple):
+    """The outcome of sending payloads to their replicas."""
+
+    accepted: dict[bytes, list[NodeId]]
+    """The peers that stored each key. It omits the keys that none stored."""
+    responses: list[Applied]
+    notified: set[NodeId]
+    """The peers that have recorded the whole write."""
 
 
 class Replicator:
@@ -32,56 +46,103 @@ class Replicator:
         """Hints for the entries that replicas have not accepted yet."""
         self._peer_selector = peer_selector
         self._now = now
-        self._in_flight: TaskSet[dict[NodeId, Applied]] = TaskSet()
+        self._in_flight: TaskSet[Replication] = TaskSet()
 
     async def replicate(
-        self, payload: Payload, started: float, write: OrderedWrite | None = None
-    ) -> dict[NodeId, Applied]:
-        """Send `payload` to as many nodes as the ring requires, and return the responses by node.
+        self,
+        payloads: Sequence[Payload],
+        started: float,
+        write: OrderedWrite | None = None,
+        *,
+        is_overwrite: bool = False,
+        is_bulk: bool = False,
+    ) -> Replication:
+        """Send `payloads`, whose keys are distinct, to as many nodes as the ring requires, in one message per node.
 
         Args:
-            started: When its encode started.
-            write: For a put, the write whose tombstone the replicas record.
+            started: When their encode started.
+            write: For a put, the write whose tombstones the replicas record.
+            is_overwrite: Give each replica only the tombstones of its own payloads, so that it keeps the old values of
+                the other keys until their replicas have the new ones.
+            is_bulk: See `TieredStore.put`.
         """
-        ring, me = self._peer_selector.rings.ring(), self._peer_selector.me
-        wanted = ring.replicas - (me in ring.holders(payload.key.packed))
-        walk = ring.walk(payload.key.packed)  # This is lazy, since the first few nodes usually suffice.
-        candidates = (node for node in walk if node != me and self._peer_selector.is_available(node))
-        accepted: list[NodeId] = []
-        responses: dict[NodeId, Applied] = {}
-        while len(accepted) < wanted and (batch := list(islice(candidates, wanted - len(accepted)))):
-            age_s = self._now() - started
-            puts = [self._peer_selector.replicate(node, payload, age_s, PUT_TIMEOUT_S, write) for node in batch]
-            results = zip(batch, await asyncio.gather(*puts), strict=True)
-            responses |= {node: response for node, response in results if response is not None}
-            accepted = [node for node, response in responses.items() if response.count]
-            if any(response.stamp > payload.stamp for response in responses.values()):
-                break  # The payload has been superseded, so other nodes would refuse it too.
-        self._add_hints(payload.key.packed, accepted)
-        return responses
+        selector, result = self._peer_selector, Replication({}, [], set())
+        ring, pending = selector.rings.ring(), payloads
+        tried: dict[NodeId, set[bytes]] = {}
+        while pending and len(ring.nodes) > 1 and (shares := self._plan(ring, pending, result.accepted, tried)):
+            age_s, sends, parts = self._now() - started, [], []
+            # The shares cross this node's link together.
+            nbytes = sum(payload.nbytes for share in shares.values() for payload in share) if len(pending) > 1 else 0
+            for node, share in shares.items():
+                parts.append(write.part([each.key.packed for each in share]) if write and is_overwrite else write)
+                timeout_s = PUT_TIMEOUT_S + nbytes / UPLOAD_BYTES_PER_S
+                sends.append(selector.put_many(node, share, age_s, timeout_s, parts[-1], is_bulk=is_bulk))
+            responses = [await sends[0]] if len(sends) == 1 else await asyncio.gather(*sends)
+            refused: dict[bytes, Payload] = {}
+            for (node, share), part, response in zip(shares.items(), parts, responses, strict=True):
+                keys = {payload.key.packed: payload for payload in share}
+                tried.setdefault(node, set()).update(keys)
+                rejected = keys.keys() if response is None else set(response.rejected)
+                for key, payload in keys.items():
+                    if key in rejected:
+                        refused[key] = payload
+                    else:
+                        result.accepted.setdefault(key, []).append(node)
+                if response is not None:
+                    result.responses.append(response if part is write else replace(response, is_saved=False))
+                    if response.stamp and part is write:
+                        result.notified.add(node)
+            if refused and write is not None:  # Other nodes would also refuse a payload that has been superseded.
+                overtaken = write.overtaken_in(result.responses)
+                refused = {key: payload for key, payload in refused.items() if key not in overtaken}
+            pending = list(refused.values())
+        if len(ring.nodes) > 1 or not selector.rings.is_balanced:
+            for payload in payloads:
+                self._add_hints(ring, key := payload.key.packed, result.accepted.get(key, ()))
+        return result
 
-    def on_replica_received(self, payload: Payload) -> None:
-        """Record hints for the replicas that may still lack a `payload` received from a peer.
+    def _plan(
+        self,
+        ring: Ring,
+        payloads: Sequence[Payload],
+        accepted: Mapping[bytes, Sequence[NodeId]],
+        tried: Mapping[NodeId, Container[bytes]],
+    ) -> dict[NodeId, list[Payload]]:
+        """Assign each payload to the next available nodes on the ring that have not been `tried` with it."""
+        selector = self._peer_selector
+        shares: dict[NodeId, list[Payload]] = {}
+        is_usable = {selector.me: False}
+        for payload in payloads:
+            holders = ring.holders(key := payload.key.packed)
+            wanted = len(holders) - (selector.me in holders) - len(accepted.get(key, ()))
+            for node in chain(holders, islice(ring.walk(key), len(holders), None)) if wanted > 0 else ():
+                if node not in is_usable:
+                    is_usable[node] = selector.is_available(node)
+                if is_usable[node] and key not in tried.get(node, ()):
+                    shares.setdefault(node, []).append(payload)
+                    if not (wanted := wanted - 1):
+                        break
+        return shares
+
+    def on_replicas_received(self, keys: Sequence[bytes]) -> None:
+        """Record hints for the replicas that may still lack `keys`, which a peer has sent.
 
         The sender keeps hints too, but may fail before delivering them. Hints are needed only if this node is
         substituting for a replica or the membership is changing.
         """
-        key, selector = payload.key.packed, self._peer_selector
-        holders, before = selector.rings.ring().holders(key), selector.rings.holders_before_change(key)
-        if selector.me not in holders or (before and set(before) != set(holders)):
-            self._add_hints(key, ())
+        rings, me = self._peer_selector.rings, self._peer_selector.me
+        ring, is_changing = rings.ring(), not rings.is_balanced
+        for key in keys if is_changing or len(ring.nodes) > ring.replicas else ():
+            holders, before = ring.holders(key), rings.holders_before_change(key) if is_changing else ()
+            if me not in holders or (before and set(before) != set(holders)):
+                self._add_hints(ring, key, ())
 
-    def add_hints_for_departed(self, key: bytes) -> None:
-        """On a node that has just lost its last peer, record hints for the previous replicas of a new entry."""
-        if self._peer_selector.rings.holders_before_change(key):
-            self._add_hints(key, ())
-
-    def _add_hints(self, key: bytes, accepted: Sequence[NodeId]) -> None:
+    def _add_hints(self, ring: Ring, key: bytes, accepted: Sequence[NodeId]) -> None:
         """Add a hint for every other replica of `key` that is not in `accepted`."""
         selector = self._peer_selector
         # Include the previous ring's replicas. One that returns before rebalancing would otherwise miss this key.
-        for node in dict.fromkeys((*selector.holders(key), *selector.rings.holders_before_change(key))):
-            if node != selector.me and node not in accepted:
+        for node in ring.holders(key) + selector.rings.holders_before_change(key):
+            if node not in accepted and node != selector.me:
                 self.backlog.add(node, key)
 
     @property
@@ -89,15 +150,18 @@ class Replicator:
         """Whether another replication may run in the background."""
         return len(self._in_flight) < REPLICATIONS_MAX
 
-    async def replicate_in_background(self, payload: Payload, started: float, wait_s: float) -> dict[NodeId, Applied]:
-        """Start `replicate`, and return its result if it finishes within `wait_s`, or else no responses.
+    async def replicate_in_background(
+        self, payloads: Sequence[Payload], started: float, wait_s: float, *, is_bulk: bool = False
+    ) -> Replication:
+        """Start `replicate`, and return its result if it finishes within `wait_s`, or else an empty one.
 
         Unfinished transfers continue afterward. Does nothing without `has_capacity`.
         """
-        if not self.has_capacity:
-            return {}
-        done, _ = await asyncio.wait({self._in_flight.start(self.replicate(payload, started))}, timeout=wait_s)
-        return next((task.result() for task in done if not task.cancelled()), {})
+        if self.has_capacity:
+            task = self._in_flight.start(self.replicate(payloads, started, is_bulk=is_bulk))
+            if (await asyncio.wait({task}, timeout=wait_s))[0] and not task.cancelled():
+                return task.result()
+        return Replication({}, [], set())
 
     async def close(self) -> None:
         """Cancel all replications in flight."""

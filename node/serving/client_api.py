@@ -5,34 +5,35 @@ Whatever this module declines, the client repeats over HTTP, which reports the e
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from dataclasses import replace
 from functools import lru_cache
+from itertools import compress
 from typing import TYPE_CHECKING
 
 from ...common.discovery.interfaces import is_loopback
 from ...protocol import messages
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
-from ...protocol.http import TIMEOUT_MS_MAX, UNBOUND
-from ...protocol.keys import FeatureKey, SearchableKey, check_names
-from ...protocol.payload import parse
+from ...protocol.http import TIMEOUT_MS_MAX
+from ...protocol.keys import check_names
 from ..catalog.errors import UnknownEncoder
 from ..inconclusive import InconclusiveMiss
 from ..lookup.query import FeatureQuery, RequestTimeout, deadline
+from ..requests.uploads import InvalidUpload
+from ..writes.coordinator import PutEntry
+from .request_checks import split_blob
 from .response import DECLINED, PeerResponse, build_located_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from ...protocol.keys import EncoderIdentity
     from ..catalog.versions import Versions
     from ..persistent_state import PersistentState
     from ..requests.reads import Reads
     from ..requests.uploads import Uploads
-    from ..writes.coordinator import WriteCoordinator
+    from ..writes.coordinator import PutResult, WriteCoordinator
 
 _WILDCARD_HOSTS = ("", "0.0.0.0", "::")
-_NOT_STORED = 0, "", ""
 _DEFAULT_QUERY = FeatureQuery(None, None)  # Requests without a timeout get the default of HTTP.
 
 _log = logging.getLogger(__name__)
@@ -71,7 +72,6 @@ class ClientApi:
         self._writes = writes
         self._versions = versions
         self._persistence = persistence
-        self._has_stored = False  # The first put waits for the node's own encoder, whose name it might otherwise take.
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
         """Respond as GET would or, with `locate`, as HEAD would."""
@@ -95,75 +95,77 @@ class ClientApi:
         return _describe_failure(unresolved, self.latest_stamp())
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
-        """Store routine puts on a node without peers. After None, nothing has been stored and `put` must be used."""
-        items, versions = request.items, self._versions
-        if request.deferred or not self._has_stored or not self._writes.can_put_alone():
-            return None
-        is_fill, since = items[0].fill, items[0].since
-        if len({item.digest for item in items if item.fill == is_fill and item.since == since}) < len(items):
+        """Do what `put` does if there is nothing to wait for. After None, `put` must be used."""
+        if not self._writes.is_immediate:
             return None
         try:
             query = _parse_query(request.encoder, request.version)
-            encoder = versions.resolver.resolve(query.encoder, query.version, declare=True)
-            unbound = [parse(body) for body in _split_blob(items, blob)]
+            if (encoder := self._uploads.find_announced(query)) is None:
+                return None
+            entries = self._parse_entries(request, blob, encoder)
+            if not self._uploads.register_known(encoder, entries):
+                return None
+            results = self._writes.put_nowait(list(filter(None, entries)), stream, request.fence)
         except EdgeCacheError:
             return None
-        registry = versions.registry
-        if encoder == registry.own or registry.get(encoder.digest) is None or not versions.table.is_current(encoder):
-            return None
-        if {payload.dim for payload in unbound} != {dim := registry.dimension(encoder).dim}:
-            return None  # A new encoder or dimension must be announced.
-        entries = [
-            ((SearchableKey if payload.is_searchable else FeatureKey)(item.digest, encoder), payload)
-            for item, payload in zip(items, unbound, strict=True)
-        ]
-        registry.register_put(encoder, dim)
-        stored = self._writes.put_alone(entries, stream, is_fill=is_fill, since=since, fence=request.fence)
-        if stored is None:
-            return None
-        return PeerResponse(messages.ClientStored(list(map(int, stored)), registry.version_of(encoder)))
+        return None if results is None else self._build_response(encoder, entries, results)
 
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse:
-        """Store and replicate the payloads concurrently. Raises `RemoteProtocolError` if their sizes are wrong."""
-        items = request.items
-        bodies = zip(items, _split_blob(items, blob), strict=True)
+        """Store and replicate the payloads as one write. Raises `RemoteProtocolError` if their sizes are wrong."""
+        uploads = self._uploads
         try:
+            query = _parse_query(request.encoder, request.version)
             async with deadline(_DEFAULT_QUERY):
-                if len(items) == 1:
-                    results = [await self._store(request, items[0], blob, stream)]
-                else:
+                if len(request.items) > 1:
                     await self._persistence.wait_for_backlog()
-                    if (response := self.put_nowait(request, blob, stream)) is not None:
-                        return response
-                    results = await asyncio.gather(*(self._store(request, *body, stream) for body in bodies))
+                encoder = uploads.find_announced(query) or await uploads.resolve(query)
+                entries = self._parse_entries(request, blob, encoder)
+                warning = "" if uploads.register_known(encoder, entries) else await uploads.announce(encoder, entries)
+                results = await self._writes.put_many(
+                    list(filter(None, entries)), stream=stream, no_wait=request.no_wait, fence=request.fence
+                )
+        except RemoteProtocolError:
+            raise
         except RequestTimeout:
             return DECLINED
-        copies, versions, warnings = zip(*results, strict=True)
-        overtaken = [index for index, count in enumerate(copies) if count is None]
-        return PeerResponse(
-            messages.ClientStored([count or 0 for count in copies], max(versions), max(warnings), overtaken)
-        )
-
-    async def _store(
-        self, request: messages.ClientPut, item: messages.PutItem, body: memoryview, stream: str
-    ) -> tuple[int | None, str, str]:
-        """Store one payload, and return its copy count (None if overtaken), its encoder's version and any warning."""
-        try:
-            query = _parse_query(request.encoder, request.version, request.no_wait)
-            query = replace(query, fence=request.fence, since=0 if request.deferred else item.since)
-            stored, warning = await self._uploads.store(
-                UNBOUND, bytes(body), item.digest, query, stream=stream, is_fill=item.fill
-            )
         except Exception as error:
             if not isinstance(error, EdgeCacheError):
                 _log.exception("a put on the socket failed")
-            return _NOT_STORED
-        self._has_stored = True
-        return (
-            None if stored.is_overtaken else stored.copies,
-            self._versions.registry.version_of(stored.payload.key.encoder),
-            warning or "",
-        )
+            return PeerResponse(messages.ClientStored([0] * len(request.items), ""))
+        return self._build_response(encoder, entries, results, warning)
+
+    def _parse_entries(
+        self, request: messages.ClientPut, blob: memoryview, encoder: EncoderIdentity
+    ) -> list[PutEntry | None]:
+        """Return the entry of each item, or None if it is invalid. The client then repeats it to get the error."""
+        entries: list[PutEntry | None] = []
+        bodies = split_blob(request, [item.size for item in request.items], blob)
+        for item, body in zip(request.items, bodies, strict=True):
+            try:
+                key, payload = self._uploads.parse_unbound(body, item.digest, encoder)
+            except InvalidUpload:
+                entries.append(None)
+            else:
+                since = None if not item.fill else 0 if request.deferred else item.since
+                entries.append(PutEntry(key, payload, item.fill, since))
+        return entries
+
+    def _build_response(
+        self,
+        encoder: EncoderIdentity,
+        entries: Sequence[PutEntry | None],
+        results: Sequence[PutResult],
+        warning: str = "",
+    ) -> PeerResponse:
+        """Return the response to a put. `results` has one item for each of `entries` that is not None."""
+        registry, copies, overtaken = self._versions.registry, [0] * len(entries), []
+        for index, result in zip(compress(range(len(entries)), entries), results, strict=True):
+            copies[index] = result.copies
+            if result.is_overtaken:
+                overtaken.append(index)
+        if results:  # The encoder may have just been removed from the registry.
+            registry.register_payload(results[0].payload)
+        return PeerResponse(messages.ClientStored(copies, registry.version_of(encoder), warning, overtaken))
 
 
 @lru_cache(256)
@@ -179,17 +181,6 @@ def _parse_query(
         timeout_s=min(timeout_ms, TIMEOUT_MS_MAX) / 1000 or _DEFAULT_QUERY.timeout_s,
         wait_s=0.0 if no_wait else None,
     )
-
-
-def _split_blob(items: Sequence[messages.PutItem], blob: memoryview) -> list[memoryview]:
-    """Return the payload of each item. Raises `RemoteProtocolError` if their sizes are wrong."""
-    bodies, end = [], 0
-    for item in items:
-        bodies.append(blob[end : end + item.size])
-        end += item.size
-    if end != len(blob):
-        raise RemoteProtocolError(f"ClientPut lists {end} bytes, but its blob has {len(blob)}")
-    return bodies
 
 
 def _describe_failure(error: Exception | None, latest: int) -> PeerResponse:

@@ -11,20 +11,20 @@ import math
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 import numpy as np
 
 from ...protocol import delta, messages, payload
 from ...protocol.compatibility import adapt_message, adapt_payload
-from ...protocol.connection import BATCH_BYTES_MAX, LARGE_BYTES
+from ...protocol.connection import BATCH_BYTES_MAX
 from ...protocol.encode_errors import error_to_message
-from ...protocol.errors import CorruptPayload, EncoderUnavailable, RemoteProtocolError
+from ...protocol.errors import EncoderUnavailable, RemoteProtocolError
 from ...protocol.input_tensor import DIM_MAX
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ..peers.lease_table import LeaseBusy, LeaseGrant
 from ..store.tiered_store import DISK_TIMEOUT_S
-from ..validity.write_order import OrderedWrite
 from .delegated import was_encoded
+from .payload_receiver import PayloadReceiver
+from .request_checks import parse_write, validate_keys
 from .response import PeerResponse, build_batch_response
 
 if TYPE_CHECKING:
@@ -93,6 +93,7 @@ class Responder:
         self._save_versions = save_versions
         self._activity = activity
         self._similarity = similarity
+        self._receiver = PayloadReceiver(store, writer, sync, versions, stats=stats, now=now, is_cloud=is_cloud)
         self.delegated = delegated
 
     def respond(
@@ -116,36 +117,35 @@ class Responder:
             case messages.Release():
                 return PeerResponse(messages.Done(int(self._leases.release(request.key, peer.id))))
             case messages.BatchGet():
-                keys = _validate_keys(request.keys)
+                keys = validate_keys(request.keys)
                 if not self._store.is_disk_readable and any(key not in self._store for key in keys):
                     return self._after_disk_opens(
                         request.left_ms, lambda: self._handle_batch_get(peer, keys, request.left_ms)
                     )
                 return self._handle_batch_get(peer, keys, request.left_ms)
             case messages.Has():
-                keys, encoders = _validate_keys(request.keys), _validate_keys(request.encoders, {DIGEST_BYTES})
+                keys, encoders = validate_keys(request.keys), validate_keys(request.encoders, {DIGEST_BYTES})
                 if not self._store.is_disk_readable and any(key not in self._store for key in keys):
                     return self._after_disk_opens(request.left_ms, lambda: self._handle_has(keys, encoders))
                 return self._handle_has(keys, encoders)
-            case messages.Put():
-                return self._handle_put(peer, request, blob)
+            case messages.Put() | messages.PutMany():
+                return self._receiver.receive(peer, request, blob)
             case messages.Drop():
                 if self._is_cloud and not self._store.is_disk_readable:  # No tombstone would catch what loads later.
                     return self._after_disk_opens(_DROP_WAIT_MS, lambda: self._handle_unstamped_delete(request))
                 return self._handle_unstamped_delete(request)
             case messages.Remove():
-                names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
+                names = validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
                 return PeerResponse(self._writer.apply_legacy_delete(names, request.stamp, request.by or peer.name))
             case messages.Apply():
-                names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
-                write = OrderedWrite(names, *msgspec.structs.astuple(request)[1:])
+                write = parse_write(request)
                 applied = self._writer.apply(write)
                 self._sync.mark_received(peer.id, write.dot)
                 return PeerResponse(applied)
             case messages.GetStamps():
                 if not self._store.is_disk_readable:
                     return _NOT_OPEN
-                found = map(self._store.entry_version_of, _validate_keys(request.keys))
+                found = map(self._store.entry_version_of, validate_keys(request.keys))
                 return PeerResponse(messages.Stamps([each.stamp if each else 0 for each in found]))
             case messages.GetTombstones():
                 page, rows = self._sync.respond(peer.id, request)
@@ -236,7 +236,7 @@ class Responder:
         """Respond with the payload if it is stored. Otherwise grant the encode lease or report that it is taken."""
         if request.key in self._store:
             return self._handle_get(peer, request)
-        (key,) = _validate_keys([request.key])
+        (key,) = validate_keys([request.key])
         self._journal.record_miss(key)
         match self._leases.claim(key, peer.id, request.encode_ms / 1000):
             case LeaseGrant(lease_s):
@@ -361,8 +361,8 @@ class Responder:
 
     def _handle_unstamped_delete(self, request: messages.Drop) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Apply an unstamped delete of keys, images or encoders, and respond with the number of entries deleted."""
-        encoders = _validate_keys(request.encoders, {DIGEST_BYTES})
-        deleted = self._writer.delete_unstamped(_validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES}))
+        encoders = validate_keys(request.encoders, {DIGEST_BYTES})
+        deleted = self._writer.delete_unstamped(validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES}))
         return self._delete_encoders(encoders, deleted) if encoders else PeerResponse(messages.Done(deleted))
 
     async def _delete_encoders(self, encoders: Sequence[bytes], deleted: int) -> PeerResponse:
@@ -376,56 +376,3 @@ class Responder:
             if self._is_cloud and not self._store.count_of(encoder):
                 self._versions.registry.unregister(encoder)
         return PeerResponse(messages.Done(deleted))
-
-    def _handle_put(
-        self, peer: Hello, request: messages.Put, blob: memoryview
-    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
-        """Validate and store the payload in `blob`. For a large payload, return a coroutine that does so."""
-        if len(blob) > LARGE_BYTES:
-            return self._put_large(peer, request, blob)
-        return self._store_payload(peer, request, self._parse_payload(blob), request.age_ms / 1000)
-
-    async def _put_large(self, peer: Hello, request: messages.Put, blob: memoryview) -> PeerResponse:
-        """Validate a large payload in a thread and store it. Blocking the loop would make this node appear dead."""
-        received_at = self._now()
-        received = await asyncio.to_thread(self._parse_payload, blob)
-        return self._store_payload(peer, request, received, request.age_ms / 1000 + self._now() - received_at)
-
-    def _parse_payload(self, blob: memoryview) -> Payload:
-        """Parse a received payload. Counts and raises `CorruptPayload` if it is invalid."""
-        try:
-            return payload.parse(blob)
-        except CorruptPayload:
-            self._stats.rejected_payloads += 1
-            raise
-
-    def _store_payload(self, peer: Hello, request: messages.Put, received: Payload, age_s: float) -> PeerResponse:
-        """Store a peer's payload as an ordered put or as a replica whose encode started `age_s` ago.
-
-        The response's count is 1 if the payload was accepted, and 0 otherwise.
-        """
-        self._stats.bytes_in += received.nbytes
-        response: messages.Applied | messages.Done = messages.Done(0)
-        is_ordered = bool(peer.capabilities & messages.ORDERED) and not self._is_cloud
-        if is_ordered and request.previous is not None and received.stamp:
-            names = [received.key.packed]
-            write = OrderedWrite(names, received.stamp, request.previous, None, request.writer, request.request)
-            response = self._writer.apply_put(received, write)
-            self._sync.mark_received(peer.id, write.dot)
-        elif not is_ordered or self._sync.check_trusted(peer.id):
-            response = messages.Done(
-                int(self._writer.store_replica(received, max(0.0, age_s), may_be_put=not is_ordered))
-            )
-        if response.count:
-            self._versions.registry.register_payload(received)
-        return PeerResponse(response)
-
-
-def _validate_keys(names: Sequence[bytes], lengths: Collection[int] = (PACKED_KEY_BYTES,)) -> Sequence[bytes]:
-    """Return `names`, or raise `RemoteProtocolError` if there are too many or one has the wrong length."""
-    if len(names) > messages.KEYS_MAX:
-        raise RemoteProtocolError(f"{len(names)} keys in one request; the limit is {messages.KEYS_MAX}")
-    for name in names:
-        if len(name) not in lengths:
-            raise RemoteProtocolError(f"key of {len(name)} bytes: {' or '.join(map(str, sorted(lengths)))} expected")
-    return names

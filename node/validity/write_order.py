@@ -67,10 +67,19 @@ class OrderedWrite(NamedTuple):
     def dot(self) -> int:
         return make_dot(self.stamp, self.writer)
 
-    def previous_for(self, peer: messages.Hello) -> int:
-        """Return `previous` for `peer`. An older release would attribute a fine stamp to the wrong writer."""
+    def to_message(self, peer: messages.Hello) -> messages.Apply:
+        """Return the write as `peer` must receive it. An older release would give a fine stamp to the wrong writer."""
         is_understood = peer.capabilities & messages.FINE_STAMPS or self.dot == make_dot(self.stamp)
-        return self.previous if is_understood else UNCHAINED
+        return messages.Apply(list(self.names), self.stamp, self.previous if is_understood else UNCHAINED, *self[3:])
+
+    def part(self, names: Sequence[bytes]) -> OrderedWrite:
+        """Return the write to only `names`. A node that applies a part must still receive the whole write."""
+        return self if len(names) == len(self.names) else self._replace(names=names, previous=UNCHAINED)
+
+    def overtaken_in(self, responses: Iterable[messages.Applied | None]) -> set[bytes]:
+        """Return the names for which some of `responses` report a higher stamp than this write's."""
+        higher = (each for each in responses if each is not None and each.stamp > self.stamp)
+        return {name for each in higher for name in each.overtaken or self.names}
 
 
 class Change(IntEnum):
@@ -159,7 +168,8 @@ class WriteOrder:
 
     def allows(self, payload: Payload) -> bool:
         """Return whether no known write supersedes `payload`."""
-        return payload.stamp >= self.stamp_of(payload.key)
+        is_latest = payload.stamp >= self.stamps.latest and payload.key.encoder.digest in self._clear_names
+        return is_latest or payload.stamp >= self.stamp_of(payload.key)
 
     def stamp_to_beat(self, name: bytes) -> int:
         """Return the highest stamp that any earlier write to `name` can have, as far as this node knows."""

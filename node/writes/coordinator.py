@@ -1,9 +1,9 @@
 """Coordinates the puts and deletes that users send to this node.
 
-1. Stamp the write (`validity/write_order.py`).
-2. Send the payload to its replicas, and the tombstone to every other member. Each responds with the highest stamp
-   that it knows for the key.
-3. If any response is higher, repeat once with a stamp above it. The write then beats every write that was acknowledged
+1. Stamp the write (`validity/write_order.py`). A batch is one write, and a single put is a batch of one.
+2. Send each member one message, with the tombstones and the payloads that it replicates. It responds with the highest
+   stamp that it knows for the keys. An overwrite sends the payloads first.
+3. Repeat the write once, with a higher stamp, for the keys that lost. It then beats every write that was acknowledged
    before it started. If it loses again, the winner is a concurrent write, which is not an error.
 
 A client's fence (`protocol/fences.py`) bounds the stamp. If the client repeats a write whose original has reached this
@@ -13,18 +13,19 @@ node, the repeat is delivered with the original's stamp, so that the write takes
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
-from ...protocol.fences import Fence, FenceExpired
-from ...protocol.messages import KEYS_MAX, Applied
-from ...protocol.payload import EntryVersion
+from ...protocol.errors import InvalidValue
+from ...protocol.fences import Fence
+from ...protocol.messages import KEYS_MAX, PUT_ITEMS_MAX, Applied
+from ...protocol.payload import NO_ENTRY_VERSION, EntryVersion
 from ..peers.peers import NO_WAIT_S
-from ..validity.stamps import UNKNOWN_WRITER, WRITER_BITS, WRITER_MASK
+from ..validity.stamps import UNKNOWN_WRITER
 from ..validity.tombstone_names import EVERY_IMAGE, is_clear
-from ..validity.write_order import UNCHAINED, OrderedWrite
+from .attempts import WriteAttempts
 from .errors import NotSaved
 
 if TYPE_CHECKING:
@@ -36,27 +37,50 @@ if TYPE_CHECKING:
     from ..peers.peer_selector import PeerSelector
     from ..peers.stream_ids import StreamIds
     from ..persistent_state import PersistentState
-    from ..placement.replicator import Replicator
+    from ..placement.replicator import Replication, Replicator
     from ..reachability import Reachability
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
+    from ..validity.write_order import OrderedWrite
     from .local_writer import LocalWriter
     from .sender import WriteSender
 
-ATTEMPTS = 2
 CLOUD_TIMEOUT_S = 2.0
 
 _T = TypeVar("_T")
 
 
-@dataclass(frozen=True, slots=True)
-class PutResult:
+class PutEntry(NamedTuple):
+    """Features to store under `key`. See `WriteCoordinator.put` for `is_fill` and `since`."""
+
+    key: FeatureKey
+    payload: Payload
+    """Its header may still lack the key, which is then written together with the stamp."""
+    is_fill: bool = False
+    since: int | None = None
+
+    def bind(self, entry_version: EntryVersion) -> Payload:
+        """Return the payload as it will be stored."""
+        if self.payload.key is self.key:
+            return self.payload.with_entry_version(entry_version)
+        return self.payload.with_key(self.key, entry_version)
+
+
+class PutResult(NamedTuple):
     """The result of a put: the number of replicas, and the payload as it was stored."""
 
     copies: int
     payload: Payload
     is_overtaken: bool = False
     """Whether a fill was dropped in favor of another write to its key."""
+
+
+class _Load(NamedTuple):
+    """What the entries of one write have in common."""
+
+    hints: EvictionHints
+    is_bulk: bool
+    nbytes: int
 
 
 class WriteCoordinator:
@@ -110,7 +134,7 @@ class WriteCoordinator:
         """
         self._order.observe(above)
         stamp = self._order.stamps.issue(UNKNOWN_WRITER, self._retention.wall(), fence)
-        if self._writer.requests.find(fence, b""):
+        if self._writer.requests.find(fence, [b""]):
             return None
         if fence is not None:
             self._writer.requests.add(fence.request, b"", stamp)
@@ -143,163 +167,196 @@ class WriteCoordinator:
             FenceExpired: If the client may have abandoned the put.
             NotSaved: If a restart could bring back the value that the put has replaced.
         """
-        is_ordered = since is None and self._needs_order(payload.key, is_fill)
-        if is_ordered:
-            await self._persistence.wait_until_writable()
-        if since is None:
-            self.check_fence(fence)
-        elif self._writer.is_overtaken(payload.key, since) or self._may_conflict(payload):
-            return PutResult(0, payload, is_overtaken=True)
-        self._stats.puts += 1
-        if is_fill:
-            self._stats.observer.on_fill(payload)
-        hints = self._streams.eviction_hints(stream)
-        if is_ordered:
-            # On a lone node, a small put never suspends, so it cannot be canceled halfway.
-            is_atomic = payload.nbytes <= INLINE_BYTES_MAX and self.can_put_alone()
-            write = self._put(payload, hints, created_s, fence)
-            return await (write if is_atomic else self._run_shielded(write))
-        started = self._now()
-        stamp, now_s = self._writer.version_for_fill(payload.key)
-        payload = await offload_if_large(
-            payload.nbytes, payload.with_entry_version, EntryVersion(stamp, created_s or now_s)
-        )
-        is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
-        if no_wait and is_stored and self._replicator.has_capacity:
-            replicas = await self._replicator.replicate_in_background(payload, started, NO_WAIT_S)
-        else:
-            replicas = await self._replicator.replicate(payload, started)
-        return self._build_result(payload, is_stored, replicas.values())
+        entry = PutEntry(payload.key, payload, is_fill, since)
+        return (await self.put_many([entry], stream=stream, no_wait=no_wait, created_s=created_s, fence=fence))[0]
 
-    def can_put_alone(self) -> bool:
-        """Return whether this node has no peers, so that a put has nothing to wait for."""
-        selector = self._selector
-        is_alone = len(selector.rings.ring().virtual_nodes) == 1 and not selector.peers.peer_ids()
-        return is_alone and self._persistence.is_writable and self._order.is_saved()
-
-    def put_alone(
+    async def put_many(
         self,
-        entries: Sequence[tuple[FeatureKey, Payload]],
-        stream: str,
+        entries: Sequence[PutEntry],
         *,
-        is_fill: bool,
-        since: int | None = None,
+        stream: str | None = None,
+        no_wait: bool = False,
+        created_s: int = 0,
         fence: Fence | None = None,
-    ) -> list[bool] | None:
-        """Do what `put` does for several unbound payloads, and return whether each was stored.
-
-        This requires `can_put_alone`, and distinct keys of one current encoder whose shape the payloads have. After
-        None, the caller must store them with `put`.
-        """
-        writer, hints = self._writer, self._streams.eviction_hints(stream)
-        if fence is not None and fence.floor and any(writer.requests.find(fence, key.packed) for key, _ in entries):
-            return None
-        if is_fill and any(
-            self._needs_order(key, is_fill) or (since is not None and writer.is_overtaken(key, since))
-            for key, _ in entries
-        ):
-            return None
-        try:
-            if is_fill:
-                self.check_fence(fence if since is None else None)
-                results = [self._fill_alone(*entry, hints, is_bulk=len(entries) > 1) for entry in entries]
+    ) -> list[PutResult]:
+        """Do what `put` does for up to `PUT_ITEMS_MAX` entries, as one write. A repeated key keeps its last entry."""
+        if len(entries) > PUT_ITEMS_MAX:
+            raise InvalidValue(f"{len(entries)} entries in one write; the limit is {PUT_ITEMS_MAX}")
+        if not self._persistence.is_writable and any(map(self._needs_order, entries)):
+            await self._persistence.wait_until_writable()
+        puts, fills, nbytes = [], [], 0
+        results: dict[bytes, PutResult] = {}
+        for key, entry in {entry.key.packed: entry for entry in entries}.items():
+            if self._needs_order(entry):
+                puts.append(entry)
+            elif entry.since is None or not self._is_overtaken(entry, entry.since):
+                stamp, now_s = self._writer.version_for_fill(entry.key)
+                fills.append((entry, EntryVersion(stamp, created_s or now_s)))
             else:
-                results = writer.put_alone(entries, hints, fence)
-        except FenceExpired:
-            return None
-        if not is_fill and not self._order.is_saved():  # The log has just filled up or failed.
-            return None
-        self._stats.puts += len(entries)
-        for key, _ in entries:
-            self._replicator.add_hints_for_departed(key.packed)
-        return results
+                results[key] = PutResult(0, entry.bind(NO_ENTRY_VERSION), is_overtaken=True)
+            nbytes += entry.payload.nbytes
+        if any(entry.since is None for entry, _ in fills):
+            self.check_fence(fence)
+        load = _Load(self._streams.eviction_hints(stream), len(entries) > 1, nbytes)
+        put = self._put(puts, load, created_s, fence) if puts else None
+        # On a lone node, a small put does not suspend before it is stored, so it cannot be canceled halfway.
+        shielded = None if put is None or (nbytes <= INLINE_BYTES_MAX and self._is_alone()) else self._shield(put)
+        if fills:
+            results |= await self._fill(fills, load, no_wait)
+        if put is not None:
+            results |= await (put if shielded is None else asyncio.shield(shielded))
+        return [results[entry.key.packed] for entry in entries]
 
-    def _fill_alone(self, key: FeatureKey, unbound: Payload, hints: EvictionHints, *, is_bulk: bool) -> bool:
-        fill = unbound.with_key(key, self._writer.version_for_fill(key))
-        self._stats.observer.on_fill(fill)
-        return self._writer.store(fill, self._now(), is_new=True, hints=hints, is_bulk=is_bulk)
+    def put_nowait(self, entries: Sequence[PutEntry], stream: str, fence: Fence | None) -> list[PutResult] | None:
+        """Run `put_many` without a task. This requires `is_immediate` and at most `INLINE_BYTES_MAX` of payloads.
 
-    def _needs_order(self, key: FeatureKey, is_fill: bool) -> bool:
+        Returns None if the write log has just filled up or failed. The caller must then repeat it with `put_many`.
+        """
+        with closing(self.put_many(entries, stream=stream, fence=fence)) as put:
+            try:
+                put.send(None)
+            except StopIteration as done:
+                results: list[PutResult] = done.value
+                return results
+        return None
+
+    @property
+    def is_immediate(self) -> bool:
+        """Whether a put has nothing to wait for."""
+        return self._is_alone() and self._persistence.is_writable and self._order.is_saved()
+
+    def _is_alone(self) -> bool:
+        return len(self._selector.rings.ring().nodes) == 1 and not self._selector.peers.peer_ids()
+
+    async def _fill(
+        self, fills: Sequence[tuple[PutEntry, EntryVersion]], load: _Load, no_wait: bool
+    ) -> dict[bytes, PutResult]:
+        """Store and replicate fills, which inherit their keys' stamps."""
+        started, replicator = self._now(), self._replicator
+        payloads = await offload_if_large(load.nbytes, lambda: [entry.bind(version) for entry, version in fills])
+        self._count((entry for entry, _ in fills), payloads)
+
+        def store(payload: Payload) -> bool:
+            return self._writer.store(payload, started, is_new=True, hints=load.hints, is_bulk=load.is_bulk)
+
+        kept = self._select_kept(payloads, load)
+        stored = {payload.key.packed for payload in kept if store(payload)}
+        if no_wait and len(stored) == len(payloads) and not self._is_alone() and replicator.has_capacity:
+            replicas = await replicator.replicate_in_background(payloads, started, NO_WAIT_S, is_bulk=load.is_bulk)
+        else:
+            replicas = await replicator.replicate(payloads, started, is_bulk=load.is_bulk)
+            if len(kept) < len(payloads):
+                placed = stored | replicas.accepted.keys()
+                stored.update(each.key.packed for each in payloads if each.key.packed not in placed and store(each))
+        return self._build_results(payloads, stored, replicas)
+
+    def _select_kept(self, payloads: Sequence[Payload], load: _Load) -> Sequence[Payload]:
+        """Return the payloads that this node stores. Once it is half full, that is only its own share of a bulk load.
+
+        A node with a cloud tier uploads what it stores, so it stores them all.
+        """
+        store, selector = self._store, self._selector
+        if not load.is_bulk or store.cloud is not None or 2 * store.used_bytes < store.capacity_bytes:
+            return payloads
+        holders = selector.rings.ring().holders
+        return [payload for payload in payloads if selector.me in holders(payload.key.packed)]
+
+    def _count(self, entries: Iterable[PutEntry], payloads: Sequence[Payload]) -> None:
+        self._stats.puts += len(payloads)
+        for entry, payload in zip(entries, payloads, strict=True):
+            if entry.is_fill:
+                self._stats.observer.on_fill(payload)
+
+    def _needs_order(self, entry: PutEntry) -> bool:
         """Return whether a write must supersede older values, as a put and the fill of a key that was put must."""
-        return not is_fill or bool(self._order.tombstones.get(key.packed))
+        return entry.since is None and (not entry.is_fill or bool(self._order.tombstones.get(entry.key.packed)))
 
-    def _may_conflict(self, fill: Payload) -> bool:
-        """Return whether a put's value may still exist under the stamp that `fill` would inherit.
+    def _is_overtaken(self, fill: PutEntry, since: int) -> bool:
+        """Return whether the key was written after `since`, or a put's value may exist under the stamp of `fill`.
 
         A fill may replace the local copy only to improve its fidelity.
         """
         key, selector = fill.key.packed, self._selector
+        if self._writer.is_overtaken(fill.key, since):
+            return True
         if not self._order.tombstones.get(key):
             return False
         if key in self._store:
-            return (stored := self._store.peek(key)) is None or stored.fidelity >= fill.fidelity
+            return (stored := self._store.peek(key)) is None or stored.fidelity >= fill.payload.fidelity
         holders = {*selector.holders(key), *selector.rings.previous_holders(key)} - {selector.me}
         return bool(selector.peers.reported_holders(key)) or not all(map(selector.peers.is_healthy, holders))
 
-    def _attempts(self, names: Sequence[bytes], fence: Fence | None, by: str | None = None) -> Iterator[OrderedWrite]:
-        """Yield a write to `names`, and then again with a higher stamp for as long as the caller may try."""
-        if fence is not None and (dot := self._writer.requests.find(fence, names[0])):
-            self.check_fence(fence)
-            yield OrderedWrite(names, dot >> WRITER_BITS, UNCHAINED, by, dot & WRITER_MASK, fence.request)
-            return
-        write, attempts = None, 0
-        while attempts < ATTEMPTS:
-            try:
-                write = self._order.issue(names, self._retention.wall(), by, fence)
-            except FenceExpired:
-                if write is not None:
-                    self._writer.requests.discard(write.request, names[0])  # Its stamp was too low.
-                raise
-            yield write
-            # Two writes with the same stamp cancel each other, so neither has won.
-            attempts += self._order.tombstones.get(names[0]) != write.stamp + 1
-
-    async def _put(self, payload: Payload, hints: EvictionHints, created_s: int, fence: Fence | None) -> PutResult:
-        """Stamp and replicate a put, retrying if a member reports a higher write stamp."""
-        key = payload.key.packed
+    async def _put(
+        self, entries: Sequence[PutEntry], load: _Load, created_s: int, fence: Fence | None
+    ) -> dict[bytes, PutResult]:
+        """Stamp and replicate puts, and repeat those for which a member reports a higher stamp."""
+        by_key, store, order = {entry.key.packed: entry for entry in entries}, self._store, self._order
         # A failing disk forgets the entries that it could not erase, but their tombstones remain.
-        was_on_disk = self._store.disk is not None and bool(
-            self._store.is_on_disk(key) or self._order.tombstones.get(key)
+        was_on_disk = store.disk is not None and any(
+            store.is_on_disk(key) or order.tombstones.get(key) for key in by_key
         )
-        for write in self._attempts([key], fence):
-            entry_version = EntryVersion(write.stamp, created_s or self._retention.creation_time())
-            payload = await offload_if_large(payload.nbytes, payload.with_entry_version, entry_version)
-            notified: list[NodeId] = []
-            early_responses = None
-            peers = self._selector.peers.peer_ids()
-            if peers and not self._may_exist(key):  # With no value to protect, one round trip is enough.
-                holders = self._selector.holders(key)
-                notified = [node for node in peers if node not in holders]
-                early_responses = self._send(write, notified)
-            # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
-            replicas = await self._replicator.replicate(payload, self._now(), write)
-            self._order.add_to_outbox([(key, write.stamp)])
-            local = self._writer.apply_put(payload, write, is_new=True, hints=hints)
-            notified += [node for node, response in replicas.items() if response.stamp]
-            responses = [local, *replicas.values(), *await self._broadcast(write, set(notified))]
-            responses += await early_responses if early_responses is not None else []
-            if has_won := self._observe_responses(write, responses):
-                break
+        results: dict[bytes, PutResult] = {}
+        is_saved = True
+        attempts = WriteAttempts(order, self._writer.requests, self._retention.wall, list(by_key), fence)
+        for write in attempts:
+            version = EntryVersion(write.stamp, created_s or self._retention.creation_time())
+            chosen = entries if len(write.names) == len(entries) else [by_key[key] for key in write.names]
+            payloads = await offload_if_large(load.nbytes, _bind_all, chosen, version)
+            if write.names[0] not in results:
+                self._count(chosen, payloads)
+            stored, replicas, responses = await self._deliver(write, payloads, load)
+            results |= self._build_results(payloads, stored, replicas)
+            for key in attempts.observe(write, responses):  # A superseded put counts as at least one copy.
+                results[key] = PutResult(max(1, results[key].copies), results[key].payload)
+            is_saved = is_saved and _has_saved(responses)
         # Without a tombstone, it is enough that the old value has left the disk.
-        if was_on_disk and not await self._is_saved(responses) and not await self._store.flush():
+        if was_on_disk and not is_saved and not await asyncio.shield(self._shield(self._save_overwrite())):
             raise NotSaved("overwrite", self._persistence.write_error)
-        result = self._build_result(payload, bool(local.count), replicas.values())
-        return result if has_won else PutResult(max(1, result.copies), payload)
+        return results
 
-    async def _is_saved(self, responses: Iterable[Applied | None]) -> bool:
-        """Return whether some member has saved a write, or else whether this node can."""
-        return (
-            any(each and each.stamp and each.is_saved for each in responses) or await self._persistence.record_writes()
+    async def _deliver(
+        self, write: OrderedWrite, payloads: Sequence[Payload], load: _Load
+    ) -> tuple[set[bytes], Replication, list[Applied | None]]:
+        """Send a put to every member. Return the keys stored here, those stored on replicas, and all responses."""
+        peers, notified, early = self._selector.peers.peer_ids(), set(), None
+        # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
+        is_overwrite = bool(peers) and any(map(self._may_exist, write.names))
+        if peers and not is_overwrite:
+            holders = set().union(*map(self._selector.rings.ring().holders, write.names))
+            if others := [node for node in peers if node not in holders]:
+                notified, early = set(others), self._send(write, others)
+        replicas = await self._replicator.replicate(
+            payloads, self._now(), write, is_overwrite=is_overwrite, is_bulk=load.is_bulk
         )
+        self._order.add_to_outbox((key, write.stamp) for key in write.names)
+        if len(kept := self._select_kept(payloads, load)) < len(payloads):
+            unplaced = (each for each in payloads if each.key.packed not in replicas.accepted)
+            kept = list(dict.fromkeys([*kept, *unplaced]))
+        local = self._writer.apply_put(kept, write, is_new=True, hints=load.hints, is_bulk=load.is_bulk)
+        responses: list[Applied | None] = [local, *replicas.responses]
+        notified |= replicas.notified
+        if others := [node for node in self._selector.peers.peer_ids() if node not in notified]:
+            responses += await self._send(write, others)
+        if early is not None:
+            responses += await early
+        return {payload.key.packed for payload in kept}.difference(local.rejected), replicas, responses
+
+    async def _save_overwrite(self) -> bool:
+        return await self._persistence.record_writes() or await self._store.flush()
 
     def _may_exist(self, key: bytes) -> bool:
         """Return whether `key` has a tombstone, is stored locally or is listed by a peer."""
         return bool(self._order.tombstones.get(key) or key in self._store or self._selector.peers.reported_holders(key))
 
-    def _build_result(self, payload: Payload, is_stored: bool, replicas: Iterable[Applied]) -> PutResult:
-        """Count a put's copies, including the local one if `is_stored`. A superseded put counts as at least one."""
-        copies = is_stored + sum(response.count for response in replicas)
-        return PutResult(copies or int(not self._order.allows(payload)), payload)
+    def _build_results(
+        self, payloads: Sequence[Payload], stored: Container[bytes], replicas: Replication
+    ) -> dict[bytes, PutResult]:
+        """Count the copies of each payload, including those `stored` here. A superseded one counts as at least one."""
+        results = {}
+        for payload in payloads:
+            copies = ((key := payload.key.packed) in stored) + len(replicas.accepted.get(key, ()))
+            results[key] = PutResult(copies or int(not self._order.allows(payload)), payload)
+        return results
 
     async def delete(self, names: Sequence[bytes], by: str = "", *, fence: Fence | None = None) -> int | None:
         """Delete entries from every member and from the cloud. The delete continues if the caller is canceled.
@@ -312,7 +369,7 @@ class WriteCoordinator:
             FenceExpired: If the client may have abandoned the delete.
             NotSaved: If a restart could undo the delete.
         """
-        return await self._run_shielded(self._delete(names, by, fence))
+        return await asyncio.shield(self._shield(self._delete(names, by, fence)))
 
     async def _delete(self, names: Sequence[bytes], by: str, fence: Fence | None) -> int | None:
         """Wait until this node may write, and then delete `names` for the user `by` in concurrent batches.
@@ -336,15 +393,15 @@ class WriteCoordinator:
         Returns the number of copies dropped, or None if there were none but some member did not respond.
         """
         dropped, objects = 0, [name for name in names if not is_clear(name) and not name.startswith(EVERY_IMAGE)]
-        for write in self._attempts(names, fence, by):
+        attempts = WriteAttempts(self._order, self._writer.requests, self._retention.wall, names, fence, by)
+        for write in attempts:
             self._order.add_to_outbox((name, write.stamp) for name in names)
-            local, remote = self._writer.apply(write), self._broadcast(write)
+            local, remote = self._writer.apply(write), self._send(write, self._selector.peers.peer_ids())
             dropped += await self._store.remove_from_cloud(objects, CLOUD_TIMEOUT_S, write.stamp)
             responses = [local, *await remote]
             dropped += sum(response.count for response in responses if response is not None)
-            if self._observe_responses(write, responses):
-                break
-        if not await self._is_saved(responses):
+            attempts.observe(write, responses)
+        if not _has_saved(responses) and not await self._persistence.record_writes():
             raise NotSaved("delete", self._persistence.write_error)
         return None if not dropped and None in responses else dropped
 
@@ -367,23 +424,21 @@ class WriteCoordinator:
         """Cancel in-flight writes."""
         await self._writes.close()
 
-    async def _run_shielded(self, write: Coroutine[Any, Any, _T]) -> _T:
-        """Finish a write even if its caller gives up, because a half-delivered write leaves the nodes disagreeing."""
+    def _shield(self, write: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Start a task for `asyncio.shield`, because a half-delivered write leaves the nodes disagreeing."""
         task = self._writes.start(write)
         task.add_done_callback(lambda task: task.cancelled() or task.exception())  # Its caller may have left.
-        result: _T = await asyncio.shield(task)
-        return result
-
-    def _broadcast(self, write: OrderedWrite, exclude: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
-        """Send `write` to the other members not in `exclude`. The result has None for each that does not respond."""
-        return self._send(write, [node for node in self._selector.peers.peer_ids() if node not in exclude])
+        return task
 
     def _send(self, write: OrderedWrite, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
         """Send `write` to `nodes` concurrently. The result has None for each node that does not respond."""
         return asyncio.gather(*(self._sender.send(node, write) for node in nodes))
 
-    def _observe_responses(self, write: OrderedWrite, responses: Sequence[Applied | None]) -> bool:
-        """Advance the clock past all responses, and return whether `write` has the highest stamp."""
-        highest = max(response.stamp for response in responses if response is not None)
-        self._order.observe(highest)
-        return highest <= write.stamp
+
+def _bind_all(entries: Sequence[PutEntry], entry_version: EntryVersion) -> list[Payload]:
+    return [entry.bind(entry_version) for entry in entries]
+
+
+def _has_saved(responses: Iterable[Applied | None]) -> bool:
+    """Return whether some member has saved all of a write."""
+    return any(each and each.stamp and each.is_saved for each in responses)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
@@ -18,7 +19,6 @@ from ..validity.write_order import OrderedWrite
 from .recent_requests import RecentRequests
 
 if TYPE_CHECKING:
-    from ...protocol.fences import Fence
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..peers.lease_coordinator import LeaseCoordinator
@@ -68,12 +68,17 @@ class LocalWriter:
 
     def _record(self, write: OrderedWrite) -> list[bytes]:
         """Record the tombstones and the request ID of `write`, and return the names whose tombstones are new."""
-        names = [name for name, _, _ in self._order.apply(write)]
-        if write.request:
-            dot = write.dot
-            for name in write.names if write.deleted_by is None else write.names[:1]:
-                self.requests.add(write.request, name, dot, has_won=bool(names))
-        return names
+        new = [name for name, _, _ in self._order.apply(write)]
+        if not write.request:
+            return new
+        if write.deleted_by is not None or len(write.names) == 1:
+            self.requests.add(write.request, write.names[0], write.dot, has_won=bool(new))
+            return new
+        self.requests.add_batch(write.request, new, write.dot)
+        for name in set(write.names).difference(new) if len(new) < len(write.names) else ():
+            if self._order.tombstones.get(name) != write.stamp:  # Otherwise it came earlier, as part of this write.
+                self.requests.add(write.request, name, write.dot, has_won=False)
+        return new
 
     def _highest_stamp(self, key: FeatureKey) -> int:
         """Return the highest stamp among the tombstones that cover `key` and its stored value."""
@@ -114,77 +119,65 @@ class LocalWriter:
             self._leases.complete(key.packed)
         return is_stored
 
-    def store_replica(self, payload: Payload, age_s: float, *, may_be_put: bool = True) -> bool:
+    def store_replica(self, payload: Payload, age_s: float, *, may_be_put: bool = True, is_bulk: bool = False) -> bool:
         """Store a peer's replica, whose encode started `age_s` ago, and return whether this node holds the key.
 
         A fill shares its stamp with the last put and must not replace it. A put through an older release looks the
         same and must replace it, which `may_be_put` allows.
         """
         key = payload.key.packed
-        if not may_be_put and 0 < payload.stamp == self._order.tombstones.get(key) and key in self._store:
+        if not may_be_put and key in self._store and 0 < payload.stamp == self._order.tombstones.get(key):
             return True
-        is_stored = self.store(payload, self._now() - age_s)
+        is_stored = self.store(payload, self._now() - age_s, is_bulk=is_bulk)
         if is_stored:
-            self._replicator.on_replica_received(payload)
+            self._replicator.on_replicas_received((key,))
         return is_stored
 
     def apply_put(
-        self, payload: Payload, write: OrderedWrite, *, is_new: bool = False, hints: EvictionHints = NO_HINTS
+        self,
+        payloads: Sequence[Payload],
+        write: OrderedWrite,
+        *,
+        is_new: bool = False,
+        hints: EvictionHints = NO_HINTS,
+        is_bulk: bool = False,
     ) -> Applied:
-        """Record a put's tombstone and store its payload.
-
-        If the payload is rejected, still drop the superseded value.
+        """Record a put's tombstones and store `payloads`, which have its stamp. Other names lose their old values.
 
         `is_new` means that the put originates on this node, which then uploads it to the cloud.
-
-        Returns the number of copies stored (0 or 1) and the highest stamp known for the key.
         """
-        key = payload.key.packed
-        if self._record(write):
-            self._store.cancel_transfers_for(key)
-        is_stored = payload.stamp >= self._order.horizon and self.store(payload, math.inf, is_new=is_new, hints=hints)
-        if not is_stored:
-            self._sweep.drop_superseded(key)
-        elif not is_new:
-            self._replicator.on_replica_received(payload)
-        return Applied(int(is_stored), self._stamp_to_beat([key]), self._order.is_saved())
-
-    def put_alone(
-        self, entries: Sequence[tuple[FeatureKey, Payload]], hints: EvictionHints, fence: Fence | None = None
-    ) -> list[bool]:
-        """Stamp and store unbound payloads as one write on a node without peers, and return whether each was stored.
-
-        The keys must be distinct and belong to one current encoder. The write beats every stamp that this node knows,
-        so nothing can have superseded it. Raises `FenceExpired` before it stores anything.
-        """
-        order, retention, names = self._order, self._validity.retention, [key.packed for key, _ in entries]
-        # The clock is past every tombstone, but a stored entry may have come from the disk or the cloud without one.
-        order.observe(max(order.stamp_of(entries[0][0]), *map(self._sweep.highest_stamp, names)))
-        write = order.issue(names, retention.wall(), None, fence)
-        order.add_to_outbox((name, write.stamp) for name in names)
-        self._record(write)
-        entry_version, results = EntryVersion(write.stamp, retention.creation_time()), []
-        for key, unbound in entries:
-            self._store.cancel_transfers_for(key.packed)
-            is_stored = self._store.put(
-                unbound.with_key(key, entry_version), is_new=True, hints=hints, is_bulk=len(names) > 1
-            )
-            if is_stored:
-                self._leases.complete(key.packed)
-            else:
-                self._sweep.drop_superseded(key.packed)
-            results.append(is_stored)
-        return results
+        order, store = self._order, self._store
+        stored: list[bytes] = []
+        rejected: list[bytes] = []
+        self._cancel_transfers(self._record(write))
+        is_current = write.stamp >= order.horizon
+        for payload in payloads:
+            is_stored = is_current and self.store(payload, math.inf, is_new=is_new, hints=hints, is_bulk=is_bulk)
+            (stored if is_stored else rejected).append(payload.key.packed)
+        if stored and not is_new:
+            self._replicator.on_replicas_received(stored)
+        highest, overtaken, names = max(write.stamp, order.horizon), [], write.names
+        if len(stored) < len(names):  # A payload is stored only if its stamp is the highest.
+            is_latest = write.stamp >= order.clock
+            for name in filterfalse(set(stored).__contains__, names):
+                if (is_held := store.entry_version_of(name) is not None) or not is_latest:
+                    if is_held:
+                        self._sweep.drop_superseded(name)
+                    if (stamp := self._stamp_to_beat((name,))) > write.stamp:
+                        highest = max(highest, stamp)
+                        overtaken.append(name)
+        return Applied(len(stored), highest, order.is_saved(), rejected, overtaken)
 
     def apply(self, write: OrderedWrite) -> Applied:
         """Record a write's tombstones and drop the entries that they supersede.
 
-        Returns the number of entries dropped and the stamp to beat. For a delete, that is the highest stamp of any
-        key, since fills in progress know no more about their own.
+        For a delete, this returns the number of entries dropped and the highest stamp of any key, since fills in
+        progress know no more about their own.
         """
+        if write.deleted_by is None:
+            return self.apply_put((), write)
         dropped = self._delete_superseded(self._record(write), write.deleted_by)
-        highest = max(self._stamp_to_beat(write.names), 0 if write.deleted_by is None else self._order.clock)
-        return Applied(dropped, highest, self._order.is_saved())
+        return Applied(dropped, max(self._stamp_to_beat(write.names), self._order.clock), self._order.is_saved())
 
     def apply_legacy_delete(self, names: Sequence[bytes], stamp: int, by: str) -> Applied:
         """Apply a delete from an older release, which expects the receiver to raise a `stamp` that is too low.
@@ -207,16 +200,16 @@ class LocalWriter:
             dropped += self._store.remove(name) if len(name) == PACKED_KEY_BYTES else self._store.remove_image(name)
         return dropped
 
-    def _delete_superseded(self, names: Sequence[bytes], deleted_by: str | None) -> int:
-        """Drop the entries superseded by the tombstones of `names`, cancel their transfers and return their number.
-
-        The delete is logged unless `deleted_by` is None.
-        """
-        if names and deleted_by is not None:
+    def _delete_superseded(self, names: Sequence[bytes], deleted_by: str) -> int:
+        """Drop the entries that the delete of `names` supersedes, cancel their transfers and return their number."""
+        if names:
             _log.info("removed the features of %s, requested by %s", _describe(names), deleted_by or "an unknown user")
-        for name in names:
-            self._store.cancel_transfers_for(name)
+        self._cancel_transfers(names)
         return sum(map(self._sweep.drop_superseded, names))
+
+    def _cancel_transfers(self, names: Sequence[bytes]) -> None:
+        for name in names if self._store.cloud is not None else ():
+            self._store.cancel_transfers_for(name)
 
     def _stamp_to_beat(self, names: Sequence[bytes]) -> int:
         """Return the highest write stamp known for `names`, which a new write must exceed."""

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from array import array
+from collections import deque
+from collections.abc import Sequence
+
 from ...protocol.fences import Fence
 
-REQUESTS_MAX = 16_384  # A client repeats a write after 3 s. If the original is forgotten, it gets a new stamp.
+# A client repeats a write after 3 s. If the original is forgotten, it gets a new stamp.
+REQUESTS_MAX = 16_384
+BATCHED_NAMES_MAX = 262_144  # These take 2 MB, and last for over ten seconds of a bulk load.
+_BATCH_OVERHEAD = 24  # The memory that a batch takes, in units of a name.
 
 
 class RecentRequests:
-    """Maps a request ID and a name to the dot of its write, for at least the last `REQUESTS_MAX / 2` of them."""
+    """Maps a request ID and a name to the dot of its write, for at least the last `REQUESTS_MAX / 2` single ones."""
 
     def __init__(self) -> None:
         self._newer: dict[int, int] = {}  # A negative dot is a first try that lost.
         self._older: dict[int, int] = {}
+        self._batches: deque[tuple[int, int, array[int]]] = deque()  # A request, its dot and the hashes of its names.
+        self._batched_names = 0
 
     def add(self, request: int, name: bytes, dot: int, *, has_won: bool = True) -> None:
         """Record a write. One that has not won counts only if it is its coordinator's second try, which is final."""
@@ -23,13 +32,31 @@ class RecentRequests:
             self._newer, self._older = {}, self._newer
         self._newer[key] = dot
 
-    def find(self, fence: Fence | None, name: bytes) -> int | None:
-        """Return the dot of an earlier attempt at the request of `fence`, if there was one."""
-        if fence is None or not fence.floor:  # Its client has never abandoned an attempt.
-            return None
-        dot = self._newer.get(key := hash((fence.request, name))) or self._older.get(key, 0)
-        return dot if dot > 0 else None
+    def add_batch(self, request: int, names: Sequence[bytes], dot: int) -> None:
+        """Record a write that has won `names`. This is compact, so that a bulk load displaces no other request."""
+        self._batches.append((request, dot, array("q", map(hash, names))))
+        self._batched_names += len(names) + _BATCH_OVERHEAD
+        while self._batched_names > BATCHED_NAMES_MAX:
+            self._batched_names -= len(self._batches.popleft()[2]) + _BATCH_OVERHEAD
 
-    def discard(self, request: int, name: bytes) -> None:
-        self._newer.pop(key := hash((request, name)), None)
-        self._older.pop(key, None)
+    def find(self, fence: Fence | None, names: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the dot of each of `names` that an earlier attempt at the request of `fence` has written."""
+        if fence is None or not fence.floor:  # Its client has never abandoned an attempt.
+            return {}
+        batches = [(dot, set(hashes)) for request, dot, hashes in self._batches if request == fence.request]
+        found = {}
+        for name in names:
+            single = self._newer.get(key := hash((fence.request, name))) or self._older.get(key, 0)
+            if (highest := max([single, *(dot for dot, hashes in batches if hash(name) in hashes)])) > 0:
+                found[name] = highest
+        return found
+
+    def discard(self, request: int, names: Sequence[bytes]) -> None:
+        """Forget that `request` has written `names`."""
+        for name in names:
+            self._newer.pop(key := hash((request, name)), None)
+            self._older.pop(key, None)
+        discarded = set(map(hash, names))
+        for other, _, hashes in self._batches:
+            if other == request:
+                hashes[:] = array("q", (0 if each in discarded else each for each in hashes))

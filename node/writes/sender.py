@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from ..members.connection_pool import ConnectionPool
     from ..members.ring import NodeId
     from ..members.write_sync import WriteSync
+    from ..validity.stamp_table import Row
     from ..validity.write_order import OrderedWrite
 
 TIMEOUT_S = 2.0
@@ -65,10 +66,7 @@ class WriteSender:
         if connection is None:
             response = None
         elif connection.hello.capabilities & messages.ORDERED:
-            previous = write.previous_for(connection.hello)
-            response = await _send_write(
-                connection, messages.Apply(list(write.names), write.stamp, previous, *write[3:])
-            )
+            response = await _send_write(connection, write.to_message(connection.hello))
         else:
             response = await self._deliver_legacy(connection, write)
         if response is None:
@@ -79,15 +77,23 @@ class WriteSender:
 
     async def _deliver_legacy(self, connection: PeerConnection, write: OrderedWrite) -> Applied | None:
         """Send `write` in the message format of an older release, and return the response or None on failure."""
-        name = write.names[0]
-        if write.deleted_by is not None and not is_clear(name):
+        if write.deleted_by is not None and not is_clear(write.names[0]):
             return await _send_write(connection, messages.Remove(list(write.names), write.stamp, write.deleted_by))
         # Older releases restamp a `Remove` that arrives out of order, which would supersede the put that sent it.
-        response = await connection.request(build_partition(name[0] % PARTS, [(name, write.stamp)]), TIMEOUT_S)
-        if response is None or not isinstance(part := response.response, messages.TombstonePartition):
-            return None
-        stamps = (stamp for other, stamp in zip(part.names, part.stamps, strict=False) if name.startswith(other))
-        return Applied(0, max(stamps, default=0))
+        partitions: dict[int, list[Row]] = {}
+        for name in write.names if write.deleted_by is None else write.names[:1]:
+            partitions.setdefault(name[0] % PARTS, []).append((name, write.stamp))
+        stamps = await asyncio.gather(*(_send_partition(connection, *partition) for partition in partitions.items()))
+        return None if None in stamps else Applied(0, max(stamp or 0 for stamp in stamps))
+
+
+async def _send_partition(connection: PeerConnection, number: int, rows: list[Row]) -> int | None:
+    """Send tombstones to an older release, and return its highest stamp for their names, or None on failure."""
+    response = await connection.request(build_partition(number, rows), TIMEOUT_S)
+    if response is None or not isinstance(part := response.response, messages.TombstonePartition):
+        return None
+    known = zip(part.names, part.stamps, strict=False)
+    return max((stamp for other, stamp in known if any(name.startswith(other) for name, _ in rows)), default=0)
 
 
 async def _send_write(connection: PeerConnection, request: messages.Message) -> Applied | None:

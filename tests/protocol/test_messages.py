@@ -104,6 +104,7 @@ EXAMPLES: list[Message] = [
     Has([bytes(64)], 5, [bytes(32)]),
     HasResult(b"\x01\x00\x03"),
     Put(60),
+    messages.PutMany([900, 901], 5, messages.Apply([bytes(64)], 7, 0), True, 500),
     Drop([bytes(64), bytes(32)], [bytes(32)]),
     Done(3),
     Remove([bytes(64), bytes(32)], 7),
@@ -167,7 +168,7 @@ def test_messages_are_classified_as_request_response_or_control() -> None:
     } == REQUESTS & RESPONSES  # sent unasked, or answered in kind
     assert set(MESSAGES) - REQUESTS - RESPONSES == {Hello.kind, Cancel.kind, Pace.kind}
     with_blob = (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindSimilar, Tombstones)
-    with_blob += (messages.Located, messages.ClientPut)
+    with_blob += (messages.Located, messages.ClientPut, messages.PutMany)
     assert {message.kind for message in with_blob} == WITH_BLOB
 
 

@@ -8,6 +8,7 @@ import pytest
 from edgecache.node.inconclusive import InconclusiveMiss
 from edgecache.node.lookup.query import FeatureQuery, RequestTimeout
 from edgecache.node.peers.peers import FETCH_TIMEOUT_S, NO_WAIT_S
+from edgecache.node.writes.coordinator import PutEntry
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.machines.links import LINKS
@@ -192,7 +193,6 @@ async def test_key_that_was_put_does_not_turn_the_other_fills_of_its_batch_into_
         node, entries = await cluster.start(**OPTIONS), build_entries(20)
         await node.encoders.announce(MINE, 1000)
         await node.writes.put(entries[7])
-        assert node.writes.put_alone([(entry.key, entry) for entry in entries], "", is_fill=True) is None
-        for entry in entries:
-            assert (await node.writes.put(entry, is_fill=True)).copies
+        results = await node.writes.put_many([PutEntry(entry.key, entry, is_fill=True) for entry in entries])
+        assert [result.copies for result in results] == [1] * 20
         assert len(node.order.tombstones) == 1

@@ -44,8 +44,7 @@ async def test_entry_is_sent_only_to_its_replicas() -> None:
         for payload in PAYLOADS:
             key = payload.key.packed
             others = set(node.ring().holders(key)) - {node.id}
-            responses = await node.replicator.replicate(payload, now())
-            assert sum(response.count for response in responses.values()) == len(others)
+            assert set((await node.replicator.replicate([payload], now())).accepted[key]) == others
             assert {peer.id for peer in peers if key in peer.store} == others
         assert not len(node.replicator.backlog)
 
@@ -57,8 +56,8 @@ async def test_next_node_substitutes_for_refusing_replica() -> None:
         full.store.memory.capacity_bytes = 1
         for payload in PAYLOADS:
             holders = node.ring().holders(payload.key.packed)
-            responses = await node.replicator.replicate(payload, now())
-            assert sum(response.count for response in responses.values()) == len(set(holders) - {node.id})
+            replicas = await node.replicator.replicate([payload], now())
+            assert len(replicas.accepted[payload.key.packed]) == len(set(holders) - {node.id})
             hints = [(full.id, payload.key.packed)] if full.id in holders else []
             assert node.replicator.backlog.next_attempts() == hints
             for peer_id, key in hints:
@@ -109,13 +108,13 @@ async def test_handover_replaces_unresponsive_member_with_next_node(monkeypatch:
 async def test_member_that_hangs_during_handover_does_not_delay_others() -> None:
     async with LocalCluster() as cluster:
         node, (healthy, hanging), ring = await start_leaving_node(cluster, 2)
-        put = node.peers.put
+        put = node.peers.put_many
 
-        async def freeze_and_put(*arguments):
+        async def freeze_and_put(*arguments, **options):
             cluster.network.freeze(hanging.host)
-            return await put(*arguments)
+            return await put(*arguments, **options)
 
-        node.peers.put = freeze_and_put
+        node.peers.put_many = freeze_and_put
         started = now()
         assert await hand_over(node.store, ring, node.peers, now() + 10.0, now) == len(PAYLOADS)
         assert now() - started <= handover.PUT_TIMEOUT_S + 0.1

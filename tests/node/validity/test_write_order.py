@@ -183,7 +183,7 @@ def test_older_release_gets_vectors_that_cover_exactly_the_coarse_stamps():
     order.apply(fine := order.issue([KEY.packed], 1.8e9))
     assert order.progress.pack(is_coarse=True) == messages.Progress([0, coarse.stamp], [0], [0], [0])
     older = messages.Hello(1, "", "a", "a", "", "", 0, "", 0, 0, messages.ORDERED)
-    assert (coarse.previous_for(older), fine.previous_for(older)) == (0, write_order.UNCHAINED)
+    assert (coarse.to_message(older).previous, fine.to_message(older).previous) == (0, write_order.UNCHAINED)
 
 
 def test_vectors_with_too_few_writer_ids_are_rejected():

@@ -41,4 +41,4 @@ def is_in_bucket(fleet, value):
 
 def apply_put(node, payload):
     """Deliver a stamped payload to `node` as a peer's first put."""
-    return node.local_writer.apply_put(payload, OrderedWrite([payload.key.packed], payload.stamp, 0))
+    return node.local_writer.apply_put([payload], OrderedWrite([payload.key.packed], payload.stamp, 0))

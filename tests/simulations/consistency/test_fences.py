@@ -91,8 +91,21 @@ def test_only_recent_requests_are_remembered():
     requests = recent_requests.RecentRequests()
     for request in range(10 * recent_requests.REQUESTS_MAX):
         requests.add(request, b"key", 7)
-    found = [requests.find(Fence(request - age, 1, 1), b"key") for age in (recent_requests.REQUESTS_MAX // 2, request)]
-    assert found == [7, None]
+    found = [
+        requests.find(Fence(request - age, 1, 1), [b"key"]) for age in (recent_requests.REQUESTS_MAX // 2, request)
+    ]
+    assert found == [{b"key": 7}, {}]
+
+
+def test_bulk_load_displaces_only_older_batches():
+    requests, names = recent_requests.RecentRequests(), [b"%d" % number for number in range(256)]
+    requests.add(0, b"key", 7)
+    for request in range(1, 10 * recent_requests.BATCHED_NAMES_MAX // len(names)):
+        requests.add_batch(request, names, request)
+    assert requests.find(Fence(0, 1, 1), [b"key"]) == {b"key": 7}
+    assert requests.find(Fence(1, 1, 1), names) == {}
+    requests.discard(request - 500, names[1:])
+    assert requests.find(Fence(request - 500, 1, 1), [b"key", *names]) == {names[0]: request - 500}
 
 
 def test_write_that_lost_is_repeated_with_a_new_stamp_unless_it_was_final():
@@ -100,7 +113,7 @@ def test_write_that_lost_is_repeated_with_a_new_stamp_unless_it_was_final():
     found = []
     for dot in (5, 5, 8, 5):
         requests.add(1, b"key", dot, has_won=False)
-        found.append(requests.find(fence, b"key"))
+        found.append(requests.find(fence, [b"key"]).get(b"key"))
     assert found == [None, None, 8, 8]
 
 

@@ -1,0 +1,92 @@
+"""Sends payloads to a peer in the fewest messages that its release understands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from ...protocol import messages
+from ...protocol.compatibility import adapt_payload
+from ...protocol.connection import LARGE_BYTES
+from ...protocol.messages import Applied
+
+if TYPE_CHECKING:
+    from ...common.network.peer_connection import PeerConnection
+    from ...common.stats import Stats
+    from ...protocol.payload import Payload
+    from ..validity.write_order import OrderedWrite
+
+# The timeout for a large payload is extended by its transfer time at this rate (40 Mbit/s).
+LARGE_BYTES_PER_S = 5e6
+
+
+@dataclass(slots=True)
+class PayloadSender:
+    """One call of `Peers.put_many`."""
+
+    connection: PeerConnection
+    stats: Stats
+    age_s: float
+    timeout_s: float
+    is_bulk: bool
+
+    async def send(self, payloads: Sequence[Payload], write: OrderedWrite | None) -> Applied | None:
+        """Send the `payloads` that the peer can read and fit, and report the others as rejected."""
+        groups, rejected = self._split(payloads)
+        is_batched = self.connection.hello.capabilities & messages.BATCHES
+        if len(groups) == 1 and not rejected and (is_batched or write is None or len(write.names) == 1):
+            return await self._send_group(groups[0], write)
+        keys = [[payload.key.packed for payload in group] for group in groups]
+        responses = await asyncio.gather(
+            *(self._send_group(group, write and write.part(names)) for group, names in zip(groups, keys, strict=True))
+        )
+        if responses and not any(responses):
+            return None
+        for names, response in zip(keys, responses, strict=True):
+            rejected += names if response is None else response.rejected
+        return Applied(len(payloads) - len(rejected), 0, rejected=rejected)
+
+    def _split(self, payloads: Sequence[Payload]) -> tuple[list[list[Payload]], list[bytes]]:
+        """Return the payloads of each message, and the keys that cannot be sent."""
+        peer, unsent, nbytes = self.connection.hello, [], 0
+        groups: list[list[Payload]] = []
+        count_max = messages.PUT_ITEMS_MAX if peer.capabilities & messages.BATCHES else 1
+        for payload in payloads:
+            compatible = adapt_payload(payload, peer)
+            if compatible is None or (size := compatible.nbytes) > peer.capacity_bytes:
+                unsent.append(payload.key.packed)
+                continue
+            if not groups or len(groups[-1]) >= count_max or nbytes + size > LARGE_BYTES:
+                groups.append([])
+                nbytes = 0
+            groups[-1].append(compatible)
+            nbytes += size
+        return groups, unsent
+
+    async def _send_group(self, group: list[Payload], write: OrderedWrite | None) -> Applied | None:
+        """Send one message. A single payload is a Put, which the peer receives directly into its memory tier."""
+        blob, age_ms = [payload.sendable for payload in group], round(self.age_s * 1000)
+        nbytes = sum(sizes := list(map(len, blob)))
+        timeout_s = self.timeout_s + (nbytes / LARGE_BYTES_PER_S if nbytes > LARGE_BYTES else 0.0)
+        apply = write and write.to_message(self.connection.hello)
+        request: messages.Put | messages.PutMany
+        if len(group) > 1 or (apply is not None and len(apply.names) > 1):
+            request = messages.PutMany(sizes, age_ms, apply, self.is_bulk, messages.to_ms(timeout_s))
+        elif apply is None:
+            request = messages.Put(age_ms, is_bulk=self.is_bulk)
+        else:
+            request = messages.Put(age_ms, apply.previous, apply.writer, apply.request, self.is_bulk)
+        received = await self.connection.request(request, timeout_s, blob, nbytes)
+        if received is None or not isinstance(response := received.response, messages.Done | Applied):
+            return None
+        if isinstance(response, messages.Done):
+            response = Applied(response.count, 0)
+        if response.count >= len(group):
+            self.stats.bytes_out += nbytes
+            return response
+        rejected = set(response.rejected) or {payload.key.packed for payload in group}  # Older releases list none.
+        keys = [payload.key.packed for payload in group if payload.key.packed in rejected]
+        self.stats.bytes_out += sum(payload.nbytes for payload in group if payload.key.packed not in rejected)
+        return Applied(len(group) - len(keys), response.stamp, response.is_saved, keys, response.overtaken)

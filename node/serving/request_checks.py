@@ -1,0 +1,43 @@
+"""Checks the parts of requests that their schemas cannot. Each function raises `RemoteProtocolError`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+import msgspec
+
+from ...protocol import messages
+from ...protocol.errors import RemoteProtocolError
+from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ..validity.write_order import OrderedWrite
+
+
+def validate_keys(names: Sequence[bytes], lengths: Collection[int] = (PACKED_KEY_BYTES,)) -> Sequence[bytes]:
+    """Return `names`, unless there are too many or one has the wrong length."""
+    if len(names) > messages.KEYS_MAX:
+        raise RemoteProtocolError(f"{len(names)} keys in one request; the limit is {messages.KEYS_MAX}")
+    for length in set(map(len, names)):
+        if length not in lengths:
+            raise RemoteProtocolError(f"key of {length} bytes: {' or '.join(map(str, sorted(lengths)))} expected")
+    return names
+
+
+def parse_write(request: messages.Apply) -> OrderedWrite:
+    """Return the write in `request`. A put names keys, and a delete may also name images."""
+    validate_keys(
+        request.names, (PACKED_KEY_BYTES,) if request.deleted_by is None else (PACKED_KEY_BYTES, DIGEST_BYTES)
+    )
+    if not request.names:
+        raise RemoteProtocolError("a write without keys")
+    return OrderedWrite(*msgspec.structs.astuple(request))
+
+
+def split_blob(request: messages.Message, sizes: Iterable[int], blob: memoryview) -> list[memoryview]:
+    """Return the parts of the blob of `request`, whose `sizes` must add up."""
+    parts, end = [], 0
+    for size in sizes:
+        parts.append(blob[end : end + size])
+        end += size
+    if end != len(blob):
+        raise RemoteProtocolError(f"{type(request).__name__} lists {end} bytes, but its blob has {len(blob)}")
+    return parts

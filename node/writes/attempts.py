@@ -1,0 +1,75 @@
+"""Decides which stamps a client's write is sent with. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from ...protocol.fences import Fence, FenceExpired
+from ..validity.stamps import WRITER_BITS, WRITER_MASK
+from ..validity.write_order import UNCHAINED, OrderedWrite
+
+if TYPE_CHECKING:
+    from ...protocol.messages import Applied
+    from ..validity.write_order import WriteOrder
+    from .recent_requests import RecentRequests
+
+ATTEMPTS = 2
+
+
+class WriteAttempts:
+    """Yields the writes to deliver for one request. Pass the responses to each of them to `observe`.
+
+    The keys of a put win or lose one by one, whereas a delete is repeated as a whole.
+    """
+
+    def __init__(
+        self,
+        order: WriteOrder,
+        requests: RecentRequests,
+        wall: Callable[[], float],
+        names: Sequence[bytes],
+        fence: Fence | None,
+        deleted_by: str | None = None,
+    ) -> None:
+        self._order = order
+        self._requests = requests
+        self._wall = wall
+        self._names = names
+        self._fence = fence
+        self._deleted_by = deleted_by
+        self._lost: Sequence[bytes] = ()
+
+    def __iter__(self) -> Iterator[OrderedWrite]:
+        """Raises `FenceExpired` if the client may have abandoned the write."""
+        order, names, fence, by = self._order, self._names, self._fence, self._deleted_by
+        if fence is not None and (dots := self._requests.find(fence, names if by is None else names[:1])):
+            order.stamps.check(fence, self._wall())
+            for dot in sorted(set(dots.values())):
+                repeated = names if by is not None else [name for name in dots if dots[name] == dot]
+                yield OrderedWrite(repeated, dot >> WRITER_BITS, UNCHAINED, by, dot & WRITER_MASK, fence.request)
+            names = () if by is not None else [name for name in names if name not in dots]
+        write, attempts = None, 0
+        while names and attempts < ATTEMPTS:
+            try:
+                write = order.issue(names, self._wall(), by, fence)
+            except FenceExpired:
+                if write is not None:
+                    self._requests.discard(write.request, names)  # Its stamp was too low.
+                raise
+            yield write
+            names = self._lost
+            # Two writes with the same stamp cancel each other, so neither has won.
+            tied = [name for name in names if order.tombstones.get(name) == write.stamp + 1]
+            attempts += not tied
+            if tied and by is None and attempts == ATTEMPTS - 1:
+                names = tied
+
+    def observe(self, write: OrderedWrite, responses: Sequence[Applied | None]) -> Sequence[bytes]:
+        """Advance the clock past all responses, and return the names for which `write` has lost."""
+        self._lost = ()
+        if (highest := max(each.stamp for each in responses if each is not None)) > write.stamp:
+            self._order.observe(highest)
+            overtaken = write.overtaken_in(responses)
+            self._lost = [name for name in write.names if name in overtaken]
+        return self._lost
