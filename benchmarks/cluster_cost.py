@@ -129,6 +129,7 @@ def measure(size: int, rounds: int) -> Iterator[list[str]]:
             (f"`get_many` of {GET_BATCH} from peers", get_many, mget, GET_BATCH, ENTRIES_PER_ROUND, store_on_peers),
         ]
         for title, ours, theirs, batch, count, prepare in cases:
+            servers.touch_free_memory()
             costs = []
             for _ in range(rounds + 1):  # The first round warms up.
                 keys = prepare(count)
@@ -145,6 +146,7 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.nodes) < 3:
         parser.error(f"--nodes {min(options.nodes)}: with fewer than 3, every node has every entry")
+    servers.retain_freed_memory()
     rows = sorted((row for size in options.nodes for row in measure(size, options.rounds)), key=lambda row: row[0])
     print(report.provenance(parser.prog, time.strftime("%Y-%m-%d", time.gmtime()), servers.versions()))
     print(report.Table("CPU time per entry", ["Call", "Nodes", "edgecache", "Redis", "Ratio"], rows).markdown())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
-import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -53,7 +51,7 @@ class Store:
 
 def compare(directory: Path = images.BUNDLED) -> list[Table]:
     """Measure every operation, with the contenders taking turns in short bursts."""
-    _retain_freed_memory()
+    servers.retain_freed_memory()
     photo = min(directory.glob("*.jpg"), key=lambda path: path.stat().st_size)
     with tempfile.TemporaryDirectory() as folder, _rivals(folder) as rivals:
         with servers.node("--disk", "1GiB") as node, _connect(node) as ours:
@@ -75,10 +73,10 @@ def _local_rows(stores: list[Store], tokens: int) -> Iterator[Sequence[str]]:
     def batches(keys: list[str]) -> list[list[str]]:
         return [keys[start : start + BATCH] for start in range(0, len(keys), BATCH)]
 
-    _touch_free_memory()
+    servers.touch_free_memory()
     yield _measure("Put", tokens, stores, lambda store, key: store.put(key, array), keys)
     items = [dict.fromkeys(batch, array) for batch in batches(_keys("bulk", tokens))]
-    _touch_free_memory()
+    servers.touch_free_memory()
     yield _measure(f"{BATCH} puts", tokens, stores, lambda store, batch: store.put_many(batch), items)
     assert all(len(store.get_many(keys)) == len(keys) for store in stores)
     yield _measure("Memory hit", tokens, stores, lambda store, key: store.get(key), keys)
@@ -89,18 +87,6 @@ def _local_rows(stores: list[Store], tokens: int) -> Iterator[Sequence[str]]:
         yield _measure("Miss", tokens, stores, lambda store, key: store.get(key), absent)
         yield _measure("`has`, present", tokens, stores, lambda store, key: store.has(key), keys)
         yield _measure("`has`, absent", tokens, stores, lambda store, key: store.has(key), absent)
-
-
-def _touch_free_memory() -> None:
-    """Make a hypervisor back the pages that puts will need. Its faults would penalize whoever stores more bytes."""
-    np.ones(min(4 << 30, os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2), np.uint8)
-
-
-def _retain_freed_memory() -> None:
-    """Stop glibc from returning memory to the kernel, which can cost redis-py 400 page faults per large value."""
-    trim_threshold, mmap_threshold = -1, -3  # mallopt(3)
-    for option, nbytes in (trim_threshold, 1 << 30), (mmap_threshold, 32 << 20):
-        ctypes.CDLL(None).mallopt(option, nbytes)
 
 
 def _disk_row(rivals: list[Store], tokens: int) -> Sequence[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import re
 import shutil
@@ -14,6 +15,8 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+
+import numpy as np
 
 Address = tuple[str, int]
 
@@ -84,6 +87,18 @@ def versions() -> dict[str, str]:
             match = re.search(r"[0-9]+(\.[0-9]+)+", output)
             found[name] = match[0] if match else "?"
     return found
+
+
+def touch_free_memory() -> None:
+    """Make a hypervisor back the pages that puts will need. Its faults would penalize whoever stores more bytes."""
+    np.ones(min(4 << 30, os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2), np.uint8)
+
+
+def retain_freed_memory() -> None:
+    """Stop glibc from returning memory to the kernel, which can cost redis-py 400 page faults per large value."""
+    trim_threshold, mmap_threshold = -1, -3  # mallopt(3)
+    for option, nbytes in (trim_threshold, 1 << 30), (mmap_threshold, 32 << 20):
+        ctypes.CDLL(None).mallopt(option, nbytes)
 
 
 @contextlib.contextmanager

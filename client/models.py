@@ -66,12 +66,21 @@ class RequestOptions:
             return messages.ClientGet(*fields)
         return messages.ClientLookup(*fields, no_wait, locate, 0 if timeout_s is None else to_timeout_ms(timeout_s))
 
-    def batch_lookup_message(self, digests: Sequence[bytes]) -> messages.ClientBatchGet:
-        """Build the socket message that looks up `digests` in a node's memory."""
+    def batch_lookup_message(
+        self, digests: Sequence[bytes], timeout_s: float | None = None, no_wait: bool = False
+    ) -> messages.ClientBatchGet:
+        """Build the socket message that looks up `digests` in memory, and for `timeout_s` in the other tiers."""
         stored_digests = [storage_digest(digest, self.namespace) for digest in digests]
         min_fidelity = -1.0 if self.min_fidelity is None else float(self.min_fidelity)
+        timeout_ms = 0 if timeout_s is None else to_timeout_ms(timeout_s)
         return messages.ClientBatchGet(
-            stored_digests, self.encoder or "", self.version or "", self.reuse is None, min_fidelity
+            stored_digests,
+            self.encoder or "",
+            self.version or "",
+            self.reuse is None,
+            min_fidelity,
+            timeout_ms,
+            no_wait,
         )
 
     def declared_key(self, digest: bytes, version: str | None = None) -> FeatureKey:

@@ -42,6 +42,7 @@ _ACCEPT_PAYLOAD = {"Accept": MediaType.PAYLOAD + VERSION_2}
 _RESPONSE_BYTES_MAX = 2 * payloads.PAYLOAD_BYTES_MAX
 # A node has this share of the client's timeout for a batch, so that it can still send the hits that it has.
 _BATCH_TIMEOUT_SHARE = 0.9
+_SETTLED = messages.NOWHERE, messages.UNANSWERED
 
 _T = TypeVar("_T")
 
@@ -187,7 +188,7 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
     Unanswered digests raise `InconclusiveMiss` only if there is no hit at all.
     """
 
-    __slots__ = ("_copy", "_digests", "_distinct_count", "_keys", "_misses", "_options", "budget_s", "hits")
+    __slots__ = ("_copy", "_digests", "_distinct_count", "_failure", "_keys", "_misses", "_options", "budget_s", "hits")
 
     def __init__(
         self, digests: Iterable[DigestT], options: RequestOptions, copy: bool = True, budget_s: float | None = None
@@ -198,7 +199,8 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         self._options = options
         self._copy = copy
         self.hits: BatchResult[Any] = BatchResult()  # The hits so far, by raw digest.
-        self._misses: set[bytes] = set()  # Definite misses that the socket reported.
+        self._misses: set[bytes] = set()  # The digests that the socket reported as missing or unanswered.
+        self._failure: InconclusiveMiss | None = None
         self._distinct_count = 0  # Computed on demand, so that a batch of hits does not pay for it.
 
     def estimate_read_bytes(self, memory: SharedMemoryTransport) -> int:
@@ -220,9 +222,10 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         return self._finish_if_complete()
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterator[Exchange]:
+        no_wait = self.budget_s is not None
         for batch in batches(self._missing_digests()):
             yield (
-                self._options.batch_lookup_message(batch),
+                self._options.batch_lookup_message(batch, self._node_timeout_s(transport.timeout_s), no_wait),
                 (),
                 partial(self._handle_response, batch, transport.generation),
             )
@@ -231,24 +234,34 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         self, batch: list[bytes], generation: int, transport: SocketTransport, response: SocketResponse | None
     ) -> bool:
         """Decode the socket response to `batch`, and return whether every digest has now been found."""
+        if response is None or not isinstance(message := response[0], messages.Batch):
+            return False
         if hits := transport.decoder.decode_batch(response, batch, self._options, copy=self._copy):
-            transport.record_encoder(self._options, next(iter(hits.values())), generation)
+            if not message.places:  # Other hits may come from a fallback encoder.
+                transport.record_encoder(self._options, next(iter(hits.values())), generation)
             self.hits.update(hits)
-        if len(hits) < len(batch) and response is not None and isinstance(response[0], messages.Batch):
+        if len(hits) < len(batch):
             _record_latest(transport, response)
-            sizes = zip(batch, response[0].sizes, strict=False)
-            self._misses.update(digest for digest, size in sizes if size == messages.NOWHERE)
+            sizes = dict(zip(batch, message.sizes, strict=False))
+            self._misses.update(digest for digest, size in sizes.items() if size in _SETTLED)
+            self.hits.unanswered |= {digest for digest, size in sizes.items() if size == messages.UNANSWERED}
+            if message.detail:
+                self._failure = self._failure or InconclusiveMiss(message.detail)
         return self._finish_if_complete()
 
+    def _node_timeout_s(self, timeout_s: float) -> float:
+        """Return how long the node may search, given the client's timeout."""
+        return min(self.budget_s or math.inf, _BATCH_TIMEOUT_SHARE * timeout_s)
+
     async def send_http(self, http: HttpTransport) -> None:
-        missing, failures = self._missing_digests(), []
+        missing = self._missing_digests()
 
         async def fetch(batch: list[bytes]) -> None:
             try:
                 await (self._fetch_batch if self._options.reuse is None else self._follow_link)(http, batch)
             except InconclusiveMiss as error:
                 self.hits.unanswered |= {digest for digest in batch if digest not in self.hits}
-                failures.append(error)
+                self._failure = self._failure or error
 
         try:
             if self._options.reuse is not None:  # The batch route does not follow links, so each digest is a request.
@@ -261,14 +274,17 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
                     await fetch(batch)
         finally:
             self._build_result()  # A pipeline that fails open returns the hits so far.
-        if failures and not self.hits:
-            raise failures[0]
+        self._raise_if_inconclusive()
+
+    def _raise_if_inconclusive(self) -> None:
+        if self._failure is not None and not self.hits:
+            raise self._failure
 
     async def _fetch_batch(self, http: HttpTransport, batch: list[bytes]) -> None:
         """Fetch `batch` over HTTP and record its hits, splitting it in half whenever the response is too large."""
-        options, budget_s = self._options, self.budget_s
+        options = self._options
         headers = {"Accept": BatchMediaType.PAYLOADS + VERSION_2, **JSON_HEADERS, **options.headers()}
-        headers |= _wait_headers(budget_s is not None, min(budget_s or math.inf, _BATCH_TIMEOUT_SHARE * http.timeout_s))
+        headers |= _wait_headers(self.budget_s is not None, self._node_timeout_s(http.timeout_s))
         try:
             hits = await http.request(
                 "POST",
@@ -300,18 +316,19 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         self.hits.update(request.hits)
 
     def _missing_digests(self) -> list[bytes]:
-        """Return the distinct digests that are neither hits nor definite misses yet."""
+        """Return the distinct digests that are neither hits nor settled on the socket."""
         hits = self.hits
         return [digest for digest in dict.fromkeys(self._digests) if digest not in hits and digest not in self._misses]
 
     def _finish_if_complete(self) -> bool:
-        """Set `result` and return True if every digest is a hit or a definite miss."""
+        """Set `result` and return True if every digest is a hit or has been settled on the socket."""
         count = len(self.hits) + len(self._misses)
         if count < len(self._digests):
             self._distinct_count = self._distinct_count or len(set(self._digests))
             if count < self._distinct_count:
                 return False
         self._build_result()
+        self._raise_if_inconclusive()
         return True
 
     def _build_result(self) -> None:

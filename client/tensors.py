@@ -23,6 +23,7 @@ It may be a numpy array, a torch tensor on any device, nested lists, or anything
 
 # float32 represents every integer up to this magnitude exactly.
 _EXACT_INTEGER_MAX = 2**24
+_FLOAT32 = np.dtype(np.float32)
 
 
 def convert_features(features: FeaturesLike, *, copy: bool = True) -> InputTensor:
@@ -32,6 +33,8 @@ def convert_features(features: FeaturesLike, *, copy: bool = True) -> InputTenso
     """
     if isinstance(features, InputTensor):  # It was read from a file and needs no conversion.
         return features
+    if type(features) is np.ndarray and features.dtype is _FLOAT32 and features.flags.carray:  # The usual case.
+        return InputTensor.from_model_output(features.copy() if copy else features)
     array, is_bfloat16 = _to_numpy("features", features)
     if is_bfloat16:
         return InputTensor.from_model_output(np.array(array, np.uint16, order="C"), FloatType.BFLOAT16)
@@ -64,10 +67,12 @@ def convert_encoder_output(result: object) -> tuple[InputTensor, dict[str, Entry
 
 def convert_note(values: Mapping[str, object] | None) -> dict[str, Entry]:
     """Convert a caller's note to storable entries. Raises `InvalidValue` for an entry that cannot be stored."""
-    entries = {}
-    if not isinstance(values, Mapping | None):
+    entries: dict[str, Entry] = {}
+    if values is None:
+        return entries
+    if not isinstance(values, Mapping):
         raise InvalidValue(f"note of type {type(values).__name__}: expected a dict of small arrays and strings")
-    for name, value in (values or {}).items():
+    for name, value in values.items():
         if not isinstance(name, str):
             raise InvalidValue(f"note {name!a:.80}: the name must be a string")
         if name == FEATURES_TENSOR:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from ..common.discovery.address_book import AddressBook
@@ -29,7 +30,12 @@ if TYPE_CHECKING:
 
 
 def _hour_of_the_day() -> int:
-    return time.localtime().tm_hour
+    return _hour_at(int(time.time()))
+
+
+@lru_cache(1)  # Each put reads the hour, and `localtime` may check the time zone's file.
+def _hour_at(time_s: int) -> int:
+    return time.localtime(time_s).tm_hour
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -342,9 +342,10 @@ class Node:
     def _build_serving(self) -> None:
         """Create the handlers for peer and client connections."""
         settings, machine, now, memory = self._settings, self._machine, self._now, self.store.memory
-        self.reads = Reads(self.lookup, self.encoder_selector, machine.access_log)
+        self.reads = Reads(self.lookup, self.store, self.encoder_selector, machine.access_log)
         self.uploads = Uploads(self.versions, self.encoders, self.encoder_selector, self.writes)
         api = ClientApi(
+            self.name,
             reads=self.reads,
             uploads=self.uploads,
             writes=self.writes,

@@ -21,7 +21,7 @@ PROTOCOL_VERSION: Final = 1
 
 KEYS_MAX = 512  # Per BatchGet, Has or Drop. Each takes 66 bytes, and a message head is limited to 65,535.
 MEMBERS_MAX = 1024
-NOT_STORED, DID_NOT_FIT, NOWHERE = -1, -2, -3  # Sentinels in Batch.sizes.
+NOT_STORED, DID_NOT_FIT, NOWHERE, UNANSWERED = -1, -2, -3, -4  # Sentinels in Batch.sizes.
 PUT_ITEMS_MAX = 256  # Per PutMany or ClientPut. A response may list each key twice.
 UNBATCHED_PUT_ITEMS_MAX = 32  # Per ClientPut to a node without BATCHES.
 ENCODERS_MAX = 64
@@ -204,6 +204,12 @@ class Batch(Message, frozen=True, array_like=True):
     sizes: list[int]
     latest: Stamp = 0
     """As in Missing."""
+    places: list[tuple[str, str]] = []
+    """For a client, the tiers and nodes that the payloads came from. Without any, all were in the node's memory."""
+    origins: list[Annotated[int, Meta(ge=0)]] = []
+    """The index in `places` of each payload."""
+    detail: str = ""
+    """Why keys have the size UNANSWERED, as in Inconclusive."""
 
 
 class Has(Message, frozen=True, array_like=True):
@@ -682,6 +688,10 @@ class ClientBatchGet(Message, frozen=True, array_like=True):
     """Whether to report the size NOWHERE for images that no tier or peer can hold. Older nodes ignore this."""
     min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
     """Older nodes ignore this too, so the client also checks the fidelity."""
+    timeout_ms: DurationMs = 0
+    """With `conclusive`, how long the node may search its other tiers. It leaves large batches to HTTP."""
+    no_wait: bool = False
+    """As in ClientLookup."""
 
 
 # -- client lookups in all tiers, and puts: only to nodes with the ability CLIENT_CALLS ---------------------------

@@ -25,12 +25,12 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from typing import NamedTuple
 
 import lz4.block
+import msgspec
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
@@ -112,8 +112,8 @@ def read_entry_version(data: bytes | bytearray | memoryview) -> EntryVersion:
     return EntryVersion(stamp, created_s) if magic == MAGIC and (stamp or created_s) else NO_ENTRY_VERSION
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Payload:
+# A frozen dataclass takes ten times as long to create, and each entry of a batch needs several.
+class Payload(msgspec.Struct, frozen=True, eq=False, gc=False):
     """Validated payload bytes and their parsed header. Create one with `encode` or `parse`."""
 
     buffer: memoryview | NDArray[np.uint8]

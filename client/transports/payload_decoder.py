@@ -67,7 +67,7 @@ class PayloadDecoder:
         origin = message if isinstance(message, messages.Located) else self._in_memory
         if origin.source not in _SOURCES:
             return None
-        decoded = self._decode_native(blob, [len(blob)], [digest], options, origin) if copy else []
+        decoded = self._decode_native(blob, [len(blob)], [digest], options, [origin]) if copy else []
         if not decoded:
             return self._try_verify(blob, digest, options, origin)
         decoded[0].source = _SOURCES[origin.source]  # Reading it then does not parse the payload.
@@ -84,14 +84,23 @@ class PayloadDecoder:
         if min(sizes, default=0) <= 0:
             digests = [digest for digest, size in zip(digests, sizes, strict=True) if size > 0]
             sizes = [size for size in sizes if size > 0]
-        while sizes:
-            if decoded := self._decode_native(blob, sizes, digests, options, self._in_memory) if copy else []:
+        origins = self._find_origins(response[0], len(sizes))
+        while sizes and origins:
+            if decoded := self._decode_native(blob, sizes, digests, options, origins) if copy else []:
                 hits.update(zip(digests, decoded, strict=False))
-            elif (features := self._try_verify(blob[: sizes[0]], digests[0], options, self._in_memory)) is not None:
+            elif (features := self._try_verify(blob[: sizes[0]], digests[0], options, origins[0])) is not None:
                 hits[digests[0]] = features
-            consumed = len(decoded) or 1
-            blob, sizes, digests = blob[sum(sizes[:consumed]) :], sizes[consumed:], digests[consumed:]
+            done = len(decoded) or 1
+            blob, sizes, digests, origins = blob[sum(sizes[:done]) :], sizes[done:], digests[done:], origins[done:]
         return hits
+
+    def _find_origins(self, batch: messages.Batch, count: int) -> list[messages.Located]:
+        """Return the origin of each of the `count` payloads in `batch`, or nothing if they are malformed."""
+        if not batch.places:
+            return [self._in_memory] * count
+        places = [messages.Located(*place) for place in batch.places if place[0] in _SOURCES]
+        is_valid = len(batch.origins) == count and max(batch.origins, default=0) < len(places) == len(batch.places)
+        return [places[index] for index in batch.origins] if is_valid else []
 
     def _decode_native(
         self,
@@ -99,7 +108,7 @@ class PayloadDecoder:
         sizes: list[int],
         digests: Sequence[bytes],
         options: RequestOptions,
-        origin: messages.Located,
+        origins: Sequence[messages.Located],
     ) -> list[Features]:
         """Verify and decode the leading payloads in `blob` with the C extension. The result may be partial or empty."""
         template = self._templates.get((options.encoder, options.version))
@@ -115,7 +124,7 @@ class PayloadDecoder:
         values = self._buffers.allocate_batch(count, template.tokens, template.dim)
         valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
-        load_metadata = partial(self._parse_metadata, blob, digests, options, origin)
+        load_metadata = partial(self._parse_metadata, blob, digests, options, origins)
         return wrap_batch(values[:valid_count], load_metadata)
 
     def _parse_metadata(
@@ -123,12 +132,12 @@ class PayloadDecoder:
         blob: memoryview,
         digests: Sequence[bytes],
         options: RequestOptions,
-        origin: messages.Located,
+        origins: Sequence[messages.Located],
         _array: NDArray[np.float32],
         index: int,
     ) -> Features:
         """Parse payload number `index` in `blob` to supply the metadata of features that are already decoded."""
-        size = len(blob) // len(digests)
+        size, origin = len(blob) // len(digests), origins[index]
         return verify_payload(
             blob[index * size : (index + 1) * size],
             digests[index],

@@ -275,7 +275,7 @@ class SocketTransport:
         self.honors_fences = False
         self.serves_batches = False
         self.clock = clock or WriteClock(random.Random())
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._on_broken = on_broken
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(WAITING_REQUESTS_MAX)
@@ -386,7 +386,7 @@ class SocketTransport:
             if self.is_broken:
                 return None
             try:
-                if (remaining_s := self._timeout_s - (self._loop.time() - queued_at)) <= 0:
+                if (remaining_s := self.timeout_s - (self._loop.time() - queued_at)) <= 0:
                     raise RequestExpired
                 return await self._exchange(request, blob, remaining_s)
             except (OSError, RemoteProtocolError, RequestExpired) as error:
@@ -442,7 +442,7 @@ class SocketTransport:
     def _record_failure(self, request: messages.Message, error: Exception) -> None:
         """Mark the transport as broken, or raise `NoNodeAnswers` if `request` merely ran out of time."""
         if isinstance(error, RequestExpired):
-            raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond within {self._timeout_s:g} s") from None
+            raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond within {self.timeout_s:g} s") from None
         self._mark_broken()
         if isinstance(error, NodeHung) and isinstance(request, messages.ClientPut):
             raise error
@@ -468,7 +468,7 @@ class SocketTransport:
             if time.monotonic() - connection.last_used_at < IDLE_TIMEOUT_S:
                 return connection
             connection.close()
-        return BlockingConnection(self.endpoint, self._address, self._sockets, self.decoder.allocate, self._timeout_s)
+        return BlockingConnection(self.endpoint, self._address, self._sockets, self.decoder.allocate, self.timeout_s)
 
     async def _ensure_connected(self) -> PeerConnection:
         """Return the event loop's connection, reconnecting if it has been lost."""

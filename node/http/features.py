@@ -11,10 +11,10 @@ import json
 import time
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, TypeVar
 
+import msgspec
 from aiohttp import hdrs, web
 
 from ...common.tasks import offload_if_large
@@ -236,16 +236,12 @@ class FeaturesApi:
         return response
 
     def _estimate_batch_bytes(self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes]) -> int:
-        """Return the memory that a batch needs outside the memory tier. Raises `Problem` (413) if it cannot fit.
-
-        Entries on other nodes are assumed to be as large as the average one in memory.
-        """
-        store, bytes_max = self._node.store, BATCH_BODIES_MAX * self.bodies.bytes_max
-        images = ([digest + each.digest for each in encoders] for digest in digests)
-        sizes = [max(map(store.size_of, keys)) for keys in images if not any(map(store.peek, keys))]
-        if (on_disk := sum(sizes)) > bytes_max and len(digests) > 1:
+        """Return the memory that a batch needs outside the memory tier. Raises `Problem` (413) if it cannot fit."""
+        bytes_max = BATCH_BODIES_MAX * self.bodies.bytes_max
+        on_disk, elsewhere = self._node.reads.estimate_bytes(encoders, digests)
+        if on_disk > bytes_max and len(digests) > 1:
             raise Problem(413, f"The batch needs {on_disk} bytes; the limit is {bytes_max}. Request fewer images.")
-        return min(bytes_max, on_disk + sizes.count(0) * store.memory.used_bytes // max(1, len(store.memory)))
+        return min(bytes_max, on_disk + elsewhere)
 
     # -- shared steps -------------------------------------------------------------------------------------------
 
@@ -285,7 +281,7 @@ async def _send_features(
     `digest` comes from the request. `started` is the lookup's start by `time.perf_counter`, for Server-Timing.
     """
     if media_type == MediaType.PAYLOAD:
-        found = replace(found, payload=convert_for_client(request, found.payload))
+        found = msgspec.structs.replace(found, payload=convert_for_client(request, found.payload))
     headers = feature_headers(found, digest, media_type) | extra_headers
     if request.method == hdrs.METH_GET and matches_etag(request, etag(found.payload, media_type)):
         return web.Response(status=304, headers=headers | _timing_header(found.source, started))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
@@ -40,8 +40,8 @@ class PeerSearch:
         nodes = [node for node in self._selector.possible_holders(key) if (node, key) not in self._misses]
         return unresponsive_error(list(map(self._selector.peers.name, nodes))) if nodes else None
 
-    async def fetch(self, accept: Callable[[NodeId, Payload], bool]) -> None:
-        """Pass the payload of each key to `accept`, which returns False to continue the search for that key.
+    async def fetch(self, accept: Callable[[NodeId, Sequence[Payload]], Iterable[bytes]]) -> None:
+        """Pass the payloads in each response to `accept`, which returns the keys that need no further search.
 
         If this is canceled, `accept` still receives the payloads that have arrived in full.
         """
@@ -51,8 +51,8 @@ class PeerSearch:
                 await self._fetch_from(node, keys)
             return
         try:
-            await self._fetch_by_rank({key: self._rank(selector.holders(key)) for key in self._missing})
-            await self._fetch_by_rank({key: self._rank(selector.extra_holders(key)) for key in self._missing})
+            await self._fetch_by_rank(self._rank_each(selector.holders))
+            await self._fetch_by_rank(self._rank_each(selector.extra_holders))
             await self._fetch_from_unsynced()
             await self._wait()
         finally:
@@ -82,6 +82,12 @@ class PeerSearch:
         """Return the `nodes` that are worth querying, cheapest first."""
         ranked = self._selector.sort_by_cost(nodes)
         return ranked if self._deadline.is_patient else list(filter(self._selector.is_available, ranked))
+
+    def _rank_each(self, select: Callable[[bytes], list[NodeId]]) -> dict[bytes, list[NodeId]]:
+        """Rank the nodes that `select` returns for each missing key. The keys of a batch share a few such lists."""
+        selected = {key: tuple(select(key)) for key in self._missing}
+        ranked = {nodes: self._rank(list(nodes)) for nodes in dict.fromkeys(selected.values())}
+        return {key: ranked[nodes] for key, nodes in selected.items()}
 
     async def _fetch_by_rank(self, nodes: dict[bytes, list[NodeId]]) -> None:
         """Fetch in rounds. Round n requests each missing key from the n-th of its `nodes`."""
@@ -134,11 +140,10 @@ class PeerSearch:
             elif reply := await self._selector.get(node, keys[0], self._timeout_s(node)):  # It can resume a transfer.
                 received[keys[0]] = reply.payload
         finally:
-            for key, payload in received.items():
-                if payload is not None and key in self._missing and self._accept(node, payload):
-                    del self._missing[key]
-                else:
-                    self._misses.add((node, key))
+            payloads = [payload for key, payload in received.items() if payload is not None and key in self._missing]
+            for key in self._accept(node, payloads) if payloads else ():
+                del self._missing[key], received[key]
+            self._misses.update((node, key) for key in received)
 
     def _timeout_s(self, node: NodeId) -> float:
         """Return how long `node` may stay silent. A distant peer always gets its usual response time."""

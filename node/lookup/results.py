@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
 
 from ...compat import StrEnum
 from ...protocol.features import Features
@@ -46,8 +47,7 @@ class Requester(Enum):
     """A member that delegated the image together with its encode lease."""
 
 
-@dataclass(frozen=True, slots=True)
-class FoundFeatures:
+class FoundFeatures(msgspec.Struct, frozen=True):
     """A payload, the tier that it came from, and the name of the node that stored or computed it."""
 
     payload: Payload

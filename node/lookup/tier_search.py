@@ -7,8 +7,9 @@ this node is in contact with its cluster, and no write to the key arrived meanwh
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from ...protocol.features import Source
@@ -66,19 +67,18 @@ class TierSearch:
         self._options = options
         self._found = found
         self._stamps = {key: tiers.validity.order.stamp_of(key) for key in keys}
+        self._unfound = list(self._stamps)
         self._errors: dict[FeatureKey, InconclusiveMiss] = {}
 
     async def read_local(self) -> None:
         """Read from memory and the disk."""
-        reader, options = self._tiers.reader, self._options
+        store, reader, on_disk = self._tiers.store, self._tiers.reader, []
         for key in self._missing():
-            if (entry := reader.read_memory(key, options.min_fidelity)) is not None:
+            if (entry := reader.read_memory(key, self._options.min_fidelity)) is not None:
                 self._found[key] = entry
-        on_disk = []
-        for key in self._missing():
-            if self._tiers.store.is_on_disk(key.packed):
+            elif store.is_on_disk(key.packed):
                 on_disk.append(key)
-            else:
+            elif store.disk is not None:
                 self._record(key, reader.disk_miss_error(key))
         await self._read_each(on_disk, self._read_disk)
 
@@ -87,12 +87,17 @@ class TierSearch:
         tiers, options, started = self._tiers, self._options, self._tiers.now()
         keys = {key.packed: key for key in self._missing()}
 
-        def accept(node: NodeId, payload: Payload) -> bool:
-            if not tiers.validity.may_serve(payload, min_fidelity=options.min_fidelity):
-                return False
-            self._found[keys[payload.key.packed]] = FoundFeatures(payload, Source.PEER, tiers.selector.peers.name(node))
-            tiers.writer.store(payload, started, cost_s=tiers.now() - started, hints=options.hints)
-            return True
+        def accept(node: NodeId, payloads: Sequence[Payload]) -> Iterator[bytes]:
+            name, hints = (
+                tiers.selector.peers.name(node),
+                options.hints._replace(cost_ms=1000 * (tiers.now() - started)),
+            )
+            for payload in payloads:
+                if payload.fidelity >= options.min_fidelity and (
+                    tiers.writer.store(payload, started, hints=hints) or tiers.validity.may_serve(payload)
+                ):
+                    self._found[keys[payload.key.packed]] = FoundFeatures(payload, Source.PEER, name)
+                    yield payload.key.packed
 
         if keys and options.scope is not LookupScope.LOCAL:
             peers, isolation = PeerSearch(tiers.selector, keys, options.deadline, tiers.now), self._isolation_error()
@@ -131,7 +136,9 @@ class TierSearch:
         return {key: self._errors[key] for key in self._missing() if key in self._errors}
 
     def _missing(self) -> list[FeatureKey]:
-        return [key for key in self._stamps if key not in self._found]
+        if self._found:
+            self._unfound = list(filterfalse(self._found.__contains__, self._unfound))
+        return self._unfound
 
     def _record(self, key: FeatureKey, error: InconclusiveMiss | None) -> InconclusiveMiss | None:
         """Record and return `error`. A key keeps its first error."""

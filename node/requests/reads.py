@@ -7,7 +7,7 @@ counted and logged once, here.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ..encoders.selector import EncoderSelector
     from ..lookup.lookup import Lookup
     from ..lookup.query import FeatureQuery
+    from ..store.tiered_store import TieredStore
 
 _T = TypeVar("_T")
 
@@ -51,8 +52,11 @@ class BatchReadResult(NamedTuple):
 class Reads:
     """Resolves a request's encoder, looks up its digests within its timeout, and accounts for it."""
 
-    def __init__(self, lookup: Lookup, selector: EncoderSelector, access_log: AccessLog | None) -> None:
+    def __init__(
+        self, lookup: Lookup, store: TieredStore, selector: EncoderSelector, access_log: AccessLog | None
+    ) -> None:
         self._lookup = lookup
+        self._store = store
         self._selector = selector
         self._access_log = access_log
 
@@ -90,12 +94,25 @@ class Reads:
             encoders, error = await self._selector.find_candidates(query)
             return ReadResult(*await _find_first(encoders, look_up, query.wait_s), error)
 
+    def estimate_bytes(self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes]) -> tuple[int, int]:
+        """Return how many bytes a batch would read from the disk and from other nodes.
+
+        Entries on other nodes are assumed to be as large as the average one in memory.
+        """
+        store = self._store
+        if store.disk is None and len(encoders) == 1:
+            sizes = [0] * store.peek_many([digest + encoders[0].digest for digest in digests]).count(None)
+        else:
+            images = ([digest + each.digest for each in encoders] for digest in digests)
+            sizes = [max(map(store.size_of, keys)) for keys in images if not any(map(store.peek, keys))]
+        return sum(sizes), sizes.count(0) * store.memory.used_bytes // max(1, len(store.memory))
+
     async def get_many(
         self,
         digests: Sequence[bytes],
         query: FeatureQuery,
         stream: str,
-        reserve: Callable[[Sequence[EncoderIdentity]], Awaitable[None]],
+        reserve: Callable[[Sequence[EncoderIdentity]], Awaitable[None]] | None = None,
     ) -> BatchReadResult:
         """Return the hits among the distinct stored `digests`, even if other digests are unanswered or time runs out.
 
@@ -108,7 +125,8 @@ class Reads:
         try:
             async with deadline(query):
                 candidates, failure = await self._selector.find_candidates(query)
-                await reserve(candidates)
+                if reserve is not None:
+                    await reserve(candidates)
                 encoders = candidates
                 for wait_s in _waits(encoders, query.wait_s):
                     unanswered, error = await self._find_many(pending, encoders, query, wait_s, stream, found)

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING
 
 from ...common.discovery.interfaces import is_loopback
 from ...protocol import messages
+from ...protocol.connection import BATCH_BYTES_MAX
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
+from ...protocol.features import Source
 from ...protocol.http import TIMEOUT_MS_MAX
 from ...protocol.keys import check_names
 from ..catalog.errors import UnknownEncoder
@@ -33,6 +35,9 @@ if TYPE_CHECKING:
     from ..requests.uploads import Uploads
     from ..writes.coordinator import PutResult, WriteCoordinator
 
+# Larger batches use HTTP, which budgets their memory and sends them as they are read.
+SEARCH_BYTES_MAX = 2 * 1024 * 1024
+PLACE_BYTES_MAX = 32 * 1024  # The names of the nodes in a response, whose head is limited to 65,535 bytes.
 _WILDCARD_HOSTS = ("", "0.0.0.0", "::")
 _DEFAULT_QUERY = FeatureQuery(None, None)  # Requests without a timeout get the default of HTTP.
 
@@ -58,6 +63,7 @@ class ClientApi:
 
     def __init__(
         self,
+        name: str,
         *,
         reads: Reads,
         uploads: Uploads,
@@ -67,6 +73,7 @@ class ClientApi:
         latest_stamp: Callable[[], int],
     ) -> None:
         self.latest_stamp = latest_stamp
+        self._name = name
         self._reads = reads
         self._uploads = uploads
         self._writes = writes
@@ -93,6 +100,49 @@ class ClientApi:
         except Exception as error:
             return _describe_failure(error, self.latest_stamp())
         return _describe_failure(unresolved, self.latest_stamp())
+
+    def estimate_search_bytes(
+        self, request: messages.ClientBatchGet, from_memory: PeerResponse, encoder: EncoderIdentity
+    ) -> int | None:
+        """Return the size of what `search_batch` would add, or None if that is nothing, unknown or too much."""
+        assert isinstance(from_memory.message, messages.Batch)
+        if messages.NOT_STORED not in from_memory.message.sizes or from_memory.blob_bytes > SEARCH_BYTES_MAX:
+            return None
+        nbytes = sum(self._reads.estimate_bytes([encoder], _find_missing(request, from_memory.message)))
+        return nbytes if 0 < nbytes <= SEARCH_BYTES_MAX else None
+
+    async def search_batch(
+        self, request: messages.ClientBatchGet, from_memory: PeerResponse, stream: str
+    ) -> PeerResponse:
+        """Complete the response `from_memory` as the HTTP batch route would."""
+        assert isinstance(from_memory.message, messages.Batch)
+        missing, detail = _find_missing(request, from_memory.message), ""
+        try:
+            query = _parse_query(
+                request.encoder, request.version, request.no_wait, request.min_fidelity, request.timeout_ms
+            )
+            _, found, unanswered = await self._reads.get_many(missing, query, stream)
+        except Exception as error:
+            if not isinstance(failure := _describe_failure(error, 0).message, messages.Inconclusive):
+                return from_memory
+            found, unanswered, detail = {}, set(missing), failure.detail
+        sizes, blob, origins, in_memory = [], [], [], iter(from_memory.blob)
+        places: dict[tuple[str, str], int] = {(Source.MEMORY, self._name): 0}
+        for digest, size in zip(request.digests, from_memory.message.sizes, strict=True):
+            if size > 0:
+                blob.append(next(in_memory))
+                origins.append(0)
+            elif size == messages.NOT_STORED and (hit := found.get(digest)) is not None:
+                blob.append(hit.payload.sendable)
+                origins.append(places.setdefault((hit.source, hit.node), len(places)))
+                size = hit.payload.nbytes
+            elif size == messages.NOT_STORED:
+                size = messages.UNANSWERED if digest in unanswered else messages.NOWHERE
+            sizes.append(size)
+        nbytes = sum(map(len, blob))
+        if nbytes > BATCH_BYTES_MAX or sum(len(name.encode()) for _, name in places) > PLACE_BYTES_MAX:
+            return from_memory
+        return PeerResponse(messages.Batch(sizes, self.latest_stamp(), list(places), origins, detail), blob, nbytes)
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
         """Do what `put` does if there is nothing to wait for. After None, `put` must be used."""
@@ -181,6 +231,12 @@ def _parse_query(
         timeout_s=min(timeout_ms, TIMEOUT_MS_MAX) / 1000 or _DEFAULT_QUERY.timeout_s,
         wait_s=0.0 if no_wait else None,
     )
+
+
+def _find_missing(request: messages.ClientBatchGet, response: messages.Batch) -> list[bytes]:
+    """Return the distinct digests that are not in memory, but may be elsewhere."""
+    sizes = zip(request.digests, response.sizes, strict=True)
+    return list(dict.fromkeys(digest for digest, size in sizes if size == messages.NOT_STORED))
 
 
 def _describe_failure(error: Exception | None, latest: int) -> PeerResponse:

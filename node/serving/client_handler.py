@@ -1,12 +1,13 @@
 """Serves clients in one round trip over the binary protocol, on the Unix socket and the peer port.
 
 Memory hits, disk hits in the page cache, certain misses and a lone node's single puts are answered without a task.
-`client_api.py` handles all puts and the other lookups.
+`client_api.py` handles all puts and the lookups that wait.
 """
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -23,7 +24,7 @@ from ..lookup.memory_reader import LOCAL_STREAM, MemoryReader
 from .response import DECLINED, MISSING, PeerResponse, build_batch_response, build_located_response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from ...protocol.connection import Event
     from ...protocol.frames import Buffer
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from .client_api import ClientApi
 
 CLIENTS_MAX = 256  # Leaves some connections free for peers.
-# Requests that wait, and the bytes of their puts. Further requests are declined, and HTTP applies backpressure.
+# Requests that wait, and the bytes of their payloads. Further requests are declined, and HTTP applies backpressure.
 IN_FLIGHT_MAX = 256
 IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
 DRAIN_TIMEOUT_S = 5.0
@@ -82,17 +83,39 @@ class ClientHandler:
         assert client is not None
         is_admitted = self._is_admitted(protocol) and supports_all_payloads(client)
         response = None
-        if isinstance(request, messages.ClientGet | messages.ClientBatchGet):
+        if isinstance(request, messages.ClientBatchGet):
+            self._handle_batch(protocol, event.stream, request, host, is_admitted)
+            return
+        if isinstance(request, messages.ClientGet):
             must_wait = isinstance(request, messages.ClientLookup) and request.digest == self._passed_on
             self._passed_on = b""
             response = None if must_wait else self.respond(client, host, request, is_admitted)
         elif isinstance(request, messages.ClientPut) and len(request.items) == 1 and is_admitted and self._api:
             response = self._api.put_nowait(request, event.blob, host)
         if response is None and is_admitted and self._api is not None and self._has_capacity(len(event.blob)):
-            self._in_flight_bytes += len(event.blob)
-            self._tasks.start(self._respond_later(self._api, protocol, event, host))
+            if isinstance(request, messages.ClientPut):
+                work = partial(self._api.put, request, event.blob, host)
+            else:
+                assert isinstance(request, messages.ClientLookup)
+                work = partial(self._api.look_up, request, host)
+            self._respond_later(protocol, event.stream, work, len(event.blob))
         else:
             protocol.connection.send_response(event.stream, *(response or DECLINED))
+
+    def _handle_batch(
+        self, protocol: PeerProtocol, stream: int, request: messages.ClientBatchGet, host: str, is_admitted: bool
+    ) -> None:
+        """Respond from memory, after searching the other tiers if the client allows it and the rest is small."""
+        client, api = protocol.connection.peer, self._api
+        assert client is not None
+        encoder = self._resolve_encoder(request.encoder, request.version)
+        response = self._respond_to_batch(client, request, encoder, is_admitted)
+        if is_admitted and api is not None and encoder is not None and request.conclusive and request.timeout_ms:
+            nbytes = api.estimate_search_bytes(request, response, encoder)
+            if nbytes is not None and self._has_capacity(nbytes):
+                self._respond_later(protocol, stream, partial(api.search_batch, request, response, host), nbytes)
+                return
+        protocol.connection.send_response(stream, *response)
 
     def respond(
         self, client: Hello, host: str, request: messages.ClientGet | messages.ClientBatchGet, is_admitted: bool = False
@@ -176,23 +199,26 @@ class ClientHandler:
             self._missing_frame = b"".join(_serialize(0, *self._missing, messages.encode(message)))
         return self._missing
 
-    async def _respond_later(self, api: ClientApi, protocol: PeerProtocol, event: RequestReceived, host: str) -> None:
-        """Pass a lookup or a put to `api` and send its response."""
-        try:
-            if isinstance(event.request, messages.ClientPut):
-                response = await api.put(event.request, event.blob, host)
-            else:
-                assert isinstance(event.request, messages.ClientLookup)
-                response = await api.look_up(event.request, host)
-                if protocol.connection.pending_bytes > PENDING_BYTES_MAX:
-                    response = DECLINED  # Pausing reads does not stop the lookups that have already started.
-        except RemoteProtocolError as error:
-            protocol.close_with_error(error)
-            return
-        finally:
-            self._in_flight_bytes -= len(event.blob)
-        protocol.connection.send_response(event.stream, *response)
-        protocol.flush()
+    def _respond_later(
+        self, protocol: PeerProtocol, stream: int, work: Callable[[], Awaitable[PeerResponse]], nbytes: int
+    ) -> None:
+        """Send the result of `work` from a task, and count `nbytes` as in flight until then."""
+
+        async def respond() -> None:
+            try:
+                response = await work()
+            except RemoteProtocolError as error:
+                protocol.close_with_error(error)
+                return
+            finally:
+                self._in_flight_bytes -= nbytes
+            if response.blob_bytes and protocol.connection.pending_bytes > PENDING_BYTES_MAX:
+                response = DECLINED  # Pausing reads does not stop the lookups that have already started.
+            protocol.connection.send_response(stream, *response)
+            protocol.flush()
+
+        self._in_flight_bytes += nbytes
+        self._tasks.start(respond())
 
     def _is_admitted(self, protocol: PeerProtocol) -> bool:
         return self._api is not None and self._admits(protocol.local_host if protocol.remote[1] else None)

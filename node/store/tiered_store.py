@@ -113,6 +113,7 @@ class TieredStore:
         """
         self.memory = memory
         self._hour = hour
+        self._dated_hints = NO_HINTS, NO_HINTS
         self.doorkeeper = doorkeeper
         self.sweeps = SweepRunner(
             memory, disk, entry_version_of=self.entry_version_of, count_of=self.count_of, remove=self.remove
@@ -378,7 +379,12 @@ class TieredStore:
 
     def _put_in_memory(self, payload: Payload, hints: EvictionHints) -> bool:
         """Store `payload` in memory with the current hour as a hint, and return whether it fit."""
-        return self.memory.put(payload, hints if self._hour is None else EvictionHints(*hints[:3], hour=self._hour()))
+        if self._hour is not None:
+            hour, dated = self._hour(), self._dated_hints
+            if hints is not dated[0] or hour != dated[1].hour:  # The entries of a batch share their hints.
+                self._dated_hints = dated = hints, EvictionHints(*hints[:3], hour=hour)
+            hints = dated[1]
+        return self.memory.put(payload, hints)
 
     # Writes and demotion
 

@@ -1,4 +1,4 @@
-"""Sends puts, deletes, clears, fills and gets to a fleet, records them, and checks each read against its history."""
+"""Sends single and batched writes and reads to a fleet, records them, and checks each read against its history."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...common.tasks import TaskSet
 from ...node.inconclusive import InconclusiveMiss
+from ...node.writes.coordinator import PutEntry
 from ...node.writes.errors import NotSaved
 from ...protocol.fences import WINDOW_S, Fence, FenceExpired
 from ...protocol.keys import EncoderIdentity, FeatureKey
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 CLIENTS = 4
 SESSION_INTERVAL_S = 0.3
+BATCH_SHARE, BATCH_MAX = 0.25, 5
 CLOCK_RESOLUTION_S = 0.1  # Correct clocks order writes that are at least this far apart.
 
 CLEARED, IDLE, BULK = (EncoderIdentity.declared(name, "1") for name in ("cleared", "idle", "bulk"))
@@ -77,54 +79,86 @@ class Workload:
             (keys,) = rng.choices([HOT_KEYS, KEYS, CLEARED_KEYS, FILLED_KEYS], [3, 4, 1, 2])
             key = rng.choice(keys)
             for _ in range(rng.randint(1, 3)):
-                self._sessions.start(self._run_session(rng.choice(self._clients), key))
+                self._sessions.start(self._run_session(rng.choice(self._clients), key, keys))
 
     async def finish(self) -> None:
         """Wait for the sessions that have started."""
         await asyncio.gather(*self._sessions)
 
-    async def _run_session(self, client: FailoverClient, key: FeatureKey) -> None:
-        """Send two requests for `key` back to back, each through a random node."""
+    async def _run_session(self, client: FailoverClient, key: FeatureKey, related: list[FeatureKey]) -> None:
+        """Send two requests for `key` back to back, each through a random node. A batch adds `related` keys."""
         for _ in range(2):
-            dice = self._rng.random()
+            dice, batch = self._rng.random(), [key]
+            if self._rng.random() < BATCH_SHARE:
+                batch = list(dict.fromkeys([*self._rng.choices(related, k=self._rng.randint(1, BATCH_MAX)), key]))
             if dice < 0.02 and key.encoder == CLEARED:
                 await self._clear(client)
             elif dice < (0.3 if key in FILLED_KEYS else 0.1):
                 await self.delete(key, client=client)
             elif dice < 0.4 and key not in FILLED_KEYS:
-                await self.put(key, client=client)
+                await self.put_many(batch, client=client)
             elif devices := self._fleet.responsive_devices():
                 with suppress(InconclusiveMiss, asyncio.CancelledError):  # A node that stops cancels its requests.
-                    if await self.read(key, device := self._rng.choice(devices)) is None and key in FILLED_KEYS:
-                        await self._fill(key, device, client)
+                    values = await self.read_many(batch, device := self._rng.choice(devices))
+                    if key in FILLED_KEYS and (missed := [each for each in batch if each not in values]):
+                        await self._fill(missed, device, client)
 
     async def read(self, key: FeatureKey, device: int) -> int | None:
         """Read `key` through `device`, check the result against the history, and return it (None on a miss)."""
-        lookup, started_at = self._nodes[device].lookup, self._now()
-        found = await lookup.get(key) if self._rng.random() < 0.8 else (await lookup.get_many([key])).get(key)
-        self.events["checked read"] += 1
-        if found is None:
-            return None
-        value = value_of(found.payload)
-        self.report(key, self.histories.get(key, History()).check_read(value, [device], started_at))
-        return value
+        return (await self.read_many([key], device)).get(key)
 
-    async def put(self, key: FeatureKey, device: int | None = None, client: FailoverClient | None = None) -> None:
+    async def read_many(self, keys: list[FeatureKey], device: int) -> dict[FeatureKey, int]:
+        """Do what `read` does for a batch, and return the hits."""
+        lookup, started_at = self._nodes[device].lookup, self._now()
+        if len(keys) == 1 and self._rng.random() < 0.8:
+            found = {key: hit for key in keys if (hit := await lookup.get(key)) is not None}
+        else:
+            found = await lookup.get_many(keys)
+        self.events["checked read"] += len(keys)
+        values = {key: value_of(hit.payload) for key, hit in found.items()}
+        for key, value in values.items():
+            self.report(key, self.histories.get(key, History()).check_read(value, [device], started_at))
+        return values
+
+    async def put(self, key: FeatureKey, device: int | None = None) -> None:
         """Put a new value under `key`, through `device` or a random node."""
-        write = self.record([key], key.encoder, has_value=True)
-        assert write.value is not None
-        payload, wants_durable = numbered_payload(key, write.value), self._rng.random() < 0.3
+        await self.put_many([key], device)
+
+    async def put_many(
+        self, keys: list[FeatureKey], device: int | None = None, client: FailoverClient | None = None
+    ) -> None:
+        """Put new values under `keys` in one batch. A retry sends it whole or, as HTTP clients do, entry by entry."""
+        writes, entries = self._record_values(keys)
+        wants_durable, splits_retry, tries = self._rng.random() < 0.3, self._rng.random() < 0.5, itertools.count()
 
         async def send(node: Node, fence: Fence | None) -> bool:
-            stored = await node.writes.put(payload, fence=fence)
-            return wants_durable and await node.writes.make_durable(stored.payload)
+            batches = [[entry] for entry in entries] if next(tries) and splits_retry else [entries]
+            puts = (node.writes.put_many(batch, fence=fence) for batch in batches)
+            stored = []
+            for results in await asyncio.gather(*puts, return_exceptions=True):
+                if isinstance(results, BaseException):
+                    raise results
+                stored += results
+            return wants_durable and all([await node.writes.make_durable(each.payload) for each in stored])
 
-        if await self._send("ordered put", write, send, device, client):
-            for other in self._fleet.running_devices():
+        if await self._send("ordered put" if len(keys) == 1 else "batch", writes, send, device, client):
+            for (key, write), other in itertools.product(zip(keys, writes, strict=True), self._fleet.running_devices()):
                 held = self._nodes[other].store.peek(key.packed)
-                is_held = other == write.coordinator or (held is not None and value_of(held) == write.value)
+                is_held = other == write.coordinator and len(keys) == 1
+                is_held |= held is not None and value_of(held) == write.value
                 if is_held and not self.had_bad_disk(other, write.started_at):
                     write.replicas.add(other)
+
+    def _record_values(
+        self, keys: list[FeatureKey], since: int | None = None
+    ) -> tuple[list[RecordedWrite], list[PutEntry]]:
+        """Record a put of a new value for each key, or with `since` a fill, and return the entries to send."""
+        writes, entries = [self.record([key], key.encoder, has_value=True) for key in keys], []
+        for key, write in zip(keys, writes, strict=True):
+            assert write.value is not None
+            payload = numbered_payload(key, write.value)
+            entries.append(PutEntry(payload.key, payload, since is not None, since))
+        return writes, entries
 
     async def delete(self, key: FeatureKey, device: int | None = None, client: FailoverClient | None = None) -> None:
         """Delete `key` or its image, through `device` or a random node."""
@@ -135,26 +169,25 @@ class Workload:
             await node.writes.delete([key.digest if by_image else key.packed], "", fence=fence)
             return wants_durable and await node.writes.flush()
 
-        await self._send("ordered delete", write, send, device, client)
+        await self._send("ordered delete", [write], send, device, client)
 
     async def _clear(self, client: FailoverClient) -> None:
         async def send(node: Node, fence: Fence | None) -> bool:
             await node.invalidator.clear(CLEARED.name, fence=fence)
             return False
 
-        await self._send("clear", self.record([*CLEARED_KEYS, *FILLED_KEYS], CLEARED), send, None, client)
+        await self._send("clear", [self.record([*CLEARED_KEYS, *FILLED_KEYS], CLEARED)], send, None, client)
 
-    async def _fill(self, key: FeatureKey, device: int, client: FailoverClient) -> None:
-        """Compute and store features for `key`, which has just missed on `device`."""
-        write, since = self.record([key], key.encoder, has_value=True), self._nodes[device].order.clock
-        assert write.value is not None
-        payload = numbered_payload(key, write.value)
-        write.is_fill, write.coordinator, write.witnesses = True, device, {device}
-        self._acknowledge(write)
+    async def _fill(self, keys: list[FeatureKey], device: int, client: FailoverClient) -> None:
+        """Compute and store features for `keys`, which have just missed on `device`."""
+        writes, entries = self._record_values(keys, since=self._nodes[device].order.clock)
+        for write in writes:
+            write.is_fill, write.coordinator, write.witnesses = True, device, {device}
+            self._acknowledge(write)
 
         async def attempt(target: int, fence: Fence | None) -> None:
-            stored = await self._nodes[target].writes.put(payload, fence=fence, since=since, is_fill=True)
-            self.events["fill" if stored.copies else "overtaken fill"] += 1
+            for stored in await self._nodes[target].writes.put_many(entries, fence=fence):
+                self.events["fill" if stored.copies else "overtaken fill"] += 1
 
         await asyncio.sleep(self._rng.choice([0.01, 1.0, 4.0]))
         with suppress(NoResponse, NotSaved):
@@ -173,14 +206,15 @@ class Workload:
     async def _send(
         self,
         event: str,
-        write: RecordedWrite,
+        writes: list[RecordedWrite],
         send: Callable[[Node, Fence | None], Awaitable[bool]],
         device: int | None,
         client: FailoverClient | None,
     ) -> bool:
-        """Send a write, and return whether it was acknowledged. `send` returns whether it made the write durable."""
+        """Send `writes` together, and return whether that was acknowledged. `send` returns whether it is durable."""
         client = client or self._rng.choice(self._clients)
-        write.client = client.name
+        for write in writes:
+            write.client = client.name
         outcomes: dict[int, _Outcome] = {}
 
         async def attempt(target: int, fence: Fence | None) -> None:
@@ -190,30 +224,35 @@ class Workload:
                 is_durable = await send(node, fence)
             except NotSaved:
                 if not self.had_bad_disk(target, started_at):
-                    self.report(None, f"needless refusal: n{target} has a healthy disk, but did not save ({write})")
+                    self.report(None, f"needless refusal: n{target} has a healthy disk, but did not save ({writes[0]})")
                 raise
             peers = [other for other in self._fleet.running_devices() if self._nodes[other].id in members]
             witnesses = find_reachable(target, peers, self.outages, started_at, self._now())
             outcomes[target] = _Outcome(witnesses, is_durable, self._now())
 
         try:
-            write.coordinator = await client.send(attempt, device, fails_over=self._rng.random() < 0.8)
+            coordinator = await client.send(attempt, device, fails_over=self._rng.random() < 0.8)
         except NoResponse:
-            write.abandoned_at = self._now()
+            for write in writes:
+                write.abandoned_at = self._now()
         except NotSaved:
             self.events["refused removal"] += 1
         except FenceExpired as error:
-            self.report(None, f"no progress: {error} ({write})")
+            self.report(None, f"no progress: {error} ({writes[0]})")
         else:
             self.events[event] += 1
-            write.witnesses, write.is_durable, _ = outcomes[write.coordinator]
-            write.is_saved = write.value is None
-            self._acknowledge(write)
             first = next(iter(outcomes.values()))
-            everyone = find_reachable(write.coordinator, self._devices, self.outages, write.started_at, self._now())
-            if first.witnesses == everyone == self._devices:
-                write.applied_at = first.ended_at
-        return write.acknowledged_at < math.inf
+            everyone = find_reachable(coordinator, self._devices, self.outages, writes[0].started_at, self._now())
+            for write in writes:
+                write.coordinator, write.is_saved = coordinator, write.value is None
+                write.witnesses, write.is_durable = (
+                    set(outcomes[coordinator].witnesses),
+                    outcomes[coordinator].is_durable,
+                )
+                self._acknowledge(write)
+                if first.witnesses == everyone == self._devices:
+                    write.applied_at = first.ended_at
+        return writes[0].acknowledged_at < math.inf
 
     def _acknowledge(self, write: RecordedWrite) -> None:
         write.acknowledged_at = self._now()

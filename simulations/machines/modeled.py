@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import xxhash
@@ -123,30 +124,25 @@ class BodyPool:
         return bytes(data[:at]), shared if shared.startswith(tail) else bytes(tail)
 
 
-class CompactPayload(Payload):
+class CompactPayload(Payload, frozen=True):
     """A payload that stores only its head and is reassembled from a shared body on each read."""
 
-    __slots__ = ("_nbytes", "_tail", "head")
-    head: bytes
-    _nbytes: int
-    _tail: bytes
+    head: bytes = b""
+    tail: bytes = b""
 
     @classmethod
     def from_payload(cls, payload: Payload, bodies: BodyPool) -> CompactPayload:
         """Return a copy of `payload` whose body is interned in `bodies`."""
-        head, tail = bodies.split(payload.data, payload.body_offset)
-        self = object.__new__(cls)
-        for name in ("key", "codec", "compression", "tokens", "dim", "fidelity", "checksum", "body_offset", "stamp"):
-            object.__setattr__(self, name, getattr(payload, name))
-        object.__setattr__(self, "head", head)
-        object.__setattr__(self, "_tail", tail)
-        object.__setattr__(self, "_nbytes", len(head) + len(tail))
-        return self
+        header = (getattr(payload, name) for name in Payload.__struct_fields__[1:])
+        fields: list[Any] = [None, *header, *bodies.split(payload.data, payload.body_offset)]
+        return cls(*fields)
 
-    @property
-    def buffer(self) -> memoryview:
-        """The complete serialized payload, reassembled on each access."""
-        return memoryview(self.head + self._tail)
+    if not TYPE_CHECKING:
+
+        @property
+        def buffer(self) -> memoryview:
+            """The complete serialized payload, reassembled on each access."""
+            return memoryview(self.head + self.tail)
 
     @property
     def entry_version(self) -> EntryVersion:
@@ -155,7 +151,7 @@ class CompactPayload(Payload):
     @property
     def nbytes(self) -> int:
         """The payload's size, header included."""
-        return self._nbytes
+        return len(self.head) + len(self.tail)
 
 
 class CompactMemoryStore(MemoryStore):

@@ -95,18 +95,17 @@ class Caller:
         rng, fill = self._rng, self._get if isinstance(self._client, PlainClient) else self._fill
         while not is_stopped():
             await asyncio.sleep(rng.uniform(0, 2 * SHARED_INTERVAL_S))
-            encoder, write = rng.choice([("kept", self._put), ("filled", fill)])
+            encoder, write = rng.choice([("kept", self._put), ("kept", self._put_many), ("filled", fill)])
             call = rng.choice([self._get, self._get, write, write, self._forget])
             await call(encoder, f"{encoder} {rng.randrange(SHARED_KEYS)}")
 
     async def _use_private_keys(self, is_stopped):
         """Write each new key twice in a row. If a paused node replays the first write, the final check sees it."""
         rng, encoders = self._rng, 0
-        put_many = self._put if isinstance(self._client, PlainClient) else self._put_many
         for number in itertools.takewhile(lambda _: not is_stopped(), itertools.count()):
             await asyncio.sleep(rng.uniform(0, 2 * PRIVATE_INTERVAL_S))
             key, started_at = f"{self._name} {number}", time.monotonic()
-            first = rng.choice([self._put, put_many, self._forget, self._clear])
+            first = rng.choice([self._put, self._put_many, self._forget, self._clear])
             encoder = f"{self._name}-{encoders}" if first == self._clear else "kept"
             await first(encoder, key)
             await rng.choice([self._put, self._forget] if first == self._put else [self._put])(encoder, key)
@@ -124,9 +123,18 @@ class Caller:
         await self._call("put", encoder, key, value, self._client.put, digest(key), features(value), **options)
 
     async def _put_many(self, encoder, key):
-        value, options = next(self._values), {"encoder": encoder, "version": "1", "exact": True}
-        items = {digest(key): features(value), digest(f"{key} companion"): features(0)}
-        await self._call("put", encoder, key, value, self._client.put_many, items, **options)
+        """Put `key` and one of the shared keys in a batch."""
+        if isinstance(self._client, PlainClient):
+            await self._put(encoder, key)
+            return
+        values = {name: next(self._values) for name in (key, f"{encoder} {self._rng.randrange(SHARED_KEYS)}")}
+        items = {digest(name): features(value) for name, value in values.items()}
+        nodes, started_at = self._nodes(), time.monotonic()
+        results = await _attempt(self._client.put_many, items, encoder=encoder, version="1", exact=True)
+        for (name, value), result in zip(
+            values.items(), results if isinstance(results, list) else [results] * 2, strict=False
+        ):
+            self._report("put", encoder, name, value, started_at, nodes, result)
 
     async def _forget(self, encoder, key):
         await self._call("delete", encoder, key, None, self._client.forget, digest(key))
@@ -143,17 +151,14 @@ class Caller:
 
     async def _call(self, kind, encoder, key, value, method, /, *args, **options):
         nodes, started_at = self._nodes(), time.monotonic()
-        is_async = inspect.iscoroutinefunction(method)
-        outcome = {}
-        try:
-            result = await (method(*args, **options) if is_async else asyncio.to_thread(method, *args, **options))
-            if isinstance(result, list) and isinstance(result := result[0], Exception):
-                raise result
-        except (EdgeCacheError, OSError, http.client.HTTPException) as error:
-            outcome["error"] = repr(error)
+        self._report(kind, encoder, key, value, started_at, nodes, await _attempt(method, *args, **options))
+
+    def _report(self, kind, encoder, key, value, started_at, nodes, result):
+        if isinstance(result, Exception):
+            outcome = {"error": repr(result)}
         else:
             value = value_of(result) if kind == "get" else value
-            outcome["copies"] = result if kind == "put" else 0
+            outcome = {"copies": result if kind == "put" else 0}
         self._print(kind, encoder, key, value, started_at, nodes | self._nodes(), **outcome)
 
     def _print(self, kind, encoder, key, value, started_at, nodes, **outcome):
@@ -176,6 +181,15 @@ class Caller:
         if isinstance(self._client, PlainClient):
             return "plain"
         return "http" if (transport := self._http().socket) is None else transport.kind
+
+
+async def _attempt(method, /, *args, **options):
+    """Return the result or the error of a call on any kind of client."""
+    try:
+        is_async = inspect.iscoroutinefunction(method)
+        return await (method(*args, **options) if is_async else asyncio.to_thread(method, *args, **options))
+    except (EdgeCacheError, OSError, http.client.HTTPException) as error:
+        return error
 
 
 def restrict_to(transport):

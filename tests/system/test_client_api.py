@@ -9,7 +9,7 @@ import signal
 
 import numpy as np
 import pytest
-from edgecache import Client, NoNodeAnswers, SyncClient
+from edgecache import Client, InconclusiveMiss, NoNodeAnswers, SyncClient
 from edgecache.client.transports import watchdog
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import BlockingConnection, Endpoint
@@ -99,6 +99,19 @@ def test_invalid_puts_store_nothing(url) -> None:
         send(url, put_message(messages.PUT_BYTES_MAX, 1), bytes(messages.PUT_BYTES_MAX + 1))
 
 
+def test_batches_are_split_for_an_older_node(url, monkeypatch) -> None:
+    with connect(url) as client:
+        transport, sizes = client._client._http.socket, []
+        send_blocking = transport.send_blocking
+        transport.send_blocking = lambda request, *rest: (
+            sizes.append(len(request.items)) or send_blocking(request, *rest)
+        )
+        monkeypatch.delattr(HttpTransport, "request")
+        for transport.serves_batches in True, False:
+            assert client.put_many((os.urandom(32), VALUES[:1]) for _ in range(300)) == [1] * 300
+    assert sizes == [256, 44, *[32] * 9, 12]
+
+
 def test_disk_hits_need_no_http(nodes, monkeypatch) -> None:
     node = nodes.start(*FLAGS, "--memory", "2MiB", "--disk", "64MiB", "--eviction", "lru")
     rng = np.random.default_rng(0)
@@ -127,10 +140,18 @@ def test_peer_hits_need_no_http_and_a_hung_peer_is_not_a_miss(nodes, monkeypatch
             assert reader.held(first).source == "peer"
             hit = reader.get(first)
             assert (hit.source, hit.node, reader.get("name:absent")) == ("peer", "n2", None)
+            remote, local = [[name for name, count in zip(names, copies, strict=True) if count == n] for n in (1, 2)]
+            for batch in remote[2:5], remote[5:8]:  # The second is decoded from the first one's template.
+                found = reader.get_many([local[0], *batch, "name:absent", batch[0]])
+                assert [(hit.source, hit.node) for hit in found.values()] == [("memory", "n1")] + [("peer", "n2")] * 3
             until(lambda: far.url in reader._client._http.urls, "socket requests refresh the member list")
             far.process.send_signal(signal.SIGSTOP)
             with pytest.raises(NoNodeAnswers, match="did not respond"):
                 impatient.get(second)
+            found = impatient.get_many([first, second])
+            assert (list(found), found.unanswered) == ([first], {second})
+            with pytest.raises(InconclusiveMiss):
+                impatient.get_many(remote[8:10])
 
 
 @pytest.mark.parametrize("kind", [SyncClient, Client])

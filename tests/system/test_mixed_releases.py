@@ -80,6 +80,35 @@ def test_older_node_joins_after_a_burst_and_both_keep_the_order(nodes, older, re
     assert "not trusted" not in new.log.read_text() + old.log.read_text()
 
 
+def test_rolling_upgrade_keeps_every_entry_and_every_batched_overwrite(nodes, older):
+    def write(node, numbers, value):
+        with SyncClient(node.url, **MINE) as cache:
+            copies = cache.put_many((digest(number), np.full((1, 8), value, np.float32)) for number in numbers)
+        assert min(copies) >= 2
+        expected.update(dict.fromkeys(map(digest, numbers), value))
+
+    def check():
+        for node in running:
+            node.until_members(3)
+        for node in running:
+            with SyncClient(node.url, **MINE) as cache:
+                assert {key: round(float(hit.array[0, 0])) for key, hit in cache.get_many(expected).items()} == expected
+
+    running, expected, memory = [], {}, ("16MiB", "16MiB", "2GiB")
+    for device in range(3):
+        seeds = [f"--seed={node.peer}" for node in running]
+        running.append(start(nodes, f"device{device}", "--memory", memory[device], *seeds, environment=older))
+    check()
+    write(running[0], range(400), 1)
+    for device in range(3):
+        assert running.pop(0).terminate() == 0
+        running.append(start(nodes, f"device{device}", "--memory", memory[device], "--seed", running[0].peer))
+        check()
+        write(running[-1], range(300 + 100 * device, 600 + 100 * device), 2 + device)
+        check()
+    assert [node.get("/v1/stats").json()["protocol_errors"] for node in running] == [0, 0, 0]
+
+
 def test_rollback_and_second_upgrade_keep_entries_and_deletes(nodes, older, release):
     for value, environment in enumerate([older, None, older, None], 1):
         node = start(nodes, "data", environment=environment)

@@ -86,7 +86,8 @@ class Arena:
     @property
     def used_bytes(self) -> int:
         """The total size of the slots still in use."""
-        self._collect()
+        if self._release_queue:
+            self._collect()
         return self._extents.live_bytes
 
     @property
@@ -96,7 +97,7 @@ class Arena:
 
     def footprint(self, payload: Payload) -> int:
         """Return the size of `payload`, rounded up to the arena's alignment."""
-        return align_size(payload.nbytes)
+        return align_size(len(payload.buffer))
 
     def place(self, payload: Payload, resident_max: int) -> Payload | None:
         """Return `payload` backed by a slot, copying it if necessary, or None if that would exceed `resident_max`."""
@@ -105,7 +106,7 @@ class Arena:
             if self.resident_bytes > resident_max:
                 return None
             return self._register(payload, slot)
-        slot = self.allocate(payload.nbytes, resident_max)
+        slot = self.allocate(len(payload.buffer), resident_max)
         return self._copy_to_slot(payload, slot) if slot is not None else None
 
     def allocate_receive_buffer(self, size: int, resident_max: int) -> memoryview:
@@ -176,7 +177,8 @@ class Arena:
         `resident_max` limits the arena's resident bytes. `is_moving` selects the largest hole, so that relocated
         payloads are adjacent.
         """
-        self._collect()
+        if self._release_queue:
+            self._collect()
         start = self._extents.allocate(size, resident_max, from_largest=is_moving)
         if start is None:
             return None
@@ -194,13 +196,14 @@ class Arena:
 
     def _copy_to_slot(self, payload: Payload, slot: _Slot) -> Payload:
         """Copy `payload` into `slot` and return the payload backed by that slot."""
-        if self._shared is None or not self._shared.try_write(slot.start, payload.sendable):
-            slot.data[:] = payload.data
+        data = payload.sendable
+        if self._shared is None or not self._shared.try_write(slot.start, data):
+            self._map[slot.start : slot.start + len(data)] = data
         return self._register(payload, slot)
 
     def _register(self, payload: Payload, slot: _Slot) -> Payload:
         """Index a filled slot for compaction and for clients, and return the payload backed by it."""
-        if payload.nbytes <= self._extents.block_bytes:
+        if len(slot) <= self._extents.block_bytes:
             self._keys[slot.start] = payload.key.packed
         if self._shared is not None:
             self._shared.add(payload, slot.start)

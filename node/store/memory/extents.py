@@ -85,7 +85,8 @@ class ExtentAllocator:
             start = free_list.pop()
             self._update_usage(start, size, 1)
             return start
-        self._coalesce_free_lists()
+        if self._free_lists:
+            self._coalesce_free_lists()
         index = bisect_left(self._sizes, size)
         if index == len(self._sizes):
             return None
@@ -97,18 +98,20 @@ class ExtentAllocator:
                 self._add_hole(start + size, hole - size, is_warm=True)
         else:
             pages = self._is_resident[start // self.page_bytes : -(-(start + size) // self.page_bytes)]
-            extra_bytes = (len(pages) - int(np.count_nonzero(pages))) * self.page_bytes
-            # Exclude this hole from trimming, because its pages are about to be used.
-            self._maybe_warm.pop(start, None)
-            self.trim(resident_max - extra_bytes)
-            self._maybe_warm[start] = None
+            extra_bytes = pages.tobytes().count(0) * self.page_bytes
             if self.resident_bytes + extra_bytes > resident_max:
-                return None
+                # Exclude this hole from trimming, because its pages are about to be used.
+                self._maybe_warm.pop(start, None)
+                self.trim(resident_max - extra_bytes)
+                self._maybe_warm[start] = None
+                if self.resident_bytes + extra_bytes > resident_max:
+                    return None
             self._drop_hole(start, hole)
             if hole > size:
                 self._add_hole(start + size, hole - size, is_warm=False)
-            pages[:] = True
-            self.resident_bytes += extra_bytes
+            if extra_bytes:
+                pages.fill(True)
+                self.resident_bytes += extra_bytes
         self._update_usage(start, size, 1)
         return start
 

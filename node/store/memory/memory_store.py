@@ -201,7 +201,8 @@ class MemoryStore:
         """
         key = payload.key.packed
         self.accesses.flush()
-        self._remove(key)
+        if key in self._payloads:
+            self._remove(key)
         stored = self._place(payload)
         if stored is None:
             return False
@@ -210,8 +211,9 @@ class MemoryStore:
         size = self._allocator.footprint(stored)
         self._payloads[key] = stored
         self._payload_bytes += size
-        self._encoders[key[DIGEST_BYTES:]] += 1
-        self.identities[key[DIGEST_BYTES:]] = stored.key.encoder
+        encoder = stored.key.encoder
+        self._encoders[encoder.digest] += 1
+        self.identities[encoder.digest] = encoder
         self._policy.admit(key, size + self._allocator.entry_bytes, hints)
         self._refill_reserve()
         if self.on_change is not None:
@@ -344,8 +346,8 @@ class MemoryStore:
 
     def _refill_reserve(self) -> None:
         """Evict entries to refill the reserve for incoming payloads once less than half of it remains."""
-        used_max = self._resident_max(len(self._payloads)) - self._reserve_bytes
-        if self._allocator.used_bytes <= used_max + self._reserve_bytes // 2:
+        used_max = self._resident_max(len(self._payloads)) - (reserve_bytes := self._reserve_bytes)
+        if self._allocator.used_bytes <= used_max + reserve_bytes // 2:
             return
         for _ in range(REFILL_EVICTIONS_MAX):
             if len(self._payloads) <= 1 or self._allocator.used_bytes <= used_max or self._is_mostly_pinned():

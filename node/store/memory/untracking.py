@@ -1,6 +1,6 @@
 """Hides stored payloads from CPython's cycle collector.
 
-A full collection visits every tracked object while the event loop waits, and each entry has three of them. They form
+A full collection visits every tracked object while the event loop waits, and each entry has two of them. They form
 no cycles, so reference counting alone frees them. `gc.freeze` would also shorten the pause, but would leak the cycles
 of every connection that is open at the time.
 """
@@ -20,8 +20,8 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 
 
 def untrack(payload: Payload) -> None:
-    """Remove a payload, its key and its arena slot from the collector's lists."""
+    """Remove a payload's key and arena slot from the collector's lists."""
     # Only instances of classes defined in Python qualify. The destructor of a memoryview assumes that it is tracked.
     slot = payload.buffer if isinstance(payload.buffer, np.ndarray) else None
-    for part in filter(gc.is_tracked, (payload, payload.key, slot)):
+    for part in filter(gc.is_tracked, (payload.key, slot)):
         _untrack(part)

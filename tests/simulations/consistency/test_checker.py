@@ -20,6 +20,7 @@ from edgecache.simulations.world import InvariantViolation
 def test_random_history_keeps_the_guarantees(seed):
     events = check_history(seed, rounds=2)
     assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20
+    assert events["batch"] > 5
 
 
 @pytest.mark.parametrize("seed", [2, 8, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(10, 22))])
@@ -41,10 +42,6 @@ def test_seed_determines_the_history():
     assert check_history(5, rounds=1) == check_history(5, rounds=1)
 
 
-async def always_saved(*_):
-    return True
-
-
 def unstamped_version(*_, cls=coordinator.EntryVersion):
     return cls()
 
@@ -61,10 +58,11 @@ WRONG_VALUE = "divergence|stale read"
         (SegmentFiles, "zero", lambda *_: None, "partition", 0, "not erased"),
         (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),
         (WriteClock, "fence", lambda *_: None, "pause", 4, "stale read|lost write"),
-        (RecentRequests, "find", lambda *_: None, "cloud outage", 8, "stale read|lost write"),
+        (RecentRequests, "find", lambda *_: {}, "cloud outage", 8, "stale read|lost write"),
+        (RecentRequests, "add_batch", lambda *_: None, "cloud outage", 0, "stale read|lost write"),
         (LocalWriter, "is_overtaken", lambda *_: False, "partition", 0, r"stale read.*\(fill"),
         (StampClock, "read", lambda clock, _: clock.latest, "burst", 2, "stale read|lost write"),
-        (coordinator.WriteCoordinator, "_is_saved", always_saved, "failing disk", 0, r"stale read.*after \(delete"),
+        (coordinator, "_has_saved", lambda _: True, "failing disk", 0, r"stale read.*after \(delete"),
         (History, "concerns", lambda *_, **__: True, "move", 4, "lost write"),
     ],
 )

@@ -65,7 +65,7 @@ def test_compact_store_returns_complete_payloads() -> None:
             store.put(original)
             stored = store.get(original.key.packed)
             assert isinstance(stored, CompactPayload)
-            tails.add(id(stored._tail))
+            tails.add(id(stored.tail))
             assert sys.getsizeof(stored.head) < 400
             assert stored.data == stored.sendable == original.data
             assert stored.nbytes == original.nbytes
