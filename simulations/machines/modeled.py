@@ -11,10 +11,11 @@ import asyncio
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
@@ -89,7 +90,7 @@ class FeatureModel:
         _SCALE.pack_into(data, template.body_offset, self._first_scale(key.digest))
         checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])
         _CHECKSUM.pack_into(data, _CHECKSUM_AT, checksum)
-        return replace(template, buffer=memoryview(data), key=key, checksum=checksum)
+        return msgspec.structs.replace(template, buffer=memoryview(data), key=key, checksum=checksum)
 
     def matches(self, payload: Payload, digest: bytes) -> bool:
         """Return whether the key and body of `payload` match this model's output for the image `digest`."""
