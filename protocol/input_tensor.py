@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -43,8 +44,7 @@ class FloatType(IntEnum):
         return 4 if self is FloatType.FLOAT32 else 2
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class InputTensor:
+class InputTensor(msgspec.Struct, frozen=True, eq=False):
     """Validated features. `values` is (tokens, dim) in float64, float32, float16 or bfloat16 (as uint16 bits)."""
 
     values: NDArray[Any]

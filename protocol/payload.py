@@ -77,6 +77,7 @@ _CHECKED_FROM = PAYLOAD_TAG_BYTES
 # lz4 shrinks INT8 ViT features by only 0-4% and slows every read, so it must reach this fraction to be used.
 LZ4_FRACTION_MAX = 0.9
 _SAMPLE_BYTES = 4096
+_COMPRESSIBLE_BYTES_MIN = 1250  # A smaller body takes less memory than its entry's bookkeeping.
 # Larger bodies are stored uncompressed, which bounds the size of a decompression bomb.
 _UNPACKED_BYTES_MAX = 64 * 1024 * 1024
 
@@ -89,8 +90,6 @@ class Compression(IntEnum):
 
 
 # A dict lookup is ten times as fast as calling the enum.
-_CODECS = {codec.value: codec for codec in Codec}
-_COMPRESSIONS = {compression.value: compression for compression in Compression}
 _TYPES = {kind.value: kind for kind in FloatType}
 
 
@@ -304,7 +303,8 @@ def encode(
     encoded = None if exact or codec is not None else _try_quantize_embedding(tensor, required, body_at, len(note_data))
     view, codec, fidelity = encoded or _encode_body(tensor, codec, required, body_at, len(note_data), exact=exact)
     compression, size = Compression.NONE, len(view) - body_at - len(note_data)
-    if size <= _UNPACKED_BYTES_MAX and (compressed := _maybe_compress(view[body_at : body_at + size])) is not None:
+    is_compressible = _COMPRESSIBLE_BYTES_MIN <= size <= _UNPACKED_BYTES_MAX
+    if is_compressible and (compressed := _maybe_compress(view[body_at : body_at + size])) is not None:
         compression, size = Compression.LZ4, len(compressed)
         view = np.empty(body_at + size + len(note_data), np.uint8).data
         view[body_at : body_at + size] = compressed
@@ -411,33 +411,16 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
         raise CorruptPayload(f"payload format version {version}: this node reads versions 1 to {FORMAT_VERSION}")
     if xxhash.xxh3_64_intdigest(view[_CHECKED_FROM:]) != checksum:
         raise CorruptPayload("payload does not match its checksum")
-    if body_at != _align_up(_HEADER.size + name_bytes + version_bytes) or (
-        len(view) != body_at + body_bytes + note_bytes
-    ):
+    names_end = _HEADER.size + name_bytes + version_bytes
+    if body_at != names_end + -names_end % _ALIGNMENT or len(view) != body_at + body_bytes + note_bytes:
         raise CorruptPayload(f"payload of {len(view)} bytes, its header says {body_at} + {body_bytes} + {note_bytes}")
-    if not (1 <= tokens <= TOKENS_MAX and 1 <= dim <= DIM_MAX):
-        raise CorruptPayload(f"shape ({tokens}, {dim}): at most ({TOKENS_MAX}, {DIM_MAX}) and at least (1, 1)")
-    try:
-        codec, compression, _ = _CODECS[codec_number], _COMPRESSIONS[compression_number], _TYPES[type_number]
-        tokens, dim, body_at = _intern_shape(tokens, dim, body_at)
-        names = bytes(view[_HEADER.size : _HEADER.size + name_bytes + version_bytes])
-        encoder = _parse_identity(names[:name_bytes], names[name_bytes:], fingerprint)
-    except KeyError as error:
-        numbers = {"Codec": codec_number in _CODECS, "Compression": compression_number in _COMPRESSIONS}
-        unknown = next((kind for kind, is_known in numbers.items() if not is_known), "FloatType")
-        raise CorruptPayload(f"payload header: {error} is not a valid {unknown}") from None
-    except ValueError as error:  # Includes InvalidValue.
-        raise CorruptPayload(f"payload header: {error}") from None
-    size = codec.body_bytes(tokens, dim)
-    is_version_1 = version == 1
-    bytes_max = VERSION_1_BODY_BYTES_MAX if is_version_1 or compression else PAYLOAD_BYTES_MAX
-    if size > bytes_max:
-        raise CorruptPayload(f"features of {size} bytes: at most {bytes_max}")
-    if is_version_1 and codec > Codec.INT8:
-        raise CorruptPayload(f"codec {codec_number} in a payload of format version 1")
-    if note_bytes > (0 if is_version_1 else NOTE_BYTES_MAX):
+    names = bytes(view[_HEADER.size : names_end])
+    encoder, codec, compression, tokens, dim, body_at, size = _parse_layout(
+        version, names, name_bytes, fingerprint, tokens, dim, codec_number, compression_number, type_number
+    )
+    if note_bytes > (0 if version == 1 else NOTE_BYTES_MAX):
         raise CorruptPayload(f"note of {note_bytes} bytes in a payload of format version {version}")
-    if compression is Compression.NONE and body_bytes != size:
+    if not compression and body_bytes != size:
         raise CorruptPayload(f"body of {body_bytes} bytes: {codec.label} ({tokens}, {dim}) has {size}")
     if not -1.0 <= fidelity <= 1.0:
         raise CorruptPayload(f"fidelity {fidelity}: a cosine is between -1 and 1")
@@ -455,6 +438,28 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
     if note_bytes:
         payload.note()
     return payload
+
+
+@lru_cache(maxsize=256)  # An encoder's payloads share these fields, and the objects that result.
+def _parse_layout(
+    version: int, names: bytes, name_bytes: int, fingerprint: bytes, tokens: int, dim: int,
+    codec_number: int, compression_number: int, type_number: int,
+) -> tuple[EncoderIdentity, Codec, Compression, int, int, int, int]:  # fmt: skip
+    """Validate header fields, and return the encoder, codec, compression, shape, body offset and unpacked size."""
+    if not (1 <= tokens <= TOKENS_MAX and 1 <= dim <= DIM_MAX):
+        raise CorruptPayload(f"shape ({tokens}, {dim}): at most ({TOKENS_MAX}, {DIM_MAX}) and at least (1, 1)")
+    try:
+        codec, compression, _ = Codec(codec_number), Compression(compression_number), FloatType(type_number)
+        encoder = _parse_identity(names[:name_bytes], names[name_bytes:], fingerprint)
+    except ValueError as error:  # Includes InvalidValue.
+        raise CorruptPayload(f"payload header: {error}") from None
+    size = codec.body_bytes(tokens, dim)
+    bytes_max = VERSION_1_BODY_BYTES_MAX if version == 1 or compression else PAYLOAD_BYTES_MAX
+    if size > bytes_max:
+        raise CorruptPayload(f"features of {size} bytes: at most {bytes_max}")
+    if version == 1 and codec > Codec.INT8:
+        raise CorruptPayload(f"codec {codec_number} in a payload of format version 1")
+    return encoder, codec, compression, tokens, dim, _align_up(_HEADER.size + len(names)), size
 
 
 def read_body_offset(data: bytes | bytearray | memoryview) -> int:

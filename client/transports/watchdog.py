@@ -32,10 +32,10 @@ class Watchdog:
         interval_s = check_interval_s(timeout_s)
         self._checks_left = timeout_s / interval_s
         self._silent_checks = 0
-        self._silent_checks_max = 1.0  # Lookups in memory never wait.
+        self._silent_checks_max = 1.0  # A lookup in memory never waits.
         if isinstance(request, messages.ClientPut):
             self._silent_checks_max = max(2, min(PUT_SILENCE_MAX_S, timeout_s / 2) / interval_s)
-        elif isinstance(request, messages.ClientLookup):
+        elif isinstance(request, messages.ClientLookup | messages.ClientBatchGet):
             self._silent_checks_max = 2
 
     def check(self, has_received: bool) -> None:

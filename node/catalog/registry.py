@@ -202,8 +202,14 @@ class EncoderRegistry:
             DimensionMismatch: If the encoder's features have another dimension. Unnamed features may have any.
             InvalidValue: If the encoder is new, and `IDENTITIES_MAX` others have entries on this node.
         """
-        has_dimension = dim and identity.name != UNNAMED
-        known = self._dimensions.get(identity.digest).dim
+        record = self._dimensions.get(identity.digest)
+        has_dimension, known = dim and identity.name != UNNAMED, record.dim
+        if (
+            known == dim
+            and identity.digest in self._known
+            and self._count_entries(identity.digest) + 1 < 2**record.weight
+        ):
+            return False  # Nothing changes until the number of entries has doubled.
         if has_dimension and known not in (0, dim):
             raise DimensionMismatch(
                 f"{self.display_name(identity)}: its features have dimension {known}, but these have {dim}: "

@@ -70,7 +70,7 @@ class PeerClient:
 
     def peer_ids(self) -> Sequence[NodeId]:
         """Return the IDs of the peers in the ring, healthy ones first."""
-        return self._connections.nodes()
+        return self._connections.nodes() if self._membership.in_ring_ids else ()
 
     def reported_holders(self, key: bytes) -> Sequence[NodeId]:
         """Return the peers that store `key` according to the directory."""

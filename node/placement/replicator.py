@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ...common.tasks import TaskSet
@@ -28,7 +29,7 @@ HINTS_MAX = 1024  # Beyond this, the oldest hint is dropped and its key stays un
 TRIES_MAX = 8
 
 
-class Replication(NamedTuple):
+class Replication(Struct, frozen=True):
     """The outcome of sending payloads to their replicas."""
 
     accepted: dict[bytes, list[NodeId]]

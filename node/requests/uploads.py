@@ -45,6 +45,7 @@ class Uploads:
         self._selector = selector
         self._writes = writes
         self._has_waited = False
+        self._last_found: tuple[FeatureQuery | None, int, EncoderIdentity | None] = None, 0, None
 
     async def store(
         self,
@@ -105,12 +106,18 @@ class Uploads:
 
     def find_announced(self, query: FeatureQuery) -> EncoderIdentity | None:
         """Return what `resolve` would, if that is a known encoder and needs no waiting."""
-        registry = self._versions.registry
+        versions = self._versions
+        last_query, generation, encoder = self._last_found
+        if query is last_query and generation == versions.revision.generation:
+            return encoder
         try:
-            encoder = self._versions.resolver.resolve(query.encoder, query.version, declare=True)
+            encoder = versions.resolver.resolve(query.encoder, query.version, declare=True)
         except EdgeCacheError:
             return None
-        return encoder if self._has_waited and registry.get(encoder.digest) is not None else None
+        if not self._has_waited or versions.registry.get(encoder.digest) is None:
+            return None
+        self._last_found = query, versions.revision.generation, encoder
+        return encoder
 
     def parse_unbound(self, body: memoryview, digest: bytes, encoder: EncoderIdentity) -> tuple[FeatureKey, Payload]:
         """Return the key and the payload of an `UNBOUND` body. Raises `InvalidUpload` if it is invalid."""
@@ -125,7 +132,10 @@ class Uploads:
         """Do what `announce` does and return True if the members already know the encoder and its dimension."""
         registry = self._versions.registry
         dim = registry.dimension(encoder).dim
-        if registry.get(encoder.digest) is None or any(entry and entry.payload.dim != dim for entry in entries):
+        for entry in entries:
+            if entry is not None and entry.payload.dim != dim:
+                return False
+        if registry.get(encoder.digest) is None:
             return False
         registry.register_put(encoder, dim)
         return True

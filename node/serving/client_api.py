@@ -213,7 +213,7 @@ class ClientApi:
             copies[index] = result.copies
             if result.is_overtaken:
                 overtaken.append(index)
-        if results:  # The encoder may have just been removed from the registry.
+        if results and registry.get(encoder.digest) is None:  # It has just been removed.
             registry.register_payload(results[0].payload)
         return PeerResponse(messages.ClientStored(copies, registry.version_of(encoder), warning, overtaken))
 

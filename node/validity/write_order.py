@@ -78,8 +78,11 @@ class OrderedWrite(NamedTuple):
 
     def overtaken_in(self, responses: Iterable[messages.Applied | None]) -> set[bytes]:
         """Return the names for which some of `responses` report a higher stamp than this write's."""
-        higher = (each for each in responses if each is not None and each.stamp > self.stamp)
-        return {name for each in higher for name in each.overtaken or self.names}
+        overtaken: set[bytes] = set()
+        for response in responses:
+            if response is not None and response.stamp > self.stamp:
+                overtaken.update(response.overtaken or self.names)
+        return overtaken
 
 
 class Change(IntEnum):

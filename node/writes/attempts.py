@@ -43,7 +43,7 @@ class WriteAttempts:
     def __iter__(self) -> Iterator[OrderedWrite]:
         """Raises `FenceExpired` if the client may have abandoned the write."""
         order, names, fence, by = self._order, self._names, self._fence, self._deleted_by
-        if fence is not None and (dots := self._requests.find(fence, names if by is None else names[:1])):
+        if fence and fence.floor and (dots := self._requests.find(fence, names if by is None else names[:1])):
             order.stamps.check(fence, self._wall())
             for dot in sorted(set(dots.values())):
                 repeated = names if by is not None else [name for name in dots if dots[name] == dot]
@@ -58,7 +58,8 @@ class WriteAttempts:
                     self._requests.discard(write.request, names)  # Its stamp was too low.
                 raise
             yield write
-            names = self._lost
+            if not (names := self._lost):
+                return
             # Two writes with the same stamp cancel each other, so neither has won.
             tied = [name for name in names if order.tombstones.get(name) == write.stamp + 1]
             attempts += not tied
@@ -68,8 +69,7 @@ class WriteAttempts:
     def observe(self, write: OrderedWrite, responses: Sequence[Applied | None]) -> Sequence[bytes]:
         """Advance the clock past all responses, and return the names for which `write` has lost."""
         self._lost = ()
-        if (highest := max(each.stamp for each in responses if each is not None)) > write.stamp:
-            self._order.observe(highest)
-            overtaken = write.overtaken_in(responses)
+        if overtaken := write.overtaken_in(responses):
+            self._order.observe(max(each.stamp for each in responses if each is not None))
             self._lost = [name for name in write.names if name in overtaken]
         return self._lost

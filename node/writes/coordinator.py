@@ -15,7 +15,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from itertools import filterfalse
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
 from ...protocol.errors import InvalidValue
@@ -50,7 +53,7 @@ CLOUD_TIMEOUT_S = 2.0
 _T = TypeVar("_T")
 
 
-class PutEntry(NamedTuple):
+class PutEntry(msgspec.Struct, frozen=True):
     """Features to store under `key`. See `WriteCoordinator.put` for `is_fill` and `since`."""
 
     key: FeatureKey
@@ -66,7 +69,7 @@ class PutEntry(NamedTuple):
         return self.payload.with_key(self.key, entry_version)
 
 
-class PutResult(NamedTuple):
+class PutResult(msgspec.Struct, frozen=True):
     """The result of a put: the number of replicas, and the payload as it was stored."""
 
     copies: int
@@ -75,7 +78,7 @@ class PutResult(NamedTuple):
     """Whether a fill was dropped in favor of another write to its key."""
 
 
-class _Load(NamedTuple):
+class _Load(msgspec.Struct, frozen=True):
     """What the entries of one write have in common."""
 
     hints: EvictionHints
@@ -195,7 +198,7 @@ class WriteCoordinator:
             else:
                 results[key] = PutResult(0, entry.bind(NO_ENTRY_VERSION), is_overtaken=True)
             nbytes += entry.payload.nbytes
-        if any(entry.since is None for entry, _ in fills):
+        if fills and any(entry.since is None for entry, _ in fills):
             self.check_fence(fence)
         load = _Load(self._streams.eviction_hints(stream), len(entries) > 1, nbytes)
         put = self._put(puts, load, created_s, fence) if puts else None
@@ -226,7 +229,7 @@ class WriteCoordinator:
         return self._is_alone() and self._persistence.is_writable and self._order.is_saved()
 
     def _is_alone(self) -> bool:
-        return len(self._selector.rings.ring().nodes) == 1 and not self._selector.peers.peer_ids()
+        return not self._selector.peers.peer_ids()
 
     async def _fill(
         self, fills: Sequence[tuple[PutEntry, EntryVersion]], load: _Load, no_wait: bool
@@ -308,9 +311,9 @@ class WriteCoordinator:
             results |= self._build_results(payloads, stored, replicas)
             for key in attempts.observe(write, responses):  # A superseded put counts as at least one copy.
                 results[key] = PutResult(max(1, results[key].copies), results[key].payload)
-            is_saved = is_saved and _has_saved(responses)
+            is_saved = is_saved and (not was_on_disk or _has_saved(responses))
         # Without a tombstone, it is enough that the old value has left the disk.
-        if was_on_disk and not is_saved and not await asyncio.shield(self._shield(self._save_overwrite())):
+        if not is_saved and not await asyncio.shield(self._shield(self._save_overwrite())):
             raise NotSaved("overwrite", self._persistence.write_error)
         return results
 
@@ -335,7 +338,7 @@ class WriteCoordinator:
         local = self._writer.apply_put(kept, write, is_new=True, hints=load.hints, is_bulk=load.is_bulk)
         responses: list[Applied | None] = [local, *replicas.responses]
         notified |= replicas.notified
-        if others := [node for node in self._selector.peers.peer_ids() if node not in notified]:
+        if others := list(filterfalse(notified.__contains__, self._selector.peers.peer_ids())):
             responses += await self._send(write, others)
         if early is not None:
             responses += await early
