@@ -71,6 +71,16 @@ class Frame(NamedTuple):
     """The number of bytes of `piece` that have yet to arrive. Nonzero only for a split frame."""
 
 
+def split_whole_message(data: memoryview) -> tuple[int, int, memoryview, memoryview] | None:
+    """Return the kind, stream, head and blob of a message if `data` is exactly that, in one plain frame."""
+    if len(data) < HEADER_BYTES:
+        return None
+    body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(data)
+    if coding != PLAIN or not len(data) - HEADER_BYTES == body_bytes == head_bytes + blob_bytes:
+        return None
+    return kind, stream, data[HEADER_BYTES : HEADER_BYTES + head_bytes], data[HEADER_BYTES + head_bytes :]
+
+
 class FrameReader:
     """Parses a byte stream into frames.
 

@@ -30,7 +30,14 @@ from ...protocol import messages
 from ...protocol.connection import Connection, ResponseReceived
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.fences import WriteClock
-from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, Buffer, allocate_uninitialized
+from ...protocol.frames import (
+    CHUNK_BYTES,
+    HEADER,
+    PLAIN,
+    Buffer,
+    allocate_uninitialized,
+    split_whole_message,
+)
 from ..defaults import DEFAULT_TIMEOUT_S
 from ..errors import NoNodeAnswers
 from . import shared_memory
@@ -222,14 +229,12 @@ class BlockingConnection:
 
 def _parse_whole_response(buffer: memoryview, count: int) -> SocketResponse | None:
     """Return the response on `_DIRECT_STREAM` if the first `count` bytes are exactly that, in one plain frame."""
-    if count < HEADER_BYTES:
+    if (whole := split_whole_message(buffer[:count])) is None:
         return None
-    body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(buffer)
-    is_whole = count - HEADER_BYTES == body_bytes == head_bytes + blob_bytes
-    if not is_whole or coding != PLAIN or stream != _DIRECT_STREAM or kind not in _DIRECT_KINDS:
+    kind, stream, head, blob = whole
+    if stream != _DIRECT_STREAM or kind not in _DIRECT_KINDS:
         return None
-    blob_at = HEADER_BYTES + head_bytes
-    return messages.decode(kind, buffer[HEADER_BYTES:blob_at]), memoryview(bytes(buffer[blob_at:count]))
+    return messages.decode(kind, head), memoryview(bytes(blob))
 
 
 _attached_transports: WeakSet[SocketTransport] = WeakSet()

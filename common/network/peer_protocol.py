@@ -26,7 +26,7 @@ WRITE_BUFFER_BYTES = 512 * 1024
 # limit allows for multiple responses of the maximum size. Queued responses reference the store's memory without
 # copying.
 PENDING_BYTES_MAX = 2 * BLOB_BYTES_MAX
-FAST_PATH_BYTES_MAX = 256  # Longer messages are batch requests.
+FAST_PATH_BYTES_MAX = 256  # Longer messages are batch requests or puts.
 # How long a closing connection may take to flush. A peer that never reads would otherwise keep it open forever.
 CLOSE_TIMEOUT_S = 1.0
 
@@ -64,6 +64,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         response, or an empty sequence to fall back to normal dispatch.
         """
         self._fast_path = fast_path
+        self.fast_path_bytes_max = FAST_PATH_BYTES_MAX
         self._loop = asyncio.get_running_loop()
         self.connection: Connection
         """Set once connected."""
@@ -153,7 +154,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Process `nbytes` newly received bytes, trying the fast path first."""
         now = self._loop.time()
-        fast_path = self._fast_path if nbytes <= FAST_PATH_BYTES_MAX and self._may_write else None
+        fast_path = self._fast_path if nbytes <= self.fast_path_bytes_max and self._may_write else None
         if fast_path is not None and (request := self.connection.peek_if_idle(now, nbytes)) is not None:
             response = fast_path(self, request)
             for part in response:

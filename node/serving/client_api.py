@@ -73,6 +73,7 @@ class ClientApi:
         latest_stamp: Callable[[], int],
     ) -> None:
         self.latest_stamp = latest_stamp
+        self.is_immediate = writes.is_immediate
         self._name = name
         self._reads = reads
         self._uploads = uploads
@@ -145,8 +146,8 @@ class ClientApi:
         return PeerResponse(messages.Batch(sizes, self.latest_stamp(), list(places), origins, detail), blob, nbytes)
 
     def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
-        """Do what `put` does if there is nothing to wait for. After None, `put` must be used."""
-        if not self._writes.is_immediate:
+        """Do what `put` does for a single item, which requires `is_immediate`. After None, `put` must be used."""
+        if len(request.items) > 1:  # A batch may have to wait for the disk.
             return None
         try:
             query = _parse_query(request.encoder, request.version)

@@ -223,9 +223,8 @@ class WriteCoordinator:
                 return results
         return None
 
-    @property
     def is_immediate(self) -> bool:
-        """Whether a put has nothing to wait for."""
+        """Return whether a put has nothing to wait for."""
         return self._is_alone() and self._persistence.is_writable and self._order.is_saved()
 
     def _is_alone(self) -> bool:

@@ -9,7 +9,8 @@ import signal
 
 import numpy as np
 import pytest
-from edgecache import Client, InconclusiveMiss, NoNodeAnswers, SyncClient
+from edgecache import Client, NoNodeAnswers, SyncClient
+from edgecache.client.errors import InconclusiveMiss
 from edgecache.client.transports import watchdog
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import BlockingConnection, Endpoint

@@ -15,7 +15,8 @@ from edgecache.node.serving import client_handler as module
 from edgecache.node.serving.client_handler import is_client
 from edgecache.protocol import messages, payload
 from edgecache.protocol.connection import Connection
-from edgecache.protocol.frames import FrameWriter
+from edgecache.protocol.frames import HEADER, FrameWriter
+from edgecache.protocol.http import UNBOUND_KEY
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.cluster import LocalNode
@@ -161,6 +162,34 @@ async def test_fast_path_matches_the_regular_response(cluster, seed: int, monkey
             feed(protocol, data[cut:])
         assert outputs[0].data == outputs[1].data
     assert sum(map(bool, fast_responses)) > 5
+
+
+async def test_puts_get_the_same_responses_with_and_without_the_fast_path(cluster) -> None:
+    node = await cluster.start()
+    await node.persistence.wait_until_writable()
+    body = bytes(payload.encode(np.arange(768, dtype=np.float32)[None], UNBOUND_KEY).data)
+
+    async def send(protocol, blob, *, is_split, stream=1):
+        request = messages.ClientPut([messages.PutItem(DIGEST, len(body))], "mine", "1")
+        head = messages.encode(request)
+        frame = HEADER.pack(len(head) + len(blob), request.kind, 0, len(head), stream, len(blob)) + head + blob
+        protocol._transport.data.clear()
+        for part in (frame[:100], frame[100:]) if is_split else (frame,):
+            feed(protocol, part)
+        is_immediate = bool(protocol._transport.data)
+        await asyncio.sleep(0.01)
+        return is_immediate, bytes(protocol._transport.data)
+
+    for blob, stream in (body, 1), (body[::-1], 1), (body + b"x", 1), (body, 0):
+        outcomes = []
+        for is_split in True, False:
+            protocol = node.client_handler.create_protocol()
+            protocol.connection_made(RecordingTransport())
+            feed(protocol, frames((0, CLIENT)))
+            assert [await send(protocol, body, is_split=True) for _ in range(3)][-1][0]
+            outcomes.append((await send(protocol, blob, is_split=is_split, stream=stream), protocol.had_protocol_error))
+        assert outcomes[0] == outcomes[1]
+        assert outcomes[0][1] == (len(blob) != len(body) or not stream)
 
 
 async def test_invalid_stream_id_is_always_rejected(node: LocalNode) -> None:
