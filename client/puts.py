@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,9 +16,11 @@ from ..protocol import payload as payloads
 from ..protocol.api import Stored
 from ..protocol.errors import InvalidValue
 from ..protocol.http import (
+    BATCH_HEAD_LENGTH,
     FILL_HEADER,
     SINCE_HEADER,
     UNBOUND,
+    UNBOUND_BATCH,
     UNBOUND_KEY,
     UNBOUND_SEARCHABLE_KEY,
     MediaType,
@@ -34,13 +37,14 @@ from .transports.payload_decoder import SocketResponse
 from .transports.socket import SocketTransport
 
 if TYPE_CHECKING:
+    from ..protocol.fences import Fence
     from ..protocol.input_tensor import InputTensor
     from ..protocol.notes import Note
     from .options import WarningLog
     from .transports.http import HttpTransport
 
 FILL_HEADERS = {FILL_HEADER: "true"}
-HTTP_PUTS_MAX = 32  # Concurrent requests of a batch that cannot use the socket.
+HTTP_PUTS_MAX = 32  # Concurrent requests of a batch that must be sent entry by entry.
 
 
 @dataclass
@@ -95,7 +99,9 @@ class PutRequest(Request[Stored]):
         self._is_prepared = True
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
-        return _build_exchanges((self,), transport, lambda _, response: _record_response((self,), response))
+        return _build_exchanges(
+            (self,), transport, lambda _, response: _record_response((self,), response and response[0])
+        )
 
     async def send_http(self, http: HttpTransport) -> None:
         fill = {FILL_HEADER: "deferred"} if self.deferred else FILL_HEADERS if self.item.fill else {}
@@ -172,18 +178,52 @@ class PutBatch(Request[list[int | Exception]]):
     def _handle_response(
         self, part: Sequence[PutRequest], _transport: SocketTransport, response: SocketResponse | None
     ) -> bool:
-        _record_response(part, response)
-        self.result = [request.result.copies for request in self.requests]
+        self._record(part, response and response[0])
         return not self._find_unsent()
+
+    def _record(self, part: Sequence[PutRequest], response: messages.Message | None) -> None:
+        _record_response(part, response)
+        self.result = [
+            result or request.result.copies for result, request in zip(self.result, self.requests, strict=True)
+        ]
 
     def _find_unsent(self) -> list[int]:
         results = enumerate(self.result)
-        return [index for index, copies in results if not copies and not self.requests[index].is_overtaken]
+        return [index for index, result in results if result == 0 and not self.requests[index].is_overtaken]
 
     async def send_http(self, http: HttpTransport) -> None:
+        """Send the unsent puts together, and then each that failed by itself, which reports its error."""
+        if not http.clock.is_set:  # A first put reveals whether the node accepts batches.
+            await self._send_each(http, self._find_unsent()[:1])
+        if http.clock.is_set and len(unsent := self._find_unsent()) > 1:
+            with suppress(Refused):
+                await self._send_together(http, [self.requests[index] for index in unsent])
         unsent = self._find_unsent()
         for start in range(0, len(unsent), HTTP_PUTS_MAX):
             await self._send_each(http, unsent[start : start + HTTP_PUTS_MAX])
+
+    async def _send_together(self, http: HttpTransport, requests: Sequence[PutRequest]) -> None:
+        first = requests[0]
+        write_id = first.write_id or http.clock.new_request()
+        for request in requests:
+            request.write_id = request.write_id or write_id
+        requests = [request for request in requests if request.write_id == write_id]
+        head = messages.encode(_build_message(requests, None))
+        names = {
+            "encoder": first.options.encoder,
+            "version": first.options.version,
+            "durable": first.durable and "true",
+        }
+        stored = await http.request(
+            "POST",
+            "/v1/features:batchPut",
+            responses.parse_stored_batch,
+            query={name: value for name, value in names.items() if value},
+            headers={"Content-Type": UNBOUND_BATCH},
+            body=b"".join([BATCH_HEAD_LENGTH.pack(len(head)), head, *(request.body for request in requests)]),
+            write_id=write_id,
+        )
+        self._record(requests, stored)
 
     async def _send_each(self, http: HttpTransport, unsent: Sequence[int]) -> None:
         """Send the requests at the indexes `unsent` concurrently."""
@@ -208,19 +248,21 @@ def _build_exchanges(
     first = requests[0]
     if not transport.serves_all_tiers or first.durable or first.item.size > messages.PUT_BYTES_MAX:
         return ()
-    items, write_id = [request.item for request in requests], transport.clock.new_request()
+    write_id = transport.clock.new_request()
     for request in requests:
         request.write_id = write_id
     fence = transport.clock.fence(write_id, time.monotonic()) if transport.honors_fences else None
-    message = messages.ClientPut(
-        items, first.options.encoder or "", first.options.version or "", bool(first.deferred), first.no_wait, fence
-    )
-    return ((message, [request.body for request in requests], handle),)
+    return ((_build_message(requests, fence), [request.body for request in requests], handle),)
 
 
-def _record_response(requests: Sequence[PutRequest], response: SocketResponse | None) -> bool:
-    """Set the result of each request from a socket response, and return whether none must be repeated."""
-    stored = response and response[0]
+def _build_message(requests: Sequence[PutRequest], fence: Fence | None) -> messages.ClientPut:
+    first, items = requests[0], [request.item for request in requests]
+    encoder, version = first.options.encoder or "", first.options.version or ""
+    return messages.ClientPut(items, encoder, version, bool(first.deferred), first.no_wait, fence)
+
+
+def _record_response(requests: Sequence[PutRequest], stored: messages.Message | None) -> bool:
+    """Set the result of each request from the response `stored`, and return whether none must be repeated."""
     if not isinstance(stored, messages.ClientStored) or len(stored.copies) != len(requests):
         return False
     results = {

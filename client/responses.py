@@ -16,6 +16,7 @@ import msgspec
 from ..protocol import api
 from ..protocol.errors import CorruptPayload, InvalidValue
 from ..protocol.keys import parse_digest
+from ..protocol.messages import ClientStored
 from ..protocol.tensor_files import InvalidTensor, safetensors_entries
 from .errors import NO_DETAILS, InconclusiveMiss, Refused
 from .models import BatchResult, FeatureLocation, RequestOptions
@@ -127,6 +128,12 @@ def parse_labeled(response: HttpResponse) -> None:
 def parse_stored(response: HttpResponse) -> api.Stored:
     """Return the result of a put or a link."""
     return _parse_json(response, lambda body: msgspec.convert(body, api.Stored))[1]
+
+
+def parse_stored_batch(response: HttpResponse) -> ClientStored:
+    """Return the result of a batch of puts, in the form that the socket uses."""
+    stored: api.StoredBatch = _parse_json(response, partial(msgspec.convert, type=api.StoredBatch))[1]
+    return ClientStored(stored.copies, stored.version, stored.warning, stored.overtaken)
 
 
 def parse_invalidation(response: HttpResponse) -> dict[str, Any]:

@@ -51,6 +51,7 @@ from .placement.replicator import Replicator
 from .prefetch.feed import PrefetchFeed
 from .prefetch.runner import PrefetchRunner
 from .reachability import Reachability
+from .requests.batch_uploads import BatchUploads
 from .requests.reads import Reads
 from .requests.uploads import Uploads
 from .serving.client_api import ClientApi, http_admits
@@ -344,13 +345,13 @@ class Node:
         settings, machine, now, memory = self._settings, self._machine, self._now, self.store.memory
         self.reads = Reads(self.lookup, self.store, self.encoder_selector, machine.access_log)
         self.uploads = Uploads(self.versions, self.encoders, self.encoder_selector, self.writes)
+        self.batch_uploads = BatchUploads(self.uploads, self.versions, self.encoders, self.writes, self.persistence)
         api = ClientApi(
             self.name,
             reads=self.reads,
-            uploads=self.uploads,
+            batches=self.batch_uploads,
             writes=self.writes,
             versions=self.versions,
-            persistence=self.persistence,
             latest_stamp=lambda: self.order.stamps.latest,
         )
         self.client_handler = ClientHandler(

@@ -219,6 +219,16 @@ class Digests(Struct, forbid_unknown_fields=True):
     digests: DigestList
 
 
+class StoredBatch(Struct):
+    """The response to a batch of puts. An item with 0 copies was not stored, and a put of it alone reports why."""
+
+    copies: list[Annotated[int, Meta(ge=0)]]
+    version: str
+    warning: str
+    overtaken: list[int]
+    """The indexes of the fills that a later write made the node drop."""
+
+
 class Stored(Struct, kw_only=True, omit_defaults=True):
     """The response to a put. For a link, it contains only `digest`, `reused_from` and `copies`."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import struct
+
 from ..compat import StrEnum
 from .keys import (
     DIGEST_BYTES,
@@ -34,6 +36,10 @@ UNBOUND_KEY = FeatureKey(bytes(DIGEST_BYTES), EncoderIdentity.declared("unbound"
 # The placeholder for features that similarity search may return. A request carries only the digest of a custom name,
 # so the node cannot decide this itself.
 UNBOUND_SEARCHABLE_KEY = SearchableKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
+
+# The body of POST /v1/features:batchPut: a u32 length, a `ClientPut` of that length, and the unbound payloads.
+UNBOUND_BATCH = "application/vnd.edgecache.batch"
+BATCH_HEAD_LENGTH = struct.Struct("<I")
 
 # Marks a put whose key determines its features. It is a header because older nodes reject unknown query parameters.
 FILL_HEADER = "EdgeCache-Fill"

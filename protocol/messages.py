@@ -6,6 +6,7 @@ serialized as MessagePack arrays, so a new field must be appended and have a def
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
@@ -945,6 +946,17 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
 def to_ms(seconds: float) -> int:
     """Convert `seconds` to protocol milliseconds. The minimum is 1, because 0 means unknown."""
     return min(max(1, round(seconds * 1000)), MS_MAX)
+
+
+def split_blob(request: Message, sizes: Iterable[int], blob: memoryview) -> list[memoryview]:
+    """Return the parts of the blob of `request`, or raise `RemoteProtocolError` unless `sizes` add up."""
+    parts, end = [], 0
+    for size in sizes:
+        parts.append(blob[end : end + size])
+        end += size
+    if end != len(blob):
+        raise RemoteProtocolError(f"{type(request).__name__} lists {end} bytes, but its blob has {len(blob)}")
+    return parts
 
 
 def encode(message: Message | Member) -> bytes:

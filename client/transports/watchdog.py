@@ -8,6 +8,7 @@ CHECK_INTERVAL_S = 0.5
 _CHECK_INTERVAL_MIN_S = 0.02
 # A repeated put could be overtaken by its original, so a put waits as long for a silent node as HTTP does.
 PUT_SILENCE_MAX_S = 3.0
+_MAY_WAIT = messages.ClientLookup.kind, messages.ClientBatchGet.kind
 PROBE = messages.ClientBatchGet([])
 """A request that a live node answers at once and does not count."""
 
@@ -35,7 +36,7 @@ class Watchdog:
         self._silent_checks_max = 1.0  # A lookup in memory never waits.
         if isinstance(request, messages.ClientPut):
             self._silent_checks_max = max(2, min(PUT_SILENCE_MAX_S, timeout_s / 2) / interval_s)
-        elif isinstance(request, messages.ClientLookup | messages.ClientBatchGet):
+        elif request.kind in _MAY_WAIT:
             self._silent_checks_max = 2
 
     def check(self, has_received: bool) -> None:

@@ -15,6 +15,7 @@ from ...protocol.http import (
     SINCE_HEADER,
     TIMEOUT_HEADER,
     TIMEOUT_MS_MAX,
+    UNBOUND_BATCH,
     BatchMediaType,
     MediaType,
 )
@@ -24,7 +25,7 @@ from ...protocol.keys import (
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from ...protocol.payload import STAMP_MAX
 from .image_checks import IMAGE_TYPES
-from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, WRITE_PARAMETERS
+from .query import BATCH_PUT_PARAMETERS, GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, WRITE_PARAMETERS
 from .similar import COUNT_DEFAULT, COUNT_MAX, SIMILAR_PARAMETERS
 
 _Json = dict[str, Any]
@@ -105,6 +106,14 @@ def document() -> _Json:
                     _ok("The features", {media_type.value: _BINARY for media_type in BatchMediaType}),
                     (404, 406, 409, 413, 415, 429, 504),
                     body={"application/json": {"schema": _ref(api.Digests)}},
+                )
+            },
+            "/v1/features:batchPut": {
+                "post": _operation(
+                    "putManyFeatures", "Store up to 256 quantized entries as one write",
+                    _ok_json("The number of copies of each entry", _ref(api.StoredBatch)),
+                    (409, 413, 415, 422, 429, 504, 507),
+                    body={UNBOUND_BATCH: _BINARY},
                 )
             },
             "/v1/embeddings": {
@@ -300,15 +309,20 @@ _PARAMETERS: _Json = {
 _REF_TEMPLATE = "#/components/schemas/{name}"
 _BODIES = (
     api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
-    api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.Similar, api.Stats, api.Stored,
+    api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.Similar, api.Stats, api.Stored, api.StoredBatch,
 )  # fmt: skip
 
 _WRITES = ("putFeatures", "encodeImage", "deleteFeatures")
-_FENCED = (*_WRITES, "addLabel", "invalidate")
+_FENCED = ("putManyFeatures", *_WRITES, "addLabel", "invalidate")
 _READS = ("getFeatures", "hasFeatures", "getManyFeatures", "findSimilar")
 
 
-_QUERIES = {"getFeatures": GET_PARAMETERS, "putFeatures": PUT_PARAMETERS, "findSimilar": SIMILAR_PARAMETERS}
+_QUERIES = {
+    "putManyFeatures": BATCH_PUT_PARAMETERS,
+    "getFeatures": GET_PARAMETERS,
+    "putFeatures": PUT_PARAMETERS,
+    "findSimilar": SIMILAR_PARAMETERS,
+}
 
 
 def _build_schemas() -> _Json:
@@ -337,7 +351,7 @@ def _operation(
         "parameters": [
             {"$ref": f"#/components/parameters/{parameter}"}
             for parameter in (
-                *(("namespace",) if name not in ("findSimilar", "addLabel") else ()),
+                *(("namespace",) if name not in ("findSimilar", "addLabel", "putManyFeatures") else ()),
                 *(("prefer", "timeout") if name in _READS else ()),
                 *(("fill", "fill_since") if name == "putFeatures" else ()),
                 *(("fence",) if name in _FENCED else ()),

@@ -32,6 +32,7 @@ WRITE_PARAMETERS = (*PARAMETERS, "durable")
 # A get can follow a link to the nearly identical features of an earlier image, and a put can store such a link.
 GET_PARAMETERS = (*PARAMETERS, "reuse")
 PUT_PARAMETERS = (*WRITE_PARAMETERS, "reuse", "reused_from")
+BATCH_PUT_PARAMETERS = ("encoder", "version", "timeout_ms", "stream", "durable")
 
 _WAIT = re.compile(r"(?:^|[,;])\s*wait\s*=\s*\"?([0-9]{1,9})\b", re.ASCII | re.IGNORECASE)
 _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASCII)  # Clients write 0.00001 as 1e-05.

@@ -7,13 +7,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
+import msgspec
 from aiohttp import hdrs, web
 
 from ...common.command_line import suggest_closest
-from ...protocol import api, links
+from ...protocol import api, links, messages
 from ...protocol import payload as payloads
-from ...protocol.errors import InvalidValue
-from ...protocol.http import FILL_HEADER, UNBOUND, MediaType
+from ...protocol.errors import InvalidValue, RemoteProtocolError
+from ...protocol.frames import HEAD_BYTES_MAX
+from ...protocol.http import BATCH_HEAD_LENGTH, FILL_HEADER, NAMESPACE_HEADER, UNBOUND, UNBOUND_BATCH, MediaType
 from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
 from ...protocol.names import is_name
 from ...protocol.tensor_files import NPY_MAGIC, is_safetensors
@@ -21,10 +23,12 @@ from ..catalog.errors import AmbiguousEncoder, UnknownEncoder
 from ..encoders.selector import EncoderCandidates
 from ..inconclusive import InconclusiveMiss
 from ..lookup.query import FeatureQuery, deadline
+from ..requests.uploads import InvalidUpload
 from .bodies import GENERIC_TYPES, content_type, defer_continue
 from .image_checks import encode_hint
 from .problems import Problem
 from .query import (
+    BATCH_PUT_PARAMETERS,
     PUT_PARAMETERS,
     WRITE_PARAMETERS,
     describe_image,
@@ -40,9 +44,11 @@ if TYPE_CHECKING:
     from ..node import Node
     from .features import FeaturesApi
 
+BATCH_PUT_BYTES_MAX = HEAD_BYTES_MAX + messages.PUT_BYTES_MAX
+
 
 class WritesApi:
-    """Handles PUT and DELETE /v1/features/DIGEST and POST /v1/invalidations."""
+    """Handles PUT and DELETE /v1/features/DIGEST, POST /v1/features:batchPut and POST /v1/invalidations."""
 
     def __init__(self, node: Node, features: FeaturesApi) -> None:
         self._node = node
@@ -52,6 +58,7 @@ class WritesApi:
         """Return the routes to register with the application."""
         return [
             web.put("/v1/features/{digest:(?s:.*)}", self.put, expect_handler=defer_continue),
+            web.post("/v1/features:batchPut", self.put_batch, expect_handler=defer_continue),
             web.delete("/v1/features/{digest:(?s:.*)}", self.delete),
             web.post("/v1/invalidations", self.invalidate, expect_handler=defer_continue),
         ]
@@ -96,6 +103,22 @@ class WritesApi:
             warning=warning or "",
         )
         return json_response(result, status=201, headers=headers)
+
+    async def put_batch(self, request: web.Request) -> web.StreamResponse:
+        """Store features that the client has quantized, as one write."""
+        query = parse_query(request, BATCH_PUT_PARAMETERS)
+        if content_type(request) != UNBOUND_BATCH:
+            raise Problem(415, f"Content-Type {content_type(request)!a:.80}: expected {UNBOUND_BATCH}")
+        if query.namespace is not None:
+            raise InvalidValue(f"{NAMESPACE_HEADER}: the digests of a batch must already be salted")
+        async with deadline(query), self._features.bodies.read(request, BATCH_PUT_BYTES_MAX) as body:
+            try:
+                put, blob = _parse_batch(memoryview(body))
+                put = msgspec.structs.replace(put, fence=query.fence)
+                stored = await self._node.batch_uploads.store(put, blob, query, stream_name(request, query))
+            except RemoteProtocolError as error:
+                raise InvalidUpload(str(error)) from None
+        return json_response(api.StoredBatch(stored.copies, stored.version, stored.warning, stored.overtaken))
 
     async def _put_link(self, digest: bytes, query: FeatureQuery, is_fill: bool) -> web.StreamResponse:
         """Store a link that lets requests for `digest` reuse the features of `query.reused_from`.
@@ -238,3 +261,12 @@ def _detect_media_type(declared_type: str, body: bytes) -> str:
     if is_safetensors(body):
         return MediaType.SAFETENSORS
     raise Problem(422, f"the body is neither npy nor safetensors{encode_hint(declared_type, body)}")
+
+
+def _parse_batch(body: memoryview) -> tuple[messages.ClientPut, memoryview]:
+    """Return the message and the payloads in a body of type `UNBOUND_BATCH`. Raises `RemoteProtocolError`."""
+    start = BATCH_HEAD_LENGTH.size
+    end = start + (BATCH_HEAD_LENGTH.unpack_from(body)[0] if len(body) >= start else 0)
+    put = messages.decode(messages.ClientPut.kind, body[start:end])
+    assert isinstance(put, messages.ClientPut)
+    return put, body[end:]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
 from ...common.tasks import offload_if_large
@@ -10,10 +10,10 @@ from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import UNBOUND, MediaType
 from ...protocol.input_tensor import InputTensor
-from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity, FeatureKey, SearchableKey
+from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity, FeatureKey
 from ...protocol.notes import EMPTY_NOTE
 from ...protocol.tensor_files import InvalidTensor, parse_npy, parse_safetensors
-from ..catalog.errors import AmbiguousEncoder, DimensionMismatch
+from ..catalog.errors import AmbiguousEncoder
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ..encoders.manager import EncoderManager
     from ..encoders.selector import EncoderSelector
     from ..lookup.query import FeatureQuery
-    from ..writes.coordinator import PutEntry, PutResult, WriteCoordinator
+    from ..writes.coordinator import PutResult, WriteCoordinator
 
 _T = TypeVar("_T")
 
@@ -44,8 +44,6 @@ class Uploads:
         self._encoders = encoders
         self._selector = selector
         self._writes = writes
-        self._has_waited = False
-        self._last_found: tuple[FeatureQuery | None, int, EncoderIdentity | None] = None, 0, None
 
     async def store(
         self,
@@ -62,9 +60,7 @@ class Uploads:
         Raises `NoSpace` if no node has space, and propagates the errors of `parse_upload`.
         """
         versions = self._versions
-        payload = await self._with_encoders_known(
-            query, lambda: parse_upload(media_type, body, digest, query, versions)
-        )
+        payload = await self.with_encoders_known(query, lambda: parse_upload(media_type, body, digest, query, versions))
         warning = await self._encoders.announce(payload.key.encoder, payload.dim)
         stored = await self._writes.put(
             payload,
@@ -80,11 +76,10 @@ class Uploads:
             raise NoSpace(f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
         return stored, warning
 
-    async def _with_encoders_known(self, query: FeatureQuery, resolve: Callable[[], Awaitable[_T]]) -> _T:
+    async def with_encoders_known(self, query: FeatureQuery, resolve: Callable[[], Awaitable[_T]]) -> _T:
         """Await `resolve()` once this node knows the encoders that `query` could name."""
         # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
         await self._selector.wait_for_own_encoder()
-        self._has_waited = True
         if query.encoder is not None and query.version is None and not self._versions.registry.has_name(query.encoder):
             await self._selector.wait_for_initial_sync()  # Members and the cloud may know its versions.
             await self._encoders.fetch_cloud_encoders(query.encoder, None)
@@ -93,62 +88,6 @@ class Uploads:
         except AmbiguousEncoder:
             await self._encoders.refresh_usage()
             return await resolve()
-
-    # The steps of a batch, which resolves and announces its encoder once
-
-    async def resolve(self, query: FeatureQuery) -> EncoderIdentity:
-        """Return the encoder of an upload. Propagates the errors of `EncoderResolver.resolve`."""
-
-        async def resolve() -> EncoderIdentity:
-            return self._versions.resolver.resolve(query.encoder, query.version, declare=True)
-
-        return await self._with_encoders_known(query, resolve)
-
-    def find_announced(self, query: FeatureQuery) -> EncoderIdentity | None:
-        """Return what `resolve` would, if that is a known encoder and needs no waiting."""
-        versions = self._versions
-        last_query, generation, encoder = self._last_found
-        if query is last_query and generation == versions.revision.generation:
-            return encoder
-        try:
-            encoder = versions.resolver.resolve(query.encoder, query.version, declare=True)
-        except EdgeCacheError:
-            return None
-        if not self._has_waited or versions.registry.get(encoder.digest) is None:
-            return None
-        self._last_found = query, versions.revision.generation, encoder
-        return encoder
-
-    def parse_unbound(self, body: memoryview, digest: bytes, encoder: EncoderIdentity) -> tuple[FeatureKey, Payload]:
-        """Return the key and the payload of an `UNBOUND` body. Raises `InvalidUpload` if it is invalid."""
-        try:
-            payload = payloads.parse(body)
-        except CorruptPayload as error:
-            raise InvalidUpload(str(error)) from None
-        key = (SearchableKey if payload.is_searchable else FeatureKey)(digest, encoder)
-        return key, _check_shape(payload, encoder, self._versions)
-
-    def register_known(self, encoder: EncoderIdentity, entries: Sequence[PutEntry | None]) -> bool:
-        """Do what `announce` does and return True if the members already know the encoder and its dimension."""
-        registry = self._versions.registry
-        dim = registry.dimension(encoder).dim
-        for entry in entries:
-            if entry is not None and entry.payload.dim != dim:
-                return False
-        if registry.get(encoder.digest) is None:
-            return False
-        registry.register_put(encoder, dim)
-        return True
-
-    async def announce(self, encoder: EncoderIdentity, entries: list[PutEntry | None]) -> str:
-        """Announce `encoder`, replace the `entries` whose dimension it refuses with None, and return any warning."""
-        warning = ""
-        for dim in dict.fromkeys(entry.payload.dim for entry in entries if entry):
-            try:
-                warning = await self._encoders.announce(encoder, dim) or warning
-            except DimensionMismatch:
-                entries[:] = [entry if entry and entry.payload.dim != dim else None for entry in entries]
-        return warning
 
 
 async def parse_upload(media_type: str, body: bytes, digest: bytes, query: FeatureQuery, versions: Versions) -> Payload:
@@ -178,7 +117,7 @@ async def parse_upload(media_type: str, body: bytes, digest: bytes, query: Featu
         raise InvalidUpload(str(error)) from None
     if query.exact and payload.fidelity < 1:
         raise InvalidUpload(f"exact: the client has already rounded these features (fidelity {payload.fidelity:.6f})")
-    return _check_shape(payload, payload.key.encoder, versions)
+    return check_shape(payload, payload.key.encoder, versions)
 
 
 async def _parse_payload(body: bytes, digest: bytes, query: FeatureQuery, versions: Versions) -> Payload:
@@ -203,10 +142,10 @@ async def _parse_payload(body: bytes, digest: bytes, query: FeatureQuery, versio
             f"payload: its {encoder} differs in weights, preprocessing or shape from this node's {known.name}@"
             f"{known.version_with(FINGERPRINT_DIGITS_MIN)}; to store both, use {exact_query}",
         )
-    return _check_shape(payload, payload.key.encoder, versions)
+    return check_shape(payload, payload.key.encoder, versions)
 
 
-def _check_shape(payload: Payload, encoder: EncoderIdentity, versions: Versions) -> Payload:
+def check_shape(payload: Payload, encoder: EncoderIdentity, versions: Versions) -> Payload:
     """Return `payload`, or raise `InvalidUpload` if `encoder` produces a different shape."""
     if not versions.registry.has_expected_shape(payload, encoder):
         shape = (payload.tokens, payload.dim)

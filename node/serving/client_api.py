@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from functools import lru_cache
-from itertools import compress
 from typing import TYPE_CHECKING
 
 from ...common.discovery.interfaces import is_loopback
@@ -20,20 +19,16 @@ from ...protocol.keys import check_names
 from ..catalog.errors import UnknownEncoder
 from ..inconclusive import InconclusiveMiss
 from ..lookup.query import FeatureQuery, RequestTimeout, deadline
-from ..requests.uploads import InvalidUpload
-from ..writes.coordinator import PutEntry
-from .request_checks import split_blob
 from .response import DECLINED, PeerResponse, build_located_response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from ...protocol.keys import EncoderIdentity
     from ..catalog.versions import Versions
-    from ..persistent_state import PersistentState
+    from ..requests.batch_uploads import BatchUploads
     from ..requests.reads import Reads
-    from ..requests.uploads import Uploads
-    from ..writes.coordinator import PutResult, WriteCoordinator
+    from ..writes.coordinator import WriteCoordinator
 
 # Larger batches use HTTP, which budgets their memory and sends them as they are read.
 SEARCH_BYTES_MAX = 2 * 1024 * 1024
@@ -66,20 +61,17 @@ class ClientApi:
         name: str,
         *,
         reads: Reads,
-        uploads: Uploads,
+        batches: BatchUploads,
         writes: WriteCoordinator,
         versions: Versions,
-        persistence: PersistentState,
         latest_stamp: Callable[[], int],
     ) -> None:
         self.latest_stamp = latest_stamp
         self.is_immediate = writes.is_immediate
         self._name = name
         self._reads = reads
-        self._uploads = uploads
-        self._writes = writes
+        self._batches = batches
         self._versions = versions
-        self._persistence = persistence
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
         """Respond as GET would or, with `locate`, as HEAD would."""
@@ -150,31 +142,17 @@ class ClientApi:
         if len(request.items) > 1:  # A batch may have to wait for the disk.
             return None
         try:
-            query = _parse_query(request.encoder, request.version)
-            if (encoder := self._uploads.find_announced(query)) is None:
-                return None
-            entries = self._parse_entries(request, blob, encoder)
-            if not self._uploads.register_known(encoder, entries):
-                return None
-            results = self._writes.put_nowait(list(filter(None, entries)), stream, request.fence)
+            stored = self._batches.store_nowait(request, blob, _parse_query(request.encoder, request.version), stream)
         except EdgeCacheError:
             return None
-        return None if results is None else self._build_response(encoder, entries, results)
+        return None if stored is None else PeerResponse(stored)
 
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse:
         """Store and replicate the payloads as one write. Raises `RemoteProtocolError` if their sizes are wrong."""
-        uploads = self._uploads
         try:
             query = _parse_query(request.encoder, request.version)
             async with deadline(_DEFAULT_QUERY):
-                if len(request.items) > 1:
-                    await self._persistence.wait_for_backlog()
-                encoder = uploads.find_announced(query) or await uploads.resolve(query)
-                entries = self._parse_entries(request, blob, encoder)
-                warning = "" if uploads.register_known(encoder, entries) else await uploads.announce(encoder, entries)
-                results = await self._writes.put_many(
-                    list(filter(None, entries)), stream=stream, no_wait=request.no_wait, fence=request.fence
-                )
+                return PeerResponse(await self._batches.store(request, blob, query, stream))
         except RemoteProtocolError:
             raise
         except RequestTimeout:
@@ -183,40 +161,6 @@ class ClientApi:
             if not isinstance(error, EdgeCacheError):
                 _log.exception("a put on the socket failed")
             return PeerResponse(messages.ClientStored([0] * len(request.items), ""))
-        return self._build_response(encoder, entries, results, warning)
-
-    def _parse_entries(
-        self, request: messages.ClientPut, blob: memoryview, encoder: EncoderIdentity
-    ) -> list[PutEntry | None]:
-        """Return the entry of each item, or None if it is invalid. The client then repeats it to get the error."""
-        entries: list[PutEntry | None] = []
-        bodies = split_blob(request, [item.size for item in request.items], blob)
-        for item, body in zip(request.items, bodies, strict=True):
-            try:
-                key, payload = self._uploads.parse_unbound(body, item.digest, encoder)
-            except InvalidUpload:
-                entries.append(None)
-            else:
-                since = None if not item.fill else 0 if request.deferred else item.since
-                entries.append(PutEntry(key, payload, item.fill, since))
-        return entries
-
-    def _build_response(
-        self,
-        encoder: EncoderIdentity,
-        entries: Sequence[PutEntry | None],
-        results: Sequence[PutResult],
-        warning: str = "",
-    ) -> PeerResponse:
-        """Return the response to a put. `results` has one item for each of `entries` that is not None."""
-        registry, copies, overtaken = self._versions.registry, [0] * len(entries), []
-        for index, result in zip(compress(range(len(entries)), entries), results, strict=True):
-            copies[index] = result.copies
-            if result.is_overtaken:
-                overtaken.append(index)
-        if results and registry.get(encoder.digest) is None:  # It has just been removed.
-            registry.register_payload(results[0].payload)
-        return PeerResponse(messages.ClientStored(copies, registry.version_of(encoder), warning, overtaken))
 
 
 @lru_cache(256)

@@ -13,7 +13,7 @@ from ...protocol.connection import LARGE_BYTES
 from ...protocol.errors import CorruptPayload, RemoteProtocolError
 from ...protocol.payload import parse
 from ..validity.write_order import OrderedWrite
-from .request_checks import parse_write, split_blob
+from .request_checks import parse_write
 from .response import PeerResponse
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class PayloadReceiver:
         self, peer: Hello, request: messages.Put | messages.PutMany, blob: memoryview
     ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Validate and store the payloads in `blob`, and return the response or a coroutine for it."""
-        bodies = [blob] if isinstance(request, messages.Put) else split_blob(request, request.sizes, blob)
+        bodies = [blob] if isinstance(request, messages.Put) else messages.split_blob(request, request.sizes, blob)
         if len(blob) > LARGE_BYTES:
             return self._receive_large(peer, request, bodies)
         response = self._store_all(peer, request, self._parse(bodies), request.age_ms / 1000)

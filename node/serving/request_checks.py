@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -30,14 +30,3 @@ def parse_write(request: messages.Apply) -> OrderedWrite:
     if not request.names:
         raise RemoteProtocolError("a write without keys")
     return OrderedWrite(*msgspec.structs.astuple(request))
-
-
-def split_blob(request: messages.Message, sizes: Iterable[int], blob: memoryview) -> list[memoryview]:
-    """Return the parts of the blob of `request`, whose `sizes` must add up."""
-    parts, end = [], 0
-    for size in sizes:
-        parts.append(blob[end : end + size])
-        end += size
-    if end != len(blob):
-        raise RemoteProtocolError(f"{type(request).__name__} lists {end} bytes, but its blob has {len(blob)}")
-    return parts

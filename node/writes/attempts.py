@@ -43,7 +43,7 @@ class WriteAttempts:
     def __iter__(self) -> Iterator[OrderedWrite]:
         """Raises `FenceExpired` if the client may have abandoned the write."""
         order, names, fence, by = self._order, self._names, self._fence, self._deleted_by
-        if fence and fence.floor and (dots := self._requests.find(fence, names if by is None else names[:1])):
+        if fence and (dots := self._requests.find(fence, names if by is None else names[:1])):
             order.stamps.check(fence, self._wall())
             for dot in sorted(set(dots.values())):
                 repeated = names if by is not None else [name for name in dots if dots[name] == dot]

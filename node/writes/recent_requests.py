@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Sequence
 
 from ...protocol.fences import Fence
@@ -11,7 +11,7 @@ from ...protocol.fences import Fence
 # A client repeats a write after 3 s. If the original is forgotten, it gets a new stamp.
 REQUESTS_MAX = 16_384
 BATCHED_NAMES_MAX = 262_144  # These take 2 MB, and last for over ten seconds of a bulk load.
-_BATCH_OVERHEAD = 24  # The memory that a batch takes, in units of a name.
+_BATCH_OVERHEAD = 48  # The memory that a batch takes, in units of a name.
 
 
 class RecentRequests:
@@ -20,7 +20,7 @@ class RecentRequests:
     def __init__(self) -> None:
         self._newer: dict[int, int] = {}  # A negative dot is a first try that lost.
         self._older: dict[int, int] = {}
-        self._batches: deque[tuple[int, int, array[int]]] = deque()  # A request, its dot and the hashes of its names.
+        self._batches: OrderedDict[int, list[tuple[int, array[int]]]] = OrderedDict()  # Dots and hashed names.
         self._batched_names = 0
 
     def add(self, request: int, name: bytes, dot: int, *, has_won: bool = True) -> None:
@@ -34,16 +34,18 @@ class RecentRequests:
 
     def add_batch(self, request: int, names: Sequence[bytes], dot: int) -> None:
         """Record a write that has won `names`. This is compact, so that a bulk load displaces no other request."""
-        self._batches.append((request, dot, array("q", map(hash, names))))
+        self._batches.setdefault(request, []).append((dot, array("q", map(hash, names))))
         self._batched_names += len(names) + _BATCH_OVERHEAD
         while self._batched_names > BATCHED_NAMES_MAX:
-            self._batched_names -= len(self._batches.popleft()[2]) + _BATCH_OVERHEAD
+            _, oldest = self._batches.popitem(last=False)
+            self._batched_names -= sum(len(hashes) + _BATCH_OVERHEAD for _, hashes in oldest)
 
     def find(self, fence: Fence | None, names: Sequence[bytes]) -> dict[bytes, int]:
         """Return the dot of each of `names` that an earlier attempt at the request of `fence` has written."""
-        if fence is None or not fence.floor:  # Its client has never abandoned an attempt.
+        # Without a floor, the client has abandoned no attempt. It may still repeat a batch that was stored in part.
+        if fence is None or not (fence.floor or fence.request in self._batches):
             return {}
-        batches = [(dot, set(hashes)) for request, dot, hashes in self._batches if request == fence.request]
+        batches = [(dot, set(hashes)) for dot, hashes in self._batches.get(fence.request, ())]
         found = {}
         for name in names:
             single = self._newer.get(key := hash((fence.request, name))) or self._older.get(key, 0)
@@ -57,6 +59,5 @@ class RecentRequests:
             self._newer.pop(key := hash((request, name)), None)
             self._older.pop(key, None)
         discarded = set(map(hash, names))
-        for other, _, hashes in self._batches:
-            if other == request:
-                hashes[:] = array("q", (0 if each in discarded else each for each in hashes))
+        for _, hashes in self._batches.get(request, ()):
+            hashes[:] = array("q", (0 if each in discarded else each for each in hashes))

@@ -261,7 +261,7 @@ async def test_put_many_batches_items_and_reports_errors_in_place(caller, transp
     results = await caller.call("put_many", items(), exact=True, progress=counts.append)
     assert [type(error) for error in results[:3]] == [InvalidValue] * 3
     assert (results[3:], sum(counts)) == ([1] * 34, 37)
-    assert caller.round_trips == (["socket"] * 2 if PUT[transport] == ["socket"] else ["http"] * 34)
+    assert caller.round_trips == (["socket"] * 2 if PUT[transport] == ["socket"] else ["http"] * 2)
     assert [hit.array[0, 0] for hit in (await caller.call("get_many", digests)).values()] == [*range(32), 33]
 
 

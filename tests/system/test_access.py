@@ -45,6 +45,7 @@ ROUTES = {
     "GET,HEAD /v1/features/{digest}": READ,
     "GET /v1/features/{digest}/similar": READ,
     "POST /v1/features:batchGet": READ,
+    "POST /v1/features:batchPut": WRITE,
     "POST /v1/features": WRITE,
     "POST /v1/features/{digest}/labels": WRITE,
     "POST /v1/embeddings": WRITE,

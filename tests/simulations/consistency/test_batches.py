@@ -9,7 +9,7 @@ from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.node.writes.coordinator import PutEntry
 from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import CorruptPayload, InvalidValue, RemoteProtocolError
-from edgecache.protocol.fences import Fence
+from edgecache.protocol.fences import Fence, FenceExpired
 from edgecache.protocol.payload import STAMP_MAX
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload, value_of
@@ -105,6 +105,18 @@ async def test_repeated_batch_does_not_undo_a_later_put():
         for key in (3, 39):  # Over HTTP, a client repeats each entry by itself.
             await put(second, key, 1, fence=retry)
         assert [await values(cluster, key) for key in (0, 3, 34, 39)] == [{1}, {2}, {1}, {1}]
+
+
+@in_virtual_time
+async def test_batch_whose_second_stamp_is_past_its_fence_is_completed_without_rewriting_the_rest():
+    async with Fleet(4).cluster as cluster:
+        first = cluster.nodes[0]
+        apply_put(cluster.nodes[3], numbered_payload(numbered_key(7), 1).with_stamp(2**52))
+        with pytest.raises(FenceExpired):
+            await put_many(first, KEYS, 2, fence=Fence(5, 0, 2**52))
+        await put(first, 3, 3)
+        await put_many(first, KEYS, 2, fence=Fence(5, 0, STAMP_MAX))
+        assert [await values(cluster, key) for key in (0, 3, 7)] == [{2}, {3}, {2}]
 
 
 @pytest.mark.parametrize("is_fill", [False, True])

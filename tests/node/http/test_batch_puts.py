@@ -1,0 +1,53 @@
+"""POST /v1/features:batchPut."""
+
+import numpy as np
+import pytest
+from edgecache.protocol import messages, payload
+from edgecache.protocol.http import BATCH_HEAD_LENGTH, FENCE_HEADER, NAMESPACE_HEADER, UNBOUND_BATCH, UNBOUND_KEY
+
+PATH = "/v1/features:batchPut?encoder=mine&version=1"
+HEADERS = {"Content-Type": UNBOUND_BATCH}
+
+
+def features(dim=8):
+    return bytes(payload.encode(np.ones((1, dim), np.float32), UNBOUND_KEY).data)
+
+
+def batch(*bodies):
+    items = [messages.PutItem(number.to_bytes(32, "big"), len(body)) for number, body in enumerate(bodies)]
+    head = messages.encode(messages.ClientPut(items))
+    return b"".join([BATCH_HEAD_LENGTH.pack(len(head)), head, *bodies])
+
+
+async def test_valid_items_share_a_stamp_and_the_others_get_no_copies(client, node):
+    response = await client.post(
+        PATH, data=batch(features(), features()[::-1], features(9), features()), headers=HEADERS
+    )
+    assert await response.json() == {"copies": [1, 0, 0, 1], "version": "1", "warning": "", "overtaken": []}
+    first, second = node.store.memory
+    assert first.stamp == second.stamp > 0
+
+
+@pytest.mark.parametrize(
+    ("body", "headers", "status", "text"),
+    [
+        (b"", {}, 422, "ClientPut cannot be decoded"),
+        (b"\xff" * 100, {}, 422, "ClientPut cannot be decoded"),
+        (batch(features())[:-1], {}, 422, "its blob has"),
+        (batch(*[features()] * 257), {}, 422, "256"),
+        (batch(*[bytes(600_000)] * 2), {}, 413, "limit"),
+        (batch(features()), {"Content-Type": "text/plain"}, 415, UNBOUND_BATCH),
+        (batch(features()), {NAMESPACE_HEADER: "a-namespace-secret"}, 400, "salted"),
+        (batch(features(), features()), {FENCE_HEADER: "1 0 5"}, 412, "Send it again"),
+    ],
+    ids=range(8),
+)
+async def test_bad_batch_stores_nothing(client, node, body, headers, status, text):
+    response = await client.post(PATH, data=body, headers=HEADERS | headers)
+    assert (response.status, len(node.store.memory)) == (status, 0)
+    assert text in await response.text()
+
+
+async def test_durable_batch_without_a_disk_reports_no_copies(client):
+    response = await client.post(f"{PATH}&durable=true", data=batch(features(), features()), headers=HEADERS)
+    assert (await response.json())["copies"] == [0, 0]
