@@ -16,6 +16,7 @@ cluster it samples them by a hash of both node IDs. The directory holds at most 
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import xxhash
@@ -70,6 +71,11 @@ class Directory:
         """Return the peers whose key lists contain the fingerprint of `key`, unordered. The lists may be stale."""
         fingerprint = codes.fingerprint(key)
         return [node for node, key_list in self._key_lists.items() if fingerprint in key_list.keys]
+
+    def lists_any(self, keys: Sequence[bytes]) -> bool:
+        """Return whether `holders` would return a peer for any of `keys`."""
+        fingerprints = list(map(codes.fingerprint, keys))
+        return any(key_list.keys.contains_any(fingerprints) for key_list in self._key_lists.values())
 
     def version_of(self, node: NodeId) -> int:
         """Return the locally known version of the key list of `node`, or 0 if the list is unknown."""

@@ -13,6 +13,7 @@ import numpy as np
 _IN_PLACE_MAX = 16_384
 _BUFFER_MIN = 64
 _BUFFER_DIVISOR = 64
+_SEARCHED_TOGETHER_MIN = 16
 
 
 class FingerprintSet:
@@ -40,6 +41,14 @@ class FingerprintSet:
         ordered = self._sorted  # `_array_contains` is inlined because each request runs this for every tracked peer.
         index = bisect_left(ordered, fingerprint)
         return index < len(ordered) and ordered[index] == fingerprint
+
+    def contains_any(self, fingerprints: Sequence[int]) -> bool:
+        """Return whether any of `fingerprints` is in the set, at a fraction of the cost of testing each."""
+        if len(fingerprints) < _SEARCHED_TOGETHER_MIN or not self._sorted:
+            return any(map(self.__contains__, fingerprints))
+        ordered, wanted = np.frombuffer(self._sorted, np.uint32), np.array(fingerprints, np.uint32)
+        listed = wanted[ordered.take(ordered.searchsorted(wanted), mode="clip") == wanted]
+        return any(map(self._buffer.get, fingerprints)) or any(map(self.__contains__, listed.tolist()))
 
     def add(self, fingerprint: int) -> bool:
         """Add `fingerprint` and return whether it was new."""

@@ -76,6 +76,9 @@ class PeerClient:
         """Return the peers that store `key` according to the directory."""
         return self._directory.holders(key)
 
+    def is_any_reported(self, keys: Sequence[bytes]) -> bool:
+        return self._directory.lists_any(keys)
+
     def unsynced_peers(self) -> Sequence[NodeId]:
         """Return the tracked peers whose key lists have not been received yet."""
         return self._directory_sync.unsynced_peers()

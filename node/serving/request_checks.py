@@ -29,4 +29,6 @@ def parse_write(request: messages.Apply) -> OrderedWrite:
     )
     if not request.names:
         raise RemoteProtocolError("a write without keys")
+    if request.deleted_by is None and len(set(request.names)) < len(request.names):
+        raise RemoteProtocolError("a put that repeats a key")
     return OrderedWrite(*msgspec.structs.astuple(request))

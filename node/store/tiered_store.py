@@ -267,6 +267,13 @@ class TieredStore:
             return entry_version
         return None if self.erasable_disk is None else self.erasable_disk.entry_version_of(key)
 
+    def select_held(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the `keys` for which `entry_version_of` would find an entry."""
+        held = self.memory.select_held(keys)
+        if (disk := self.erasable_disk) is None:
+            return held
+        return list(dict.fromkeys([*held, *(key for key in keys if disk.entry_version_of(key) is not None)]))
+
     def is_disk_miss_inconclusive(self, key: bytes) -> bool:
         """Return whether the disk might hold `key` despite a miss, because reads are disabled or too slow."""
         return self.disk is not None and (not self.is_disk_readable or self.disk.is_inconclusive(key))

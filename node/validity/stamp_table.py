@@ -90,6 +90,28 @@ class StampTable:
             self._length += 1
         return True
 
+    def add_new(self, names: Iterable[bytes], stamp: int, writer: int) -> list[bytes]:
+        """Add a row for each of `names` whose image has none, and return the others, which need `raise_to`.
+
+        Every member does this for every key of a bulk load, so it inlines `_bucket_of` and `row_hash`.
+        """
+        buckets, hash_of, others = self.buckets, xxhash.xxh3_64_intdigest, []
+        suffix, suffix_id, tail, stamp_bytes = None, 0, b"", stamp.to_bytes(8, "little")
+        for name in names:
+            digest = name[:DIGEST_BYTES]
+            bucket = buckets.get(number := hash_of(digest) % BUCKETS, b"")
+            if digest in bucket:
+                others.append(name)
+                continue
+            if name[DIGEST_BYTES:] != suffix:
+                suffix_id = self._intern(suffix := name[DIGEST_BYTES:])
+                tail = _ROW.pack(digest, suffix_id, stamp, writer)[DIGEST_BYTES:]
+            buckets[number] = bucket + (digest + tail)
+            self.checksum ^= hash_of(name + stamp_bytes)
+            self._counts[suffix_id] += 1
+            self._length += 1
+        return others
+
     def raise_many(self, rows: Iterable[Tombstone]) -> None:
         """Call `raise_to` for very many rows, but search and copy each bucket only once."""
         by_bucket: defaultdict[int, list[Tombstone]] = defaultdict(list)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
+from itertools import filterfalse, repeat
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ...protocol import messages
@@ -228,7 +229,15 @@ class WriteOrder:
         """Record a write received from its coordinator, and return the tombstones that are new."""
         dot = write.dot
         writer = dot & WRITER_MASK
-        new = self.record([(name, write.stamp, writer) for name in write.names])
+        names, stamp = write.names, write.stamp
+        added: Iterable[Tombstone] = ()
+        if len(names) > 1 and write.deleted_by is None and stamp > max([self.horizon, *self._cleared.values()]):
+            others = self.tombstones.add_new(names, stamp, writer)
+            added = zip(filterfalse(set(others).__contains__, names), repeat(stamp), repeat(writer))
+            self.observe(stamp)
+            self.progress.latest.add(dot)
+            names = others
+        new = self.record([(name, stamp, writer) for name in names], added)
         previous = write.previous and make_dot(write.previous, writer)
         if self.progress.applied.covers(previous):
             self._advance(dot)
@@ -236,9 +245,9 @@ class WriteOrder:
             _put_bounded(self._early, previous, dot, EARLY_MAX)
         return new
 
-    def record(self, rows: Iterable[Tombstone]) -> list[Tombstone]:
-        """Add tombstones and advance the clock. Return the new ones, which also go to `on_change`."""
-        new, last, table = [], -1, self.tombstones
+    def record(self, rows: Iterable[Tombstone], added: Iterable[Tombstone] = ()) -> list[Tombstone]:
+        """Add tombstones and advance the clock. Return the new ones and those already `added`, and log them all."""
+        new, last, table = list(added), -1, self.tombstones
         for row in rows:
             name, stamp, writer = row
             if (dot := stamp << WRITER_BITS | writer) != last:  # The rows of one write share their dot.

@@ -322,7 +322,7 @@ class WriteCoordinator:
         """Send a put to every member. Return the keys stored here, those stored on replicas, and all responses."""
         peers, notified, early = self._selector.peers.peer_ids(), set(), None
         # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
-        is_overwrite = bool(peers) and any(map(self._may_exist, write.names))
+        is_overwrite = bool(peers) and self._may_exist(write.names)
         if peers and not is_overwrite:
             holders = set().union(*map(self._selector.rings.ring().holders, write.names))
             if others := [node for node in peers if node not in holders]:
@@ -346,9 +346,10 @@ class WriteCoordinator:
     async def _save_overwrite(self) -> bool:
         return await self._persistence.record_writes() or await self._store.flush()
 
-    def _may_exist(self, key: bytes) -> bool:
-        """Return whether `key` has a tombstone, is stored locally or is listed by a peer."""
-        return bool(self._order.tombstones.get(key) or key in self._store or self._selector.peers.reported_holders(key))
+    def _may_exist(self, keys: Sequence[bytes]) -> bool:
+        """Return whether any of `keys` has a tombstone, is stored locally or is listed by a peer."""
+        is_known = any(map(self._order.tombstones.get, keys)) or bool(self._store.select_held(keys))
+        return is_known or self._selector.peers.is_any_reported(keys)
 
     def _build_results(
         self, payloads: Sequence[Payload], stored: Container[bytes], replicas: Replication

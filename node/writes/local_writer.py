@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from itertools import filterfalse
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
@@ -68,7 +69,7 @@ class LocalWriter:
 
     def _record(self, write: OrderedWrite) -> list[bytes]:
         """Record the tombstones and the request ID of `write`, and return the names whose tombstones are new."""
-        new = [name for name, _, _ in self._order.apply(write)]
+        new = list(map(itemgetter(0), self._order.apply(write)))
         if not write.request:
             return new
         if write.deleted_by is not None or len(write.names) == 1:
@@ -158,14 +159,14 @@ class LocalWriter:
             self._replicator.on_replicas_received(stored)
         highest, overtaken, names = max(write.stamp, order.horizon), [], write.names
         if len(stored) < len(names):  # A payload is stored only if its stamp is the highest.
-            is_latest = write.stamp >= order.clock
-            for name in filterfalse(set(stored).__contains__, names):
-                if (is_held := store.entry_version_of(name) is not None) or not is_latest:
-                    if is_held:
-                        self._sweep.drop_superseded(name)
-                    if (stamp := self._stamp_to_beat((name,))) > write.stamp:
-                        highest = max(highest, stamp)
-                        overtaken.append(name)
+            others = list(filterfalse(set(stored).__contains__, names))
+            held = store.select_held(others)
+            for name in held:
+                self._sweep.drop_superseded(name)
+            for name in held if write.stamp >= order.clock else others:  # No tombstone is above the clock.
+                if (stamp := self._stamp_to_beat((name,))) > write.stamp:
+                    highest = max(highest, stamp)
+                    overtaken.append(name)
         return Applied(len(stored), highest, order.is_saved(), rejected, overtaken)
 
     def apply(self, write: OrderedWrite) -> Applied:

@@ -179,6 +179,10 @@ class MemoryStore:
         payload = self._payloads.get(key)
         return None if payload is None else payload.entry_version
 
+    def select_held(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the `keys` that have an entry, even a hidden one."""
+        return list(filter(self._payloads.__contains__, keys))
+
     def keys(self) -> list[bytes]:
         """Return all keys, including hidden ones."""
         return list(self._payloads)

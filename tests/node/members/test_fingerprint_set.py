@@ -22,6 +22,8 @@ def test_matches_builtin_set(first: set[int], steps: list[tuple[bool, int]]) -> 
     actual.check()
     assert len(actual) == len(expected)
     assert [value for value in range(401) if value in actual] == sorted(expected)
+    for start in range(0, 420, 10):
+        assert actual.contains_any(wanted := range(start, start + 20)) is not expected.isdisjoint(wanted)
     assert list(actual.fingerprints()) == sorted(expected)
     actual.check()
 
@@ -35,6 +37,8 @@ def test_buffered_changes_match_in_place_changes() -> None:
         (expected.add if is_added else expected.discard)(fingerprint)
         assert (fingerprint in actual) is is_added
     actual.check()
+    for start in 1, 2, 2961, 3001, 3003:  # Some of these changes are still buffered.
+        assert actual.contains_any(wanted := range(start, start + 120, 6)) is not expected.isdisjoint(wanted)
     assert list(actual.fingerprints()) == sorted(expected)
 
 

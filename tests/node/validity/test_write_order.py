@@ -205,3 +205,20 @@ def test_aged_tombstones_concern_only_nodes_that_keep_entries_longer(max_age_s, 
     scopes = DiscardScopes()
     scopes.add(expired_scope(60), 9, 1)
     assert scopes.limits({1: (0, 9)}, max_age_s) == limits
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_batch_records_the_same_tombstones_as_its_keys_one_by_one(seed):
+    rng, (batched, single) = random.Random(seed), (WriteOrder(random.Random(0)) for _ in range(2))
+    encoders = [rng.randbytes(32) for _ in range(3)]
+    names = [rng.randbytes(32) + encoder for encoder in encoders for _ in range(30)]
+    names += [name[:32] + encoders[0] for name in names[30:50]]
+    for _ in range(60):
+        write = write_order.OrderedWrite(rng.sample(names, 8), 2**40 + rng.randrange(30), 0, None, rng.randint(50, 52))
+        if rng.random() < 0.1:
+            write = write._replace(names=[write_order.EVERY_IMAGE + rng.choice(encoders)], deleted_by="")
+        expected = [row for name in write.names for row in single.apply(write._replace(names=[name]))]
+        assert sorted(batched.apply(write)) == sorted(expected)
+    batched.tombstones.check()
+    assert (batched.tombstones.checksum, batched.clock) == (single.tombstones.checksum, single.clock)
+    assert batched.progress.pack() == single.progress.pack()
