@@ -3,15 +3,51 @@
 from __future__ import annotations
 
 import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from ...compat import file_sha256
+
+# A file that changed more recently could change again within the resolution of its timestamps, which is 2 s on FAT.
+SETTLED_S = 2.0
+
+_remembered: dict[str, str] | None = None
+
+
+@contextmanager
+def remember_digests(digests: dict[str, str]) -> Iterator[None]:
+    """Make `hash_file` reuse and extend `digests` in this block. It maps a file's state to its hexadecimal SHA-256.
+
+    Hashing takes nine tenths of the time to load `siglip2-base` on a CPU without SHA instructions.
+    """
+    global _remembered
+    _remembered = digests
+    try:
+        yield
+    finally:
+        _remembered = None
 
 
 def hash_file(path: Path) -> bytes:
     """Return the file's SHA-256."""
     with path.open("rb") as file:
-        return file_sha256(file)
+        if _remembered is None:
+            return file_sha256(file)
+        status = os.fstat(file.fileno())
+        if (state := _describe_state(status)) in _remembered:
+            return bytes.fromhex(_remembered[state])
+        is_settled = abs(time.time() - status.st_ctime) >= SETTLED_S
+        digest = file_sha256(file)
+        if is_settled and _describe_state(os.fstat(file.fileno())) == state:
+            _remembered[state] = digest.hex()
+        return digest
+
+
+def _describe_state(status: os.stat_result) -> str:
+    """Return a text that changes with every write. Unlike the modification time, programs cannot set `st_ctime`."""
+    return f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}:{status.st_ctime_ns}"
 
 
 def get_cache_directory() -> Path:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
 
@@ -63,6 +64,8 @@ class WorkerProcess:
         self._exit = asyncio.create_task(process.wait())
         self._logging = asyncio.create_task(_log_lines(process.stderr))
         self._text_shape = (0, 0)
+        self.digests: dict[str, str] = {}
+        """The digests of model files, for the next worker."""
         self.runtime = self.device = ""
         """What the encoder runs on. These are empty until it has loaded, or if it does not report them."""
 
@@ -72,9 +75,15 @@ class WorkerProcess:
         return self._process.pid
 
     @classmethod
-    async def spawn(cls, spec: str, threads: int, device: str = "cpu") -> WorkerProcess:
-        """Start a worker that loads `spec` on `device` and uses `threads` inference threads."""
+    async def spawn(
+        cls, spec: str, threads: int, device: str = "cpu", digests: Mapping[str, str] | None = None
+    ) -> WorkerProcess:
+        """Start a worker that loads `spec` on `device` and uses `threads` inference threads.
+
+        It does not hash the unchanged files in `digests` again.
+        """
         environment = os.environ | {
+            wire.DIGESTS_VARIABLE: json.dumps(dict(list((digests or {}).items())[-wire.DIGESTS_MAX :])),
             "OMP_NUM_THREADS": str(threads),
             # With one core busy, spin-waiting threads took 1,531 ms per image instead of 150.
             "OMP_WAIT_POLICY": "PASSIVE",
@@ -113,6 +122,7 @@ class WorkerProcess:
         except EdgeCacheError as error:
             raise WorkerFailed(str(error), is_final=True) from error
         self.runtime, self.device = _escape_unprintable(message.runtime), _escape_unprintable(message.device)
+        self.digests = message.digests
         self._text_shape = get_text_shape(identity, (message.tokens, message.dim))
         return Description(identity, (message.tokens, message.dim))
 

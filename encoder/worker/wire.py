@@ -18,6 +18,9 @@ HEAD_BYTES_MAX = 1 << 20
 BODY_BYTES_MAX = 1 << 30
 # Cancels the current batch. A late signal may cancel the next batch instead, in which case the node resends that batch.
 STOP_SIGNAL = signal.SIGUSR1
+# The environment variable that passes `Ready.digests` on to the next worker, as JSON.
+DIGESTS_VARIABLE = "_EDGECACHE_FILE_DIGESTS"
+DIGESTS_MAX = 256
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
@@ -30,6 +33,8 @@ class Ready(msgspec.Struct, frozen=True, tag="ready"):
     dim: int
     runtime: str = ""
     device: str = ""
+    digests: dict[str, str] = {}
+    """The model files that this or an earlier worker has hashed. See `model_files.remember_digests`."""
 
 
 class Downloading(msgspec.Struct, frozen=True, tag="downloading"):

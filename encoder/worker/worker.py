@@ -42,6 +42,9 @@ LOAD_MIN_S = 2.0  # A lower bound on the load time. Retrying sooner is pointless
 # After an image crashes the worker, other requests wait for the restart unless it is delayed by more than this.
 RESTART_WAIT_MAX_S = 5.0
 
+# A request that made an on-demand worker load for its description sends its image within this time.
+DESCRIBED_IDLE_S = 2.0
+
 PROGRESS_LOG_INTERVAL_S = 2.0
 FAST_CANCEL_FRACTION = 0.1  # Cancellation counts as immediate if it takes at most this fraction of a batch.
 
@@ -59,21 +62,36 @@ class EncoderWorker:
     """
 
     def __init__(
-        self, spec: str, *, threads: int | None = None, device: str = "auto", idle_s: float | None = None
+        self,
+        spec: str,
+        *,
+        threads: int | None = None,
+        device: str = "auto",
+        idle_s: float | None = None,
+        is_on_demand: bool = False,
+        digests: dict[str, str] | None = None,
     ) -> None:
         """Configure the worker without starting it. `threads` defaults to all cores but one, up to 4.
 
-        After `idle_s` seconds without a request, the process exits until the next one. Raises `InvalidValue` if
-        `spec`, `threads` or `device` is invalid.
+        After `idle_s` seconds without a request, the process exits until the next one. With `is_on_demand`, the
+        process also exits soon after it has only described the encoder, and after a failure it restarts only for a
+        request. Workers that share `digests` hash each model file only once, until one of them crashes.
+
+        Raises `InvalidValue` if `spec`, `threads` or `device` is invalid.
         """
         if threads is not None and threads < 1:
             raise InvalidValue(f"{threads} encoder threads, at least 1 required")
         self.known: Description | None = describe_encoder(spec)
         Spec.parse(spec).check_device(device)
-        self._spec = spec
+        self.spec = spec
         self._device = device
         self._idle_s = idle_s
-        self._status = {"state": "loading", "runtime": "", "device": ""}
+        self._is_on_demand = is_on_demand
+        self._digests = {} if digests is None else digests
+        self._has_had_request = False
+        self._idle_since: float | None = None
+        self._should_unload = False
+        self._status = {"state": "unloaded" if is_on_demand else "loading", "runtime": "", "device": ""}
         self._progress_logged_at = -math.inf
         self._load_started_at = 0.0
         self._threads = threads if threads is not None else max(1, min(THREADS_MAX, system.cpu_count() - 1))
@@ -111,6 +129,17 @@ class EncoderWorker:
     def is_finishing(self) -> bool:
         """Whether the worker is still busy with a canceled batch, which would delay a new request."""
         return self._stopped_at is not None and not self._cancels_quickly
+
+    @property
+    def idle_for_s(self) -> float:
+        """How long the model has been loaded without work, or 0 if it is busy or not loaded."""
+        return 0.0 if self._idle_since is None else asyncio.get_running_loop().time() - self._idle_since
+
+    def unload(self) -> None:
+        """End the process until the next request, unless it is busy."""
+        if self._idle_since is not None:
+            self._should_unload = True
+            self._arrived.set()
 
     async def start(self) -> None:
         """Start loading the encoder in the background. Load errors are reported to later requests."""
@@ -158,6 +187,7 @@ class EncoderWorker:
             self._isolated.append(request)
         else:
             self._queue.add(loop.time(), request, len(image))
+        self._has_had_request = True
         self._arrived.set()
         try:
             outcome = await request.outcome
@@ -182,8 +212,13 @@ class EncoderWorker:
         while True:
             try:
                 await self._run_one_process()
-                await self._stay_unloaded()
+                self._status["state"] = "unloaded"
+                self._restarts = RestartLimiter()  # Planned loads must not delay the recovery from a later crash.
+                await self._wait_for_request()
             except WorkerFailed as failed:
+                was_loaded = self._status["state"] == "ready"
+                if self.known is not None:  # A file may be damaged, so verify them all again.
+                    self._digests.clear()
                 during_batch = bool(self._in_flight) and not failed.is_final
                 if during_batch:
                     await self._quarantine_batch(failed)
@@ -193,24 +228,32 @@ class EncoderWorker:
                 await asyncio.sleep(delay_s)
                 self._failure = None
                 self._load_finished.clear()
+                if self._is_on_demand and self.known is not None:
+                    self._status["state"] = "unloaded" if was_loaded else f"failed: encoder {self.spec}: {failed}"
+                    await self._wait_for_request()
 
-    async def _stay_unloaded(self) -> None:
-        """Wait for the next request after an idle worker has exited."""
-        _log.info("encoder %s: unloaded after %g s without a request", self._spec, self._idle_s)
-        self._status["state"] = "unloaded"
-        self._restarts = RestartLimiter()  # Planned loads must not delay the recovery from a later crash.
+    async def _wait_for_request(self) -> None:
         while not (self._queue or self._isolated):
             self._arrived.clear()
             await self._arrived.wait()
 
     async def _wait_for_work(self, process: WorkerProcess) -> bool:
-        """Return True once a request is queued, or False if the idle timeout expires first."""
-        with suppress(TimeoutError):
-            async with aio.timeout(self._idle_s):
-                while not (self._queue or self._isolated):
-                    self._arrived.clear()
-                    await process.wait_for(self._arrived)
-        return bool(self._queue or self._isolated)
+        """Return True once a request is queued, or False if the model should be unloaded first."""
+        idle_s = DESCRIBED_IDLE_S if self._is_on_demand and not self._has_had_request else self._idle_s
+        self._idle_since, self._should_unload = asyncio.get_running_loop().time(), False
+        try:
+            with suppress(TimeoutError):
+                async with aio.timeout(idle_s):
+                    while not (self._queue or self._isolated or self._should_unload):
+                        self._arrived.clear()
+                        await process.wait_for(self._arrived)
+        finally:
+            self._idle_since = None
+        if self._queue or self._isolated:
+            return True
+        reason = "to free memory" if self._should_unload else f"after {idle_s:g} s without a request"
+        _log.info("encoder %s: unloaded %s", self.spec, reason)
+        return False
 
     def _on_download(self, progress: wire.Downloading) -> None:
         state = f"downloading, {progress.done_bytes / 1e6:.0f} of {progress.total_bytes / 1e6:.0f} MB"
@@ -219,7 +262,7 @@ class EncoderWorker:
         self._load_started_at = now = asyncio.get_running_loop().time()
         if now >= self._progress_logged_at + PROGRESS_LOG_INTERVAL_S:
             self._progress_logged_at = now
-            _log.info("encoder %s: %s", self._spec, state)
+            _log.info("encoder %s: %s", self.spec, state)
 
     def _on_supervisor_done(self, _task: asyncio.Task[None]) -> None:
         """Fail all pending requests, whether the supervisor ended through `close`, a permanent failure or a bug."""
@@ -232,7 +275,7 @@ class EncoderWorker:
         loop = asyncio.get_running_loop()
         self._status["state"] = "loading"
         self._last_batch_s = 0.0
-        process = await WorkerProcess.spawn(self._spec, self._threads, self._device)
+        process = await WorkerProcess.spawn(self.spec, self._threads, self._device, self._digests)
         self._process_id = process.id
         try:
             self._load_started_at = loop.time()
@@ -243,10 +286,13 @@ class EncoderWorker:
             if self.known is not None and description != self.known:
                 raise WorkerFailed("its weights have changed since the node started: restart the node", is_final=True)
             self.known = description
+            self._digests.update(process.digests)
+            while len(self._digests) > wire.DIGESTS_MAX:
+                del self._digests[next(iter(self._digests))]
             self._load_finished.set()
             self._status = {"state": "ready", "runtime": process.runtime, "device": process.device}
             if process.runtime:
-                _log.info("encoder %s: loaded, %s on %s", self._spec, process.runtime, process.device)
+                _log.info("encoder %s: loaded, %s on %s", self.spec, process.runtime, process.device)
             while await self._wait_for_work(process):
                 started = loop.time()
                 self._in_flight = self._take_batch(started)
@@ -327,10 +373,10 @@ class EncoderWorker:
             if self._consecutive_failures > 1:
                 delay_s = max(delay_s, min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2.0 ** (self._consecutive_failures - 2)))
         _log.warning(
-            "encoder %s: %s; %s", self._spec, failed, "giving up" if failed.is_final else f"restarting in {delay_s:g} s"
+            "encoder %s: %s; %s", self.spec, failed, "giving up" if failed.is_final else f"restarting in {delay_s:g} s"
         )
         retry_after_s = BACKOFF_MAX_S if failed.is_final else delay_s + max(LOAD_MIN_S, self._restarts.load_s)
-        failure = _Failure(f"encoder {self._spec}: {failed}", retry_after_s)
+        failure = _Failure(f"encoder {self.spec}: {failed}", retry_after_s)
         if failed.is_final or delay_s > (RESTART_WAIT_MAX_S if during_batch else 0.0):
             self._failure = failure
             self._load_finished.set()

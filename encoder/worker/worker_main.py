@@ -9,6 +9,7 @@ node's heartbeats and cache hits from all three.
 from __future__ import annotations
 
 import ctypes
+import json
 import logging
 import os
 import signal
@@ -27,6 +28,7 @@ from ...protocol.pooling import get_text_shape
 from ...protocol.texts import is_text
 from ..load import Encoder, load
 from ..models.download_progress import report_downloads
+from ..models.model_files import remember_digests
 from . import wire
 
 REASON_CHARS_MAX = 1000
@@ -73,9 +75,10 @@ def main() -> int:
     try:
         threads = int(sys.argv[2]) if len(sys.argv) > 2 else 1
         device = sys.argv[3] if len(sys.argv) > 3 else "cpu"
-        with report_downloads(partial(_report_download, frames_out)):
+        digests = json.loads(os.environ.pop(wire.DIGESTS_VARIABLE, "{}"))
+        with report_downloads(partial(_report_download, frames_out)), remember_digests(digests):
             encoder = load(sys.argv[1], threads, device)
-        wire.write(frames_out, _make_ready_message(encoder))
+        wire.write(frames_out, _make_ready_message(encoder, digests))
         while (frame := wire.read(frames_in)) is not None:
             _handle_request(encoder, canceler, frames_out, *frame)
     except BrokenPipeError:  # The node has exited.
@@ -91,10 +94,10 @@ def main() -> int:
     return 0
 
 
-def _make_ready_message(encoder: Encoder) -> wire.Ready:
+def _make_ready_message(encoder: Encoder, digests: dict[str, str]) -> wire.Ready:
     identity = encoder.identity
     runtime, device = (str(getattr(encoder, name, ""))[:LABEL_CHARS_MAX] for name in ("runtime", "device"))
-    return wire.Ready(identity.name, identity.version, identity.fingerprint, *encoder.shape, runtime, device)
+    return wire.Ready(identity.name, identity.version, identity.fingerprint, *encoder.shape, runtime, device, digests)
 
 
 def _report_download(frames_out: BinaryIO, done_bytes: int, total_bytes: int) -> None:

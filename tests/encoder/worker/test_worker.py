@@ -24,6 +24,8 @@ from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue, UndecodableImage
 from PIL import Image
 
+from tests.cluster import wait_until
+
 SCRIPTED_ENCODER = """
 import os, pathlib, signal, time
 import numpy as np
@@ -69,6 +71,11 @@ def make_after_downloading():
     ProgressReporter(9_000_000).report(2_000_000)
     time.sleep(60)
 
+def make_after_hashing():
+    from edgecache.encoder.models.model_files import hash_file
+    Encoder.identity = EncoderIdentity("hashed", "1", hash_file(pathlib.Path(os.__file__)))
+    return Encoder()
+
 def make_after_failing():
     count = pathlib.Path("failures")
     count.open("a").write(".")
@@ -80,7 +87,7 @@ def make_after_failing():
 def _module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "scripted.py").write_text(SCRIPTED_ENCODER)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
 
 
 @pytest_asyncio.fixture
@@ -460,3 +467,39 @@ async def test_request_that_arrives_during_unloading_is_served() -> None:
         assert await pid_of(encoder) != first
     finally:
         await encoder.close()
+
+
+async def test_on_demand_worker_stays_loaded_only_for_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker, "DESCRIBED_IDLE_S", 0)
+    encoder = EncoderWorker("module:scripted:Encoder", is_on_demand=True)
+    try:
+        assert (await encoder.describe()).shape == (2, 3)
+        await wait_until(lambda: encoder.status["state"] == "unloaded")
+        busy = asyncio.ensure_future(encoder.encode(b"sleep 0.05"))
+        await wait_until(Path("batches").exists)
+        encoder.unload()
+        await busy
+        pid = await pid_of(encoder)
+        await wait_until(lambda: encoder.idle_for_s > 0)
+        encoder.unload()
+        await wait_until(lambda: encoder.status["state"] == "unloaded")
+        assert (is_running(pid), encoder.idle_for_s) == (False, 0)
+        os.kill(await pid_of(encoder), signal.SIGKILL)  # As the OOM killer would. Reloading would only repeat that.
+        await wait_until(lambda: encoder.status["state"] == "unloaded")
+        assert (await encoder.encode(b"fine"))[0, 0] == 4
+    finally:
+        await encoder.close()
+
+
+async def test_workers_share_file_digests_until_one_crashes() -> None:
+    digests: dict[str, str] = {}
+    first, second = (EncoderWorker("module:scripted:make_after_hashing", digests=digests) for _ in range(2))
+    try:
+        genuine = (await first.describe()).identity.fingerprint
+        (state,) = digests
+        digests[state] = "00" * 32  # Shows that the next worker does not read the file.
+        assert (await second.describe()).identity.fingerprint == bytes(32)
+        await first.encode(b"once crashed")
+        assert digests == {state: genuine.hex()}
+    finally:
+        await asyncio.gather(first.close(), second.close())
