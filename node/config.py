@@ -64,7 +64,7 @@ class Config:
     eviction: str = DEFAULT_POLICY
     """The eviction policy of the memory tier (`docs/eviction.md`)."""
     encoder: str | None = None
-    """The spec of the encoder to run on a miss. Defaults to `edgecache/tiny` if torch is installed."""
+    """The spec of the default encoder. Defaults to `edgecache/tiny` if torch is installed."""
     no_encoder: bool = False
     """Run no encoder: only store, serve and share features."""
     delegate: DelegationPolicy = DelegationPolicy.AUTO
@@ -112,11 +112,13 @@ class Config:
     encoder_threads: int | None = None
     """The number of inference threads. Defaults to all cores but one, up to 4."""
     encoder_idle_s: float | None = None
-    """How long the model stays loaded without a request, or None for no limit."""
+    """How long a model stays loaded without a request. By default, only secondary encoders are unloaded."""
     tls_cert: Path | None = None
     """The operator's HTTPS certificate chain. With it, plain HTTP is limited to loopback."""
     tls_key: Path | None = None
     """The certificate's private key. Defaults to the certificate's file."""
+    secondary_encoders: tuple[str, ...] = ()
+    """The specs that precede `encoder` when `--encoder` is repeated. They serve requests that name them."""
 
     def peer_candidates(self, http_port: int) -> list[Address]:
         """Return the addresses on which to try listening for peers, in order of preference."""
@@ -162,6 +164,8 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
         raise InvalidValue(
             "--cluster-key and --insecure exclude each other: the first admits only nodes with the key, the second all"
         )
+    if specs := values.get("encoder"):
+        values |= {"encoder": specs[-1], "secondary_encoders": specs[:-1]}
     config = Config(
         **{_RENAMED.get(key, key): value for key, value in values.items()},
         config_file=Path(config_file) if config_file is not None else None,

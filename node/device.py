@@ -1,4 +1,4 @@
-"""Builds the `Machine` of a real node from its configuration: sockets, files and the encoder process."""
+"""Builds the `Machine` of a real node from its configuration: sockets, files and the encoder processes."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ WRITES_DIRECTORY = "writes"
 # The disk index may use half of `--memory`. The memory tier shrinks as the index grows.
 INDEX_SHARE = 2
 ENTRIES_MIN = 1024
+SECONDARY_IDLE_S = 300.0  # The default of `--encoder-idle` for a secondary encoder.
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ async def build_machine(
 ) -> Machine:
     """Create the network, storage and encoder for a node. Raises `InvalidValue` for an unusable file or cloud URL."""
     stats = Stats()
-    encoder = await _create_encoder(config)
+    encoders = await _create_encoders(config)
     network = _create_network(keys, identity.id, stats)
     conversions = await asyncio.to_thread(_load_conversions, config)
     cloud = await _create_cloud(config, settings, identity, network)
@@ -77,7 +78,8 @@ async def build_machine(
         network=network,
         own_addresses=partial(get_local_addresses, host),
         discovery=None if config.no_mdns else MdnsDiscovery(host, random.Random()),
-        encoder=encoder,
+        encoder=encoders[0] if encoders else None,
+        secondary_encoders=encoders[1:],
         address_book=AddressBook(_data_path(identity, "peers.json") if config.role == "edge" else None),
         seed=identity.boot,
         stats=stats,
@@ -201,16 +203,20 @@ def _create_node_remote(
     return NodeBackend(network, address, hello, PartialTransfers.for_memory_size(settings.memory_bytes))
 
 
-async def _create_encoder(config: Config) -> EncoderWorker | None:
-    """Create the encoder worker, if there is one. Raises `EncoderUnavailable` if the configured GPU is missing."""
+async def _create_encoders(config: Config) -> list[EncoderWorker]:
+    """Create a worker for each encoder, the default first. Raises `EncoderUnavailable` if the GPU is missing."""
     if config.no_encoder:
-        return None
-    worker = None
+        return []
+    create = partial(EncoderWorker, threads=config.encoder_threads, device=config.device, digests={})
+    workers = []
     if spec := config.encoder or _choose_default_encoder():
-        worker = EncoderWorker(spec, threads=config.encoder_threads, device=config.device, idle_s=config.encoder_idle_s)
-    if config.device != AUTO and not (spec or "").startswith("onnx:"):  # ONNX files do not use torch.
+        workers.append(create(spec, idle_s=config.encoder_idle_s))
+    for spec in reversed(config.secondary_encoders):  # Among versions of one model, too, the later flag wins.
+        workers.append(create(spec, idle_s=config.encoder_idle_s or SECONDARY_IDLE_S, is_on_demand=True))
+    is_onnx_only = bool(workers) and all(worker.spec.startswith("onnx:") for worker in workers)
+    if config.device != AUTO and not is_onnx_only:  # ONNX files do not use torch.
         await asyncio.to_thread(resolve_device, config.device)
-    return worker
+    return workers
 
 
 def _choose_default_encoder() -> str | None:

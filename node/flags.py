@@ -9,6 +9,7 @@ from .eviction.policies import DEFAULT_POLICY, POLICIES
 
 _EXAMPLES = [
     "edgecache-node --encoder dinov2-small",
+    "edgecache-node --encoder siglip2-base --encoder dinov2-small",
     "edgecache-node --cluster-key cluster.key --listen 0.0.0.0:7440",
     "edgecache-node --no-encoder --memory 256MiB --cloud s3://my-bucket/edgecache",
 ]
@@ -99,14 +100,21 @@ def build_parser() -> argparse.ArgumentParser:
     add(
         "--encoder",
         metavar="SPEC",
+        action="append",
         help="model to run on a miss: dinov2-small (recommended), siglip2-base, siglip-base, hf:ID-or-directory, "
-        "vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory "
+        "vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory; repeatable, and the last serves "
+        "requests that name no encoder "
         "(default: edgecache/tiny if torch is installed)",
     )
     add("--no-encoder", action="store_true", default=None, help="only store, serve and share features")
     add("--device", metavar="auto|cpu|cuda|mps", help="where hf:, vit: and onnx: encoders run (default: auto)")
     add("--encoder-threads", metavar="N", help="inference threads (default: all cores but one, at most 4)")
-    add("--encoder-idle", metavar="DURATION", help="unload the model after this long without a miss, such as 10m")
+    add(
+        "--encoder-idle",
+        metavar="DURATION",
+        help="unload a model after this long without a miss, such as 10m (default: never for the last --encoder, "
+        "5m for the others)",
+    )
     add(
         "--delegate",
         metavar="auto|never|always",

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ..protocol.conversion import Conversion
     from ..protocol.payload import Payload
     from .access_log import AccessLog
-    from .settings import LocalEncoder
+    from .settings import LocalEncoder, SecondaryEncoder
     from .store.memory.memory_store import MemoryStore
     from .store.memory.pressure import MemoryReading
     from .store.memory.shared import SharedMemory
@@ -49,6 +49,9 @@ class Machine:
     own_addresses: Callable[[], LocalAddresses] = LocalAddresses
     """Returns the device's current addresses. Not needed if the node listens on a single address."""
     encoder: LocalEncoder | None = None
+    """The default encoder."""
+    secondary_encoders: Sequence[SecondaryEncoder] = ()
+    """The encoders that serve only requests that name them, in order of preference."""
     stats: Stats = field(default_factory=Stats)
     """The node's counters, which `network` may share."""
     access_log: AccessLog | None = None

@@ -22,11 +22,13 @@ from ..protocol import messages
 from . import status
 from .catalog.versions import Versions
 from .encoders.invalidator import Invalidator
+from .encoders.local import LocalEncoders
 from .encoders.manager import EncoderManager
 from .encoders.selector import EncoderSelector
 from .encoders.survey import EncoderSurvey
 from .eviction.policies import POLICIES
 from .lookup.delegation import Delegator
+from .lookup.encoder_queue import EncoderQueue
 from .lookup.lookup import Lookup
 from .machine import Machine
 from .members.advertiser import Advertiser
@@ -252,12 +254,24 @@ class Node:
             self.store,
             now,
             encoder=machine.encoder,
+            secondary_encoders=machine.secondary_encoders,
             disk_error=machine.disk_error,
             write_error=lambda: self.persistence.write_error,
             path=self._data_dir / "inference-times.msgpack" if self._data_dir and machine.is_monitored else None,
         )
         if machine.is_monitored:
             self.stats.observer = self.monitor.meter
+        queues = {
+            encoder: EncoderQueue(
+                watched if machine.is_monitored else encoder,
+                self._costs if encoder is machine.encoder else self._costs.for_another_encoder(),
+                now,
+            )
+            for encoder, watched in self.monitor.encoders.items()
+        }
+        self._local_encoders = LocalEncoders(
+            machine.encoder, machine.secondary_encoders, queues, self.versions.registry, machine.pressure
+        )
         self.local_writer = LocalWriter(
             self.store, self.validity, self._sweep, self.leases, self.replicator, now, is_cloud=settings.is_cloud
         )
@@ -298,7 +312,7 @@ class Node:
             validity=self.validity,
             reachability=self.reachability,
             feed=self._feed,
-            encoder=self.monitor.encoder if machine.is_monitored else machine.encoder,
+            find_queue=self._local_encoders.find_queue,
             delegator=self._delegator,
             now=now,
             stats=self.stats,
@@ -314,17 +328,16 @@ class Node:
 
     def _build_encoders(self) -> None:
         """Create the components that load, select and invalidate encoders."""
-        settings, machine = self._settings, self._machine
         uses = EncoderSurvey(self.versions, self.store, self.roster.connections)
         self.encoders = EncoderManager(
-            machine.encoder,
+            self._local_encoders,
             versions=self.versions,
             store=self.store,
             roster=self.roster,
             uses=uses,
             peer_selector=self.peer_selector,
             expects_others=self._expects_others,
-            strict_width=settings.strict_width,
+            strict_width=self._settings.strict_width,
         )
         self.invalidator = Invalidator(
             self.encoders,
@@ -384,7 +397,11 @@ class Node:
             activity=self.activity,
             similarity=self.similarity.index,
             delegated=DelegationHandler(
-                self.lookup, versions=self.versions, costs=self._costs, stats=self.stats, now=now
+                self.lookup,
+                versions=self.versions,
+                find_queue=self._local_encoders.find_queue,
+                stats=self.stats,
+                now=now,
             ),
             is_cloud=settings.is_cloud,
             sync=self.roster.sync,
@@ -465,6 +482,7 @@ class Node:
                 self._background.start(self._reconnect_lost_peer())
             if self.encoders.poll(now):
                 self._start_job(self.encoders.retire_unused)
+        self._local_encoders.poll()
         self.inbound.close_idle(now)
         self.store.report_accesses()
         if self.invalidator.has_promotion_candidates():
@@ -541,7 +559,7 @@ class Node:
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
         """Return whether this node accepts requests, and the status of each component."""
         parts = status.component_states(
-            self.membership.all(), self.store, encoder=self.encoders.state, issues=self.monitor.poll_issues()
+            self.membership.all(), self.store, encoder=self._local_encoders.state, issues=self.monitor.poll_issues()
         )
         parts["bookkeeping"] = status.describe_bookkeeping(
             self.store, self.order, self.resizer.pressure.configured_bytes
@@ -565,7 +583,8 @@ class Node:
             is_secured=settings.is_secured,
             listens=settings.peer_listen,
             has_mdns=self._machine.discovery is not None,
-            encoder_status=self.encoders.status,
+            encoder_status=self._local_encoders.status,
+            secondary_encoders=self._local_encoders.describe_secondary(),
             issues=self.monitor.poll_issues() + ([unreachable] if unreachable else []),
         )
 
@@ -581,11 +600,8 @@ class Node:
 
     def activity(self) -> messages.Activity:
         """Return a summary of this node's health and its counters since startup."""
-        own = self.versions.registry.own
         report = self.monitor.report() if self._machine.is_monitored else None
-        return status.summarize_activity(
-            self.stats, self.versions.registry.display_name(own) if own else "", self._costs.encode_s(0), report
-        )
+        return status.summarize_activity(self.stats, self.versions.registry, self._costs.encode_s(0), report)
 
     def counters(self) -> dict[str, Any]:
         """Return this node's counters and storage statistics."""
@@ -665,8 +681,7 @@ class Node:
         self.client_handler.close()
         if self.shared_memory_server is not None:
             self.shared_memory_server.close()
-        if self._machine.encoder is not None:
-            await self._machine.encoder.close()
+        await self._local_encoders.close()
 
     async def _close_storage(self) -> None:
         self.store.report_accesses()

@@ -25,6 +25,7 @@ HTTP_PORT = 7440
 PEER_PORT = 7441
 DEVICES = ("auto", "cpu", "cuda", "mps")
 ENCODER_THREADS_MAX = 64
+LOCAL_ENCODERS_MAX = 8  # Each has its own process and queue.
 ROLES = ("edge", "cloud")
 LOG_FORMATS = ("text", "json")
 ADMISSIONS = ("always", "second-use")
@@ -192,6 +193,24 @@ def _parse_eviction(value: object) -> str:
     return value
 
 
+def _parse_encoders(value: object) -> tuple[str, ...]:
+    """Parse encoder specs from a list or a comma-separated string. A repeated spec keeps its last position."""
+    items = _split_specs(value) if isinstance(value, str) else value
+    if not isinstance(items, list) or not items:
+        raise InvalidValue(f"{value!a}: expected an encoder, or a list of at least one")
+    specs = tuple(dict.fromkeys(map(_parse_text, reversed(items))))[::-1]
+    if len(specs) > LOCAL_ENCODERS_MAX:
+        raise InvalidValue(f"{len(specs)} encoders; the limit is {LOCAL_ENCODERS_MAX} per node")
+    return specs
+
+
+def _split_specs(text: str) -> list[str]:
+    """Split `text` at its commas, unless it is a single spec whose path contains them."""
+    if any(map(os.path.exists, (text, text.partition(":")[2].partition("?")[0]))):
+        return [text]
+    return [part.strip() for part in text.split(",")]
+
+
 def _parse_seeds(value: object) -> tuple[Address, ...]:
     """Parse peer addresses from a list or a comma-separated string."""
     items = value.split(",") if isinstance(value, str) else value
@@ -318,7 +337,7 @@ PARSERS: dict[str, Callable[[object], Any]] = {
     "max_age": _parse_duration,
     "strict_width": _parse_bool,
     "eviction": _parse_eviction,
-    "encoder": _parse_text,
+    "encoder": _parse_encoders,
     "device": partial(_parse_choice, DEVICES),
     "encoder_threads": partial(_parse_count, ENCODER_THREADS_MAX),
     "encoder_idle": _parse_duration,

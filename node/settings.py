@@ -1,4 +1,4 @@
-"""A node's settings, and the interface of its encoder."""
+"""A node's settings, and the interfaces of its encoders."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from ..protocol import messages
 from .eviction.policies import DEFAULT_POLICY
-from .lookup.lookup import Encoder
+from .lookup.encoder_queue import Encoder
 from .peers.cost_model import LATENCY_ONLY, EnergyPrices
 from .peers.offer_table import DelegationPolicy
 from .validity.write_order import TOMBSTONES_MAX
@@ -44,6 +44,21 @@ class LocalEncoder(Encoder, Protocol):
 
     async def close(self) -> None:
         """Shut down the encoder."""
+
+
+class SecondaryEncoder(LocalEncoder, Protocol):
+    """An encoder besides the default one. It loads when needed and can be unloaded."""
+
+    @property
+    def spec(self) -> str:
+        """The value of `--encoder`, which labels the encoder even if it has never loaded."""
+
+    @property
+    def idle_for_s(self) -> float:
+        """How long the model has been loaded without work, or 0 if it is busy or not loaded."""
+
+    def unload(self) -> None:
+        """Release the model's memory until its next image, unless it is busy."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from ..common.network.base import Address
     from ..common.stats import Stats
     from ..protocol.monitoring import Issue, Report
+    from .catalog.registry import EncoderRegistry
     from .catalog.versions import Versions
     from .members.membership import Member
     from .members.ring import Ring
@@ -52,6 +53,7 @@ def describe_cluster(
     listens: Address,
     has_mdns: bool,
     encoder_status: Mapping[str, str] | None = None,
+    secondary_encoders: Sequence[Mapping[str, Any]] = (),
     issues: Sequence[Issue] = (),
 ) -> dict[str, Any]:
     """Return the body of GET /v1/cluster (`api.ClusterInfo`).
@@ -69,6 +71,7 @@ def describe_cluster(
             "protocol": messages.PROTOCOL_VERSION,
             "encoder": versions.registry.display_name(own) if own is not None else None,
             "encoder_status": encoder_status,
+            "secondary_encoders": list(secondary_encoders),
             "issues": msgspec.to_builtins(list(issues)),
         },
         "members": [
@@ -96,6 +99,8 @@ def component_states(
     for issue in issues:
         if issue.component == "cloud":
             states |= {"cloud": "degraded", "cloud_trouble": issue.cause}
+        elif states[issue.component].startswith("degraded: "):  # Several encoders are failing.
+            states[issue.component] += f"; {issue.cause}"
         else:
             states[issue.component] = f"degraded: {issue.cause}"
     return states
@@ -110,11 +115,24 @@ def describe_bookkeeping(store: TieredStore, order: WriteOrder, memory_bytes: in
     )
 
 
-def summarize_activity(stats: Stats, encoder: str, encode_s: float | None, report: Report | None) -> messages.Activity:
-    """Return the counters that this node reports to its peers. `encoder` is NAME@VERSION, or empty."""
+def summarize_activity(
+    stats: Stats, registry: EncoderRegistry, encode_s: float | None, report: Report | None
+) -> messages.Activity:
+    """Return the counters that this node reports to its peers. `encode_s` is that of its default encoder."""
+    encoder = "" if registry.own is None else registry.display_name(registry.own)
+    secondary = [registry.display_name(each) for each in registry.local if each != registry.own]
     hits, encode_ms = sum(stats.hits.values()), 0 if encode_s is None else max(1, round(1000 * encode_s))
     return messages.Activity(
-        encoder, stats.requests, hits, stats.misses, stats.encodes, stats.bytes_in, stats.bytes_out, encode_ms, report
+        encoder,
+        stats.requests,
+        hits,
+        stats.misses,
+        stats.encodes,
+        stats.bytes_in,
+        stats.bytes_out,
+        encode_ms,
+        report,
+        secondary,
     )
 
 

@@ -92,6 +92,14 @@ class EncoderStatus(Struct, frozen=True):
     device: str = ""
 
 
+class SecondaryEncoderStatus(EncoderStatus, frozen=True):
+    """An encoder that the node runs besides its default one."""
+
+    spec: Annotated[str, Meta(description="The value of --encoder")] = ""
+    encoder: Annotated[str | None, Meta(description="Its NAME@VERSION, or null until that is known")] = None
+    encode_ms: Annotated[float | None, Meta(description="The time to encode one image, or null if unknown")] = None
+
+
 class NodeInfo(MemberInfo, frozen=True):
     """The responding node and its configuration. Older releases omit `listens`, `mdns` and `issues`."""
 
@@ -100,9 +108,10 @@ class NodeInfo(MemberInfo, frozen=True):
     listens: Annotated[str, Meta(description="The configured HOST:PORT of the peer listener")] = ""
     mdns: Annotated[bool, Meta(description="Whether the node announces itself over mDNS")] = True
     protocol: int = 0
-    encoder: Annotated[str | None, Meta(description="The NAME@VERSION of the node's own encoder")] = None
+    encoder: Annotated[str | None, Meta(description="The NAME@VERSION of the node's default encoder")] = None
     encoder_status: EncoderStatus | None = None
     issues: list[Issue] | None = None
+    secondary_encoders: list[SecondaryEncoderStatus] = []
 
 
 class RingInfo(Struct, frozen=True):

@@ -68,6 +68,7 @@ class EncoderRumor(msgspec.Struct, frozen=True, array_like=True, tag=4):
     version: Annotated[str, Meta(max_length=255)]
     fingerprint: bytes
     length: DimensionRecord = DimensionRecord()
+    is_secondary: bool = False
 
 
 class DeleteRumor(msgspec.Struct, frozen=True, array_like=True, tag=5):

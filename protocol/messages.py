@@ -69,7 +69,8 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 # Bits in HasResult.flags for each requested encoder.
 HOLDS: Final = 1
-RUNS: Final = 2
+RUNS: Final = 2  # As the default encoder.
+RUNS_SECONDARY: Final = 4  # Always sent with HOLDS, so that older nodes do not retire the encoder.
 
 
 class DimensionRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -87,6 +88,8 @@ class Encoder(msgspec.Struct, frozen=True, array_like=True):
     version: str
     fingerprint: bytes
     length: DimensionRecord = DimensionRecord()
+    is_secondary: bool = False
+    """Whether some node has run it besides its default encoder."""
 
 
 # -- handshake and connection control ---------------------- ---------------------------------------------------
@@ -806,6 +809,8 @@ class Activity(Message, frozen=True, array_like=True):
     """The inference time per image, or 0 if unknown."""
     report: Report | None = None
     """Health, time saved and history. Older nodes omit it."""
+    secondary_encoders: Annotated[list[Annotated[str, Meta(max_length=512)]], Meta(max_length=ENCODERS_MAX)] = []
+    """NAME@VERSION of the encoders that it runs besides `encoder`."""
 
 
 # -- similarity search: only to nodes with the ability SIMILARITY -------------------------------------------------

@@ -105,11 +105,16 @@ def _format_health(node: Mapping[str, Any]) -> list[str]:
 
 
 def _format_encoder(node: Mapping[str, Any]) -> list[str]:
-    """Return a status line for the node's own encoder, if it reports one."""
-    if not (status := node.get("encoder_status")):
+    """Return a status line for each of the node's own encoders, starting with the default."""
+    if not (default := node.get("encoder_status")):
         return []
-    runtime = " on ".join(filter(None, (status.get("runtime"), status.get("device"))))
-    return [escape_controls("encoder   " + ", ".join(filter(None, (node["encoder"], runtime, status["state"]))))]
+    secondary, lines = node.get("secondary_encoders", []), []
+    name = f"{node['encoder'] or ''} (default)".lstrip() if secondary else node["encoder"]
+    for status in ({**default, "encoder": name}, *secondary):
+        runtime = " on ".join(filter(None, (status.get("runtime"), status.get("device"))))
+        parts = status.get("encoder") or status.get("spec"), runtime, status.get("state")
+        lines.append(escape_controls("encoder   " + ", ".join(filter(None, parts))))
+    return lines
 
 
 def _format_lower_tiers(tiers: Mapping[str, Any]) -> list[str]:

@@ -1,6 +1,6 @@
 """Tracks the encoders in the cluster. This module does no I/O.
 
-A node learns identities from its own encoder, from puts and from peers. An encoder is retired once no node runs it or
+A node learns identities from its own encoders, from puts and from peers. An encoder is retired once no node runs it or
 stores its features.
 """
 
@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, EncoderIdentity
-from ...protocol.messages import ENCODERS_MAX, HOLDS, RUNS, DimensionRecord
+from ...protocol.messages import ENCODERS_MAX, HOLDS, RUNS, RUNS_SECONDARY, DimensionRecord
 from ...protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
 from .feature_dimensions import UNKNOWN, FeatureDimensions
@@ -22,6 +22,14 @@ if TYPE_CHECKING:
 
 
 IDENTITIES_MAX = 256  # One query must be able to name them all (`KEYS_MAX`).
+
+
+class Usage(NamedTuple):
+    """The digests of the encoders that any member runs, stores features of, or runs as its default."""
+
+    running: frozenset[bytes]
+    stored: frozenset[bytes]
+    defaults: frozenset[bytes]
 
 
 class Revision:
@@ -51,8 +59,14 @@ class EncoderRegistry:
     def __init__(self, revision: Revision, count_entries: Callable[[bytes], int]) -> None:
         """Create an empty registry. `count_entries(digest)` returns the number of local entries of an encoder."""
         self.own: EncoderIdentity | None = None
-        self.own_shape: tuple[int, int] | None = None
-        self.in_use: tuple[frozenset[bytes], frozenset[bytes]] | None = None  # (running, stored) on any member
+        """This node's default encoder."""
+        self.local: list[EncoderIdentity] = []
+        """The encoders that this node runs, in order of preference, starting with its default."""
+        self.in_use: Usage | None = None
+        self._own_shape: tuple[int, int] | None = None
+        self._secondary: Mapping[EncoderIdentity, tuple[int, int]] = {}
+        self._local_shapes: dict[bytes, tuple[int, int] | None] = {}  # By digest.
+        self._ever_secondary: set[bytes] = set()  # A subset of `_known`.
         self._revision = revision
         self._count_entries = count_entries
         self._dimensions = FeatureDimensions()
@@ -62,22 +76,54 @@ class EncoderRegistry:
         self._version_cache: tuple[int, dict[bytes, str]] = -1, {}
 
     def set_local(self, own: EncoderIdentity, shape: tuple[int, int] | None = None) -> None:
-        """Set this node's encoder, which is the default for requests. `shape` is its output's (tokens, dim)."""
-        if own is self.own and shape == self.own_shape:
-            return  # The common case: this is called on every request.
-        self.own = own
-        self.own_shape = shape
+        """Set this node's default encoder. `shape` is its output's (tokens, dim)."""
+        self.own, self._own_shape = own, shape
+        self._register_local()
+
+    def set_secondary(self, shapes: Mapping[EncoderIdentity, tuple[int, int]]) -> None:
+        """Set the encoders that this node runs besides its default, in order of preference."""
+        self._secondary = shapes
+        self._register_local()
+        for identity in shapes:
+            self._mark_secondary(identity.digest)
+
+    def _register_local(self) -> None:
+        shapes = {**({} if self.own is None else {self.own: self._own_shape}), **self._secondary}
+        self.local = list(shapes)
+        self._local_shapes = {identity.digest: shape for identity, shape in shapes.items()}
+        self.in_use = None
         self._revision.record_local_change()
-        self.register(own)
-        if shape is not None and self._dimensions.record_running(own.digest, shape[1]):
+        for identity in self.local:
+            self.register(identity)
+            self._record_running(identity)
+
+    def _record_running(self, identity: EncoderIdentity) -> None:
+        """Record the dimension of `identity` as authoritative if this node runs it."""
+        shape = self.local_shape(identity)
+        if shape is not None and self._dimensions.record_running(identity.digest, shape[1]):
             self._revision.record_shared_change()
+
+    def _mark_secondary(self, digest: bytes) -> None:
+        if digest in self._known and digest not in self._ever_secondary:
+            self._ever_secondary.add(digest)
+            self._revision.record_shared_change()
+
+    def is_local(self, identity: EncoderIdentity) -> bool:
+        return identity.digest in self._local_shapes
+
+    def local_shape(self, identity: EncoderIdentity) -> tuple[int, int] | None:
+        """Return the (tokens, dim) of an image's features, or None unless this node runs `identity`."""
+        return self._local_shapes.get(identity.digest)
+
+    def was_secondary(self, identity: EncoderIdentity) -> bool:
+        """Return whether any node has run `identity` besides its default encoder."""
+        return identity.digest in self._ever_secondary
 
     def has_expected_shape(self, payload: Payload, encoder: EncoderIdentity | None = None) -> bool:
         """Return whether `payload` has the shape of `encoder`, by default its own. Only a local one can be checked."""
         encoder, shape = encoder or payload.key.encoder, (payload.tokens, payload.dim)
-        if self.own_shape is None or encoder != self.own:
-            return True
-        return shape == self.own_shape or shape == get_text_shape(encoder, self.own_shape)
+        expected = self._local_shapes.get(encoder.digest)
+        return expected is None or shape == expected or shape == get_text_shape(encoder, expected)
 
     def register(self, identity: EncoderIdentity) -> bool:
         """Add or revive `identity` and return whether anything changed.
@@ -88,7 +134,7 @@ class EncoderRegistry:
         if identity.digest in self._known:
             if not is_revived:
                 return False
-        elif not self._make_room() and identity != self.own:
+        elif not self._make_room() and not self.is_local(identity):
             return is_revived
         self._known[identity.digest] = identity
         self.in_use = None
@@ -105,20 +151,21 @@ class EncoderRegistry:
         unused = [digest for digest in self._known if not self.usage_flags(digest)]
         if unused:
             is_retired, record_of = self._dimensions.is_retired, self._dimensions.get
-            del self._known[min(unused, key=lambda digest: (not is_retired(digest), record_of(digest).weight))]
+            self._drop(min(unused, key=lambda digest: (not is_retired(digest), record_of(digest).weight)))
         return bool(unused)
 
-    def merge(self, identity: EncoderIdentity, record: DimensionRecord = UNKNOWN) -> None:
+    def _drop(self, digest: bytes) -> None:
+        del self._known[digest]
+        self._ever_secondary.discard(digest)
+
+    def merge(
+        self, identity: EncoderIdentity, record: DimensionRecord = UNKNOWN, *, is_secondary: bool = False
+    ) -> None:
         """Merge a peer's announcement of `identity`. The dimension `record` may also mark it as retired."""
         digest, before = identity.digest, self._dimensions.get(identity.digest)
         if self._dimensions.merge(digest, record):
             self._revision.record_shared_change()
-        if (
-            identity == self.own
-            and self.own_shape is not None
-            and self._dimensions.record_running(digest, self.own_shape[1])
-        ):
-            self._revision.record_shared_change()
+        self._record_running(identity)
         if self._dimensions.is_retired(digest):
             if not self.usage_flags(digest):
                 return
@@ -126,6 +173,8 @@ class EncoderRegistry:
                 digest, before.dim, self._count_entries(digest)
             )  # Still in use here, so revive it.
         self.register(identity)
+        if is_secondary:
+            self._mark_secondary(digest)
 
     def register_payload(self, payload: Payload) -> None:
         """Register the encoder and feature dimension of a locally stored `payload`."""
@@ -136,9 +185,9 @@ class EncoderRegistry:
             self._revision.record_shared_change()
 
     def unregister(self, digest: bytes) -> None:
-        """Drop the identity with that `digest` on this node only, unless it is the node's own encoder."""
-        if (known := self._known.get(digest)) is not None and known != self.own:
-            del self._known[digest]
+        """Drop the identity with that `digest` on this node only, unless this node runs it."""
+        if digest in self._known and digest not in self._local_shapes:
+            self._drop(digest)
             self._revision.record_shared_change()
 
     def retire(self, identity: EncoderIdentity) -> None:
@@ -174,13 +223,17 @@ class EncoderRegistry:
         return any(known.name == name for known in self.known())
 
     def usage_flags(self, encoder: bytes) -> int:
-        """Return the flags for an encoder digest: HOLDS if this node stores its features, and RUNS if it runs it."""
-        runs = RUNS if self.own is not None and self.own.digest == encoder else 0
+        """Return the flags that say whether this node runs the encoder with a digest, or stores its features."""
+        runs = 0
+        if encoder in self._local_shapes:
+            runs = RUNS if self.own is not None and self.own.digest == encoder else RUNS_SECONDARY | HOLDS
         return runs | (HOLDS if self._count_entries(encoder) else 0)
 
-    def set_usage(self, running: Collection[bytes], stored: Collection[bytes]) -> None:
-        """Record the encoder digests that members are `running` or have `stored`. The resolver prefers these."""
-        in_use = frozenset(running), frozenset(stored)
+    def set_usage(
+        self, running: Collection[bytes], stored: Collection[bytes], defaults: Collection[bytes] | None = None
+    ) -> None:
+        """Record the members' `Usage`, which guides the resolver. Without `defaults`, every running encoder is one."""
+        in_use = Usage(frozenset(running), frozenset(stored), frozenset(running if defaults is None else defaults))
         if in_use != self.in_use:
             self.in_use = in_use
             self._revision.record_local_change()

@@ -47,11 +47,14 @@ class EncoderResolver:
             self._table.check_current(name, matches[0].version)
             return self._choose(matches)
         self._table.check_current(name, version)
-        if self._registry.own is not None and self._registry.own.name == name:
-            if self._registry.own.version == version:
-                return self._registry.own
-            if self._table.current_version(name) is None and (declare or not matches):
-                raise StaleVersion(f"{name}: requested version {version}, but {self._registry.own.version} is current")
+        running = None
+        for own in self._registry.local:
+            if own.name == name:
+                if own.version == version:
+                    return own
+                running = running or own.version
+        if running is not None and self._table.current_version(name) is None and (declare or not matches):
+            raise StaleVersion(f"{name}: requested version {version}, but {running} is current")
         if matches:
             return self._choose(matches)
         if declare:
@@ -91,10 +94,10 @@ class EncoderResolver:
         User-declared names are ignored as long as a node's encoder is known. Raises if there is no unique default.
         """
         named = [known for known in self._registry.known() if known.name != UNNAMED and not is_pseudo_encoder(known)]
-        known = [known for known in named if self._table.is_current(known)] or named
+        known = self._exclude_secondary([known for known in named if self._table.is_current(known)] or named)
         node_encoders = [known for known in known if not known.is_declared]
         if self._registry.in_use is not None and len({known.name for known in node_encoders}) > 1:
-            node_encoders = [known for known in node_encoders if known.digest in self._registry.in_use[0]]
+            node_encoders = [known for known in node_encoders if known.digest in self._registry.in_use.defaults]
         names = sorted({known.name for known in node_encoders or known})
         if len(names) == 1:
             return names[0]
@@ -106,18 +109,31 @@ class EncoderResolver:
             raise UnknownEncoder(f"encoder: missing, no node runs one, and users have put {format_names(names)}")
         raise UnknownEncoder("this node runs no encoder and does not know of any")
 
+    def _exclude_secondary(self, known: list[EncoderIdentity]) -> list[EncoderIdentity]:
+        """Narrow `known` to possible defaults. Raises `AmbiguousEncoder` if that requires the members' usage.
+
+        A secondary encoder never stands in for a default one that is loading, broken or unreachable.
+        """
+        registry = self._registry
+        if not (secondary := [each for each in known if registry.was_secondary(each)]):
+            return known
+        if registry.in_use is not None:
+            defaults = [each for each in known if each.digest in registry.in_use.defaults]
+            if candidates := defaults or [each for each in known if each not in secondary]:
+                return candidates
+        names = format_names(sorted({each.name for each in known}))
+        problem = f"encoder: missing, and no node reports a default among {names}: add encoder=NAME"
+        raise AmbiguousEncoder(problem, known) if registry.in_use is None else UnknownEncoder(problem)
+
     def _resolve_name(self, name: str, declare: bool) -> EncoderIdentity:
-        """Resolve `name` without a version, preferring the current version and the local encoder.
+        """Resolve `name` without a version, preferring the current version and the local encoders.
 
         If nothing matches, return a user-declared identity if `declare` is set, and raise `UnknownEncoder` otherwise.
         """
         current = self._table.current_version(name)
-        if (
-            self._registry.own is not None
-            and self._registry.own.name == name
-            and current in (None, self._registry.own.version)
-        ):
-            return self._registry.own
+        for own in self._registry.local:
+            if own.name == name and current in (None, own.version):
+                return own
         known = [known for known in self._registry.known() if known.name == name and current in (None, known.version)]
         if known:
             return self._choose(known)
@@ -145,7 +161,7 @@ class EncoderResolver:
     def _prefer_in_use(self, candidates: Sequence[EncoderIdentity]) -> Sequence[EncoderIdentity]:
         """Narrow `candidates` to those that a member runs, or else to those with stored features, if there are any."""
         if len(candidates) > 1 and self._registry.in_use is not None:
-            for in_use in self._registry.in_use:
+            for in_use in (self._registry.in_use.running, self._registry.in_use.stored):
                 if likely := [known for known in candidates if known.digest in in_use]:
                     return likely
         return candidates

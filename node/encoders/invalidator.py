@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from ...compat import aio
 from ...protocol import messages
-from ...protocol.errors import EncoderUnavailable
 from ...protocol.links import with_derived
 from ..catalog.version_table import InvalidationResult
 from ..validity.tombstone_names import EVERY_IMAGE, clear_name
@@ -112,8 +111,8 @@ class Invalidator:
             NotSaved: If a restart could undo the change.
         """
         if not self._versions.registry.has_name(name):
-            with suppress(EncoderUnavailable):
-                await self._encoders.local_identity()  # Otherwise it would be mistaken for a user-declared one.
+            # A local encoder that is still loading would be mistaken for a user-declared one.
+            await self._encoders.local.identify(name, is_patient=True)
         matches = self._versions.registry.find(name, version)
         version = matches[0].version if matches else version
         is_ready = immediately or await self._is_ready_for(name, version)
@@ -214,7 +213,7 @@ class Invalidator:
         return [
             encoder
             for encoder in candidates
-            if encoder == self._versions.registry.own or (pending.counter, encoder.digest) not in self._checked
+            if self._versions.registry.is_local(encoder) or (pending.counter, encoder.digest) not in self._checked
         ]
 
     async def _is_ready_for(self, name: str, version: str) -> bool:
@@ -225,7 +224,7 @@ class Invalidator:
 
     async def _is_running_anywhere(self, encoders: Sequence[EncoderIdentity]) -> bool:
         """Return whether any node runs one of `encoders`. Nodes of the first release cannot say, so they count."""
-        if self._versions.registry.own in encoders:
+        if any(map(self._versions.registry.is_local, encoders)):
             return True
         if not encoders:
             return False

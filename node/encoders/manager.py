@@ -10,7 +10,6 @@ import logging
 from typing import TYPE_CHECKING
 
 from ...protocol import messages
-from ...protocol.errors import EncoderUnavailable
 from ...protocol.keys import DIGEST_BYTES, UNNAMED
 from ..catalog.errors import DimensionMismatch
 
@@ -19,8 +18,8 @@ if TYPE_CHECKING:
     from ..catalog.versions import Versions
     from ..members.roster import Roster
     from ..peers.peer_selector import PeerSelector
-    from ..settings import LocalEncoder
     from ..store.tiered_store import TieredStore
+    from .local import LocalEncoders
     from .survey import EncoderSurvey
 
 # Loading a model saturates a small device's CPU for seconds, so the node connects to its peers first. A request that
@@ -41,11 +40,11 @@ _log = logging.getLogger(__name__)
 
 
 class EncoderManager:
-    """Loads the local encoder, announces new encoders and retires unused ones."""
+    """Starts the local encoders, announces new encoders and retires unused ones."""
 
     def __init__(
         self,
-        own: LocalEncoder | None,
+        local: LocalEncoders,
         *,
         versions: Versions,
         store: TieredStore,
@@ -57,7 +56,7 @@ class EncoderManager:
     ) -> None:
         """Set `expects_others` if peer discovery is enabled, so members may exist that have not been found yet."""
         self._discovery_deadline = asyncio.get_running_loop().time() + (DISCOVERY_TIMEOUT_S if expects_others else 0.0)
-        self._own = own
+        self.local = local
         self._strict_width = strict_width
         self._mixed: set[bytes] = set()  # Encoders whose mixed widths have been logged.
         self._versions = versions
@@ -71,45 +70,13 @@ class EncoderManager:
         self._last_usage_query: tuple[float, int, int] | None = None  # Time, membership version and encoder revision.
         self._next_check_at = 0.0
         self._used_until: dict[bytes, float] = {}
-        if own is not None and own.known is not None:
-            versions.registry.set_local(own.known.identity, own.known.shape)
-
-    # -- local encoder -------------------------------------------------------------------------------------------
-
-    @property
-    def state(self) -> str:
-        """The state of the node's own encoder for `/readyz`, unless the health model reports an issue."""
-        return "none" if self._own is None else "known" if self._versions.registry.own is not None else "loading"
-
-    @property
-    def status(self) -> dict[str, str] | None:
-        """The state, runtime and device of the node's own encoder, or None if it has none."""
-        return None if self._own is None else self._own.status
 
     async def load(self) -> None:
-        """Start the node's own encoder after a short delay, and wait until its identity is known."""
+        """Start the node's own encoders after a short delay, and wait until their identities are known."""
         await asyncio.sleep(ENCODER_DELAY_S)
-        if self._own is not None:
-            await self._own.start()
-            try:
-                await self.local_identity()
-            except EncoderUnavailable as error:
-                _log.error("this node cannot encode images: %s", error)
+        await self.local.load()
         # Requests never name this encoder, so fetch it now. The cloud's other encoders are fetched on demand.
         await self.fetch_cloud_encoders(UNNAMED, None)
-
-    async def local_identity(self) -> EncoderIdentity | None:
-        """Return the local encoder's identity, or None if the node has no encoder.
-
-        Waits for the model to load if necessary. Raises `EncoderUnavailable` if loading fails.
-        """
-        if self._own is None:
-            return None
-        description = await self._own.describe()
-        self._versions.registry.set_local(description.identity, description.shape)
-        return description.identity
-
-    # -- others ---------------------------------------------------------------------------------------------------
 
     async def fetch_cloud_encoders(self, name: str | None, version: str | None) -> bool | None:
         """Register the cloud tier's encoders that match `name` and `version`. None matches anything.
@@ -178,7 +145,17 @@ class EncoderManager:
             in_use = await self._uses.query([known.digest for known in self._versions.registry.known()])
             self._last_usage_query = now, *revisions
             if in_use.all_responders_reported or in_use.running:
-                self._versions.registry.set_usage(in_use.running, in_use.stored)
+                self._versions.registry.set_usage(in_use.running, in_use.stored, in_use.defaults)
+
+    async def find_running(self) -> list[EncoderIdentity]:
+        """Return the encoders that this node or a member runs."""
+        await self.refresh_usage()
+        in_use = self._versions.registry.in_use
+        return [known for known in self._versions.registry.known() if in_use and known.digest in in_use.running]
+
+    async def is_running(self, name: str) -> bool:
+        """Return whether this node or a member runs an encoder called `name`."""
+        return self._versions.registry.has_name(name) and any(each.name == name for each in await self.find_running())
 
     def _is_fresh(self, now: float) -> bool:
         """Return whether the last usage query is recent and neither members nor encoders have changed since."""

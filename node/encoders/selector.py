@@ -78,13 +78,13 @@ class EncoderSelector:
         failure: EdgeCacheError | None = None
         if query.encoder is None:
             try:
-                await self._encoders.local_identity()
+                await self._encoders.local.default_identity()
             except EncoderUnavailable as error:  # Other nodes may run an encoder.
                 failure = error
         else:
             with suppress(UnknownEncoder):
                 return await self._resolve_known(query)
-            await self.wait_for_own_encoder()
+            await self.wait_for_own_encoder(query.encoder, query.version)
         if query.encoder is not None or self._versions.registry.own is None:
             await self.wait_for_initial_sync()
         try:
@@ -106,10 +106,14 @@ class EncoderSelector:
         """Return the encoder with which to encode an image. Raises `EncoderUnavailable` if no node runs one."""
         if query.encoder == UNNAMED:
             raise InvalidValue(f"encoder {UNNAMED}: reserved for features without an encoder; it cannot encode images")
+        local = self._encoders.local
         if query.encoder is None:
-            await self._encoders.local_identity()
+            await local.default_identity()
         else:
-            await self.wait_for_own_encoder()
+            await self.wait_for_own_encoder(query.encoder, query.version)
+            is_loading = local.must_wait(query.encoder, query.version, is_patient=True)
+            if is_loading and not await self._encoders.is_running(query.encoder):
+                await local.identify(query.encoder, query.version, is_patient=True)  # Nothing else could encode it.
         with suppress(UnknownEncoder):
             return await self.resolve(query)
         await self._encoders.refresh_usage()  # Just after startup, this waits for a member that runs an encoder.
@@ -117,15 +121,15 @@ class EncoderSelector:
             return await self._resolve_known(query)
         except UnknownEncoder as error:
             if query.encoder is not None:
+                if states := local.explain_unidentified():
+                    raise EncoderUnavailable(f"{error}. It may be one that has not loaded: {states}") from None
                 raise
             hint = "use a node that runs one, as edgecache-node does once Pillow and huggingface-hub are installed"
             raise EncoderUnavailable(f"{error}: {hint}", retry_after_s=60) from None
 
-    async def wait_for_own_encoder(self) -> EncoderIdentity | None:
-        """Wait for the node's own encoder to load and return it, or return None if it is unavailable."""
-        with suppress(EncoderUnavailable):
-            return await self._encoders.local_identity()
-        return None
+    async def wait_for_own_encoder(self, name: str | None = None, version: str | None = None) -> None:
+        """Wait for the node's own encoders that may turn out to have `name`, or for all of them if it is None."""
+        await self._encoders.local.identify(name, version)
 
     async def wait_for_initial_sync(self) -> None:
         """Wait after startup, up to a timeout, until the encoders of the members and of the disk are known."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ...protocol import messages
-from ...protocol.messages import HOLDS, RUNS
+from ...protocol.messages import HOLDS, RUNS, RUNS_SECONDARY
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
@@ -33,6 +33,8 @@ class EncoderUsage:
 
     running: frozenset[bytes]
     stored: frozenset[bytes]
+    defaults: frozenset[bytes]
+    """The running encoders that are some member's default."""
     all_responders_reported: bool
     """Whether every member that responded reported its encoder. Nodes of the first release do not."""
     is_complete: bool
@@ -75,9 +77,14 @@ class EncoderSurvey:
         while len(self._users) > USERS_MAX:
             del self._users[next(iter(self._users))]
         reports = [flags for flags in (bytes(map(self._versions.registry.usage_flags, encoders)), *responses) if flags]
+
+        def select(mask: int) -> frozenset[bytes]:
+            return frozenset(encoder for i, encoder in enumerate(encoders) if any(flags[i] & mask for flags in reports))
+
         return EncoderUsage(
-            frozenset(encoder for i, encoder in enumerate(encoders) if any(flags[i] & RUNS for flags in reports)),
-            frozenset(encoder for i, encoder in enumerate(encoders) if any(flags[i] & HOLDS for flags in reports)),
+            running=select(RUNS | RUNS_SECONDARY),
+            stored=select(HOLDS),
+            defaults=select(RUNS),
             all_responders_reported=b"" not in responses,
             is_complete=all(responses),
         )

@@ -75,7 +75,7 @@ class EmbeddingsApi:
         ]
 
     async def models(self, request: web.Request) -> web.StreamResponse:
-        """List the encoders that `embed` can use, starting with this node's own."""
+        """List the encoders that `embed` can use, starting with this node's default and its others."""
         names = dict.fromkeys(encoder.name for encoder in await self._list_encoders())
         return web.json_response({"object": "list", "data": list(map(_describe_model, names))})
 
@@ -87,9 +87,11 @@ class EmbeddingsApi:
         return web.json_response(_describe_model(name))
 
     async def _list_encoders(self) -> list[EncoderIdentity]:
-        own = await self._node.encoder_selector.wait_for_own_encoder()
-        known = [identity for identity in self._node.versions.registry.known() if not identity.is_declared]
-        return known if own is None else [own, *known]
+        await self._node.encoder_selector.wait_for_own_encoder()
+        registry = self._node.versions.registry
+        # A member's custom encoder looks like a user-declared one, so only the members can tell them apart.
+        running = await self._node.encoders.find_running() if any(map(registry.was_secondary, registry.known())) else []
+        return [*registry.local, *running, *(each for each in registry.known() if not each.is_declared)]
 
     async def embed(self, request: web.Request) -> web.StreamResponse:
         """Respond with a unit-length embedding for each image or text in the request."""

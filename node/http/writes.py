@@ -179,7 +179,7 @@ class WritesApi:
             version = None if body.version is None else str(body.version)
             if version is None:
                 version = (await self._node.encoder_selector.resolve(FeatureQuery(encoder=body.encoder))).version
-            await self._node.encoder_selector.wait_for_own_encoder()
+            await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
             known_names = {known.name for known in self._node.versions.registry.known()}
             if body.known and body.encoder not in known_names:
                 await self._reject_misspelled(body.encoder)
@@ -201,7 +201,7 @@ class WritesApi:
         if query.namespace is not None:
             raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
         check_names(body.encoder, None)
-        await self._node.encoder_selector.wait_for_own_encoder()
+        await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
         if body.known and not self._node.versions.registry.has_name(body.encoder):
             await self._reject_misspelled(body.encoder)
         dropped = await self._node.invalidator.clear(body.encoder, by=self._describe_client(request), fence=query.fence)

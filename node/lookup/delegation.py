@@ -89,14 +89,13 @@ class Delegator:
         self._now = now
         self._stats = stats
         self._offers = OfferTable(selector.costs)
-        self._offers_requested_at = -math.inf
-        self._offers_task: asyncio.Task[None] | None = None
+        self._offers_requested_at: dict[bytes, float] = {}  # By local encoder, as is the next table.
+        self._offers_tasks: dict[bytes, asyncio.Task[None]] = {}
+        self._prefetches: TaskSet[None] = TaskSet()
 
     async def close(self) -> None:
         """Cancel in-flight offer requests."""
-        if self._offers_task is not None:
-            self._offers_task.cancel()
-            await asyncio.wait({self._offers_task})
+        await self._prefetches.close()
 
     # -- images that this node cannot encode --------------------------------------------------------------------
 
@@ -243,14 +242,14 @@ class Delegator:
             not self._delegates_for_speed
             or local_encode_s is None
             or local_encode_s < LOCAL_ENCODE_S_MIN
-            or now - self._offers_requested_at < OFFER_TTL_S / 2
+            or now - self._offers_requested_at.get(encoder, -math.inf) < OFFER_TTL_S / 2
         ):
             return
-        self._offers_requested_at = now
+        self._offers_requested_at[encoder] = now
         if nodes := self._offers.peers_to_query(
             now, self._available_members(), encoder, REMOTE_TIME_FRACTION * local_encode_s
         ):
-            self._offers_task = asyncio.ensure_future(self._request_offers(nodes, encoder))
+            self._offers_tasks[encoder] = self._prefetches.start(self._request_offers(nodes, encoder))
 
     async def encode_on_fastest(
         self,
@@ -271,8 +270,8 @@ class Delegator:
         """
         choice = None
         if self._delegates_for_speed and local_encode_s is not None and local_encode_s >= LOCAL_ENCODE_S_MIN:
-            if self._offers_task is not None and not self._offers_task.done():
-                await asyncio.wait({self._offers_task}, timeout=max(0.0, offers_until - self._now()))
+            if (prefetch := self._offers_tasks.get(key.encoder.digest)) is not None and not prefetch.done():
+                await asyncio.wait({prefetch}, timeout=max(0.0, offers_until - self._now()))
             since = self._now() - OFFER_TTL_S
             choice = self._offers.select_fastest(self._available_members(), key, len(image), since)
         if (

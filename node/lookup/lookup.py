@@ -23,14 +23,11 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
-
-import numpy as np
+from typing import TYPE_CHECKING, Any
 
 from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
-from ...protocol.texts import is_text
 from ..inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveBatch, InconclusiveMiss
 from ..peers.peers import FETCH_TIMEOUT_S
 from ..peers.stream_ids import StreamIds
@@ -45,8 +42,6 @@ from .tier_reader import TierReader
 from .tier_search import Tiers, TierSearch
 
 if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import EntryVersion, Payload
@@ -59,24 +54,11 @@ if TYPE_CHECKING:
     from ..validity.admission import ValidityChecker
     from ..writes.local_writer import LocalWriter
     from .delegation import Delegator
+    from .encoder_queue import EncoderQueue
     from .query import FeatureQuery
 
 # The encoder is considered idle after this long without a request.
 IDLE_S = 2.0
-
-
-class Encoder(Protocol):
-    """The local encoder, which runs outside the event loop."""
-
-    async def encode(self, image: bytes) -> NDArray[np.float32]:
-        """Return the features of `image` with shape (tokens, dim). Cancellation stops the encoder if possible.
-
-        Raises `ImageError` for an invalid image, or `EncoderUnavailable` if the encoder cannot run now.
-        """
-
-    @property
-    def is_finishing(self) -> bool:
-        """Whether a canceled encode is still running and would delay the next one."""
 
 
 class Lookup:
@@ -95,18 +77,17 @@ class Lookup:
         reachability: Reachability,
         streams: StreamIds,
         feed: PrefetchFeed,
-        encoder: Encoder | None,
+        find_queue: Callable[[bytes], EncoderQueue | None],
         delegator: Delegator,
         now: Callable[[], float],
         stats: Stats,
         pack: Callable[..., Payload] = payloads.encode,
     ) -> None:
-        """`pack` quantizes the encoder's output. Simulations replace it."""
+        """`find_queue` returns the local encoder with a digest. `pack` quantizes its output; simulations replace it."""
         self._pack = pack
         self._name = name
         self._store = store
         self._peers = selector.peers
-        self._costs = selector.costs
         self._race = EncodeRace(selector, leases, store, name=name, now=now)
         self._replicator = replicator
         self._writer = writer
@@ -116,7 +97,7 @@ class Lookup:
         self.reader = TierReader(store, name)
         self.counter = RequestCounter(stats)
         self._tiers = Tiers(name, store, self.reader, selector, writer, validity, reachability, now)
-        self._encoder = encoder
+        self._find_queue = find_queue
         self._delegator = delegator
         self._fallback = ConversionFallback(validity.conversions, store, name)
         self._has_conversions = len(validity.conversions) > 0
@@ -124,9 +105,6 @@ class Lookup:
         self._stats = stats
         self._feed = feed
         self._encoding = 0
-        self._encoding_for_users = 0
-        self._local_idle = asyncio.Event()  # Set while no image from a local client is being encoded.
-        self._local_idle.set()
         self._last_image_at = 0.0  # The time of the last request that might need the encoder.
         self._flights: dict[object, asyncio.Task[FoundFeatures | None]] = {}
         self._streams = streams
@@ -306,29 +284,26 @@ class Lookup:
             return hits[key]
         if (queued_image := self._fallback.queue.pop(key)) is not None:
             image, allow_conversion = image or queued_image, False  # This is the second request, so encode now.
-        accepts = partial(self._validity.may_serve, min_fidelity=min_fidelity)
-        state = RaceState(key, accepts, scope, started, self.queue_depth, hints=hints)
         delegator = self._delegator if requester is Requester.USER and scope is not LookupScope.LOCAL else None
 
-        async def compute() -> FoundFeatures:
-            assert image is not None
+        async def compute(image: bytes, queue: EncoderQueue, state: RaceState) -> FoundFeatures:
             if allow_conversion and (converted := await self._convert(key, min_fidelity)) is not None:
                 self._fallback.queue.add(key, image)
                 return converted
-            encode = partial(self._encode, key, image, min_fidelity, state, requester, entry_version)
+            encode = partial(self._encode, queue, image, min_fidelity, state, requester, entry_version)
             if delegator is None:
                 return await encode()
             return await delegator.encode_on_fastest(
                 key,
                 image,
                 min_fidelity,
-                local_encode_s=self._costs.encode_s(state.queue_depth),
-                offers_until=started + self._costs.fetch_wait_s(state.queue_depth),
+                local_encode_s=queue.costs.encode_s(state.queue_depth),
+                offers_until=started + queue.costs.fetch_wait_s(state.queue_depth),
                 is_leased=state.granted_by is not None,
                 encode_locally=encode,
             )
 
-        if image is None or not self._can_encode(key):
+        if image is None or (queue := self._find_queue(key.encoder.digest)) is None:
             await search.fetch_remote()
             if hits:
                 return hits[key]
@@ -339,15 +314,18 @@ class Lookup:
                 found = await self.reader.race_with_disk(delegated, key, min_fidelity, hints)
             if found is None and miss_error is not None:
                 raise miss_error
-        elif scope is LookupScope.LOCAL or requester is Requester.LESSEE:
-            found = await compute()
         else:
-            if delegator is not None:
-                delegator.prefetch_offers(key.encoder.digest, self._costs.encode_s(state.queue_depth))
-            try:
-                found = await self._race.find_or_compute(state, compute)
-            except EncoderUnavailable as error:
-                found = await self._delegate(key, image, min_fidelity, delegator, error)
+            accepts = partial(self._validity.may_serve, min_fidelity=min_fidelity)
+            state = RaceState(key, accepts, scope, started, queue.costs, queue.depth, hints=hints)
+            if scope is LookupScope.LOCAL or requester is Requester.LESSEE:
+                found = await compute(image, queue, state)
+            else:
+                if delegator is not None:
+                    delegator.prefetch_offers(key.encoder.digest, queue.costs.encode_s(state.queue_depth))
+                try:
+                    found = await self._race.find_or_compute(state, partial(compute, image, queue, state))
+                except EncoderUnavailable as error:
+                    found = await self._delegate(key, image, min_fidelity, delegator, error)
         if found is not None and (found.source is Source.PEER or found.was_delegated):
             self._writer.store(found.payload, started, cost_s=self._now() - started, hints=hints)
         return found
@@ -381,20 +359,9 @@ class Lookup:
             retry_after_s=60 if miss_error is None or miss_error.is_persistent else RETRY_S,
         )
 
-    def _can_encode(self, key: FeatureKey) -> bool:
-        """Return whether this node runs the encoder of `key`."""
-        return self._encoder is not None and key.encoder == self._versions.registry.own
-
-    @property
-    def queue_depth(self) -> int:
-        """The number of images that the encoder must finish before a new one, including a canceled one."""
-        if self._encoder is None:
-            return 0
-        return self._encoding or int(self._encoder.is_finishing)
-
     async def _encode(
         self,
-        key: FeatureKey,
+        queue: EncoderQueue,
         image: bytes,
         min_fidelity: float,
         state: RaceState,
@@ -405,46 +372,28 @@ class Lookup:
 
         `entry_version` has the write stamp and creation time from the start of the lookup, so that a later write wins.
         """
-        assert self._encoder is not None
-        began = self._now()
-        queue_depth = self.queue_depth
-        is_local = requester is Requester.USER
-        self._count_encoding(1, is_local)
+        began, queue_depth = self._now(), queue.depth
+        self._encoding += 1
         try:
-            array = await self._encoder.encode(image)
+            array = await queue.encode(image, is_local=requester is Requester.USER)
         except Exception:
             self._stats.encode_failures += 1
             raise
         finally:
-            self._count_encoding(-1, is_local)
+            self._encoding -= 1
         elapsed_s = self._now() - began
-        if not is_text(image):  # Texts encode much faster and would skew the estimate for images.
-            self._costs.record_encode(elapsed_s, queue_depth)
         self._stats.encodes += 1
         default_fidelity = payloads.EMBEDDING_FIDELITY if len(array) == 1 else payloads.DEFAULT_FIDELITY
-        payload = self._pack(array, key, min_fidelity=max(min_fidelity, default_fidelity)).with_entry_version(
+        payload = self._pack(array, state.key, min_fidelity=max(min_fidelity, default_fidelity)).with_entry_version(
             entry_version
         )
         self._writer.store(payload, state.started, is_new=True, cost_s=elapsed_s, hints=state.hints)
         state.mark_encoded()
         if state.scope is not LookupScope.LOCAL:
             await self._replicator.replicate_in_background(
-                [payload], state.started, self._costs.replication_wait_s(queue_depth)
+                [payload], state.started, queue.costs.replication_wait_s(queue_depth)
             )
         return FoundFeatures(payload, Source.ENCODER, self._name)
-
-    def _count_encoding(self, delta: int, is_local: bool) -> None:
-        """Add `delta` to the number of in-flight encodes, and signal when none is for a local client."""
-        self._encoding += delta
-        self._encoding_for_users += delta * is_local
-        if self._encoding_for_users:
-            self._local_idle.clear()
-        else:
-            self._local_idle.set()
-
-    async def wait_for_local_encodes(self) -> None:
-        """Wait until no image from a local client is being encoded."""
-        await self._local_idle.wait()
 
     async def _convert(self, key: FeatureKey, min_fidelity: float) -> FoundFeatures | None:
         """Return valid features converted from an older encoder's, or None if there are none."""

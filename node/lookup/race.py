@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
+    from ..peers.cost_model import CostModel
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore
@@ -55,6 +56,8 @@ class RaceState:
     """Tests whether a payload has a current version, the right shape and enough fidelity."""
     scope: LookupScope
     started: float
+    costs: CostModel
+    """The estimates for the key's encoder."""
     queue_depth: int = 0
     """How many images the encoder must finish first."""
     encode_at: float = 0.0
@@ -94,7 +97,6 @@ class EncodeRace:
         now: Callable[[], float],
     ) -> None:
         self._selector = selector
-        self._costs = selector.costs
         self._leases = leases
         self._store = store
         self._name = name
@@ -107,7 +109,7 @@ class EncodeRace:
 
         The slower task is canceled, and an unused encode lease is released.
         """
-        state.encode_at = state.started + self._costs.fetch_wait_s(state.queue_depth)
+        state.encode_at = state.started + state.costs.fetch_wait_s(state.queue_depth)
         searching = asyncio.ensure_future(self._search_fast_sources(state))
         computing: asyncio.Task[FoundFeatures] | None = None
         try:
@@ -152,7 +154,7 @@ class EncodeRace:
         try:
             if owner == self._selector.me and (found := await self._claim(state, owner)) is not None:
                 return found
-            holders = self._selector.cheaper_than_encoding(self._selector.holders(packed), state.queue_depth)
+            holders = self._cheaper_than_encoding(state, self._selector.holders(packed))
             found = await self._fetch_hedged(state, holders, self._encode_finish_time(state))
             return found or await self._search_beyond_replicas(state, self._encode_finish_time(state))
         except _EncodeNow:
@@ -162,8 +164,8 @@ class EncodeRace:
         """Try members that list the key, then those with unknown key lists, then the cloud. Return None on a miss."""
         packed = state.key.packed
         selector = self._selector
-        listed = selector.cheaper_than_encoding(selector.extra_holders(packed), state.queue_depth)
-        others = selector.cheaper_than_encoding(selector.unsynced_peers(selector.holders(packed)), state.queue_depth)
+        listed = self._cheaper_than_encoding(state, selector.extra_holders(packed))
+        others = self._cheaper_than_encoding(state, selector.unsynced_peers(selector.holders(packed)))
         if listed and (found := await self._fetch_hedged(state, listed, deadline)) is not None:
             return found
         if others and self._now() < deadline:
@@ -174,9 +176,15 @@ class EncodeRace:
             return None
         if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
             state.start_encode()  # A cloud miss would arrive too late to wait for.
-        encode_s = self._costs.encode_s(state.queue_depth)
+        encode_s = state.costs.encode_s(state.queue_depth)
         payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.hints)
         return self._to_result(state, payload, Source.CLOUD, self._name)
+
+    def _cheaper_than_encoding(self, state: RaceState, nodes: Sequence[NodeId]) -> list[NodeId]:
+        """Return the available `nodes` from which fetching beats encoding, cheapest first."""
+        return state.costs.cheaper_than_encoding(
+            self._now(), filter(self._selector.is_available, nodes), state.queue_depth
+        )
 
     async def _probe_holders(self, key: bytes, nodes: Sequence[NodeId], deadline: float) -> list[NodeId]:
         """Query `nodes` concurrently, and return the confirmed holders of `key` as soon as there is one."""
@@ -213,7 +221,7 @@ class EncodeRace:
                     node = waiting.popleft()
                     in_flight.start(self._fetch_from(state, node, wait_s))
                     if waiting:
-                        wait_s = min(wait_s, self._costs.hedge_after_s(node))
+                        wait_s = min(wait_s, state.costs.hedge_after_s(node))
                 tasks = tuple(in_flight)
                 await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 for task in tasks:
@@ -230,7 +238,7 @@ class EncodeRace:
 
         This may postpone `state.encode_at`, and also claims the lease if `node` owns the key.
         """
-        hold_s = self._costs.peer_wait_s(self._now(), node, state.queue_depth)
+        hold_s = state.costs.peer_wait_s(self._now(), node, state.queue_depth)
         state.encode_at = max(state.encode_at, state.started + hold_s)
         if node == self._selector.owner(state.key.packed):
             return await self._claim(state, node, timeout_s)
@@ -244,7 +252,7 @@ class EncodeRace:
         `_EncodeNow` if the lease holder will not finish in time.
         """
         packed = state.key.packed
-        encode_s = self._costs.encode_s(state.queue_depth)
+        encode_s = state.costs.encode_s(state.queue_depth)
         encode_s = FIRST_ENCODE_S if encode_s is None else encode_s
         has_waited = False
         while True:
@@ -253,7 +261,7 @@ class EncodeRace:
                 state.granted_by = owner
             if reply is None or not isinstance(reply.lease, LeaseBusy):
                 break
-            timeout_s = self._costs.lease_wait_s(
+            timeout_s = state.costs.lease_wait_s(
                 self._now() - state.started, reply.lease.expected_s, owner, state.queue_depth
             )
             if timeout_s <= 0:
@@ -315,5 +323,5 @@ class EncodeRace:
 
     def _encode_finish_time(self, state: RaceState) -> float:
         """Return when the local encode is expected to finish, after which a peer's response is useless."""
-        begins_at = max(state.started + self._costs.fetch_wait_s(state.queue_depth), state.encode_at)
-        return begins_at + (self._costs.encode_s(state.queue_depth) or FETCH_TIMEOUT_S)
+        begins_at = max(state.started + state.costs.fetch_wait_s(state.queue_depth), state.encode_at)
+        return begins_at + (state.costs.encode_s(state.queue_depth) or FETCH_TIMEOUT_S)

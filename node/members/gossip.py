@@ -178,8 +178,13 @@ class Gossip:
 
     def describe_encoder(self, identity: EncoderIdentity) -> messages.Encoder:
         """Return the wire representation of an encoder, including its feature dimension."""
+        registry = self._versions.registry
         return messages.Encoder(
-            identity.name, identity.version, identity.fingerprint, self._versions.registry.dimension(identity)
+            identity.name,
+            identity.version,
+            identity.fingerprint,
+            registry.dimension(identity),
+            registry.was_secondary(identity),
         )
 
     def _announce_encoders(self) -> None:
@@ -189,7 +194,9 @@ class Gossip:
             # Nodes of the first release would misinterpret a rumor about an unnamed encoder. Newer nodes learn about
             # those encoders through push/pull.
             if self._announced.get(digest) != encoder and encoder.name != UNNAMED:
-                rumor = EncoderRumor(encoder.name, encoder.version, encoder.fingerprint, encoder.length)
+                rumor = EncoderRumor(
+                    encoder.name, encoder.version, encoder.fingerprint, encoder.length, encoder.is_secondary
+                )
                 self._rumors.add(f"encoder {digest.hex()}", datagrams.encode_rumor(rumor))
         self._announced = encoders
 
@@ -277,7 +284,9 @@ class Gossip:
         """Register an encoder that a peer reported. Raises `RemoteProtocolError` if it is invalid."""
         try:
             self._versions.registry.merge(
-                EncoderIdentity(encoder.name, encoder.version, encoder.fingerprint), encoder.length
+                EncoderIdentity(encoder.name, encoder.version, encoder.fingerprint),
+                encoder.length,
+                is_secondary=encoder.is_secondary,
             )
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None

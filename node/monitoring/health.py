@@ -16,12 +16,15 @@ ENCODE_FAILURES_MIN = 3
 DISK_STALL_S = 30.0
 DISK_DROPS_MIN = 8
 LISTED_MEMBERS_MAX = 5
+SPEC_CHARS_MAX = 200
 
 
 class EncoderHealth:
     """Detects an encoder that cannot load, or that loads and then fails on every image."""
 
-    def __init__(self) -> None:
+    def __init__(self, spec: str = "") -> None:
+        """`spec` names a secondary encoder in its issues."""
+        self._subject = f"The encoder {spec[:SPEC_CHARS_MAX]}".rstrip()
         self._load_error: str | None = None
         self._encode_error = ""
         self._failures = 0
@@ -43,10 +46,10 @@ class EncoderHealth:
     def check(self) -> Issue | None:
         if self._load_error is not None:
             remedy = "Fix the model or --encoder, then restart the node. Cached features are still served."
-            return _issue("encoder", "The encoder has failed", self._load_error, remedy)
+            return _issue("encoder", f"{self._subject} has failed", self._load_error, remedy)
         if self._failures >= ENCODE_FAILURES_MIN:
             remedy = "Check the node's log, and the device's load and free memory. Cached features are still served."
-            return _issue("encoder", "The encoder fails on every image", self._encode_error, remedy)
+            return _issue("encoder", f"{self._subject} fails on every image", self._encode_error, remedy)
         return None
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from ...common.files import load_small_file, replace_small_file
-from ...protocol.monitoring import InferenceTimes, Issue, Report
+from ...protocol.monitoring import ISSUES_MAX, InferenceTimes, Issue, Report
 from .health import DiskHealth, check_cloud, check_write_log
 from .history import COARSE_STEP_S, FINE_STEP_S, TrafficHistory
 from .meter import RequestMeter
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from ...common.stats import Stats
     from ...protocol.messages import Activity
-    from ..settings import LocalEncoder
+    from ..settings import LocalEncoder, SecondaryEncoder
     from ..store.tiered_store import TieredStore
 
 SAMPLE_INTERVAL_S = 1.0
@@ -46,6 +46,7 @@ class Monitor:
         now: Callable[[], float],
         *,
         encoder: LocalEncoder | None = None,
+        secondary_encoders: Sequence[SecondaryEncoder] = (),
         disk_error: str | None = None,
         write_error: Callable[[], str | None] = lambda: None,
         path: Path | None = None,
@@ -55,7 +56,8 @@ class Monitor:
         `write_error` returns why tombstones are not being saved.
         """
         self.meter = RequestMeter(store.peek)
-        self.encoder = None if encoder is None else WatchedEncoder(encoder, self.meter.times)
+        self.encoders = {} if encoder is None else {encoder: WatchedEncoder(encoder, self.meter.times)}
+        self.encoders |= {each: WatchedEncoder(each, self.meter.times, each.spec) for each in secondary_encoders}
         self._stats = stats
         self._store = store
         self._now = now
@@ -112,7 +114,7 @@ class Monitor:
                 dropped=disk.counters.dropped,
             )
         issues = (
-            None if self.encoder is None else self.encoder.poll(),
+            *(encoder.poll() for encoder in self.encoders.values()),
             self._disk.check(self._now(), disk_error) or check_write_log(self._write_error()),
             check_cloud(self._store.cloud_counters),
         )
@@ -120,13 +122,13 @@ class Monitor:
 
     def counters(self) -> dict[str, float]:
         """Return this monitor's part of GET /v1/stats."""
-        encode_s = 0.0 if self.encoder is None else self.encoder.total_s
+        encode_s = sum((encoder.total_s for encoder in self.encoders.values()), 0.0)
         return {"saved_seconds": self.meter.savings.settle(), "encode_total_ms": 1000 * encode_s}
 
     def report(self) -> Report:
         total, saved_s = self.meter.total(self._stats), self.meter.savings.settle()
         return Report(
-            issues=self.poll_issues(),
+            issues=self.poll_issues()[-ISSUES_MAX:],  # Failing encoders must not hide the disk and the cloud.
             uptime_s=int(self._now() - self._started_at),
             saved_ms=None if not saved_s and self.meter.savings.unsettled else math.ceil(1000 * saved_s),
             inference_s=self.meter.times.snapshot(),

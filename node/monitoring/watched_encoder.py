@@ -1,4 +1,4 @@
-"""Wraps the node's encoder to measure its speed and notice its failures."""
+"""Wraps one of the node's encoders to measure its speed and notice its failures."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ LOAD_POLL_S = 0.02
 
 
 class WatchedEncoder:
-    """A `lookup.Encoder` that records the outcome of each image."""
+    """A `encoder_queue.Encoder` that records the outcome of each image."""
 
-    def __init__(self, encoder: LocalEncoder, times: InferenceTimes) -> None:
+    def __init__(self, encoder: LocalEncoder, times: InferenceTimes, spec: str = "") -> None:
         self.total_s = 0.0
         """The duration of all successful encodes, including their time in the queue."""
         self._encoder = encoder
         self._times = times
-        self._health = EncoderHealth()
+        self._health = EncoderHealth(spec)
         self._deadly_hash: int | None = None
         self._in_flight = 0
         self._load_watcher: asyncio.Future[None] | None = None

@@ -133,16 +133,29 @@ class _PeerStats:
     failure_rate_at: float = 0.0
 
 
+@dataclass(slots=True)
+class _NetworkStats:
+    """The measurements that do not depend on an encoder."""
+
+    peers: dict[NodeId, _PeerStats] = field(default_factory=dict)
+    payload_bytes: float = PAYLOAD_BYTES_DEFAULT
+
+
 class CostModel:
     """Estimates fetch and encode times in seconds. `queued` is the number of images ahead in the local encoder."""
 
     def __init__(self, prices: EnergyPrices = LATENCY_ONLY) -> None:
         self._prices = prices
-        self._peers: dict[NodeId, _PeerStats] = {}
+        self._network = _NetworkStats()
         self._idle_encodes = SampleWindow()  # Encode times on an idle encoder.
         self._queued_encodes = SampleWindow()  # Per-image encode times behind a queue.
-        self._payload_bytes = float(PAYLOAD_BYTES_DEFAULT)
         self._has_encoded = False
+
+    def for_another_encoder(self) -> CostModel:
+        """Return a model that shares this one's measurements of peers, but has its own encode times."""
+        other = CostModel(self._prices)
+        other._network = self._network
+        return other
 
     # Measurements
 
@@ -160,7 +173,7 @@ class CostModel:
         # Average seconds per byte rather than bytes per second, so that a fast response cannot hide a slow one.
         peer.seconds_per_byte += (_EWMA_WEIGHT if peer.has_bandwidth_sample else 1.0) * (sample - peer.seconds_per_byte)
         peer.has_bandwidth_sample = True
-        self._payload_bytes += _EWMA_WEIGHT * (nbytes / max(1, payloads) - self._payload_bytes)
+        self._network.payload_bytes += _EWMA_WEIGHT * (nbytes / max(1, payloads) - self._network.payload_bytes)
 
     def record_failure(self, now: float, node: NodeId, waited_s: float, *, is_fetch: bool = True) -> None:
         """Record that `node` did not respond within `waited_s`.
@@ -175,7 +188,7 @@ class CostModel:
 
     def reset_peer(self, node: NodeId) -> None:
         """Clear the failure rate and fetch times of `node` after it has recovered."""
-        peer = self._peers.get(node)
+        peer = self._network.peers.get(node)
         if peer is not None:
             peer.fetches, peer.failure_rate = _NO_SAMPLES, 0.0
 
@@ -205,7 +218,7 @@ class CostModel:
 
     def fetch_s(self, node: NodeId) -> float:
         """Return the expected time to fetch a payload of average size from `node`."""
-        return self.round_trip_s(node) + self._payload_bytes * self._get_stats(node).seconds_per_byte
+        return self.round_trip_s(node) + self._network.payload_bytes * self._get_stats(node).seconds_per_byte
 
     def encode_s(self, queued: int) -> float | None:
         """Return the median time to encode an image behind `queued` others, or None without measurements."""
@@ -265,7 +278,7 @@ class CostModel:
         costs: list[tuple[float, int, NodeId]] = []
         for index, node in enumerate(nodes):
             odds = self._failure_odds(now, node)
-            fetch = self.fetch_s(node) + self._energy_cost_s(self._prices.joules_per_byte * self._payload_bytes)
+            fetch = self.fetch_s(node) + self._energy_cost_s(self._prices.joules_per_byte * self._network.payload_bytes)
             is_in_time = self._is_in_time(now, node, queued)
             if (cost := fetch + odds * wait_s) < encode and is_in_time:
                 costs.append((cost, index, node))
@@ -286,8 +299,8 @@ class CostModel:
         """Return the delay before hedging a request to `node`: its estimated p95 latency for `payloads` payloads."""
         peer = self._get_stats(node)
         p95_s = peer.round_trips.quantile(0.95)
-        p95_s = HEDGE_DEFAULT_S if p95_s is None else p95_s + self._payload_bytes * peer.seconds_per_byte
-        extra_s = (payloads - 1) * self._payload_bytes * peer.seconds_per_byte
+        p95_s = HEDGE_DEFAULT_S if p95_s is None else p95_s + self._network.payload_bytes * peer.seconds_per_byte
+        extra_s = (payloads - 1) * self._network.payload_bytes * peer.seconds_per_byte
         return min(max(p95_s, HEDGE_MIN_S), HEDGE_MAX_S) + extra_s
 
     # Internals
@@ -331,7 +344,7 @@ class CostModel:
         if encode_s is None:
             return math.inf
         prices = self._prices
-        saved = prices.joules_per_encode - prices.joules_per_byte * self._payload_bytes
+        saved = prices.joules_per_encode - prices.joules_per_byte * self._network.payload_bytes
         return STABLE_WAIT_FRACTION * (encode_s + max(0.0, self._energy_cost_s(saved)))
 
     def _is_in_time(self, now: float, node: NodeId, queued: int) -> bool:
@@ -353,15 +366,15 @@ class CostModel:
 
     def _get_stats(self, node: NodeId) -> _PeerStats:
         """Return the measurements of `node` for reading, or the shared defaults if there are none."""
-        return self._peers.get(node, _DEFAULT_STATS)
+        return self._network.peers.get(node, _DEFAULT_STATS)
 
     def _get_or_create_stats(self, node: NodeId) -> _PeerStats:
         """Return the measurements of `node` for updating. Adding a peer to a full table evicts the oldest one."""
-        peer = self._peers.get(node)
+        peer = self._network.peers.get(node)
         if peer is None:
-            if len(self._peers) >= PEERS_MAX:
-                del self._peers[next(iter(self._peers))]
-            peer = self._peers[node] = _PeerStats()
+            if len(self._network.peers) >= PEERS_MAX:
+                del self._network.peers[next(iter(self._network.peers))]
+            peer = self._network.peers[node] = _PeerStats()
         return peer
 
 

@@ -93,12 +93,6 @@ class PeerSelector:
         breaker = self._breakers.get(node)
         return self.peers.is_healthy(node) and (breaker is None or breaker.would_allow(self._now()))
 
-    def cheaper_than_encoding(self, nodes: Sequence[NodeId], queued: int) -> list[NodeId]:
-        """Return the available `nodes` from which fetching beats encoding behind `queued` images, cheapest first."""
-        return self.costs.cheaper_than_encoding(
-            self._now(), [node for node in nodes if self.is_available(node)], queued
-        )
-
     def sort_by_cost(self, nodes: Sequence[NodeId]) -> list[NodeId]:
         """Return the available `nodes` sorted by fetch cost, or all of them if none is available."""
         if len(nodes) <= 1:

@@ -40,7 +40,6 @@ class BatchUploads:
         self._encoders = encoders
         self._writes = writes
         self._persistence = persistence
-        self._has_resolved = False  # The first put waits for the node's own encoder, whose name it might take.
         self._last_found: tuple[FeatureQuery | None, int, EncoderIdentity | None] = None, 0, None
 
     async def store(
@@ -78,9 +77,7 @@ class BatchUploads:
         async def resolve() -> EncoderIdentity:
             return self._versions.resolver.resolve(query.encoder, query.version, declare=True)
 
-        encoder = await self._uploads.with_encoders_known(query, resolve)
-        self._has_resolved = True
-        return encoder
+        return await self._uploads.with_encoders_known(query, resolve)
 
     def _find_announced(self, query: FeatureQuery) -> EncoderIdentity | None:
         """Return what `_resolve` would, if that is a known encoder and needs no waiting."""
@@ -92,7 +89,7 @@ class BatchUploads:
             encoder = versions.resolver.resolve(query.encoder, query.version, declare=True)
         except EdgeCacheError:
             return None
-        if not self._has_resolved or self._registry.get(encoder.digest) is None:
+        if self._encoders.local.must_wait(query.encoder, query.version) or self._registry.get(encoder.digest) is None:
             return None
         self._last_found = query, versions.revision.generation, encoder
         return encoder

@@ -79,7 +79,7 @@ class Uploads:
     async def with_encoders_known(self, query: FeatureQuery, resolve: Callable[[], Awaitable[_T]]) -> _T:
         """Await `resolve()` once this node knows the encoders that `query` could name."""
         # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
-        await self._selector.wait_for_own_encoder()
+        await self._selector.wait_for_own_encoder(query.encoder, query.version)
         if query.encoder is not None and query.version is None and not self._versions.registry.has_name(query.encoder):
             await self._selector.wait_for_initial_sync()  # Members and the cloud may know its versions.
             await self._encoders.fetch_cloud_encoders(query.encoder, None)
@@ -149,5 +149,5 @@ def check_shape(payload: Payload, encoder: EncoderIdentity, versions: Versions) 
     """Return `payload`, or raise `InvalidUpload` if `encoder` produces a different shape."""
     if not versions.registry.has_expected_shape(payload, encoder):
         shape = (payload.tokens, payload.dim)
-        raise InvalidUpload(f"features of shape {shape}: {encoder} produces {versions.registry.own_shape}")
+        raise InvalidUpload(f"features of shape {shape}: {encoder} produces {versions.registry.local_shape(encoder)}")
     return payload

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ...common.tasks import offload_if_large
@@ -19,19 +21,28 @@ from ..lookup.results import LookupOptions, Requester
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
+    from ...protocol.keys import EncoderIdentity
     from ..catalog.versions import Versions
+    from ..lookup.encoder_queue import EncoderQueue
     from ..lookup.lookup import Lookup
     from ..lookup.results import FoundFeatures
-    from ..peers.cost_model import CostModel
 
-# Limits on the number and total size of delegated images, including queued ones. A single image may be as large as over
-# HTTP.
+# Limits on the number of delegated images per encoder and on their total size, including queued ones. A single image
+# may be as large as over HTTP.
 IMAGES_MAX = 16
 IMAGES_BYTES_MAX = 256 * 1024 * 1024
 # One delegated image is encoded while a second is queued, which keeps the encoder busy. A local request therefore waits
 # for at most two delegated images.
 ENCODING_MAX = 2
 BUSY_RETRY_S = 0.1
+
+
+@dataclass(slots=True)
+class _Backlog:
+    """The delegated images of one encoder."""
+
+    count: int = 0
+    slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ENCODING_MAX))
 
 
 class DelegationHandler:
@@ -42,30 +53,41 @@ class DelegationHandler:
         lookup: Lookup,
         *,
         versions: Versions,
-        costs: CostModel,
+        find_queue: Callable[[bytes], EncoderQueue | None],
         stats: Stats,
         now: Callable[[], float],
         bytes_max: int = IMAGES_BYTES_MAX,
     ) -> None:
         self._lookup = lookup
         self._versions = versions
-        self._costs = costs
+        self._find_queue = find_queue
         self._stats = stats
         self._now = now
         self._bytes_left = bytes_max
-        self.count = 0
-        self._encoder_slots = asyncio.Semaphore(ENCODING_MAX)
+        self._backlogs: defaultdict[bytes, _Backlog] = defaultdict(_Backlog)  # By local encoder.
+
+    @property
+    def count(self) -> int:
+        """The number of delegated images that are queued or being encoded."""
+        return sum(backlog.count for backlog in self._backlogs.values())
+
+    def _find_encoder(self, digest: bytes) -> tuple[EncoderIdentity, EncoderQueue, _Backlog] | None:
+        """Return the local encoder with the identity `digest`, or None if there is none or it is outdated."""
+        queue, own = self._find_queue(digest), self._versions.registry.get(digest)
+        if queue is None or own is None or not self._versions.table.is_current(own):
+            return None
+        return own, queue, self._backlogs[digest]
 
     def make_offer(self, encoder: bytes) -> messages.EncodeEstimate | messages.Missing:
         """Return the queue time, encode time and free space, or `Missing` if this node cannot run `encoder`."""
-        own = self._versions.registry.own
-        if own is None or own.digest != encoder or not self._versions.table.is_current(own):
+        if (local := self._find_encoder(encoder)) is None:
             return messages.Missing()
-        encode_s = self._costs.encode_s(0)
-        waiting = max(self._lookup.queue_depth, self.count)
-        total_s = self._costs.encode_s(waiting) if waiting else encode_s
+        _, queue, backlog = local
+        encode_s = queue.costs.encode_s(0)
+        waiting = max(queue.depth, backlog.count)
+        total_s = queue.costs.encode_s(waiting) if waiting else encode_s
         wait_s = total_s - encode_s if total_s is not None and encode_s is not None else 0.0
-        free_bytes = self._bytes_left if self.count < IMAGES_MAX else 0
+        free_bytes = self._bytes_left if backlog.count < IMAGES_MAX else 0
         return messages.EncodeEstimate(
             _to_ms(max(0.0, wait_s)), max(1, _to_ms(encode_s)) if encode_s is not None else 0, free_bytes
         )
@@ -75,27 +97,27 @@ class DelegationHandler:
 
         Raises `RemoteProtocolError` if the image does not match the digest in `request`.
         """
-        own = self._versions.registry.own
-        if own is None or own.digest != request.key[DIGEST_BYTES:] or not self._versions.table.is_current(own):
+        if (local := self._find_encoder(request.key[DIGEST_BYTES:])) is None:
             return error_to_message(EncoderUnavailable("this node does not run that encoder", retry_after_s=60))
-        if self.count >= IMAGES_MAX or len(image) > self._bytes_left:
+        own, queue, backlog = local
+        if backlog.count >= IMAGES_MAX or len(image) > self._bytes_left:
             return error_to_message(
                 EncoderUnavailable(
                     f"no capacity for {len(image)} more bytes with {self.count} delegated image(s) queued", BUSY_RETRY_S
                 )
             )
         deadline = self._now() + request.left_ms / 1000
-        self.count += 1
+        backlog.count += 1
         self._bytes_left -= len(image)
         try:
             data = await offload_if_large(len(image), bytes, image)
             if await offload_if_large(len(image), digest_of, data) != request.digest:
                 raise RemoteProtocolError(f"the image ({len(image)} bytes) does not match the digest in the request")
             async with aio.timeout_at(deadline):
-                await self._encoder_slots.acquire()
+                await backlog.slots.acquire()
             try:
                 async with aio.timeout_at(deadline):
-                    await self._lookup.wait_for_local_encodes()
+                    await queue.wait_for_local_encodes()
                 storage_digest = request.key[:DIGEST_BYTES]
                 is_searchable = storage_digest == request.digest and not is_text(data)
                 found = await self._lookup.find(  # The member that received the image counts the request.
@@ -106,7 +128,7 @@ class DelegationHandler:
                     requester=Requester.LESSEE if request.is_leased else Requester.MEMBER,
                 )
             finally:
-                self._encoder_slots.release()
+                backlog.slots.release()
         except TimeoutError:
             return error_to_message(EncoderUnavailable("the encoder was busy with local requests", retry_after_s=1))
         except RemoteProtocolError:
@@ -114,7 +136,7 @@ class DelegationHandler:
         except EdgeCacheError as error:
             return error_to_message(error)
         finally:
-            self.count -= 1
+            backlog.count -= 1
             self._bytes_left += len(image)
         assert found is not None  # A lookup with an image never returns None.
         self._stats.delegated_in += 1

@@ -291,3 +291,31 @@ def test_encoder_settings_are_parsed_and_bounded() -> None:
         for value in values:
             with pytest.raises(InvalidValue, match=f"{flag}: '{value}': expected"):
                 load([flag, value], {})
+
+
+def test_last_of_several_encoders_is_the_default(tmp_path: Path) -> None:
+    (file := tmp_path / "node.toml").write_text('encoder = ["hf:a", "hf:b", "hf:c"]')
+    expected = "hf:c", ("hf:a", "hf:b")
+    for flags, environment in (
+        ([f"--encoder=hf:{name}" for name in "cabc"], {"EDGECACHE_ENCODER": "hf:ignored"}),
+        ([], {"EDGECACHE_ENCODER": "hf:a, hf:b,hf:c"}),
+        (["--config", str(file)], {}),
+    ):
+        config = load(flags, environment)
+        assert (config.encoder, config.secondary_encoders) == expected
+
+
+def test_comma_in_the_path_of_an_encoder_does_not_split_it(tmp_path: Path) -> None:
+    (directory := tmp_path / "a,b").mkdir()
+    spec = f"hf:{directory}?output=pooled"
+    assert load([], {"EDGECACHE_ENCODER": spec}) == Config(encoder=spec)
+
+
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [("[]", "at least one"), ("[1]", "printable text"), (str(list("abcdefghi")), "9 encoders; the limit is 8")],
+)
+def test_invalid_list_of_encoders_is_refused(tmp_path: Path, value: str, error: str) -> None:
+    (file := tmp_path / "node.toml").write_text(f"encoder = {value}")
+    with pytest.raises(InvalidValue, match=error):
+        load(["--config", str(file)], {})

@@ -57,6 +57,10 @@ function usage(color, {used_bytes: used, capacity_bytes: capacity}) {
   return [`${formatBytes(used)} of ${formatBytes(capacity)}`, bar({[color]: used}, capacity)];
 }
 
+function describeEncoder({encoder, spec, state}) {
+  return `${encoder ?? spec} · ${state.split(":")[0]}`;
+}
+
 function deviceRow(member, node) {
   const isHere = member.id === node.id, [color, state] = describeState(member), lookups = member.hits + member.misses;
   const name = element("a", element("strong", member.name));
@@ -64,10 +68,11 @@ function deviceRow(member, node) {
   if (!isHere && /^https?:\/\/[^/]+$/.test(member.http)) name.href = member.http;
   const encoderState = isHere && node.encoder_status?.state.split(":")[0];
   const speed = member.encode_ms && `${formatDuration(member.encode_ms)} per image`;
+  const secondary = (isHere ? node.secondary_encoders?.map(describeEncoder) : member.secondary_encoders)?.map(text => element("small", text)) ?? [];
   const transfers = member.requests !== null && `${formatBytes(member.bytes_in)} in, ${formatBytes(member.bytes_out)} out`;
   return [
     [dot(color), name, element("small", state, isHere && " · this node")],
-    [member.encoder ?? ABSENT, element("small", encoderState && encoderState !== "ready" ? encoderState : speed)],
+    [member.encoder ?? ABSENT, element("small", encoderState && encoderState !== "ready" ? encoderState : speed), ...secondary],
     [formatCount(member.requests), element("small", transfers)],
     [formatPercent(member.hits, lookups), bar(member.lookups ?? {dim: member.hits}, lookups)],
     formatDuration(member.saved_ms),

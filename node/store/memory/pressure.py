@@ -67,6 +67,12 @@ class MemoryReading:
         """Return the smallest headroom below `watermark` across all limits, or None if no limit is known."""
         return min((limit.headroom_bytes(watermark) for limit in self.limits), default=None)
 
+    @property
+    def is_short(self) -> bool:
+        """Whether usage exceeds the target watermark, or exceeds the low one while tasks stall."""
+        watermark = LOW_WATERMARK if self.stalled_share > STALLED_SHARE_MAX else TARGET_WATERMARK
+        return (self.headroom_bytes(watermark) or 0) < 0
+
 
 class PressureController:
     """Adjusts a store's capacity, up to `configured_bytes`, in response to memory readings."""

@@ -86,7 +86,7 @@ def test_the_number_of_known_peers_is_bounded() -> None:
         model.record_failure(0.0, f"{number}", 0.1)
     assert model.failure_rate(0.0, "0") == 0.0
     assert model.failure_rate(0.0, f"{2 * PEERS_MAX - 1}") > 0.0
-    assert len(model._peers) == PEERS_MAX
+    assert len(model._network.peers) == PEERS_MAX
 
 
 # Encode estimates
