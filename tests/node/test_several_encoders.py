@@ -95,7 +95,7 @@ async def test_node_without_an_encoder_delegates_to_each_and_agrees_on_the_defau
         node = await cluster.start(encoder=FakeEncoder(default), secondary=[Model(other)])
         bare = await cluster.add_peer(node, encoder=None)
         assert [await encode(bare, b"a", "second"), await encode(bare, b"a")] == [other, default]
-        await asyncio.sleep(600)  # Usage reports expire, and unused encoders are retired.
+        await asyncio.sleep(90)  # Usage reports expire, and unused encoders are retired.
         assert await bare.encoder_selector.resolve(FeatureQuery()) == default
         assert await encode(bare, b"b", "second") == other
         assert node.stats.delegated_in == 3
