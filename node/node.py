@@ -179,6 +179,7 @@ class Node:
         # All nodes must build the same ring, so the announced capacity is fixed at startup.
         ring_capacity_bytes = self.store.capacity_bytes
         capabilities = settings.capabilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS
+        capabilities |= messages.WEIGHTED_RING
         self._introduction = Advertiser(
             self.id,
             self.boot,

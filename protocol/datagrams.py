@@ -34,6 +34,7 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=0):
     http_host: Host
     http_port: Port
     capacity_bytes: Annotated[int, Meta(ge=0)]
+    capabilities: Annotated[int, Meta(ge=0)] | None = None  # None if an older release has relayed the rumor.
 
 
 class Suspected(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -43,6 +43,7 @@ DEFERRED_FILLS: Final = 8192  # Honors ClientPut.deferred.
 LABELS: Final = 65536  # Honors FindSimilar.where.
 FINE_STAMPS: Final = 131072  # Keeps writer IDs apart from stamps, and honors ClientPut.fence and PutItem.since.
 BATCHES: Final = 262144  # Accepts PutMany, and a ClientPut of `PUT_ITEMS_MAX` items.
+WEIGHTED_RING: Final = 524288  # Weights the hash ring by capacity once every member has this flag.
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -384,6 +385,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     capacity_bytes: Annotated[int, Meta(ge=0)] = 0
     incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)] = 0
     state: Annotated[int, Meta(ge=0, le=3)] = 0
+    capabilities: Annotated[int, Meta(ge=0)] | None = None  # None if unknown.
 
 
 class CurrentVersion(msgspec.Struct, frozen=True, array_like=True):

@@ -7,6 +7,7 @@ sender's state. If two digests still differ after rumors have had time to spread
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,7 @@ from ...protocol.frames import HEAD_BYTES_MAX
 from ...protocol.keys import UNNAMED, EncoderIdentity
 from ..catalog.feature_dimensions import RUN_WEIGHT
 from ..catalog.version_table import VersionRecord
-from .membership import MEMBERS_MAX
+from .membership import CHANGES_PER_TURN_MAX, MEMBERS_MAX, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -50,6 +51,9 @@ SEEN_RUMORS_MAX = 512
 PUSH_PULL_DELAY_S = 3.0
 # Under continuous writes the digest never settles, so push/pull also runs at this interval while digests differ.
 PUSH_PULL_INTERVAL_S = 15.0
+# Beyond this many unmerged members, the oldest are dropped. The digests then cause another push/pull.
+MERGE_BACKLOG_MAX = 4 * MEMBERS_MAX
+_MEMBER_BYTES_MAX = 2048  # An upper bound for an encoded `messages.Member`.
 
 
 @dataclass(slots=True)
@@ -66,7 +70,7 @@ class MergeResult:
     id_conflicts: list[PeerCandidate] = field(default_factory=list)
     """Addresses at which another node may be using this node's ID."""
     is_full_state: bool = False
-    """Whether the message contained the sender's full state."""
+    """Whether a peer's full state has now been merged."""
 
 
 class Gossip:
@@ -87,6 +91,9 @@ class Gossip:
         self._push_pull_digests: dict[NodeId, tuple[bytes, bytes]] = {}
         self._seen_rumors: dict[int, None] = {}
         self._reaped_count = 0
+        self._backlog: deque[messages.Member] = deque(maxlen=MERGE_BACKLOG_MAX)
+        self._has_joined = False
+        self._is_catching_up = False
 
     # Outgoing gossip
 
@@ -258,7 +265,10 @@ class Gossip:
         return result
 
     def merge_state(self, now: float, state: messages.State) -> MergeResult:
-        """Merge a peer's state and return the changes. Raises `RemoteProtocolError` if it is invalid or too large."""
+        """Merge a peer's state and return the changes. Raises `RemoteProtocolError` if it is invalid or too large.
+
+        Call `merge_backlog` for the remaining members while `has_backlog` is true.
+        """
         too_many = (
             len(state.members) > messages.MEMBERS_MAX
             or len(state.encoders) > messages.ENCODERS_MAX
@@ -270,15 +280,41 @@ class Gossip:
                 f"current versions exceeds the limits of {messages.MEMBERS_MAX}, {messages.ENCODERS_MAX} and "
                 f"{messages.ENCODERS_MAX}"
             )
-        result = MergeResult(is_full_state=bool(state.members))
+        result = MergeResult()
         for encoder in state.encoders:
             self._merge_encoder(encoder)
         for entry in state.current:
             self._merge_current(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
         for entry in state.coming:
             self._merge_pending(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
-        result.changed += self._membership.merge(now, state.members)
+        self._is_catching_up |= not self._has_joined and len(state.members) > CHANGES_PER_TURN_MAX
+        is_waiting = self.has_backlog
+        self._backlog += state.members
+        if self.has_backlog and not is_waiting:
+            self._merge_slice(now, result)
         return result
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether `merge_state` has left members for `merge_backlog`."""
+        return bool(self._backlog)
+
+    def merge_backlog(self, now: float) -> MergeResult:
+        """Merge the next `CHANGES_PER_TURN_MAX` members that `merge_state` left, and return the changes."""
+        result = MergeResult()
+        self._merge_slice(now, result)
+        return result
+
+    def _merge_slice(self, now: float, result: MergeResult) -> None:
+        members = [self._backlog.popleft() for _ in range(min(CHANGES_PER_TURN_MAX, len(self._backlog)))]
+        result.changed += self._membership.merge(now, members)
+        # The first list is news only to this node. Gossiping 1,000 members back to the cluster would take a minute.
+        if self._is_catching_up:
+            for member in result.changed:
+                if member.state is MemberState.ALIVE:
+                    self._rumors.drop(member.id)
+        if not self._backlog:
+            result.is_full_state, self._has_joined, self._is_catching_up = True, True, False
 
     def _merge_encoder(self, encoder: messages.Encoder | EncoderRumor) -> None:
         """Register an encoder that a peer reported. Raises `RemoteProtocolError` if it is invalid."""
@@ -337,6 +373,11 @@ class Gossip:
         self._push_pull_digests[node] = (self.digest(), remote_digest)
         while len(self._push_pull_digests) > MEMBERS_MAX:
             del self._push_pull_digests[next(iter(self._push_pull_digests))]
+
+
+def may_be_truncated(state: messages.State) -> bool:
+    """Return whether `state` fills a message, so that its sender may know more members."""
+    return len(messages.encode(state)) > HEAD_BYTES_MAX - _MEMBER_BYTES_MAX
 
 
 def _state_key(member: messages.Member) -> tuple[str, str, int, int]:

@@ -18,14 +18,17 @@ ring so that a brief stall moves no keys, but they are queried last.
 behind a gateway. This node uses the address of its last successful outbound handshake with the member. The advertised
 address is used only if there has been no handshake or the advertisement has changed, which means that the member has
 moved. If the member does not respond, its alternate addresses are tried (`connection_pool.py`).
+
+**Capabilities** are fixed for a boot, so any report about that boot supplies them, whatever its incarnation. Older
+releases omit them from what they relay, and a node then asks the member itself (`members_to_identify`).
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -52,6 +55,8 @@ ALTERNATE_ADDRESSES_MAX = 3
 # Each member takes 0.7 KB on every node, and a push/pull of a full table takes three requests. Larger clusters are
 # limited by the probe round, because a directory change takes one second per member to spread.
 MEMBERS_MAX = 1024
+# A new member costs 0.2 ms to record, log and hash, so mass changes are spread over several turns of the event loop.
+CHANGES_PER_TURN_MAX = 64
 
 
 class MemberState(StrEnum):
@@ -86,6 +91,8 @@ class Member:
     """The peer address that the member advertised, if any."""
     alternate_addresses: list[tuple[str, int]] = field(default_factory=list)
     """Previous and candidate addresses, most recent first."""
+    capabilities: int | None = None
+    """The capability flags of this boot, or None if they are not known yet."""
     last_logged: str = ""
     """The last status logged for the member, used to suppress duplicates."""
 
@@ -117,7 +124,7 @@ class Membership:
         self.refutations = 0
         """The number of accusations that this node has refuted. Either the accuser or this node was slow."""
         self.version = 0
-        """Incremented whenever the members in the ring, their addresses or their boots change."""
+        """Incremented whenever the members in the ring, their addresses, boots or capabilities change."""
         self.in_ring_ids: list[NodeId] = []
         """The other members in the ring, unordered."""
         self.size = 1
@@ -132,7 +139,9 @@ class Membership:
         self._is_leaving = False
         self._members: dict[NodeId, Member] = {}
         self._suspicions: dict[NodeId, _Suspicion] = {}
+        self._suspicion_deadlines: dict[NodeId, float] = {}  # Cached, because every datagram asks for the earliest.
         self._departures: deque[tuple[float, NodeId]] = deque()
+        self._capability_counts: Counter[int | None] = Counter()  # How many members in the ring have each set of flags.
         self.checksum = _hash_member(me, boot)
         """A 64-bit checksum of the node and boot IDs of all members in the ring."""
 
@@ -160,6 +169,18 @@ class Membership:
         member = self._members.get(node)
         return member is not None and member.state is MemberState.ALIVE
 
+    def all_support(self, capability: int) -> bool:
+        """Return whether every other member in the ring is known to have `capability`."""
+        return all(flags is not None and flags & capability for flags in self._capability_counts)
+
+    def members_to_identify(self, capability: int) -> list[Member]:
+        """Return the members in the ring with unknown capabilities, unless another is known to lack `capability`."""
+        if not self._capability_counts[None]:
+            return []
+        if any(flags is not None and not flags & capability for flags in self._capability_counts):
+            return []
+        return [member for member in self.in_ring() if member.capabilities is None]
+
     def digest(self) -> bytes:
         """Return the membership checksum as 8 bytes."""
         return self.checksum.to_bytes(8, "little")
@@ -178,6 +199,7 @@ class Membership:
             hello.http_host,
             hello.http_port,
             hello.capacity_bytes,
+            hello.capabilities,
         )
         self._rumors.add(self.me, datagrams.encode_rumor(self._local_alive))
 
@@ -209,11 +231,13 @@ class Membership:
                     me.capacity_bytes,
                     self.incarnation,
                     _RANK[MemberState.LEFT if self._is_leaving else MemberState.ALIVE],
+                    me.capabilities,
                 )
             )
         members += [
             messages.Member(
-                m.id, m.boot, m.name, *shared.peer, *shared.http, m.capacity_bytes, m.incarnation, _RANK[m.state]
+                m.id, m.boot, m.name, *shared.peer, *shared.http, m.capacity_bytes, m.incarnation, _RANK[m.state],
+                m.capabilities,
             )
             for m in self.all()
             if (shared := self._shared_address(m)) is not None
@@ -251,19 +275,32 @@ class Membership:
         known = self._members.get(hello.id)
         # A restarted node does not know the incarnation of its previous boot yet.
         incarnation = known.incarnation if known is not None and known.boot <= hello.boot else 0
-        rumor = Alive(hello.id, incarnation, hello.boot, hello.name, *peer, *http, hello.capacity_bytes)
+        rumor = Alive(
+            hello.id, incarnation, hello.boot, hello.name, *peer, *http, hello.capacity_bytes, hello.capabilities
+        )
         changed = self._apply_alive(now, rumor, is_verified=True)
         member = self._members.get(hello.id)
         if member is None:
             return changed
         if not member.is_in_ring and member.boot < hello.boot:  # The member will refute its death itself.
-            member.boot = sys.intern(hello.boot)
+            member.boot, member.capabilities = sys.intern(hello.boot), hello.capabilities
         if host := hello.peer_host or hello.own_host:
             member.advertised = (host, hello.peer_port)
         if member.peer == peer:
             return changed
         self._set_addresses(member, peer, http)
         return changed or [member]
+
+    def record_capabilities(self, node: NodeId, boot: str, capabilities: int | None) -> None:
+        """Record the capabilities of a member's `boot`, unless they are already known or that boot is not current."""
+        member = self._members.get(node)
+        if capabilities is None or member is None or member.boot != boot or member.capabilities is not None:
+            return
+        member.capabilities = capabilities
+        if member.is_in_ring:
+            self._count_capabilities(None, -1)
+            self._count_capabilities(capabilities, 1)
+            self.version += 1
 
     def handle_alive(self, now: float, rumor: Alive) -> list[Member]:
         """Apply a rumor that a member is alive, and return the changed members."""
@@ -295,12 +332,15 @@ class Membership:
             )  # fmt: skip
             self._members[node] = known
         elif (rumor.incarnation, 0, rumor.boot) <= (known.incarnation, _RANK[known.state], known.boot):
+            self.record_capabilities(rumor.id, rumor.boot, rumor.capabilities)
             return []
-        self._suspicions.pop(rumor.id, None)
+        self._end_suspicion(rumor.id)
         self._remove_from_indexes(known)
         is_new_boot = known.boot != rumor.boot
         if is_new_boot:
             known.used_bytes, known.advertised = 0, None
+        if is_new_boot or known.capabilities is None:
+            known.capabilities = rumor.capabilities
         known.boot, known.name = sys.intern(rumor.boot), sys.intern(rumor.name)
         known.capacity_bytes = rumor.capacity_bytes
         known.incarnation = rumor.incarnation
@@ -348,6 +388,7 @@ class Membership:
             # Forward only independent confirmations, and only as many as can shorten the timeout.
             if rumor.by not in suspicion.accusers and len(suspicion.accusers) <= CONFIRMATIONS_MAX:
                 suspicion.accusers.append(rumor.by)
+                self._update_deadlines([rumor.id])
                 self._rumors.add(f"{rumor.id} {rumor.by}", datagrams.encode_rumor(rumor))
             return []
         member.incarnation = rumor.incarnation
@@ -357,6 +398,7 @@ class Membership:
         )  # Remove and re-add the member, which may have been dead and outside the ring.
         self._set_state(now, member, MemberState.SUSPECT)
         self._add_to_ring(member)
+        self._update_deadlines([rumor.id])
         self._rumors.add(rumor.id, datagrams.encode_rumor(rumor))
         return [member]
 
@@ -391,13 +433,14 @@ class Membership:
             state, known = _STATES[remote.state], self._members.get(remote.id)
             reported = state, remote.boot, remote.incarnation
             if state is MemberState.ALIVE and known and (known.state, known.boot, known.incarnation) == reported:
+                self.record_capabilities(remote.id, remote.boot, remote.capabilities)
                 continue  # In the common case, nothing has changed.
             if state in _IN_RING:
                 changed += self.handle_alive(
                     now,
                     Alive(
                         remote.id, remote.incarnation, remote.boot, remote.name, remote.peer_host, remote.peer_port,
-                        remote.http_host, remote.http_port, remote.capacity_bytes,
+                        remote.http_host, remote.http_port, remote.capacity_bytes, remote.capabilities,
                     ),
                 )  # fmt: skip
             if state is MemberState.LEFT:
@@ -424,18 +467,14 @@ class Membership:
     def deadline(self) -> float:
         """Return the time at which `tick` must next be called."""
         if self._suspicions:
-            return min(self._suspicion_deadline(suspicion) for suspicion in self._suspicions.values())
+            return min(self._suspicion_deadlines.values())
         return self._departures[0][0] + REAP_AFTER_S if self._departures else math.inf
 
     def tick(self, now: float) -> list[Member]:
         """Declare timed-out suspects dead and return them. Also reap members that died or left an hour ago."""
         changed: list[Member] = []
-        expired = (
-            [node for node, entry in self._suspicions.items() if now >= self._suspicion_deadline(entry)]
-            if self._suspicions
-            else ()
-        )
-        for node in expired:
+        expired = [node for node, deadline in self._suspicion_deadlines.items() if now >= deadline]
+        for node in expired[:CHANGES_PER_TURN_MAX]:  # The rest keep `deadline` in the past.
             member = self._members[node]
             self._mark_departed(now, member, MemberState.DEAD)
             changed.append(member)
@@ -451,6 +490,21 @@ class Membership:
         """Extend all suspicion timeouts by `stall_s`, during which this node could not receive refutations."""
         for suspicion in self._suspicions.values():
             suspicion.started_at += stall_s
+        self._update_deadlines(self._suspicions)
+
+    def _update_deadlines(self, suspects: Iterable[NodeId]) -> None:
+        for node in suspects:
+            self._suspicion_deadlines[node] = self._suspicion_deadline(self._suspicions[node])
+
+    def _end_suspicion(self, node: NodeId) -> None:
+        self._suspicions.pop(node, None)
+        self._suspicion_deadlines.pop(node, None)
+
+    def _resize(self, change: int) -> None:
+        """Adjust `size`. In a small cluster, this changes how many confirmations a suspicion can expect."""
+        self.size += change
+        if self.size - 2 <= CONFIRMATIONS_MAX:
+            self._update_deadlines(self._suspicions)
 
     def _suspicion_deadline(self, suspicion: _Suspicion) -> float:
         """Return when `suspicion` times out.
@@ -472,8 +526,10 @@ class Membership:
         in_ring = [m for m in self._members.values() if m.is_in_ring]
         assert sorted(self.in_ring_ids) == sorted(m.id for m in in_ring)
         assert self.size == len(in_ring) + 1
+        assert self._capability_counts == Counter(m.capabilities for m in in_ring)
         assert sorted(self.dead_ids) == sorted(m.id for m in self._members.values() if m.state is MemberState.DEAD)
         assert set(self._suspicions) == {m.id for m in in_ring if m.state is MemberState.SUSPECT}
+        assert self._suspicion_deadlines == {n: self._suspicion_deadline(s) for n, s in self._suspicions.items()}
         assert len(self._members) <= MEMBERS_MAX
         expected = _hash_member(self.me, self.boot)
         for member in in_ring:
@@ -482,7 +538,7 @@ class Membership:
 
     def _mark_departed(self, now: float, member: Member, state: MemberState) -> None:
         """Mark `member` as dead or left, remove it from the ring and gossip the change."""
-        self._suspicions.pop(member.id, None)
+        self._end_suspicion(member.id)
         self._remove_from_indexes(member)
         self._set_state(now, member, state)
         if state is MemberState.DEAD:
@@ -495,7 +551,8 @@ class Membership:
     def _add_to_ring(self, member: Member) -> None:
         """Add `member` to `in_ring_ids` and update the size, checksum and version."""
         self.in_ring_ids.append(member.id)
-        self.size += 1
+        self._resize(1)
+        self._count_capabilities(member.capabilities, 1)
         self.checksum ^= _hash_member(member.id, member.boot)
         self.version += 1
 
@@ -503,11 +560,18 @@ class Membership:
         """Remove `member` from `in_ring_ids` or `dead_ids`. Call this before changing its state or boot."""
         if member.is_in_ring:
             self.in_ring_ids.remove(member.id)
-            self.size -= 1
+            self._resize(-1)
+            self._count_capabilities(member.capabilities, -1)
             self.checksum ^= _hash_member(member.id, member.boot)
             self.version += 1
         elif member.state is MemberState.DEAD:
             self.dead_ids.remove(member.id)
+
+    def _count_capabilities(self, capabilities: int | None, change: int) -> None:
+        """Adjust the number of members in the ring that have `capabilities`, keeping no zero counts."""
+        self._capability_counts[capabilities] += change
+        if not self._capability_counts[capabilities]:
+            del self._capability_counts[capabilities]
 
     def _set_state(self, now: float, member: Member, state: MemberState) -> None:
         """Set the state of `member`, and reset its `since` time if the state differs. The indexes are not updated."""

@@ -2,62 +2,102 @@
 
 Every node computes the same ring from the same members, so locating a key needs no lookup or consensus. When a member
 leaves, its keys pass to the next nodes on the ring, which already have replicas, and no other key moves. See Karger et
-al., "Consistent Hashing and Random Trees" (STOC 1997). The points come from uhashring's ketama implementation.
+al., "Consistent Hashing and Random Trees" (STOC 1997). The points are those of uhashring's ketama ring, which
+the tests verify.
 """
 
 from __future__ import annotations
 
 import math
-from array import array
 from bisect import bisect
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import chain, islice
 
 import numpy as np
-from numpy.typing import NDArray
 from uhashring import HashRing
 
 from ...protocol.messages import MEMBERS_MAX
 
+try:  # CPython's own MD5 takes 0.9 µs for a short name, and OpenSSL's takes 2.1 µs.
+    from _md5 import md5  # type: ignore[import-not-found]
+except ImportError:
+    from hashlib import md5
+
 NodeId = str
 
-VIRTUAL_NODES = 40  # Ketama creates 4 points per virtual node.
+VIRTUAL_NODES = 40
 VIRTUAL_NODES_MIN = 32
 VIRTUAL_NODES_MAX = 64
+SIMILAR_CAPACITY_FACTOR = 2
+# The virtual nodes that all large devices together may have beyond the median device's count. This bounds the hashing
+# that one membership change can cause, and lets a single server outweigh 256 small devices.
+EXTRA_VIRTUAL_NODES_MAX = 8192
 _REFERENCE_CAPACITY_BYTES = 1024**3
+_POINTS_PER_VIRTUAL_NODE = 4
+_BLOCK_VIRTUAL_NODES = 32
+_BLOCKS_CACHE_SIZE = 4096  # The largest ring has about 2,300 blocks, and each takes 0.7 KB.
+_INDEX_MASK = 2**32 - 1
 _HOLDERS_CACHE_SIZE = 16_384
 _position_of = HashRing(hash_fn="ketama").hashi
 
 
+@lru_cache(2 * MEMBERS_MAX)
 def virtual_nodes(capacity_bytes: int) -> int:
-    """Return the number of virtual nodes for a capacity: 40 at 1 GiB, 32 up to 400 MiB, and 64 from 6.6 GiB.
+    """Return the base number of virtual nodes for a capacity: 40 at 1 GiB, 32 up to 400 MiB, and 64 from 6.6 GiB.
 
-    The formula, 40 × (capacity / 1 GiB) ^ ¼, lets a large device store more without attracting most requests. It
-    ignores the other members, because a weight relative to the cluster mean would move keys between all nodes on every
-    join.
+    The formula is 40 × (capacity / 1 GiB) ^ ¼. Releases without `WEIGHTED_RING` use it for every member.
     """
     weight = math.pow(max(capacity_bytes, 1) / _REFERENCE_CAPACITY_BYTES, 0.25)
     return max(VIRTUAL_NODES_MIN, min(VIRTUAL_NODES_MAX, round(VIRTUAL_NODES * weight)))
 
 
+def assign_virtual_nodes(capacities: Mapping[NodeId, int], *, is_weighted: bool) -> dict[NodeId, int]:
+    """Return the number of virtual nodes of each member, sorted by ID, given the capacities in bytes.
+
+    On a weighted ring, a member that is not similar in size to the median member gets a number in proportion to its
+    capacity. The median is the reference because one unusual device does not change it: when a server joins a fleet of
+    cameras, or a camera joins a rack of servers, the others keep their points and only the newcomer's share moves.
+    """
+    counts = {node: virtual_nodes(capacities[node]) for node in sorted(capacities)}
+    if not is_weighted or not counts:
+        return counts
+    median_bytes = max(1, sorted(capacities.values())[(len(capacities) - 1) // 2])
+    median_count = virtual_nodes(median_bytes)
+    extras = {}
+    for node, capacity_bytes in capacities.items():
+        proportional = median_count * capacity_bytes // median_bytes  # Integers give the same result on every platform.
+        if capacity_bytes > median_bytes * SIMILAR_CAPACITY_FACTOR:
+            extras[node] = proportional - median_count
+        elif max(1, capacity_bytes) * SIMILAR_CAPACITY_FACTOR < median_bytes:
+            counts[node] = max(1, proportional)
+    wanted = max(sum(extras.values()), EXTRA_VIRTUAL_NODES_MAX)
+    for node, extra in extras.items():
+        counts[node] = max(counts[node], median_count + extra * EXTRA_VIRTUAL_NODES_MAX // wanted)
+    return counts
+
+
 class Ring:
     """An immutable hash ring for one set of members."""
 
-    def __init__(self, capacities: Mapping[NodeId, int], replicas: int) -> None:
+    def __init__(self, capacities: Mapping[NodeId, int], replicas: int, *, is_weighted: bool = True) -> None:
         """Build the ring from each member's capacity in bytes. `replicas` counts a key's owner too."""
-        self._build({node: virtual_nodes(capacities[node]) for node in sorted(capacities)}, replicas)
+        self._build(assign_virtual_nodes(capacities, is_weighted=is_weighted), replicas)
 
     def _build(self, counts: dict[NodeId, int], replicas: int) -> None:
         """Initialize the ring from the number of virtual nodes of each member."""
         self.replicas = replicas
         self.nodes = tuple(counts)
         self.virtual_nodes = counts
-        self._points = _build_points(tuple(self.virtual_nodes.items()))
         self._cached_holders = lru_cache(_HOLDERS_CACHE_SIZE)(self._compute_holders)
 
+    @cached_property
+    def _points(self) -> _Points:
+        """The sorted points, built on first use because many rings are only compared with another."""
+        return _build_points(tuple(self.virtual_nodes.items()))
+
     def without(self, nodes: Collection[NodeId]) -> Ring:
-        """Return a copy of this ring that excludes `nodes`."""
+        """Return a copy of this ring that excludes `nodes`. The other members keep their points."""
         ring = object.__new__(Ring)
         ring._build({node: count for node, count in self.virtual_nodes.items() if node not in nodes}, self.replicas)
         return ring
@@ -97,11 +137,25 @@ def rebalance_targets(
     return new if all(me < node for node in others if node not in new) else []
 
 
-@lru_cache(2 * MEMBERS_MAX)
-def _member_positions(node: NodeId, count: int) -> NDArray[np.uint64]:
-    """Return the positions of one member's points, which do not depend on the other members."""
-    points = HashRing(nodes={node: {"vnodes": count}}, hash_fn="ketama").get_points()
-    return np.array([position for position, _ in points], np.uint64)
+def precompute_points(node: NodeId, capacity_bytes: int) -> None:
+    """Hash the points of a new member now, so that the next ring does not have to hash a whole cluster at once."""
+    _member_positions(node, virtual_nodes(capacity_bytes))
+
+
+def _member_positions(node: NodeId, count: int) -> bytes:
+    """Return the points of a member's first `count` virtual nodes, as little-endian 32-bit positions."""
+    blocks = [_hash_block(node, first) for first in range(0, count, _BLOCK_VIRTUAL_NODES)]
+    return b"".join(blocks)[: count * _POINTS_PER_VIRTUAL_NODE * 4]
+
+
+@lru_cache(_BLOCKS_CACHE_SIZE)
+def _hash_block(node: NodeId, first: int) -> bytes:
+    """Return the MD5 digests of a block of virtual nodes. Ketama reads each digest as four positions.
+
+    uhashring computes the digest again for each position and unpacks it in Python, which takes over ten times as long.
+    """
+    name = node.encode()
+    return b"".join([md5(b"%b-%d" % (name, number)).digest() for number in range(first, first + _BLOCK_VIRTUAL_NODES)])
 
 
 class _Points:
@@ -109,28 +163,30 @@ class _Points:
 
     def __init__(self, virtual_nodes: Mapping[NodeId, int]) -> None:
         self._members = tuple(virtual_nodes)
-        # Each point is a 32-bit position followed by the index of its member.
-        parts = [
-            _member_positions(*member) << np.uint64(32) | np.uint64(index)
-            for index, member in enumerate(virtual_nodes.items())
-        ]
-        points = np.sort(np.concatenate([np.empty(0, np.uint64), *parts]))
-        positions = (points >> np.uint64(32)).astype(np.uint32)
-        points = points[
-            np.append(positions[1:] != positions[:-1], True)[: len(points)]
-        ]  # The last member wins a collision.
-        self._positions = array("I", (points >> np.uint64(32)).astype(np.uint32).tobytes())
-        self._indexes = array("I", points.astype(np.uint32).tobytes())
+        hashed = np.frombuffer(b"".join([_member_positions(*member) for member in virtual_nodes.items()]), "<u4")
+        # Each point is one 64-bit integer, with its position in the upper half and its member's index in the lower.
+        points = np.empty(len(hashed), "<u8")
+        indexes, positions = points.view("<u4").reshape(-1, 2).T
+        positions[:] = hashed
+        counts = np.fromiter(virtual_nodes.values(), np.intp) * _POINTS_PER_VIRTUAL_NODE
+        indexes[:] = np.repeat(np.arange(len(counts), dtype=np.uint32), counts)
+        points.sort()
+        for collision in reversed(np.flatnonzero(positions[1:] == positions[:-1])):
+            points[collision] = points[collision + 1]  # The last member wins.
+        if len(points) > len(counts) * 2 * VIRTUAL_NODES_MAX * _POINTS_PER_VIRTUAL_NODE:
+            # Large members dominate, so a walk would pass hundreds of their points. The last of each run is enough.
+            points = points[np.append(indexes[1:] != indexes[:-1], True)]
+        self._points = points.astype(np.uint64, copy=False).data
 
     def walk(self, key: bytes) -> Iterator[NodeId]:
         """Yield every node once, starting at the first point after the hash of `key`."""
         if len(self._members) == 1:
             yield self._members[0]
             return
-        first = bisect(self._positions, _position_of(key.hex()))
+        first = bisect(self._points, _position_of(key.hex()) << 32 | _INDEX_MASK)
         seen: set[NodeId] = set()
-        for index in chain(range(first, len(self._indexes)), range(first)):
-            node = self._members[self._indexes[index]]
+        for index in chain(range(first, len(self._points)), range(first)):
+            node = self._members[self._points[index] & _INDEX_MASK]
             if node not in seen:
                 seen.add(node)
                 yield node

@@ -28,6 +28,7 @@ from .isolation_detector import IsolationDetector
 from .journal import Journal
 from .key_lister import list_keys_forever
 from .membership import Membership, MemberState
+from .ring import precompute_points
 from .rumor_queue import RumorQueue
 from .swim_driver import SwimDriver
 from .write_sync import WriteSync
@@ -97,6 +98,7 @@ class Roster:
         self._network = network
         self._versions = validity.versions
         self._has_state = False
+        self._next_merge: asyncio.Handle | None = None
         self._sweep = sweep
         self._listener = listener
         self._is_cloud = is_cloud
@@ -190,6 +192,8 @@ class Roster:
     async def close(self) -> None:
         """Stop the membership protocol and close all outbound connections."""
         self._swim.close()
+        if self._next_merge is not None:
+            self._next_merge.cancel()
         await self._tasks.close()
         await self.sync.close()
         await self.directory_sync.close()
@@ -255,6 +259,8 @@ class Roster:
 
     def _on_merge(self, result: MergeResult) -> None:
         """Act on merged gossip: drop outdated entries, apply tombstones and propagate membership changes."""
+        if self.gossip.has_backlog and self._next_merge is None:
+            self._next_merge = asyncio.get_running_loop().call_soon(self._merge_backlog)
         for candidate in result.id_conflicts:
             self.add_candidate(candidate)
         if result.outdated:
@@ -275,6 +281,11 @@ class Roster:
         if result.is_full_state:
             self._has_state = True
             self._check_caught_up()
+
+    def _merge_backlog(self) -> None:
+        """Merge the next slice of a long member list."""
+        self._next_merge = None
+        self._on_merge(self.gossip.merge_backlog(asyncio.get_running_loop().time()))
 
     def _check_caught_up(self) -> None:
         """Log the entries that a sync dropped, and notify the listener once both state and tombstones have arrived."""
@@ -297,6 +308,7 @@ class Roster:
                 _log.info("%s (%d in the ring)", status, self.membership.size)
                 member.last_logged = status
             if member.is_in_ring:
+                precompute_points(member.id, member.capacity_bytes)
                 self.connections.disconnect_if_moved(member)
             else:
                 self.directory.remove_peer(member.id)

@@ -9,11 +9,14 @@ import random
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from ...common.tasks import TaskSet
 from ...protocol import datagrams, messages
 from ...protocol.compatibility import adapt_message
 from ...protocol.datagrams import Probe, ProbeAck
 from ...protocol.errors import RemoteProtocolError
+from .gossip import may_be_truncated
 from .prober import PROBE_INTERVAL_S, Action, Prober, PushPull, RecordRoundTrip, SendDatagram, TcpPing
 
 if TYPE_CHECKING:
@@ -36,6 +39,7 @@ GOSSIP_FANOUT = 3
 TCP_PINGS_MAX = 16
 PUSH_PULLS_MAX = 4
 PUSH_PULL_TIMEOUT_S = 2.0
+STATE_PAGES_MAX = 4  # A message holds about 450 members.
 ERROR_LOG_INTERVAL_S = 60.0
 
 _CARRIES_KEY_LIST = (Probe, ProbeAck)
@@ -83,6 +87,7 @@ class SwimDriver:
         self._timer_at = math.inf
         self._probe_at = math.inf
         self._gossip_at = math.inf
+        self._identify_at = 0.0
         self._next_error_log_at = 0.0
         self._tasks: TaskSet[None] = TaskSet()
         self._tcp_pings: set[NodeId] = set()
@@ -150,6 +155,7 @@ class SwimDriver:
                 self._execute(actions)
                 for node in self._directory_sync.take_probe_targets():
                     self._execute(self._prober.probe_now(now, node, self._gossip.digest()))
+                self._identify_member(now)
             finally:
                 self._notify_changes(changed)
         if now >= self._gossip_at:
@@ -159,6 +165,16 @@ class SwimDriver:
             self._gossip_at = math.inf
         elif self._gossip_at == math.inf:
             self._gossip_at = now + GOSSIP_INTERVAL_S
+
+    def _identify_member(self, now: float) -> None:
+        """Start a push/pull with one member whose capabilities decide which ring to use, at most once per probe.
+
+        The state digest cannot reveal missing capabilities, because it must equal that of older releases.
+        """
+        if now >= self._identify_at and (members := self._membership.members_to_identify(messages.WEIGHTED_RING)):
+            self._identify_at = now + PROBE_INTERVAL_S
+            member = self._rng.choice(members)
+            self._reconcile(PushPull(member.peer, member.id, b""))
 
     def _send_gossip(self) -> None:
         """Send the queued rumors to up to `GOSSIP_FANOUT` random members."""
@@ -293,19 +309,40 @@ class SwimDriver:
 
     async def push_pull(self, connection: PeerConnection) -> bool:
         """Exchange the full cluster state over `connection`, and return whether every step succeeded."""
+        hello = connection.hello
+        self._membership.record_capabilities(hello.id, hello.boot, hello.capabilities)
         # Pull tombstones first, because a node may start serving from disk once it has the full state.
         if not await self._sync.pull(connection):
             return False
-        response = await connection.request(messages.GetState(), PUSH_PULL_TIMEOUT_S)
-        if response is None or not isinstance(response.response, messages.State):
+        if (remote_state := await _pull_state(connection)) is None:
             return False
         try:
-            self._on_merge(self._gossip.merge_state(self._loop.time(), response.response))
+            self._on_merge(self._gossip.merge_state(self._loop.time(), remote_state))
         except RemoteProtocolError as error:
             self._connections.abort_with_error(connection, error)
             return False
         # A release that keeps only one message's worth of encoders ends up with the most used ones.
-        for state in (*self._gossip.further_encoders(), self._gossip.local_state(response.response)):
+        for state in (*self._gossip.further_encoders(), self._gossip.local_state(remote_state)):
             if await connection.request(adapt_message(state, connection.hello), PUSH_PULL_TIMEOUT_S) is None:
                 return False
         return True
+
+
+async def _pull_state(connection: PeerConnection) -> messages.State | None:
+    """Return the peer's state, or None if it does not respond.
+
+    A peer whose members do not fit in one message rotates through them, so the request is repeated until one recurs.
+    """
+    members: dict[NodeId, messages.Member] = {}
+    for _ in range(STATE_PAGES_MAX):
+        response = await connection.request(messages.GetState(), PUSH_PULL_TIMEOUT_S)
+        if response is None or not isinstance(response.response, messages.State):
+            return None
+        page = response.response
+        if not may_be_truncated(page):
+            return page
+        expected = len(members) + len(page.members)
+        members |= {member.id: member for member in page.members}
+        if len(members) < expected:
+            break
+    return replace(page, members=list(members.values())[: messages.MEMBERS_MAX])

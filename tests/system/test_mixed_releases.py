@@ -7,6 +7,7 @@ import io
 import subprocess
 import sys
 import tarfile
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -137,3 +138,32 @@ async def main():
 asyncio.run(main())
 """
     subprocess.run([sys.executable, "-c", program], env=older, cwd=nodes.directory, check=True)
+
+
+def test_rolling_upgrade_of_unequal_devices_keeps_every_entry(nodes, older):
+    running = {}
+
+    def restart(name, environment):
+        if name in running:
+            assert running.pop(name).terminate() == 0
+        seeds = [flag for node in running.values() for flag in ("--seed", node.peer)]
+        memory = "2GiB" if name == "server" else "16MiB"
+        running[name] = start(nodes, name, "--memory", memory, *seeds, environment=environment)
+        for node in running.values():
+            node.until_members(len(running))
+
+    def share_ring(is_weighted):
+        rings = [node.get("/v1/cluster").json()["ring"]["virtual_nodes"] for node in running.values()]
+        return all(ring == rings[0] for ring in rings) and (max(rings[0].values()) > 64) == is_weighted
+
+    for name in "server", "left", "right":
+        restart(name, older)
+    with SyncClient(running["left"].url, **MINE) as cache:
+        for number in range(200):
+            put(cache, number, number % 50)
+    steps = ("server", None, False), ("left", None, False), ("right", None, True), ("left", older, False)
+    for name, environment, is_weighted in (*steps, ("left", None, True)):
+        restart(name, environment)
+        until(partial(share_ring, is_weighted), "the nodes to agree on the ring")
+        with SyncClient(running[name].url, **MINE) as cache:
+            assert [read(cache, number) for number in range(200)] == [number % 50 for number in range(200)]

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
 from edgecache.node.catalog.versions import Versions
-from edgecache.node.members.gossip import PUSH_PULL_DELAY_S, Gossip
-from edgecache.node.members.membership import REAP_AFTER_S, Membership, MemberState
+from edgecache.node.members.gossip import MERGE_BACKLOG_MAX, PUSH_PULL_DELAY_S, Gossip
+from edgecache.node.members.membership import CHANGES_PER_TURN_MAX, REAP_AFTER_S, Membership, MemberState
 from edgecache.node.members.rumor_queue import RumorQueue
 from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import datagrams, messages
@@ -202,3 +202,25 @@ def test_members_declared_dead_across_partition_are_kept() -> None:
     }
     remote.gossip.merge_state(3.0, local.gossip.local_state())
     assert remote.membership.is_alive("a")  # The member has since refuted the suspicion.
+
+
+def test_long_member_list_is_merged_in_slices_and_not_gossiped_back() -> None:
+    sender, receiver = GossipHarness("a", *(f"n{number}" for number in range(150))), GossipHarness("b")
+    results = [receiver.gossip.merge_state(1.0, sender.gossip.local_state())]
+    while receiver.gossip.has_backlog:
+        results.append(receiver.gossip.merge_backlog(1.0))
+    assert [len(result.changed) for result in results] == [CHANGES_PER_TURN_MAX, CHANGES_PER_TURN_MAX, 23]
+    assert [result.is_full_state for result in results] == [False, False, True]
+    assert [rumor.id for rumor in receiver.take_rumors()] == ["b"]
+    receiver.gossip.merge_state(2.0, GossipHarness("c").gossip.local_state())
+    assert "c" in [rumor.id for rumor in receiver.take_rumors()]
+
+
+def test_merge_backlog_is_bounded() -> None:
+    state, receiver = GossipHarness("a", *(f"n{n}" for n in range(499))).gossip.local_state(), GossipHarness("b")
+    for _ in range(20):
+        receiver.gossip.merge_state(1.0, state)
+    for _ in range(MERGE_BACKLOG_MAX // CHANGES_PER_TURN_MAX):
+        receiver.gossip.merge_backlog(1.0)
+    assert not receiver.gossip.has_backlog
+    assert receiver.membership.size == 501

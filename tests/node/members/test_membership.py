@@ -9,6 +9,7 @@ import random
 import pytest
 from edgecache.node.members.advertiser import AdvertisedAddresses
 from edgecache.node.members.membership import (
+    CHANGES_PER_TURN_MAX,
     CONFIRMATIONS_MAX,
     MEMBERS_MAX,
     REAP_AFTER_S,
@@ -392,3 +393,37 @@ def test_tick_exactly_at_deadline_makes_progress() -> None:
         membership.tick(membership.deadline())
         assert membership.all() == []
         assert membership.deadline() == math.inf
+
+
+def test_simultaneous_deaths_are_declared_over_several_ticks() -> None:
+    nodes = [f"n{number}" for number in range(CHANGES_PER_TURN_MAX + 1)]
+    membership = membership_with(*nodes)
+    for node in nodes:
+        membership.handle_suspect(0.0, Suspected(node, 0, "a"))
+    assert len(membership.tick(SUSPICION_MAX_S)) == CHANGES_PER_TURN_MAX
+    assert len(membership.tick(membership.deadline())) == 1
+    assert membership.size == 1
+
+
+# Capabilities
+
+
+def test_capabilities_survive_a_relay_by_an_older_release_but_not_a_restart() -> None:
+    membership = membership_with("b")
+    assert not membership.all_support(4)
+    membership.handle_alive(0.0, replace(alive(), capabilities=4))  # The same incarnation, by another route.
+    membership.handle_alive(0.0, alive(incarnation=1))
+    assert membership.all_support(4)
+    membership.handle_alive(0.0, alive(incarnation=2, boot="2"))
+    membership.handle_alive(0.0, replace(alive(), capabilities=4))  # A late rumor about the first boot.
+    assert not membership.all_support(4)
+    membership.check()
+
+
+def test_members_are_identified_only_while_that_can_change_the_ring() -> None:
+    membership = membership_with("b", "c")
+    assert [member.id for member in membership.members_to_identify(4)] == ["b", "c"]
+    membership.handle_handshake(0.0, hello("b"), PEER, HTTP)
+    assert membership.members_to_identify(4) == []
+    membership.handle_leave(0.0, "b", "1")
+    assert [member.id for member in membership.members_to_identify(4)] == ["c"]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from hashlib import sha256
 
 import pytest
-from edgecache.node.members.ring import Ring, virtual_nodes
+from edgecache.node.members.ring import EXTRA_VIRTUAL_NODES_MAX, Ring, virtual_nodes
 from uhashring import HashRing
 
-GIB = 1024**3
+MIB, GIB = 1024**2, 1024**3
 KEYS = [sha256(bytes([n % 256, n // 256])).digest() * 2 for n in range(4000)]
+COLLIDING = ("n82", "n327")  # These members have a point at the same position.
 
 
 def ring(size: int, replicas: int = 2) -> Ring:
@@ -60,8 +61,47 @@ def test_a_bigger_device_gets_more_virtual_nodes(capacity: int, expected: int) -
     assert virtual_nodes(capacity) == expected
 
 
-def test_holders_are_those_of_uhashring() -> None:
-    ring = Ring({f"n{number}": 2 ** (27 + number % 8) for number in range(20)}, 2)
+@pytest.mark.parametrize("capacities", [[GIB] * 5, [64 * MIB, 100 * MIB, 128 * MIB], [GIB, 2 * GIB], [0, 0], [9 * GIB]])
+def test_similar_devices_have_the_same_ring_with_and_without_weights(capacities: list[int]) -> None:
+    members = {f"n{number}": capacity for number, capacity in enumerate(capacities)}
+    assert Ring(members, 2).virtual_nodes == Ring(members, 2, is_weighted=False).virtual_nodes
+
+
+def test_unequal_devices_are_weighted_by_capacity() -> None:
+    members = {"a": 0, "b": GIB // 4, "c": GIB, "d": GIB, "e": 3 * GIB, "f": 20 * GIB}
+    assert list(Ring(members, 2).virtual_nodes.values()) == [1, 10, 40, 40, 120, 800]
+    assert list(Ring(members, 2, is_weighted=False).virtual_nodes.values()) == [32, 32, 40, 40, 53, 64]
+
+
+@pytest.mark.parametrize("newcomer_bytes", [4 * MIB, 100 * GIB])
+def test_unusual_device_moves_only_its_own_share(newcomer_bytes: int) -> None:
+    members = {f"node-{n}": GIB for n in range(5)}
+    before, after = Ring(members, 2), Ring(members | {"new": newcomer_bytes}, 2)
+    assert all(set(after.holders(key)) <= {*before.holders(key), "new"} for key in KEYS)
+
+
+def test_server_among_cameras_holds_nearly_every_key() -> None:
+    fleet = Ring({"server": 2 * GIB} | {f"camera-{n}": 4 * MIB for n in range(5)}, 2)
+    assert sum("server" in fleet.holders(key) for key in KEYS) > 0.997 * len(KEYS)
+
+
+def test_large_devices_share_a_bounded_number_of_virtual_nodes() -> None:
+    counts = Ring({"a": MIB, "b": MIB, "c": MIB, "large": 2**60, "larger": 3 * 2**60}, 2).virtual_nodes
+    assert sum(counts.values()) <= 5 * 32 + EXTRA_VIRTUAL_NODES_MAX
+    assert counts["larger"] / counts["large"] == pytest.approx(3, abs=0.05)
+
+
+def test_last_member_wins_a_collision_as_in_uhashring() -> None:
+    members = dict.fromkeys(COLLIDING, 8 * GIB)
+    reference = HashRing({node: {"vnodes": 64} for node in sorted(members)}, hash_fn="ketama")
+    assert len(dict(reference.get_points())) < 2 * 64 * 4
+    colliding = Ring(members, 1)
+    assert all(colliding.holders(key) == (reference.get_node(key.hex()),) for key in KEYS)
+
+
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_holders_are_those_of_uhashring(is_weighted: bool) -> None:
+    ring = Ring({f"n{number}": 2 ** (27 + number % 9) for number in range(20)}, 2, is_weighted=is_weighted)
     reference = HashRing({node: {"vnodes": count} for node, count in ring.virtual_nodes.items()}, hash_fn="ketama")
     for number in range(500):
         key = number.to_bytes(64, "big")

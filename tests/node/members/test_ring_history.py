@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from edgecache.node.members.directory import TRACKED_MAX
 from edgecache.node.members.membership import Membership
 from edgecache.node.members.ring_history import PREVIOUS_RING_TTL_S, REBALANCE_DELAY_S, RingChange, RingHistory
 from edgecache.node.members.rumor_queue import RumorQueue
 from edgecache.protocol.datagrams import Alive
+from edgecache.protocol.messages import WEIGHTED_RING
 
 GIB = 1 << 30
 KEYS = [bytes([number]) * 64 for number in range(100)]
@@ -20,9 +22,9 @@ class HistoryHarness:
         self.rings = RingHistory(self.membership, GIB, replicas, lambda: self.now)
         self._incarnation = 0
 
-    def join(self, node: str, boot: str = "1") -> None:
+    def join(self, node: str, boot: str = "1", capacity_bytes: int = GIB, flags: int = WEIGHTED_RING) -> None:
         self._incarnation += 1  # The higher incarnation wins.
-        rumor = Alive(node, self._incarnation, boot, node, "10.0.0.9", 7441, "10.0.0.9", 7440, GIB)
+        rumor = Alive(node, self._incarnation, boot, node, "10.0.0.9", 7441, "10.0.0.9", 7440, capacity_bytes, flags)
         assert self.membership.handle_alive(self.now, rumor)
         self.rings.tick()
 
@@ -127,3 +129,26 @@ def test_unfinished_rebalance_is_retried() -> None:
     harness.rings.retry()
     assert harness.rings.poll_change() is None
     assert harness.settle() is not None
+
+
+def test_ring_is_weighted_only_while_every_member_supports_it() -> None:
+    harness = three_node_harness()
+    harness.join("server", capacity_bytes=10 * GIB)
+    for boot, flags, expected in ("1", 0, 64), ("2", WEIGHTED_RING, 400), ("3", 0, 64):
+        harness.join("camera", boot, flags=flags)
+        assert harness.rings.ring().virtual_nodes["server"] == expected
+        assert harness.rings.ring_after_leaving().virtual_nodes == harness.rings.ring().without({"me"}).virtual_nodes
+    harness.leave("camera", "3")
+    assert harness.rings.ring().virtual_nodes["server"] == 400
+
+
+def test_node_that_starts_in_a_large_cluster_also_queries_the_unweighted_holders() -> None:
+    upgraded, mixed = HistoryHarness(), HistoryHarness()
+    for harness, flags in (upgraded, WEIGHTED_RING), (mixed, 0):
+        harness.join("server", capacity_bytes=100 * GIB)
+        for number in range(TRACKED_MAX):
+            harness.join(f"n{number}", flags=flags)
+        harness.finish()
+    assert all(upgraded.rings.previous_holders(key) == [*mixed.rings.ring().holders(key)] for key in KEYS)
+    upgraded.now += PREVIOUS_RING_TTL_S
+    assert not any(upgraded.rings.previous_holders(key) or mixed.rings.previous_holders(key) for key in KEYS)

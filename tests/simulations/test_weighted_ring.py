@@ -1,0 +1,127 @@
+"""Clusters of unequal devices, and the switch between the unweighted and the weighted ring."""
+
+import asyncio
+
+import numpy as np
+import pytest
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.lookup.deadline import Deadline
+from edgecache.node.lookup.peer_search import PeerSearch
+from edgecache.node.members.advertiser import Advertiser
+from edgecache.node.members.membership import MEMBERS_MAX, Membership
+from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.protocol import messages
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.simulations.cluster import PEER_PORT, Cluster
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+from msgspec.structs import replace
+
+MIB = 1024**2
+ENCODER = EncoderIdentity.declared("mine", "1")
+
+
+def fleet(size, **options):
+    """Return a cluster of one server, n0, and cameras."""
+    return Cluster(
+        size,
+        encoder=lambda index: None,
+        memory=lambda index: MemoryStore(MIB if index else 512 * MIB, LRU()),
+        **options,
+    )
+
+
+async def fill(node, count, tokens):
+    values = np.ones((tokens, 768), np.float32)
+    entries = [payloads.encode(values, FeatureKey(digest_of(b"%d" % number), ENCODER)) for number in range(count)]
+    for entry in entries:
+        await node.writes.put(entry, is_fill=True)
+    return [entry.key.packed for entry in entries]
+
+
+async def count_found(node, keys):
+    """Return how many of `keys` the node finds, without caching them, which would hide later misses."""
+    now, found = asyncio.get_running_loop().time, []
+    remote = [key for key in keys if key not in node.store]
+    search = PeerSearch(node.peer_selector, remote, Deadline(now), now)
+
+    def accept(_, received):
+        found.extend(received)
+        return [payload.key.packed for payload in received]
+
+    await search.fetch(accept)
+    return len(keys) - len(remote) + len(found)
+
+
+def server_weights(cluster):
+    return {node.ring().virtual_nodes.get(cluster.nodes[0].id, 0) for node in cluster.nodes}
+
+
+@pytest.fixture
+def older(monkeypatch):
+    """The boot numbers of the nodes that neither advertise nor use the weighted ring."""
+    boots, hello, all_support = set(), Advertiser.hello, Membership.all_support
+
+    def older_hello(self, *args):
+        sent = hello(self, *args)
+        flags = sent.capabilities & ~messages.WEIGHTED_RING
+        return replace(sent, capabilities=flags) if int(self.boot, 16) in boots else sent
+
+    monkeypatch.setattr(Advertiser, "hello", older_hello)
+    monkeypatch.setattr(
+        Membership, "all_support", lambda self, flag: int(self.boot, 16) not in boots and all_support(self, flag)
+    )
+    return boots
+
+
+@in_virtual_time
+async def test_server_keeps_what_the_cameras_cannot():
+    async with fleet(6) as cluster:
+        keys = await fill(cluster.nodes[1], 300, tokens=64)  # This is three times the cameras' capacity.
+        assert await count_found(cluster.nodes[0], keys) >= 0.99 * len(keys)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@in_virtual_time
+async def test_no_entry_is_missed_while_the_ring_switches_back_and_forth(older, replicas):
+    older.update({4, 6})  # The last camera is upgraded, rolled back and upgraded again.
+    async with fleet(4, copies=replicas) as cluster:
+        await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes))
+        keys = await fill(cluster.nodes[1], 40, tokens=1)
+        assert server_weights(cluster) == {34}
+        for expected in 8224, 34, 8224:
+            await cluster.leave(3)
+            await cluster.restart(3)
+            await cluster.wait_until(cluster.membership_converged)
+            assert server_weights(cluster) == {expected}
+            for _ in range(8):
+                assert [await count_found(node, keys) for node in cluster.nodes] == [len(keys)] * 4
+                await asyncio.sleep(2.0)
+            by_id, ring = {node.id: node for node in cluster.nodes}, cluster.nodes[0].ring()
+            assert all(key in by_id[holder].store for key in keys for holder in ring.holders(key))
+
+
+@in_virtual_time
+async def test_rings_agree_even_if_every_relay_drops_the_capabilities(monkeypatch):
+    handle_alive, merge = Membership.handle_alive, Membership.merge
+
+    def strip(report):
+        return replace(report, capabilities=None)
+
+    monkeypatch.setattr(Membership, "handle_alive", lambda self, now, rumor: handle_alive(self, now, strip(rumor)))
+    monkeypatch.setattr(Membership, "merge", lambda self, now, members: merge(self, now, list(map(strip, members))))
+    async with fleet(1) as cluster:
+        for _ in range(7):
+            await cluster.join(discovery=False, seeds=[("n0", PEER_PORT)])
+        await cluster.wait_until(cluster.membership_converged)
+        await cluster.wait_until(lambda: server_weights(cluster) == {8224}, 15.0)
+
+
+@in_virtual_time
+async def test_one_exchange_teaches_a_new_node_the_largest_cluster():
+    async with fleet(1) as cluster:
+        members = [messages.Member(f"{n:032x}", "b" * 32, "n" * 40, f"h{n}", PEER_PORT) for n in range(MEMBERS_MAX - 2)]
+        cluster.nodes[0].roster.merge_state(messages.State(members, [], []))
+        node = await cluster.join(discovery=False, seeds=[("n0", PEER_PORT)])
+        await node.persistence.has_caught_up.wait()
+        assert node.membership.size == MEMBERS_MAX
