@@ -636,9 +636,9 @@ class Node:
             await self._machine.discovery.stop()
         loop = asyncio.get_running_loop()
         drain_until = loop.time() + OUTBOX_TIMEOUT_S
-        others = {m.id: m.capacity_bytes for m in self.membership.in_ring() if self.roster.connections.is_healthy(m.id)}
-        if others:
-            ring = Ring(others, self._settings.replicas)
+        ring = self._rings.ring_after_leaving()
+        ring = ring.without({node for node in ring.nodes if not self.roster.connections.is_healthy(node)})
+        if ring.nodes:
             handed = await hand_over(self.store, ring, self.peers, loop.time() + HANDOVER_TIMEOUT_S, loop.time)
             _log.info("handed %d features over", handed)
             await self.roster.leave()

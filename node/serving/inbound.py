@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from .client_handler import ClientHandler
     from .responder import Responder
 
-INBOUND_MAX = 512  # One per peer, with headroom for connections that are about to close.
+# Every member may connect to a seed or a large device. The rest is for clients and connections about to close.
+INBOUND_MAX = messages.MEMBERS_MAX + 512
 INBOUND_IDLE_S = 2 * CONNECTION_IDLE_S  # A live peer closes its idle connection before this.
 IDLE_CHECK_S = INBOUND_IDLE_S / 20
 

@@ -69,7 +69,7 @@ async def _read_continuously(cluster: Cluster, indices: Sequence[int]) -> None:
         if entry.key.packed not in node.store:
             found = []
             search = PeerSearch(node.peer_selector, [entry.key.packed], Deadline(now), now)
-            await search.fetch(lambda _, payload, found=found: found.append(payload) or True)
+            await search.fetch(lambda _, received, found=found: found.extend(received) or [received[0].key.packed])
             assert found, f"{entry.key} was not found by {node.name}"
         number += 7
         await asyncio.sleep(0.05)
