@@ -39,6 +39,7 @@ _BLOCK_VIRTUAL_NODES = 32
 _BLOCKS_CACHE_SIZE = 4096  # The largest ring has about 2,300 blocks, and each takes 0.7 KB.
 _INDEX_MASK = 2**32 - 1
 _HOLDERS_CACHE_SIZE = 16_384
+_ARCS_CACHE_SIZE = 4096  # This covers every point of 25 members.
 _position_of = HashRing(hash_fn="ketama").hashi
 
 
@@ -90,6 +91,7 @@ class Ring:
         self.nodes = tuple(counts)
         self.virtual_nodes = counts
         self._cached_holders = lru_cache(_HOLDERS_CACHE_SIZE)(self._compute_holders)
+        self._holders_from = lru_cache(_ARCS_CACHE_SIZE)(self._walk_replicas)
 
     @cached_property
     def _points(self) -> _Points:
@@ -108,11 +110,14 @@ class Ring:
 
     def walk(self, key: bytes) -> Iterator[NodeId]:
         """Iterate over the preference list of `key`: every node once, in ring order, starting with the owner."""
-        return self._points.walk(key)
+        yield from self._points.walk(self._points.find(key))
 
     def _compute_holders(self, key: bytes) -> tuple[NodeId, ...]:
         """Compute `holders(key)` without the cache."""
-        return tuple(islice(self._points.walk(key), self.replicas))
+        return self._holders_from(self._points.find(key))
+
+    def _walk_replicas(self, first: int) -> tuple[NodeId, ...]:
+        return tuple(islice(self._points.walk(first), self.replicas))
 
 
 def rebalance_targets(
@@ -178,12 +183,12 @@ class _Points:
             points = points[np.append(indexes[1:] != indexes[:-1], True)]
         self._points = points.astype(np.uint64, copy=False).data
 
-    def walk(self, key: bytes) -> Iterator[NodeId]:
-        """Yield every node once, starting at the first point after the hash of `key`."""
-        if len(self._members) == 1:
-            yield self._members[0]
-            return
-        first = bisect(self._points, _position_of(key.hex()) << 32 | _INDEX_MASK)
+    def find(self, key: bytes) -> int:
+        """Return the index of the first point after the hash of `key`."""
+        return bisect(self._points, _position_of(key.hex()) << 32 | _INDEX_MASK)
+
+    def walk(self, first: int) -> Iterator[NodeId]:
+        """Yield every node once, starting at the point with the index `first`."""
         seen: set[NodeId] = set()
         for index in chain(range(first, len(self._points)), range(first)):
             node = self._members[self._points[index] & _INDEX_MASK]
