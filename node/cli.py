@@ -39,7 +39,7 @@ def node_main() -> int:
     gc.freeze()
     gc.enable()
     try:
-        _run(process.run(config, os.environ, lambda: configuration.load(sys.argv[1:], os.environ)))
+        run_event_loop(process.run(config, os.environ, lambda: configuration.load(sys.argv[1:], os.environ)))
     except InvalidValue as error:
         return _fail(2, error)
     except EdgeCacheError as error:
@@ -53,7 +53,7 @@ def _exit_on_signals() -> None:
         signal.signal(number, lambda *_: os._exit(0))
 
 
-def _run(main: Coroutine[Any, Any, None]) -> None:
+def run_event_loop(main: Coroutine[Any, Any, None]) -> None:
     """Run `main` to completion, on uvloop if it is installed."""
     import asyncio
 

@@ -24,6 +24,7 @@ from ..common.network import local
 from ..common.network.base import format_address
 from ..common.network.cluster_key import ClusterKey, read_keys
 from ..common.network.sockets import bind_sockets
+from ..common.private_node import MARKER, default_data_root
 from ..common.resources import raise_descriptor_limit, trim_heap_periodically, tune_allocator
 from ..compat import aio
 from ..protocol.errors import EdgeCacheError, InvalidValue
@@ -36,6 +37,8 @@ from .http.request_memory import choose_limits, usable_ram_bytes
 from .http.server import http_runner
 from .identity import Identity, IdentityLock, claim
 from .node import Node
+from .private_lock import displace_private_node
+from .setting_values import HTTP_PORT
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -67,9 +70,10 @@ async def run(requested: Config, environment: Mapping[str, str], reload_config: 
     tune_allocator()
     if slow_path := diagnose_codec():
         _log.warning("%s", slow_path)
-    identity_lock = await asyncio.to_thread(claim, config.data_dir, default_data_root(environment))
-    stop = _stop_on_signals()
-    try:
+    with contextlib.ExitStack() as stack:
+        identity_lock = await asyncio.to_thread(_claim_identity, config, default_data_root(environment), stack)
+        stack.callback(identity_lock.release)
+        stop = stop_on_signals()
         while (
             await _serve(
                 config, keys, identity_lock, stop, announce, partial(_reload_on_hangup, requested, reload_config)
@@ -77,8 +81,21 @@ async def run(requested: Config, environment: Mapping[str, str], reload_config: 
             == "duplicate"
         ):
             identity_lock.renew()
-    finally:
-        identity_lock.release()
+
+
+def _claim_identity(config: Config, root: Path | None, lifetime: contextlib.ExitStack) -> IdentityLock:
+    """Lock a data directory. Without `--data-dir`, first stop the private node, so as to inherit its entries."""
+    if config.data_dir is not None or root is None:
+        return claim(config.data_dir, root)
+    with contextlib.ExitStack() as stack:
+        # Clients find a node at the default address, so they need no private node while it runs.
+        is_default = config.listen[1] == HTTP_PORT and config.listen[0] in ("127.0.0.1", "localhost", "0.0.0.0", "::")
+        (lifetime if is_default else stack).enter_context(displace_private_node(root))
+        identity_lock = claim(None, root)
+    if (data_dir := identity_lock.identity.data_dir) is not None:
+        with contextlib.suppress(OSError):
+            (data_dir / MARKER).unlink()
+    return identity_lock
 
 
 async def _serve(
@@ -103,32 +120,14 @@ async def _serve(
     access_log = _start_access_log(config, identity)
     try:
         node = await _start_node(config, keys, identity_lock, http_port, access_log)
-        names = [config.listen[0], *config.host_names]
-        limits = choose_limits(usable_ram_bytes(), node.store.memory.capacity_bytes, node.store.capacity_bytes)
-        tokens = [token for key in keys for token in (key.token, key.read_only_token)]
-        app = http_app(
-            node,
-            body_bytes_max=limits.body_bytes,
-            bodies_bytes_max=limits.budget_bytes,
-            host_names=names,
-            tokens=tokens,
-        )
-        runner = http_runner(app)
-        await runner.setup()
+        runner = await create_http_runner(node, [config.listen[0], *config.host_names], keys)
         if certificates is not None:
             await HttpsSite(runner, sockets, certificates).start()
         else:
             for sock in sockets:
                 await web.SockSite(runner, sock, backlog=HTTP_BACKLOG).start()
-        if local.HAS_ABSTRACT_SOCKETS:
-            unix_socket = local.listen_unix(identity.id, identity.boot)
-            unix_server = await asyncio.get_running_loop().create_unix_server(
-                node.client_handler.create_protocol, sock=unix_socket
-            )
-        if node.shared_memory_server is not None:
-            node.shared_memory_server.listen(local.listen_unix(identity.id, identity.boot + local.MEMORY_SUFFIX))
-        with contextlib.suppress(TimeoutError):  # a large or slow disk continues in the background
-            await aio.wait_for(node.persistence.is_restored.wait(), RESTORE_TIMEOUT_S)
+        unix_server = await serve_local_clients(node, identity)
+        await wait_for_disk(node)
         members = len(node.membership.in_ring()) + 1
         member_count = "1 member" if members == 1 else f"{members} members"
         _log.info(
@@ -157,6 +156,40 @@ async def _serve(
             sock.close()
         if access_log is not None:
             await asyncio.to_thread(access_log.close)
+
+
+async def create_http_runner(node: Node, host_names: Sequence[str], keys: Sequence[ClusterKey]) -> web.AppRunner:
+    """Return the node's HTTP server, which does not listen yet."""
+    limits = choose_limits(usable_ram_bytes(), node.store.memory.capacity_bytes, node.store.capacity_bytes)
+    app = http_app(
+        node,
+        body_bytes_max=limits.body_bytes,
+        bodies_bytes_max=limits.budget_bytes,
+        host_names=host_names,
+        tokens=[token for key in keys for token in (key.token, key.read_only_token)],
+    )
+    runner = http_runner(app)
+    await runner.setup()
+    return runner
+
+
+async def serve_local_clients(node: Node, identity: Identity, *, is_private: bool = False) -> asyncio.Server | None:
+    """Listen on the node's abstract Unix sockets, if the system has them. A private node admits only its own user."""
+    if node.shared_memory_server is not None:
+        node.shared_memory_server.listen(local.listen_unix(identity.id, identity.boot + local.MEMORY_SUFFIX))
+    if not local.HAS_ABSTRACT_SOCKETS:
+        return None
+    create_protocol = node.client_handler.create_protocol
+    return await asyncio.get_running_loop().create_unix_server(
+        partial(local.SameUserGate, create_protocol) if is_private else create_protocol,
+        sock=local.listen_unix(identity.id, identity.boot),
+    )
+
+
+async def wait_for_disk(node: Node) -> None:
+    """Wait until the disk tier is open. A large or slow one continues in the background."""
+    with contextlib.suppress(TimeoutError):
+        await aio.wait_for(node.persistence.is_restored.wait(), RESTORE_TIMEOUT_S)
 
 
 def _load_certificates(config: Config, keys: Sequence[ClusterKey]) -> HttpsCertificates | None:
@@ -314,14 +347,6 @@ def _default_name(slot: int) -> str:
     return name if slot <= 1 else f"{name}-{slot}"
 
 
-def default_data_root(environment: Mapping[str, str]) -> Path | None:
-    """Return the default parent of data directories, or None if the user has no home, as in some containers."""
-    base = environment.get("XDG_DATA_HOME", "")
-    if not os.path.isabs(base):  # The XDG specification says to ignore relative paths.
-        base = os.path.expanduser("~/.local/share")
-    return Path(base) / "edgecache" if os.path.isabs(base) else None
-
-
 async def _reload_on_hangup(initial: Config, reload_config: Callable[[], Config], node: Node) -> None:
     """Reload the configuration file and resize the memory tier on each SIGHUP, until canceled.
 
@@ -346,7 +371,7 @@ async def _reload_on_hangup(initial: Config, reload_config: Callable[[], Config]
             _log.warning("SIGHUP: only `memory` was reloaded; restart the node to apply the other changes")
 
 
-def _stop_on_signals() -> asyncio.Event:
+def stop_on_signals() -> asyncio.Event:
     """Return an event that SIGTERM or SIGINT sets. A second signal exits immediately."""
     stop = asyncio.Event()
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import secrets
 import socket
 import struct
 import sys
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from .. import system
@@ -33,6 +35,7 @@ MEMORY_SUFFIX = "/memory"
 
 _CREDENTIALS = struct.Struct("iII")  # struct ucred in unix(7): PID, UID, GID.
 _SO_PEERGROUPS = 59
+_OVERFLOW_USER = Path("/proc/sys/fs/overflowuid")
 _GROUPS_BYTES_MAX = 1024  # The largest buffer that Python's getsockopt accepts, enough for 256 groups.
 
 
@@ -52,6 +55,30 @@ def peer_credentials(connection: socket.socket) -> tuple[int, set[int]]:
     except OSError:  # The kernel is older than 4.13, or the groups do not fit in the buffer.
         supplementary = b""
     return user, {group, *memoryview(supplementary).cast("I")}
+
+
+def is_own_user(user: int) -> bool:
+    """Return whether a UID from `peer_credentials` is this process's. Raises `OSError` if that cannot be told."""
+    # In a container, all unmapped users share the overflow UID.
+    return user == os.geteuid() and str(user) != _OVERFLOW_USER.read_text(encoding="ascii").strip()
+
+
+class SameUserGate(asyncio.Protocol):
+    """Hands a Unix connection to a new protocol if it comes from this process's user, and otherwise closes it."""
+
+    def __init__(self, protocol_factory: Callable[[], asyncio.BaseProtocol]) -> None:
+        self._protocol_factory = protocol_factory
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        try:
+            is_admitted = is_own_user(peer_credentials(transport.get_extra_info("socket"))[0])
+        except OSError:
+            is_admitted = False
+        if is_admitted:
+            transport.set_protocol(protocol := self._protocol_factory())
+            protocol.connection_made(transport)
+        else:
+            transport.close()
 
 
 def listen_unix(node: str, boot: str) -> socket.socket:

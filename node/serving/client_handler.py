@@ -313,6 +313,10 @@ class ClientHandler:
 
     # -- clients on this device -----------------------------------------------------------------------------------
 
+    @property
+    def has_clients(self) -> bool:
+        return bool(self._protocols)
+
     def create_protocol(self) -> PeerProtocol:
         """Create the asyncio protocol for a new connection on the local socket."""
         return PeerProtocol(

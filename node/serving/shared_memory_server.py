@@ -11,11 +11,10 @@ import contextlib
 import mmap
 import os
 import socket
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...common import system
-from ...common.network.local import peer_credentials
+from ...common.network.local import is_own_user, peer_credentials
 from ...protocol.shared_memory import ACCESS_COUNT_WORD, PAGE_BYTES, RING, RING_WORD
 
 if TYPE_CHECKING:
@@ -29,7 +28,6 @@ TICK_S, IDLE_TICK_S = 0.2, 1.0
 # The number of keys reported to the eviction policy per tick, across all clients. This takes about 1 ms.
 REPORTED_KEYS_MAX = 512
 _ACCESSES_MAX = 10_000_000  # A higher count in one tick is implausible.
-_OVERFLOW_USER = Path("/proc/sys/fs/overflowuid")
 
 
 class _AccessPage:
@@ -133,9 +131,7 @@ class SharedMemoryServer:
     def _is_authorized(self, client: socket.socket) -> bool:
         """Return whether the client process runs as the node's user or belongs to the configured group."""
         user, groups = peer_credentials(client)
-        # In a container, all unmapped users share the overflow UID.
-        is_own = user == os.geteuid() and str(user) != _OVERFLOW_USER.read_text(encoding="ascii").strip()
-        return is_own or self._group in groups
+        return is_own_user(user) or self._group in groups
 
     def _on_readable(self, client: socket.socket) -> None:
         """Handle socket activity. Data is a request to pin entries for zero-copy reads, and EOF is a disconnect."""

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from edgecache.common.private_node import default_data_root
 from edgecache.node import identity as identity_module
 from edgecache.node.identity import (
     SLOTS_MAX,
@@ -22,7 +23,6 @@ from edgecache.node.identity import (
     detect_origin,
     read_hardware_fingerprint,
 )
-from edgecache.node.process import default_data_root
 from edgecache.protocol.errors import InvalidValue
 
 BOARD = HardwareFingerprint(serials=("board",), cards=("eth", "wifi"), virtual=("bridge",))

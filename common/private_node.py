@@ -1,0 +1,112 @@
+"""Where the user's private node keeps its files. Clients, the private node and regular nodes meet there.
+
+The private node stores its entries in the directory that a regular node would use by default, so either can succeed
+the other. Its socket, lock and log are in a separate run directory that only the user can enter.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from . import system
+
+HOST: Final = "private.localhost"
+URL: Final = f"http://{HOST}"
+"""Stands for the private node's Unix socket. Clients never resolve it."""
+MARKER: Final = "private"
+"""A file that exists in a data directory from its use by the private node until its use by a regular one."""
+
+# The shortest `sun_path`, on macOS, has 104 bytes including the terminator.
+_SOCKET_PATH_BYTES_MAX: Final = 103
+# TMPDIR is ignored, because all of the user's sessions must agree on the directory.
+_TEMPORARY_ROOT: Final = Path("/tmp")
+
+
+class RunDirectory(NamedTuple):
+    """The private node's runtime files. Deleting `socket` stops the node."""
+
+    path: Path
+
+    @property
+    def socket(self) -> Path:
+        return self.path / "http.sock"
+
+    @property
+    def lock(self) -> Path:
+        return self.path / "lock"
+
+    @property
+    def log(self) -> Path:
+        return self.path / "log"
+
+    def is_serving(self) -> bool:
+        """Return whether a private node accepts connections. This does not block."""
+        with suppress(OSError), system.unix_socket() as connection:
+            connection.setblocking(False)
+            connection.connect(str(self.socket))
+            return True
+        return False
+
+
+def default_data_root(environment: Mapping[str, str]) -> Path | None:
+    """Return the default parent of data directories, or None if the user has no home, as in some containers."""
+    base = environment.get("XDG_DATA_HOME", "")
+    if not os.path.isabs(base):  # The XDG specification says to ignore relative paths.
+        base = os.path.expanduser("~/.local/share")
+    return Path(base) / "edgecache" if os.path.isabs(base) else None
+
+
+def has_entries(root: Path | None) -> bool:
+    """Return whether the private node has left a data directory under `root` that no regular node has taken over."""
+    with suppress(OSError):
+        return root is not None and any(root.glob(f"node-*/{MARKER}"))
+    return False
+
+
+def find_run_directory(root: Path | None) -> RunDirectory | None:
+    """Return the run directory that belongs to the data root `root`, or None if there is none yet."""
+    return next((each for each in _list_candidates(root) if _is_private(each.path)), None)
+
+
+def create_run_directory(root: Path | None) -> RunDirectory:
+    """Return the run directory, creating it under `root` or else in /tmp. Raises `OSError` if neither is usable."""
+    if (existing := find_run_directory(root)) is not None:
+        return existing
+    candidates = _list_candidates(root)
+    for candidate in candidates:
+        with suppress(OSError):
+            candidate.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            candidate.path.mkdir(mode=0o700, exist_ok=True)
+        if _is_private(candidate.path):
+            return candidate
+    tried = " or ".join(str(each.path) for each in candidates)
+    raise OSError(f"cannot create {tried} for this user alone" if tried else "nodes need Linux or macOS")
+
+
+def _list_candidates(root: Path | None) -> list[RunDirectory]:
+    if sys.platform == "win32":
+        return []
+    paths = [] if root is None else [root / f"run-{_abbreviate(socket.gethostname())}"]  # Machines may share a home.
+    paths.append(_TEMPORARY_ROOT / f"edgecache-{os.geteuid()}-{_abbreviate(str(root))}")
+    return [each for each in map(RunDirectory, paths) if len(bytes(each.socket)) <= _SOCKET_PATH_BYTES_MAX]
+
+
+def _abbreviate(text: str) -> str:
+    return sha256(os.fsencode(text)).hexdigest()[:8]
+
+
+def _is_private(path: Path) -> bool:
+    """Return whether `path` is a writable directory, not a link, that belongs to this user and admits no other."""
+    with suppress(OSError):
+        status = path.lstat()
+        is_own = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+        return is_own and not status.st_mode & 0o077 and os.access(path, os.W_OK)
+    return False
