@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ..common.network.cluster_key import ClusterKey
 
 URL, CLUSTER_KEY, NAMESPACE = "EDGECACHE_URL", "EDGECACHE_CLUSTER_KEY", "EDGECACHE_NAMESPACE"
-TOKEN = "EDGECACHE_TOKEN"
+TOKEN, AUTOSTART = "EDGECACHE_TOKEN", "EDGECACHE_AUTOSTART"
 
 _log = logging.getLogger(__name__)
 
@@ -23,6 +23,11 @@ _log = logging.getLogger(__name__)
 def get_variable(variable: str) -> str | None:
     """Return an environment variable, or None if it is unset or empty, as service configurations may leave it."""
     return os.environ.get(variable) or None
+
+
+def allows_autostart() -> bool:
+    """Return whether the private node may be started and used."""
+    return (get_variable(AUTOSTART) or "1").strip().lower() not in ("0", "false", "no", "off")
 
 
 def read_secret(file: str) -> str:

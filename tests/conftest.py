@@ -13,6 +13,9 @@ from hypothesis import settings
 # Tests may import these runtimes before `edgecache.encoder` has opted out.
 os.environ.update(ORT_DISABLE_TELEMETRY="1", OPENVINO_TELEMETRY_OPTOUT="1", HF_HUB_DISABLE_TELEMETRY="1")
 
+# No test may start or use the developer's private node. Its own tests enable it with a temporary home directory.
+os.environ["EDGECACHE_AUTOSTART"] = "0"
+
 # Tests run in parallel, and thread pools that compete for cores are many times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 

@@ -17,6 +17,7 @@ from typing import TypeVar
 import aiohttp
 import msgspec
 
+from ...common import private_node
 from ...common.discovery.candidates import ServiceRecord
 from ...common.discovery.interfaces import (
     InterfaceAddress,
@@ -82,6 +83,9 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
     node listens on, or every interface if there is no node.
     """
     cluster = await fetch_cluster(url, tokens, keys)
+    if url == private_node.URL:
+        hint = "start edgecache-node to share its entries with other devices"
+        return [check_node(url, cluster), Check("cluster", None, "none: this is your private node", hint)]
     is_local_only = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
     interfaces = addresses_to_announce("127.0.0.1" if is_local_only else "0.0.0.0", list_interface_addresses())
     echoes, announcements = await asyncio.gather(

@@ -79,7 +79,7 @@ def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[
     more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
     return [
         escape_controls(
-            f"{node['name']} ({str(node['id'])[:8]}) at {node['http']}, cluster {node.get('cluster', '?')}"
+            f"{node['name']} ({str(node['id'])[:8]}) at {node['http'] or 'a Unix socket'}, cluster {node.get('cluster', '?')}"
         ),
         escape_controls(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
         escape_controls(

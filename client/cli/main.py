@@ -66,6 +66,7 @@ def main(
 async def _run(arguments: argparse.Namespace) -> int:
     """Create a client from the parsed options, run the selected subcommand with it and return the exit status."""
     from ..client import Client
+    from .node_choice import choose_url
 
     if not arguments.timeout > 0:
         raise InvalidValue(f"timeout {arguments.timeout}: expected a positive number of seconds")
@@ -82,6 +83,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             namespace=namespace,
         )
 
+    arguments.url = await choose_url(arguments)
     arguments.client_factory = create_client
     async with create_client(arguments.url) as cache:
         status: int = await arguments.run(cache, arguments)

@@ -34,12 +34,13 @@ def build_parser() -> OneLineParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     add_common_options(parser)
     parser.set_defaults(
-        url=environment.get_variable(environment.URL) or DEFAULT_URL,
+        url=environment.get_variable(environment.URL),
         cluster_key=environment.get_variable(environment.CLUSTER_KEY),
         namespace=environment.get_variable(environment.NAMESPACE),
         json=False,
         timeout=DEFAULT_TIMEOUT_S,
         is_local=False,
+        deletes=False,
     )
     for add in (_add_encoding, _add_lookups, _add_similar, _add_deletion, _add_watch, _add_monitoring, _add_keys):
         add(commands)
@@ -169,6 +170,8 @@ def _add_deletion(commands: Commands) -> None:
     add = clear.add_argument_group("encoder").add_argument
     add("--encoder", required=True, metavar="NAME", help="encoder name; all versions are cleared")
     add("--new", action="store_true", help=_NEW_HELP)
+    for command in (rm, invalidate, clear):
+        command.set_defaults(deletes=True)
 
 
 def _add_watch(commands: Commands) -> None:

@@ -74,7 +74,7 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
                 f"ec_connector_extra_config {sorted(unknown)[0]!a}: expected one of {', '.join(sorted(_OPTIONS))}"
             )
         exact = bool(options.pop("exact", True))
-        self._cache = ModelCache(SyncClient(timeout_s=TIMEOUT_S, **options), exact=exact)
+        self._cache = ModelCache(SyncClient(timeout_s=TIMEOUT_S, **options), exact=exact, autostart=False)
         self._encoder = f"vllm:{vllm_config.model_config.hf_config.model_type}"
         self._version = ""
         if role is ECConnectorRole.SCHEDULER:

@@ -38,12 +38,13 @@ _log = logging.getLogger(__name__)
 class ModelCache:
     """Gets and stores one model's image features, treating node failures as misses.
 
-    It starts probing for a node when it is created.
+    It starts probing for a node when it is created. With `autostart`, it starts the private node if it finds none.
     """
 
-    def __init__(self, client: SyncClient | SavedClient | None, *, exact: bool) -> None:
+    def __init__(self, client: SyncClient | SavedClient | None, *, exact: bool, autostart: bool = True) -> None:
         self.statistics = CacheStatistics()
         self._exact = exact
+        self._autostart = autostart
         self._warned: set[str] = set()
         self._saved = client if isinstance(client, SavedClient) else None
         self._disabled_reason: str | None = None
@@ -148,7 +149,9 @@ class ModelCache:
 
     def _connect(self) -> tuple[ReadThroughCache, InlineExecutor]:
         """Return this process's read-through cache and its executor. Raises `RuntimeError` if the client is closed."""
-        return self._client._get_client(flush=False)._read_through, InlineExecutor(self._client._run_on_loop)
+        client = self._client._get_client(flush=False)
+        client._http.starts_private_node |= self._autostart  # A forked child has a new transport.
+        return client._read_through, InlineExecutor(self._client._run_on_loop)
 
     def _record_failed_put(self, error: Exception) -> None:
         self.statistics.record_bypass(_PUT_FAILED, warn=False)

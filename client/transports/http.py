@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import aiohttp
 from yarl import URL
 
+from ...common import private_node
 from ...common.network.cluster_key import READ_ONLY_PREFIX
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.fences import UPLOAD_BYTES_PER_S, WriteClock, parse_stamp
 from ...protocol.http import CLOCK_HEADER, DELEGATE_HEADER, FENCE_HEADER, PROBLEM_TYPE, SINCE_HEADER
+from .. import autostart, environment
 from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
 from .channels import Channel, ChannelSelector, WrongClusterKey
@@ -54,6 +56,8 @@ PROBES_BEFORE_RETURN = 2
 # If the socket still cannot be opened after this many, a firewall may block it. Each refresh then tries again.
 ANSWERED_PROBES_MAX = 4
 MDNS_TIMEOUT_S = 3.0
+# A model's first call waits for this search. Queries are sent after 0.1 s and 1.1 s.
+AUTOSTART_MDNS_TIMEOUT_S = 1.5
 # The minimum interval between mDNS searches.
 MDNS_INTERVAL_S = 30.0
 REFRESH_INTERVAL_S = 30.0
@@ -179,6 +183,10 @@ class HttpTransport:
         self._quick_slots = asyncio.Semaphore(QUICK_REQUESTS_MAX)
         self._slow_slots = asyncio.Semaphore(SLOW_REQUESTS_MAX)
         self._session: aiohttp.ClientSession | None = None
+        self._private_session: aiohttp.ClientSession | None = None
+        self.starts_private_node = False
+        """Whether a search that finds no node starts the private one."""
+        self._autostart = autostart.Autostart()
         self.socket: SocketTransport | None = None
         """The socket transport to the current node, if one is open."""
         self._open_task: asyncio.Task[None] | None = None
@@ -197,11 +205,11 @@ class HttpTransport:
     async def close(self) -> None:
         """Close all connections; a later request opens new ones."""
         self._close_socket(cancel=True)
-        session, self._session = self._session, None
+        sessions, self._session, self._private_session = (self._session, self._private_session), None, None
         self._refreshes.cancel()
         await self._recovery.close()
         await self._refreshes.close()
-        if session is not None:
+        for session in filter(None, sessions):
             await session.close()
 
     async def request(
@@ -262,6 +270,8 @@ class HttpTransport:
         loop = asyncio.get_running_loop()
         refusal: Refused | None = None
         failures: list[str] = []
+        if self._configured_url is None and self._urls[:1] == [private_node.URL]:
+            self._needs_discovery |= not autostart.is_serving()  # It has exited, or a regular node has taken over.
         if self._needs_discovery:
             await self._discover(deadline)
         started_at = loop.time()
@@ -416,19 +426,16 @@ class HttpTransport:
     ) -> HttpResponse:
         """Send a request to one node and return its response, trying each token until one is accepted."""
         if self._session is None:
-            # Nodes do not compress responses, and a proxy would not be able to reach this LAN.
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0),  # Waiting for a pool slot would look like a slow node.
-                auto_decompress=False,
-                headers={"Accept-Encoding": "identity"},
-            )
+            # Waiting for a pool slot would look like a slow node.
+            self._session = _create_session(aiohttp.TCPConnector(limit=0))
             self._loop = asyncio.get_running_loop()
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
             raise RuntimeError(
                 "a Client belongs to the event loop that first used it; create one per loop, or use SyncClient"
             )
-        session, deadline = self._session, loop.time() + timeout_s
+        session = self._get_private_session() if url.raw_host == private_node.HOST else self._session
+        deadline = loop.time() + timeout_s
 
         async def send_over(all_headers: Mapping[str, str], channel: Channel) -> HttpResponse:
             remaining_s = max(deadline - loop.time(), _TIMEOUT_MIN_S)
@@ -455,6 +462,14 @@ class HttpTransport:
                     self._authorizations.insert(0, authorization)
                 break
         return response
+
+    def _get_private_session(self) -> aiohttp.ClientSession:
+        """Return the session for the private node's Unix socket. Raises `OSError` if the user has no such node."""
+        if (directory := autostart.find_run_directory()) is None:  # This also verifies who owns the directory now.
+            raise FileNotFoundError("this user has no private node")
+        if self._private_session is None:
+            self._private_session = _create_session(aiohttp.UnixConnector(str(directory.socket), limit=0))
+        return self._private_session
 
     async def _send_once(
         self,
@@ -631,19 +646,28 @@ class HttpTransport:
             )
 
     async def _search_nodes(self, deadline: float) -> None:
-        """Add the node on this machine to the known nodes or, if there is none, those that mDNS finds."""
-        now = asyncio.get_running_loop().time()
+        """Add the node on this machine to the known nodes, or else those that mDNS finds, or else the private node.
+
+        A client that would start the private node uses a running one without waiting for mDNS.
+        """
+        loop = asyncio.get_running_loop()
+        knows_cluster = any(url != private_node.URL for url in self._urls)  # An outage must not split the cache.
+        may_start = self.starts_private_node and environment.allows_autostart() and not knows_cluster
         found: list[str] = []
-        if await self._check_health(DEFAULT_URL, deadline - now):
+        if await self._check_health(DEFAULT_URL, deadline - loop.time()):
             found = [DEFAULT_URL]
-        elif now >= self._next_mdns_at:
+        elif loop.time() >= self._next_mdns_at and not (may_start and autostart.is_serving()):
             # zeroconf takes 60 ms to import, and most clients never need it.
             from ...common.discovery.mdns import find_nodes
 
-            self._next_mdns_at = now + MDNS_INTERVAL_S
-            remaining_s = max(deadline - asyncio.get_running_loop().time(), 0.0)
+            self._next_mdns_at = loop.time() + MDNS_INTERVAL_S
+            timeout_s = min(AUTOSTART_MDNS_TIMEOUT_S if may_start else MDNS_TIMEOUT_S, max(deadline - loop.time(), 0.0))
             with suppress(OSError):  # This machine may have no network at all.
-                found = [url for _, url in await find_nodes(min(MDNS_TIMEOUT_S, remaining_s))]
+                found = [url for _, url in await find_nodes(timeout_s)]
+        if not found and not knows_cluster:
+            if may_start and not autostart.is_serving():
+                await self._autostart.start()
+            found = [private_node.URL] if autostart.is_serving() else []
         self._urls = list(dict.fromkeys([*found, *self._urls]))[:NODES_MAX]
 
     async def _check_health(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool:
@@ -660,6 +684,11 @@ class HttpTransport:
             return False
         except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
             return False
+
+
+def _create_session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
+    """Create a session. Nodes do not compress responses, and a proxy would not be able to reach this LAN."""
+    return aiohttp.ClientSession(connector=connector, auto_decompress=False, headers={"Accept-Encoding": "identity"})
 
 
 def describe_connection_error(error: Exception) -> str:

@@ -20,7 +20,7 @@ from weakref import WeakSet
 import msgspec
 from yarl import URL
 
-from ...common import system
+from ...common import private_node, system
 from ...common.discovery.interfaces import get_local_addresses
 from ...common.network.base import Address
 from ...common.network.local import HAS_ABSTRACT_SOCKETS, MEMORY_SUFFIX, ClientDialer, unix_address
@@ -507,7 +507,7 @@ class SocketTransport:
 
 
 def _is_local_host(host: str) -> bool:
-    return host in ("127.0.0.1", "localhost", "::1") or host in get_local_addresses("").all
+    return host in ("127.0.0.1", "localhost", "::1", private_node.HOST) or host in get_local_addresses("").all
 
 
 def _build_hello(endpoint: Endpoint, client_id: str) -> messages.Hello:

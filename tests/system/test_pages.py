@@ -206,7 +206,7 @@ ended() { local status=$?; printf '\\036%s\\036' "$failed"; return $status; }
 def _run(command: list[str], running: Running, folder: Path) -> str:
     """Run `command` and return its output, with the node's URL replaced by the documented one."""
     environment = {"PATH": f"{running.programs}:{os.environ['PATH']}", "HOME": str(folder), "LANG": "C.UTF-8"}
-    environment[warm.URL_VARIABLE] = running.url
+    environment |= {warm.URL_VARIABLE: running.url, "EDGECACHE_AUTOSTART": "0"}
     result = subprocess.run(
         [word.replace(URL, running.url) for word in command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         stdin=subprocess.DEVNULL, text=True, cwd=folder, env=environment, timeout=60, check=False,

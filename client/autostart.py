@@ -1,0 +1,108 @@
+"""Finds and starts the user's private node (`node/private_process.py`), as sccache does with its server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import os
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import Future
+from typing import Final
+
+from ..common import private_node
+from . import environment
+
+# A call waits this long for the node. A slower start continues in the background, and later calls use the node.
+START_WAIT_S: Final = 8.0
+# The pause after a failure, and after finding that another node is starting or running.
+RETRY_INTERVAL_S: Final = 60.0
+RECHECK_INTERVAL_S: Final = 5.0
+_REPORT_BYTES_MAX: Final = 8192
+# The caller's import path comes last, so that modules beside its script cannot shadow those of the node.
+_LAUNCHER: Final = "import sys; sys.path += sys.argv[1:]; from edgecache.node.private_launcher import main; main()"
+
+_log = logging.getLogger(__name__)
+
+
+def find_run_directory() -> private_node.RunDirectory | None:
+    """Return the private node's run directory, or None if there is none or the user has opted out."""
+    if not environment.allows_autostart():
+        return None
+    return private_node.find_run_directory(private_node.default_data_root(os.environ))
+
+
+def is_serving() -> bool:
+    """Return whether the private node is running."""
+    return (directory := find_run_directory()) is not None and directory.is_serving()
+
+
+def has_entries() -> bool:
+    """Return whether the private node has a data directory, even if the node has exited."""
+    return environment.allows_autostart() and private_node.has_entries(private_node.default_data_root(os.environ))
+
+
+class Autostart:
+    """Starts the private node, with one attempt at a time and a pause after each failure."""
+
+    def __init__(self) -> None:
+        self._attempt: Future[None] | None = None
+        self._retry_at = -math.inf
+        self._has_warned = False
+
+    async def start(self) -> None:
+        """Wait up to `START_WAIT_S` for the node to start. A failure is logged once and never raised."""
+        if self._attempt is None or self._attempt.done():
+            if time.monotonic() < self._retry_at or not environment.allows_autostart():
+                return
+            attempt: Future[None] = Future()
+            attempt.set_running_or_notify_cancel()
+            try:  # The process would wait at exit for a thread of the loop's executor.
+                threading.Thread(target=self._run, args=(attempt,), name="edgecache autostart", daemon=True).start()
+            except RuntimeError:  # The interpreter is shutting down.
+                return
+            self._attempt = attempt
+        await asyncio.wait([asyncio.wrap_future(self._attempt)], timeout=START_WAIT_S)
+
+    def _run(self, attempt: Future[None]) -> None:
+        try:
+            report = _launch()
+            if "data" in report:
+                _log.warning(
+                    "Started a private edgecache node with its data in %s. To opt out, set %s=0.",
+                    report["data"] or "memory only, because no data directory is writable", environment.AUTOSTART,
+                )  # fmt: skip
+            else:
+                self._retry_at = time.monotonic() + RECHECK_INTERVAL_S
+        except (OSError, ValueError) as error:
+            self._retry_at = time.monotonic() + RETRY_INTERVAL_S
+            if not self._has_warned:
+                _log.warning("Cannot start a private edgecache node: %s", error)
+            self._has_warned = True
+        finally:
+            attempt.set_result(None)
+
+
+def _launch() -> dict[str, str | None]:
+    """Run the launcher and return its report. Raises `OSError` or `ValueError` if the node does not start."""
+    name = os.path.basename(sys.executable or "").lower()
+    if getattr(sys, "frozen", False) or not name.startswith(("python", "pypy")):  # It would run the application again.
+        raise OSError(f"{sys.executable!r} is not a Python interpreter; start edgecache-node instead")
+    directory = private_node.create_run_directory(private_node.default_data_root(os.environ))
+    with subprocess.Popen(
+        [sys.executable, "-c", _LAUNCHER, *(os.path.abspath(path) for path in sys.path if isinstance(path, str))],
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, cwd="/", start_new_session=True,
+        bufsize=0,
+    ) as launcher:  # fmt: skip
+        assert launcher.stdout is not None
+        line = launcher.stdout.readline(_REPORT_BYTES_MAX)
+    if not line:
+        raise OSError(f"it exited during startup; see {directory.log}")
+    report: dict[str, str | None] = json.loads(line)
+    if "error" in report:
+        raise OSError(report["error"])
+    return report

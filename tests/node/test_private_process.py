@@ -1,0 +1,94 @@
+"""The private node's files, budgets and lifetime, within this process."""
+
+import asyncio
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+from edgecache import Client
+from edgecache.client import autostart
+from edgecache.common import private_node
+from edgecache.common.network import local
+from edgecache.node import private_process
+
+
+@pytest.fixture
+def root(monkeypatch):
+    with tempfile.TemporaryDirectory() as directory:  # pytest's paths are too long for a Unix socket.
+        monkeypatch.setattr(private_node, "_TEMPORARY_ROOT", Path(directory))
+        monkeypatch.setenv("XDG_DATA_HOME", directory)
+        monkeypatch.setenv("EDGECACHE_AUTOSTART", "1")
+        yield Path(directory) / "edgecache"
+
+
+@pytest.fixture
+async def serving(root, monkeypatch):
+    """Provide `await serving()`, which returns the node's task and data directory."""
+    monkeypatch.setattr(private_process, "POLL_S", 0.01)
+    monkeypatch.setattr(private_process, "stop_on_signals", lambda: stop)
+    monkeypatch.setattr(private_process, "tune_allocator", lambda: None)
+    stop, ready, tasks = asyncio.Event(), asyncio.get_running_loop().create_future(), []
+
+    async def start():
+        directory = private_node.create_run_directory(root)
+        tasks.append(asyncio.ensure_future(private_process.serve(directory, root, {}, ready.set_result)))
+        return tasks[0], await ready
+
+    yield start
+    stop.set()
+    await asyncio.gather(*tasks)
+
+
+async def test_node_without_a_writable_home_serves_from_memory_until_it_is_idle(root, serving, monkeypatch):
+    root.touch()
+    task, data_dir = await serving()
+    assert data_dir is None
+    async with Client(private_node.URL, encoder="model", version="1") as client:
+        await client.put(bytes(32), [1.0])
+        monkeypatch.setattr(private_process, "IDLE_S", 0.02)
+        assert not (await asyncio.wait([task], timeout=0.1))[0], "a connected client keeps the node running"
+        assert await client.has(bytes(32))
+    await task
+    assert not autostart.is_serving()
+
+
+@pytest.mark.skipif(not local.HAS_ABSTRACT_SOCKETS, reason="needs Linux")
+async def test_abstract_socket_refuses_other_users(serving, monkeypatch):
+    await serving()
+    async with Client(private_node.URL) as client:
+        node = (await client.cluster())["node"]
+    monkeypatch.setattr(local, "peer_credentials", lambda _: (os.geteuid() + 1, set()))
+    reader, writer = await asyncio.open_unix_connection(local.unix_address(node["id"], node["boot"])[0])
+    assert await reader.read() == b""
+    writer.close()
+
+
+@pytest.mark.parametrize("flaw", ["permissions", "link"])
+def test_run_directory_that_others_could_control_is_not_used(root, flaw):
+    for _ in range(2):
+        path = private_node.create_run_directory(root).path
+        if flaw == "link":
+            path.symlink_to(path.rename(path.with_suffix(".target")))
+        else:
+            path.chmod(0o777)
+    assert private_node.find_run_directory(root) is None
+    with pytest.raises(OSError, match="for this user alone"):
+        private_node.create_run_directory(root)
+
+
+def test_disk_budget_spares_inherited_entries_and_does_not_grow(tmp_path, monkeypatch):
+    monkeypatch.setattr(private_process.configuration, "default_disk_bytes", lambda *_: 4 << 30)
+    for used_bytes in (3 << 30, 4 << 30):
+        monkeypatch.setattr(private_process, "disk_usage_bytes", lambda _, used=used_bytes: used)
+        assert private_process._adopt_directory(tmp_path) == (3 << 30) + private_process.DISK_BYTES_MAX
+
+
+async def test_frozen_application_is_not_run_again_and_warns_once(root, monkeypatch, caplog):
+    monkeypatch.setattr("sys.executable", str(root / "application"))
+    monkeypatch.setattr(autostart, "RETRY_INTERVAL_S", 0)
+    starter = autostart.Autostart()
+    for _ in range(2):
+        await starter.start()
+    [warning] = caplog.messages
+    assert "is not a Python interpreter" in warning

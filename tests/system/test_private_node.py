@@ -1,0 +1,148 @@
+"""The private node that `cached` starts. Each test has its own home directory and network namespace."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from edgecache.common import private_node
+
+from tests.system.nodes import CLIENT, NODE, until
+
+PROGRAM = """
+import sys, edgecache
+from edgecache.client.transports import http
+
+http.AUTOSTART_MDNS_TIMEOUT_S = http.MDNS_TIMEOUT_S = 0.01
+embed = edgecache.cached(lambda text: print("computed", flush=True) or len(text), name="my-model", version="1")
+assert embed("text") == 4
+"""
+CLEAR = "clear", "--encoder", "function:my-model", "--yes"
+
+
+class User:
+    def __init__(self, inside, home):
+        self.inside, self.root = inside, home / ".local/share/edgecache"
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EDGECACHE_", "XDG_"))}
+        self.environment = inherited | {"HOME": str(home)}
+
+    def start(self, program, *arguments, **variables):
+        return subprocess.Popen(
+            [*self.inside, sys.executable, "-c", program, *arguments],
+            env=self.environment | variables, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+        )  # fmt: skip
+
+    def run(self, program, *arguments, **variables):
+        process = self.start(program, *arguments, **variables)
+        output, errors = process.communicate(timeout=60)
+        assert process.returncode == 0, errors
+        return output, errors
+
+    @contextmanager
+    def regular_node(self, *flags):
+        with self.start(NODE, "--no-encoder", "--no-mdns", *flags) as node:
+            try:
+                assert " ready at " in node.stdout.readline()
+                yield
+            finally:
+                node.terminate()
+
+    def pids(self):
+        """Return the processes that have been started in this user's network namespace."""
+        return list(map(int, subprocess.check_output(["ip", "netns", "pids", self.inside[-1]]).split()))
+
+    def stop_node(self):
+        private_node.find_run_directory(self.root).socket.unlink()
+        until(lambda: not self.pids(), "the private node exits")
+
+
+@pytest.fixture
+def user(lan):
+    lan.add_device(1, plugged=False)
+    with tempfile.TemporaryDirectory() as home:  # pytest's paths are too long for a Unix socket.
+        user = User(lan.inside(1), Path(home))
+        yield user
+        for pid in user.pids():
+            os.kill(pid, signal.SIGKILL)
+        until(lambda: not user.pids(), "the private node exits")
+
+
+def test_simultaneous_programs_start_one_node_whose_entries_a_regular_node_inherits(user):
+    programs = [user.start(PROGRAM, EDGECACHE_LISTEN="0.0.0.0:7440", EDGECACHE_INSECURE="1") for _ in range(2)]
+    [line] = "".join(program.communicate(timeout=60)[1] for program in programs).splitlines()
+    assert str(user.root / "node-1") in line
+    assert "EDGECACHE_AUTOSTART=0" in line
+    assert len(user.pids()) == 1
+    assert subprocess.check_output([*user.inside, "ss", "-Hltun"]) == b""
+    with user.regular_node():
+        assert len(user.pids()) == 1
+        assert user.run(PROGRAM) == ("", "")
+    assert not private_node.has_entries(user.root)
+
+
+@pytest.mark.soak
+def test_command_restarts_the_node_to_delete_its_entries(user):
+    assert user.run(PROGRAM)[0] == "computed\n"
+    user.stop_node()
+    assert user.run(PROGRAM)[0] == ""
+    user.stop_node()
+    with user.regular_node("--data-dir", str(user.root / "other")):
+        assert f"--url {private_node.URL}" in user.run(CLIENT, *CLEAR)[1]
+    user.run(CLIENT, *CLEAR)
+    assert user.run(PROGRAM)[0] == "computed\n"
+
+
+@pytest.mark.soak
+def test_other_users_cannot_connect(user):
+    user.run(PROGRAM)
+    node = json.loads(user.run(CLIENT, "status", "--json")[0])["cluster"]["node"]
+    connect = """
+import os, socket, sys
+os.setuid(int(sys.argv[1]))
+for address in ("\\0" + sys.argv[2], sys.argv[3]):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(1)
+        try:
+            connection.connect(address)
+            print(bool(connection.recv(1)))
+        except OSError as error:
+            print(isinstance(error, TimeoutError))
+"""
+    addresses = f"edgecache/{node['id']}/{node['boot']}", private_node.find_run_directory(user.root).socket
+    for directory in (user.root, *user.root.parents[:3]):
+        directory.chmod(0o755)
+    assert user.run(connect, "0", *addresses)[0].split() == ["True", "True"]
+    assert user.run(connect, "12345", *addresses)[0].split() == ["False", "False"]
+
+
+@pytest.mark.soak
+def test_running_program_recovers_from_a_crash_of_the_node(user):
+    crash = """
+import os, pathlib, time
+os.kill(int(pathlib.Path(sys.argv[1]).read_text()), 9)
+time.sleep(0.5)
+while not edgecache.cache_info(embed).hits:
+    embed("another text")
+    time.sleep(0.1)
+"""
+    assert user.run(PROGRAM + crash, str(user.root / "node-1/lock"))[1].count("Started") == 2
+
+
+@pytest.mark.soak
+def test_opting_out_a_url_and_plain_clients_start_nothing(user):
+    user.run(PROGRAM, EDGECACHE_AUTOSTART="0")
+    user.run(PROGRAM, EDGECACHE_URL="http://127.0.0.1:7440")
+    user.run("import edgecache; edgecache.SyncClient(encode=lambda _: [1.0], encoder='m', version='1').encode(b'x')")
+    assert not user.root.exists()
+
+
+@pytest.mark.soak
+def test_failed_start_is_explained_and_the_function_runs(user):
+    output, errors = user.run(PROGRAM, EDGECACHE_MEMORY="plenty")
+    assert output == "computed\n"
+    assert "Cannot start a private edgecache node: EDGECACHE_MEMORY" in errors
