@@ -25,7 +25,6 @@ from .inputs import Arguments
 from .model_cache import ModelCache
 from .module_call import MISS, MethodState, ModuleCall
 from .object_graph import MethodWrapper
-from .statistics import FASTER_THAN_LOOKUP
 
 # Other code reads these from a method, in addition to its signature.
 _FORWARDED_ATTRIBUTES: Final = ("__name__", "__qualname__", "__code__", "__annotations__", "__globals__", "__self__")
@@ -83,10 +82,9 @@ class CachedMethod(MethodWrapper):
     def _call(self, policy: CallPolicy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         original, state = self.__wrapped__, self._state
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
-        size = sum(tensor.numel() for tensor in tensors)
         call = None
         try:
-            self._check_call(tensors, size)
+            self._check_call(tensors)
             if self.cache.probe_node():
                 call = ModuleCall(state, policy, *_bind(original, args, kwargs), tensors)
                 if (result := call.look_up()) is not MISS:
@@ -105,13 +103,11 @@ class CachedMethod(MethodWrapper):
                 self._record_bypass(error)
         return result
 
-    def _check_call(self, tensors: list[torch.Tensor], size: int) -> None:
+    def _check_call(self, tensors: list[torch.Tensor]) -> None:
         if not tensors:
             raise Unhashable("the call has no tensor argument")
         if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
             raise Unhashable(NEEDS_GRADIENTS)
-        if self._state.break_even.should_bypass(size):
-            raise Unhashable(FASTER_THAN_LOOKUP)
 
     def _record_bypass(self, error: Exception) -> None:
         """Record why a call is not cached. Inspecting arbitrary objects can raise anything, so nothing is re-raised."""

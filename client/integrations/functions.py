@@ -22,7 +22,7 @@ from ..read_through import AdaptiveTimeout
 from .function_batches import BatchError, join_results, select_inputs, split_inputs, split_result
 from .function_keys import ArgumentKey, TorchMode
 from .hashing import Unhashable, hash_value
-from .statistics import FASTER_THAN_LOOKUP, BreakEven
+from .statistics import BreakEven
 
 if TYPE_CHECKING:
     from .model_cache import ModelCache
@@ -66,7 +66,7 @@ class CachedFunction:
 
     def __init__(self, function: Callable[..., Any], cache: ModelCache, name: str, version: str, batched: bool) -> None:
         self.function, self.cache, self.name, self.version, self.batched = function, cache, name, version, batched
-        self.timeout, self.break_even = AdaptiveTimeout(), BreakEven()  # Size is measured in inputs.
+        self.timeout, self.break_even = AdaptiveTimeout(), BreakEven(name)  # Size is measured in inputs.
         self.disabled_reason: str | None = None
         self.signature: inspect.Signature | None = None
         with suppress(TypeError, ValueError):  # Some extension functions have none.
@@ -129,8 +129,8 @@ class _Call:
     def look_up(self) -> None:
         """Fetch the cached results, and complete the call if none is missing."""
         owner, count = self._owner, len(self._inputs)
-        if owner.disabled_reason or owner.break_even.should_bypass(count):
-            self._statistics.record_bypass(owner.disabled_reason or FASTER_THAN_LOOKUP)
+        if owner.disabled_reason:
+            self._statistics.record_bypass(owner.disabled_reason)
             return
         if not count or not owner.cache.probe_node():
             return

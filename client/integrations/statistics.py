@@ -1,19 +1,17 @@
-"""Counts a cached model's hits, misses and bypasses, and decides whether lookups are worth their cost."""
+"""Counts a cached model's hits, misses and bypasses, and warns if lookups cost more than they save."""
 
 from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
+from statistics import median
 from typing import Final
 
-FASTER_THAN_LOOKUP: Final = "the model is faster than a cache lookup"
 # Further distinct reasons are counted together.
 REASONS_MAX: Final = 32
 # The number of recent timings that `BreakEven` compares.
 WINDOW: Final = 8
-# While the cache is bypassed as too slow, one call in this many measures it again.
-RETRY_INTERVAL: Final = 64
 
 _log = logging.getLogger(__name__)
 
@@ -60,31 +58,34 @@ class CacheStatistics:
 
 
 class BreakEven:
-    """Detects models that are faster than a lookup.
+    """Warns once if the model `name` is faster than a lookup. It stays cached, because slower devices still gain.
 
     Lookups have a fixed cost, so a model may be worth caching only for large inputs. Timings are therefore compared
     among inputs whose sizes, in any consistent unit, are within a factor of two.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "this model") -> None:
+        self._name = name
         self._computes_s: defaultdict[int, deque[float]] = defaultdict(_new_window)
         self._lookups_s: defaultdict[int, deque[float]] = defaultdict(_new_window)
-        self._bypasses: Counter[int] = Counter()
-
-    def record_compute(self, size: int, seconds: float) -> None:
-        self._computes_s[size.bit_length()].append(seconds)
+        self._has_warned = False
 
     def record_lookup(self, size: int, seconds: float) -> None:
         self._lookups_s[size.bit_length()].append(seconds)
 
-    def should_bypass(self, size: int) -> bool:
-        """Count a call, and return whether it should skip the cache because every recent lookup lost to the model."""
-        bucket = size.bit_length()
-        lookups_s, computes_s = self._lookups_s[bucket], sorted(self._computes_s[bucket])
-        if len(lookups_s) < WINDOW or not computes_s or min(lookups_s) < computes_s[len(computes_s) // 2]:
-            return False
-        self._bypasses[bucket] += 1
-        return self._bypasses[bucket] % RETRY_INTERVAL != 0
+    def record_compute(self, size: int, seconds: float) -> None:
+        """Record an inference, and warn if every recent lookup took longer than the median one."""
+        if self._has_warned:
+            return
+        lookups_s, computes_s = self._lookups_s[size.bit_length()], self._computes_s[size.bit_length()]
+        computes_s.append(seconds)
+        if len(lookups_s) == WINDOW and (lookup_s := min(lookups_s)) > (compute_s := median(computes_s)):
+            self._has_warned = True
+            _log.warning(
+                "Caching %s costs this device more than it saves: a lookup takes %.2f ms and a call %.2f ms. Results "
+                "are still stored for other devices. If none is slower, use larger batches or remove cached().",
+                self._name, 1000 * lookup_s, 1000 * compute_s,
+            )  # fmt: skip
 
 
 def _new_window() -> deque[float]:

@@ -226,7 +226,6 @@ def build_encoder(way, client, workload, name):
     indirect=["client"],
 )
 async def test_read_through_callers_agree(site, client, way, monkeypatch):
-    monkeypatch.setattr("edgecache.client.integrations.statistics.BreakEven.should_bypass", lambda *_: False)
     workload, name = Workload(site), way.replace(" ", "-")
     with SyncClient(site.seed_url) as seed:
         await build_encoder(way, seed, workload, name)(workload.known)
@@ -263,7 +262,6 @@ async def test_filtered_and_linked_lookups_count_once(site, client, method, opti
 
 @pytest.mark.parametrize("way", ["encode", "encode_many", "cached", "cached batch"])
 async def test_hung_local_node_delays_one_call_and_is_used_again_when_it_resumes(tmp_path, way, monkeypatch):
-    monkeypatch.setattr("edgecache.client.integrations.statistics.BreakEven.should_bypass", lambda *_: False)
     nodes = Nodes(tmp_path)
     try:
         node = nodes.start(*FLAGS)

@@ -11,7 +11,6 @@ import edgecache
 import numpy as np
 import pytest
 import torch
-from edgecache.client.integrations.statistics import FASTER_THAN_LOOKUP, BreakEven
 from PIL import Image
 
 from tests.client.integrations.fake_client import FakeClient, settled
@@ -20,7 +19,6 @@ from tests.client.integrations.fake_client import FakeClient, settled
 @pytest.fixture(autouse=True)
 def environment(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(BreakEven, "should_bypass", lambda *_: False)
     monkeypatch.setattr("edgecache.client.read_through.FETCH_TIMEOUT_MIN_S", 30)
     Path("frame.jpg").write_text("red")
 
@@ -201,10 +199,11 @@ def test_dying_node_never_fails_the_function(responses):
     assert set(map(embed, range(3))) == {threading.get_ident()}
 
 
-def test_function_faster_than_a_lookup_is_bypassed(monkeypatch):
-    monkeypatch.setattr(BreakEven, "should_bypass", lambda *_: True)
-    embed, _ = wrap(abs)
-    assert (embed(-1), bypasses(embed)) == (1, FASTER_THAN_LOOKUP)
+def test_function_faster_than_a_lookup_is_still_cached():
+    embed, calls = wrap(abs)
+    for number in 2 * [*range(20)]:
+        embed(number)
+    assert (len(calls), bypasses(embed)) == (20, "")
 
 
 def test_rewrapping_replaces_the_name_and_version():

@@ -232,13 +232,13 @@ def test_cached_result_is_not_baked_into_a_graph(convert):
     assert torch.equal(convert(model)(images(2)), plain(images(2)))
 
 
-def test_model_that_is_faster_than_a_lookup_is_bypassed(monkeypatch):
+def test_model_that_is_faster_than_a_lookup_is_still_cached(monkeypatch, caplog):
     monkeypatch.setattr(statistics, "WINDOW", 2)
     monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: 0.0)
     model = cached_copy(Net())
-    for seed in range(5):
+    for seed in 2 * [*range(5)]:
         model(images(seed))
-    assert edgecache.cache_info(model).bypasses == {statistics.FASTER_THAN_LOOKUP: 3}
+    assert (edgecache.cache_info(model).hits, caplog.text.count("more than it saves")) == (5, 1)
 
 
 def test_time_saved_comes_from_the_device_that_computed(monkeypatch):

@@ -1,9 +1,9 @@
-"""Tests for bypass accounting and the break-even decision."""
+"""Tests for bypass accounting and the break-even warning."""
 
 import pytest
 from edgecache.client import write_behind
 from edgecache.client.integrations import model_cache
-from edgecache.client.integrations.statistics import REASONS_MAX, RETRY_INTERVAL, WINDOW, BreakEven, CacheStatistics
+from edgecache.client.integrations.statistics import REASONS_MAX, WINDOW, BreakEven, CacheStatistics
 
 from tests.client.integrations.fake_client import FakeClient
 
@@ -16,16 +16,20 @@ def test_distinct_reasons_and_warnings_are_bounded(caplog):
     assert len(caplog.records) == REASONS_MAX + 1
 
 
-def test_slow_lookups_are_bypassed_until_a_retry_is_fast():
-    break_even = BreakEven()
-    break_even.record_compute(100, 1.0)
-    for _ in range(WINDOW):
-        assert not break_even.should_bypass(100)
-        break_even.record_lookup(100, 2.0)
-    assert sum(break_even.should_bypass(100) for _ in range(RETRY_INTERVAL)) == RETRY_INTERVAL - 1
-    assert not break_even.should_bypass(1000)
-    break_even.record_lookup(100, 0.5)
-    assert not break_even.should_bypass(100)
+def test_consistently_slow_lookups_warn_once(caplog):
+    break_even = BreakEven("my-model")
+
+    def call(size, lookup_s):
+        break_even.record_lookup(size, lookup_s)
+        break_even.record_compute(size, 1.0)
+
+    for size, lookup_s in [(100, 0.5), *[(100, 2.0)] * (WINDOW - 1), (1000, 2.0)]:
+        call(size, lookup_s)
+    assert not caplog.messages
+    for _ in range(3):
+        call(100, 2.0)
+    [warning] = caplog.messages
+    assert "my-model costs this device more than it saves: a lookup takes 2000.00 ms and a call 1000.00 ms" in warning
 
 
 @pytest.mark.parametrize("bound", ["PENDING_BYTES_MAX", "PENDING_MAX"])
