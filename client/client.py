@@ -491,7 +491,7 @@ class Client:
 
     async def label(
         self,
-        image: Features | Digest,
+        image: Features | ImageLike | Digest,
         *,
         name: str = "",
         camera: str = "",
@@ -501,6 +501,7 @@ class Client:
     ) -> None:
         """Record a cached image's file `name`, or the `camera` that showed it at `time` (by default, now).
 
+        `image` is its features, a digest, a name, or anything that `encode` accepts, which is encoded first on a miss.
         `similar` returns these labels. Named streams add them automatically.
 
         Raises:
@@ -508,7 +509,18 @@ class Client:
             Refused: If no node holds the features, or they are not searchable.
         """
         label = create_label(name, camera, time, unix_time())
-        await self._send_label(image.key if isinstance(image, Features) else image, label, encoder, version)
+        if isinstance(image, Features):
+            return await self._send_label(image.key, label, encoder, version)
+        if is_digest_or_name(image):
+            return await self._send_label(image, label, encoder, version)
+        snapshot = await take_snapshot(image, for_node=self._encode is None)
+        try:  # Cached features need neither an upload nor a download.
+            return await self._send_label(snapshot.digest, label, encoder, version)
+        except Refused as error:
+            if error.status != 404:
+                raise
+        features = await self.encode(snapshot.image, encoder=encoder, version=version)
+        return await self._send_label(features.key, label, encoder, version)
 
     async def _send_label(
         self,

@@ -326,7 +326,7 @@ class SyncClient:
 
     def label(
         self,
-        image: Features | Digest,
+        image: Features | ImageLike | Digest,
         *,
         name: str = "",
         camera: str = "",

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import io
 import json
 import time
 from datetime import datetime
@@ -14,6 +15,7 @@ from edgecache.node.similarity import vectors
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.probes import PROBE_DIGESTS
+from PIL import Image
 
 from tests.node.http.test_similar import NAMES, digest, payload
 
@@ -109,3 +111,19 @@ async def test_invalid_requests_get_400(cache, client):
         assert (await client.post(f"/v1/features/{CAT}/labels", json=body)).status == 400
     for query in ("camera=", "since=soon", "since=1h&until=2h"):
         assert (await client.get(f"/v1/features/{CAT}/similar?{query}")).status == 400
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("kind", ["bytes", "path", "text path", "file", "array", "Pillow"])
+async def test_label_accepts_every_kind_of_image(node, connect, tmp_path, kind, is_cached):
+    pixels = np.full((8, 8, 3), 7, np.uint8)
+    Image.fromarray(pixels).save(path := tmp_path / "photo.png")
+    data, cache = path.read_bytes(), await connect(node)
+    kinds = {"bytes": data, "path": path, "text path": str(path), "file": io.BytesIO(data), "array": pixels}
+    image = kinds.get(kind, Image.fromarray(pixels))
+    if is_cached:
+        await cache.encode(image)
+    await cache.label(image, name="photo")
+    assert node.stats.encodes == 1
+    [match] = await cache.similar(b"another image")
+    assert (match.digest, match.labels[0].name) == ((await cache.encode(image)).key.digest.hex(), "photo")
