@@ -58,6 +58,7 @@ from .requests.reads import Reads
 from .requests.uploads import Uploads
 from .serving.client_api import ClientApi, http_admits
 from .serving.client_handler import ClientHandler
+from .serving.client_leases import ClientLeases
 from .serving.delegated import DelegationHandler
 from .serving.inbound import InboundConnections
 from .serving.responder import Responder
@@ -179,7 +180,7 @@ class Node:
         # All nodes must build the same ring, so the announced capacity is fixed at startup.
         ring_capacity_bytes = self.store.capacity_bytes
         capabilities = settings.capabilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS
-        capabilities |= messages.WEIGHTED_RING
+        capabilities |= messages.WEIGHTED_RING | messages.CLIENT_LEASES
         self._introduction = Advertiser(
             self.id,
             self.boot,
@@ -374,6 +375,14 @@ class Node:
             self._introduction.hello,
             machine.access_log,
             api=api,
+            leases=ClientLeases(
+                leases=self.leases,
+                selector=self.peer_selector,
+                store=self.store,
+                writer=self.local_writer,
+                validity=self.validity,
+                now=now,
+            ),
             admits=partial(http_admits, settings.http[0], settings.is_secured),
         )
         self.shared_memory_server = None

@@ -6,6 +6,7 @@ serialized as MessagePack arrays, so a new field must be appended and have a def
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 from typing import Annotated, Any, ClassVar, Final, Literal
 
@@ -44,6 +45,7 @@ LABELS: Final = 65536  # Honors FindSimilar.where.
 FINE_STAMPS: Final = 131072  # Keeps writer IDs apart from stamps, and honors ClientPut.fence and PutItem.since.
 BATCHES: Final = 262144  # Accepts PutMany, and a ClientPut of `PUT_ITEMS_MAX` items.
 WEIGHTED_RING: Final = 524288  # Weights the hash ring by capacity once every member has this flag.
+CLIENT_LEASES: Final = 4194304  # Lends leases to clients (ClientClaim).
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -783,6 +785,44 @@ class ClientStored(Message, frozen=True, array_like=True):
     """The indexes of the fills that a later write made the node drop. They have 0 copies and are not repeated."""
 
 
+# -- leases for clients that compute features: only to nodes with the ability CLIENT_LEASES ----------------------
+
+CLAIM_KEYS_MAX = 512
+
+
+class ClientClaim(Message, frozen=True, array_like=True):
+    """Requests the leases of missing images, which take `compute_ms` together. Response: ClientClaimed or Declined."""
+
+    kind = 68
+
+    digests: Annotated[list[Annotated[bytes, Meta(min_length=32, max_length=32)]], Meta(max_length=CLAIM_KEYS_MAX)]
+    encoder: EncoderField
+    version: EncoderField
+    compute_ms: DurationMs
+    wait_ms: DurationMs = 0
+    """If there is nothing to compute, how long to delay the response for the leases of others to end."""
+    release: bool = False
+    """Whether to give up the leases instead. The response is then empty."""
+
+
+class ClaimOutcome(enum.IntEnum):
+    """What a client should do about one image."""
+
+    COMPUTE = 1
+    STORED = 2
+    """Look it up again."""
+    BUSY = 3
+    """Wait for another caller, and then look it up again."""
+
+
+class ClientClaimed(Message, frozen=True, array_like=True):
+    """The outcome for each digest, from before any wait."""
+
+    kind = 69
+
+    outcomes: list[ClaimOutcome]
+
+
 # -- member counters for the dashboard: only to nodes with the ability ACTIVITY ---------------------------
 
 Count = Annotated[int, Meta(ge=0)]
@@ -855,6 +895,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         GetEstimate, EncodeEstimate, Encode, Encoded, NotEncoded, ClientGet, ClientBatchGet,
         GetActivity, Activity, FindSimilar, SimilarResult, Apply, GetTombstones, Tombstones,
         ClientLookup, Located, Inconclusive, Declined, ClientPut, ClientStored, GetStamps, Stamps, PutMany,
+        ClientClaim, ClientClaimed,
     )
 }  # fmt: skip
 
@@ -882,6 +923,7 @@ REQUESTS: Final = frozenset(
         ClientGet,
         ClientBatchGet,
         ClientLookup,
+        ClientClaim,
         ClientPut,
         GetActivity,
         FindSimilar,
@@ -915,6 +957,7 @@ RESPONSES: Final = frozenset(
         Located,
         Inconclusive,
         Declined,
+        ClientClaimed,
         ClientStored,
         Activity,
         SimilarResult,
@@ -925,7 +968,7 @@ RESPONSES: Final = frozenset(
 CLOUD_NODE_REQUESTS: Final = frozenset(
     m.kind for m in (Get, BatchGet, Has, Put, Drop, Ping, GetState, ClientGet, ClientBatchGet)
 )
-CLIENT_REQUESTS: Final = frozenset(m.kind for m in (ClientGet, ClientBatchGet, ClientLookup, ClientPut))
+CLIENT_REQUESTS: Final = frozenset(m.kind for m in (ClientGet, ClientBatchGet, ClientLookup, ClientPut, ClientClaim))
 WITH_BLOB: Final = frozenset(
     m.kind
     for m in (

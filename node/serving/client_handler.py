@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from ..catalog.versions import Versions
     from ..lookup.lookup import Lookup
     from .client_api import ClientApi
+    from .client_leases import ClientLeases
 
 CLIENTS_MAX = 256  # Leaves some connections free for peers.
 # Requests that wait, and the bytes of their payloads. Further requests are declined, and HTTP applies backpressure.
@@ -67,6 +68,7 @@ class ClientHandler:
         access_log: AccessLog | None = None,
         *,
         api: ClientApi | None = None,
+        leases: ClientLeases | None = None,
         admits: Callable[[str | None], bool] = lambda local_host: False,
     ) -> None:
         """Serve memory hits to every client, and everything else to those that `admits` accepts.
@@ -78,6 +80,7 @@ class ClientHandler:
         self._versions = versions
         self._hello = hello
         self._api = api
+        self._leases = leases
         self._admits = admits
         self._protocols: dict[PeerProtocol, None] = {}  # Oldest first.
         self._tasks: TaskSet[None] = TaskSet()
@@ -105,6 +108,8 @@ class ClientHandler:
         if response is None and is_admitted and self._api is not None and self._has_capacity(len(event.blob)):
             if isinstance(request, messages.ClientPut):
                 work = partial(self._api.put, request, event.blob, host)
+            elif isinstance(request, messages.ClientClaim):
+                work = partial(self._claim, request, client.id)
             else:
                 assert isinstance(request, messages.ClientLookup)
                 work = partial(self._api.look_up, request, host)
@@ -248,6 +253,9 @@ class ClientHandler:
         self._in_flight_bytes += nbytes
         self._tasks.start(respond())
 
+    async def _claim(self, request: messages.ClientClaim, client: str) -> PeerResponse:
+        return DECLINED if self._leases is None else await self._leases.respond(request, client)
+
     def _is_admitted(self, protocol: PeerProtocol) -> bool:
         return self._api is not None and self._admits(protocol.local_host if protocol.remote[1] else None)
 
@@ -350,8 +358,14 @@ class ClientHandler:
         self.handle(protocol, event)
 
     def remove_connection(self, protocol: PeerProtocol) -> None:
-        """Stop tracking a closed connection. Unknown connections are ignored."""
-        self._protocols.pop(protocol, None)
+        """Stop tracking a closed connection. A client's leases end with its last one."""
+        if protocol not in self._protocols:
+            return
+        del self._protocols[protocol]
+        if self._leases is not None and (client := protocol.connection.peer) is not None:
+            others = (other.connection.peer for other in self._protocols)
+            if not any(other is not None and other.id == client.id for other in others):
+                self._leases.revoke_all(client.id)
 
     def _on_lost(self, protocol: PeerProtocol, _reason: str) -> None:
         self.remove_connection(protocol)

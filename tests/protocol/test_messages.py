@@ -89,6 +89,8 @@ EXAMPLES: list[Message] = [
     messages.ClientLookup(bytes(32), "mine", "1", 0.5, True, True),
     messages.Located("peer", "camera-1", "mine@2", "mine@1"),
     messages.Inconclusive("camera-2 did not respond"),
+    messages.ClientClaim([bytes(32)], "mine", "1", 250, 400),
+    messages.ClientClaimed(list(messages.ClaimOutcome)),
     messages.Declined(),
     messages.ClientPut([messages.PutItem(bytes(32), 964, True)], "mine", "1"),
     messages.ClientStored([2, 0], "1"),
