@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import math
@@ -16,6 +15,7 @@ from typing import Final
 
 from ..common import private_node
 from . import environment
+from .execution import wait_for_futures
 
 # A call waits this long for the node. A slower start continues in the background, and later calls use the node.
 START_WAIT_S: Final = 8.0
@@ -66,7 +66,7 @@ class Autostart:
             except RuntimeError:  # The interpreter is shutting down.
                 return
             self._attempt = attempt
-        await asyncio.wait([asyncio.wrap_future(self._attempt)], timeout=START_WAIT_S)
+        await wait_for_futures([self._attempt], START_WAIT_S)
 
     def _run(self, attempt: Future[None]) -> None:
         try:

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from queue import SimpleQueue
@@ -98,6 +98,18 @@ def run_inline(call: Coroutine[Any, Any, _T]) -> _T:
         return result
     call.close()
     raise AssertionError("an inline call must not await the event loop")
+
+
+async def wait_for_futures(futures: Iterable[Future[Any]], timeout_s: float) -> None:
+    """Wait up to `timeout_s` for the `futures` of other threads, ignoring their outcomes. Pending ones are canceled."""
+    wrappers = [asyncio.wrap_future(future) for future in futures]
+    try:
+        if wrappers:
+            await asyncio.wait(wrappers, timeout=timeout_s)
+    finally:
+        for wrapper in wrappers:  # A running future is unaffected, and may then outlive this loop.
+            if not wrapper.cancel() and not wrapper.cancelled():
+                wrapper.exception()
 
 
 class WaitingCaller:

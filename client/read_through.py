@@ -1,7 +1,7 @@
 """The read-through cache behind `encode=`, `encode_many`, `cached` and the engine integrations.
 
 1. `find` reads shared memory on the caller's thread, and looks up the rest in one batch within a time budget.
-2. The caller computes whatever is missing.
+2. The caller computes whatever is missing. `cached` first claims it, so that no one else does (`single_flight.py`).
 3. `store` sends the results in one batch, in the background if possible. A result whose key has been written
    since step 1 is dropped.
 
@@ -22,6 +22,7 @@ from . import bulk, responses
 from .errors import InconclusiveMiss, NoNodeAnswers, Refused
 from .execution import InlineExecutor, run_inline
 from .requests import GetManyRequest, GetRequest
+from .single_flight import FlightTable, Key
 from .write_behind import WriteBehind
 
 if TYPE_CHECKING:
@@ -54,6 +55,10 @@ class AdaptiveTimeout:
         """Record that inference took `seconds` for an input of `size`, in any consistent unit."""
         self._unit_s = seconds / max(1, size)
 
+    def compute_s(self, size: int) -> float | None:
+        """Return how long the model would need for an input of `size`, or None before any measurement."""
+        return None if self._unit_s is None else size * self._unit_s
+
     def timeout_s(self, size: int) -> float:
         """Return the budget for an input of `size`, which is `FETCH_TIMEOUT_S` before any measurement."""
         return FETCH_TIMEOUT_S if self._unit_s is None else max(FETCH_TIMEOUT_MIN_S, size * self._unit_s / 2)
@@ -68,6 +73,7 @@ class ReadThroughCache:
         self.failure: Exception | None = None
         """Why no node responded."""
         self.write_behind: WriteBehind | None = None
+        self.flights = FlightTable()
         self._pipeline = pipeline
         self._http = http
         self._probes: TaskSet[None] = TaskSet()
@@ -145,6 +151,12 @@ class ReadThroughCache:
         queue = self.write_behind if defer and isinstance(executor, InlineExecutor) else None
         if queue is None or not self._pipeline.honors_fences or not queue.offer(fills):
             await self._send(fills, executor)
+        for fill in fills:
+            self.flights.finish((fill.digest, fill.options.encoder, fill.options.version))
+
+    def is_queued(self, key: Key) -> bool:
+        """Return whether a fill of `key` is waiting to be sent."""
+        return self.write_behind is not None and key in self.write_behind.pending
 
     async def probe(self) -> bool:
         """Return whether a node is responding. Only the first probe is awaited in full; later ones continue alone."""
@@ -165,6 +177,7 @@ class ReadThroughCache:
     async def _probe_once(self) -> None:
         try:
             await self._http.request("GET", "/v1/stats", responses.parse_stats)
+            await self._http.wait_for_socket(FETCH_TIMEOUT_MIN_S)  # The first call needs it for its lease.
             self.is_responsive = True
         except EdgeCacheError as error:
             self.is_responsive, self.failure = False, error

@@ -37,7 +37,7 @@ def main() -> None:
         from .private_process import serve
 
         configure_logging("text")
-        run_event_loop(serve(directory, root, os.environ, lambda data: _report(data=data and str(data))))
+        run_event_loop(serve(directory, root, os.environ, lambda data: _report(data=str(data or ""))))
     except Exception as error:
         _report(error=str(error) or type(error).__name__)
         raise

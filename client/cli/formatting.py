@@ -72,15 +72,14 @@ def format_features(features: Features, name: str, ms: float | None) -> str:
 def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[str]:
     """Return the lines of `edgecache status`: the node, its members, its counters and the usage of each tier."""
     node, hits = cluster["node"], stats["hits"]
+    address = node["http"] or "a Unix socket"
     states = Counter(str(member["state"]) for member in cluster["members"])
     reasons = ", ".join(f"{reason} {count}" for reason, count in stats.get("evictions_by_reason", {}).items() if count)
     sources = ", ".join(f"{source} {count}" for source, count in hits.items())
     delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
     more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
     return [
-        escape_controls(
-            f"{node['name']} ({str(node['id'])[:8]}) at {node['http'] or 'a Unix socket'}, cluster {node.get('cluster', '?')}"
-        ),
+        escape_controls(f"{node['name']} ({str(node['id'])[:8]}) at {address}, cluster {node.get('cluster', '?')}"),
         escape_controls(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
         escape_controls(
             f"requests  {stats['requests']}: hits {sum(hits.values())} ({sources}), misses {stats['misses']}, "

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +16,7 @@ from ..execution import InlineExecutor, run_inline
 from ..puts import PutRequest
 from ..read_through import AdaptiveTimeout as AdaptiveTimeout  # Pickled models refer to it here.
 from ..read_through import ReadThroughCache
+from ..single_flight import NO_FLIGHT, ClaimRequest, Flight, FlightLink
 from ..sync import SyncClient
 from ..tensors import convert_features, convert_note
 from .packing import CachedResult, PackedResult, PackingError, pack, unpack
@@ -21,6 +24,8 @@ from .saved_client import SavedClient
 from .statistics import CacheStatistics
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from torch import Tensor
 
     from ...protocol.features import Features
@@ -117,6 +122,30 @@ class ModelCache:
             options = self._client._client._options.resolve(encoder, version, exact=self._exact)
             return run_inline(cache.find(digests, options, timeout_s, executor))
         return {}
+
+    def begin_flight(self, encoder: str, compute_s: float | None, count: int) -> Flight:
+        """Return the claims of a call that lacks `count` inputs, for which it would need `compute_s`. Close them."""
+        try:
+            cache, executor = self._connect()
+        except RuntimeError:  # The client is closed.
+            return NO_FLIGHT
+        client, loop, writes = self._client._client, self._client._loop, self._client._writes
+
+        def send(request: ClaimRequest) -> None:
+            if cache.is_responsive is not False and client._http.socket is not None:
+                client._pipeline.run_blocking(request, executor.run_on_loop)
+
+        async def send_after_fills(request: ClaimRequest) -> None:
+            if request.is_release and writes.pending:  # The results may be queued under other keys.
+                await asyncio.to_thread(writes.flush)
+            await client._pipeline.run(request)
+
+        def submit(request: ClaimRequest) -> Future[Any]:
+            self._connect()
+            return asyncio.run_coroutine_threadsafe(send_after_fills(request), loop)
+
+        resolve = partial(client._options.resolve, encoder)
+        return Flight(FlightLink(cache.flights, cache.is_queued, resolve, send, submit), compute_s, count)
 
     def put(
         self, entries: Mapping[bytes, Tensor | InputTensor], encoder: str, version: str, note: Mapping[str, str]

@@ -618,6 +618,11 @@ class HttpTransport:
         elif self._answered_probes < ANSWERED_PROBES_MAX:
             self._start_recovery()
 
+    async def wait_for_socket(self, timeout_s: float) -> None:
+        """Wait for the socket transport if it is being opened."""
+        if self._open_task is not None:
+            await asyncio.wait([self._open_task], timeout=timeout_s)
+
     def _close_socket(self, *, cancel: bool = False) -> None:
         """Close the socket transport and cancel any attempt to open one."""
         if self._open_task is not None:

@@ -279,6 +279,7 @@ class SocketTransport:
         """Whether the node accepts ClientLookup and ClientPut. Older nodes serve only their memory."""
         self.honors_fences = False
         self.serves_batches = False
+        self.lends_leases = False
         self.clock = clock or WriteClock(random.Random())
         self.timeout_s = timeout_s
         self._on_broken = on_broken
@@ -500,6 +501,7 @@ class SocketTransport:
             link.protocol.close()
             raise
         link.protocol.connection.limit_to_client_puts()
+        self.lends_leases = bool(link.hello.capabilities & messages.CLIENT_LEASES)
         self.serves_all_tiers = bool(link.hello.capabilities & messages.CLIENT_CALLS)
         self.honors_fences = bool(link.hello.capabilities & messages.FINE_STAMPS)
         self.serves_batches = bool(link.hello.capabilities & messages.BATCHES)

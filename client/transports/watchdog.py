@@ -8,7 +8,7 @@ CHECK_INTERVAL_S = 0.5
 _CHECK_INTERVAL_MIN_S = 0.02
 # A repeated put could be overtaken by its original, so a put waits as long for a silent node as HTTP does.
 PUT_SILENCE_MAX_S = 3.0
-_MAY_WAIT = messages.ClientLookup.kind, messages.ClientBatchGet.kind
+_MAY_WAIT = messages.ClientLookup.kind, messages.ClientBatchGet.kind, messages.ClientClaim.kind
 PROBE = messages.ClientBatchGet([])
 """A request that a live node answers at once and does not count."""
 
