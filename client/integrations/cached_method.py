@@ -9,6 +9,7 @@ import re
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
@@ -75,11 +76,12 @@ class CachedMethod(MethodWrapper):
             return self.__wrapped__(*args, **kwargs)
         token = _active_cache.set(self.cache)
         try:
-            return self._call(self._choose_policy(sys._getframe(1), kwargs), args, kwargs)
+            with ExitStack() as cleanup:
+                return self._call(self._choose_policy(sys._getframe(1), kwargs), args, kwargs, cleanup)
         finally:
             _active_cache.reset(token)
 
-    def _call(self, policy: CallPolicy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _call(self, policy: CallPolicy, args: tuple[Any, ...], kwargs: dict[str, Any], cleanup: ExitStack) -> Any:
         original, state = self.__wrapped__, self._state
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
         call = None
@@ -87,6 +89,7 @@ class CachedMethod(MethodWrapper):
             self._check_call(tensors)
             if self.cache.probe_node():
                 call = ModuleCall(state, policy, *_bind(original, args, kwargs), tensors)
+                cleanup.callback(call.close)
                 if (result := call.look_up()) is not MISS:
                     return result
         except Exception as error:

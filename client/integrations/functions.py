@@ -11,14 +11,15 @@ import functools
 import inspect
 import pkgutil
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import check_names
 from ..read_through import AdaptiveTimeout
+from ..single_flight import NO_FLIGHT
 from .function_batches import BatchError, join_results, select_inputs, split_inputs, split_result
 from .function_keys import ArgumentKey, TorchMode
 from .hashing import Unhashable, hash_value
@@ -73,18 +74,26 @@ class CachedFunction:
             self.signature = inspect.signature(function, follow_wrapped=False)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        call = _Call(self, args, kwargs)
-        call.look_up()
-        while not call.is_done:
-            call.accept(call.run())
+        with closing(_Call(self, args, kwargs)) as call:
+            call.look_up()
+            while not call.is_done:
+                if call.is_waiting:
+                    call.flight.wait()
+                    call.resume()
+                else:
+                    call.accept(call.run())
         return call.result
 
     async def call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call an async function, keeping hashing and cache access off the event loop."""
-        call = _Call(self, args, kwargs)
-        await asyncio.to_thread(call.look_up)
-        while not call.is_done:
-            await asyncio.to_thread(call.accept, await call.run())
+        with closing(_Call(self, args, kwargs)) as call:
+            await asyncio.to_thread(call.look_up)
+            while not call.is_done:
+                if call.is_waiting:
+                    await call.flight.wait_async()
+                    await asyncio.to_thread(call.resume)
+                else:
+                    await asyncio.to_thread(call.accept, await call.run())
         return call.result
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
@@ -103,7 +112,8 @@ class CachedFunction:
 class _Call:
     """The state of one call. An unbatched call is treated as a batch with a single input.
 
-    The function runs a second time only if the results of a partial batch cannot be joined with the cached ones.
+    The function runs again only for inputs that another caller failed to deliver, or if the results of a partial
+    batch cannot be joined with the cached ones.
     """
 
     def __init__(self, owner: CachedFunction, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -116,7 +126,11 @@ class _Call:
         self._identity = ENCODER_PREFIX + owner.name, owner.version
         self._inputs: list[Any] = []
         self._hits: dict[int, Any] = {}
-        self._misses: list[int] = []  # Empty if the call bypasses the cache.
+        self._misses: list[int] = []  # The inputs of the next run. Empty if the call bypasses the cache.
+        self._deferred: list[int] = []  # Repeated inputs, and those that another caller is computing.
+        self._computed: dict[int, Any] = {}
+        self._is_closed = False
+        self.flight = NO_FLIGHT
         self._saved_s = 0.0
         self.is_done = False
         self.result: Any = None
@@ -125,6 +139,20 @@ class _Call:
             self._inputs = split_inputs(args[0] if args else None) if owner.batched else [args[:1]]
         except (BatchError, Unhashable) as error:
             self._statistics.record_bypass(str(error))
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether all missing inputs are in the hands of other callers."""
+        return bool(self._deferred) and not self._misses
+
+    @property
+    def _is_partial(self) -> bool:
+        return 0 < len(self._misses) < len(self._inputs)
+
+    def close(self) -> None:
+        """Release the claims of a call that has ended, even if a canceled one is still looking up on another thread."""
+        self._is_closed = True
+        self.flight.close()
 
     def look_up(self) -> None:
         """Fetch the cached results, and complete the call if none is missing."""
@@ -142,24 +170,50 @@ class _Call:
             self._statistics.record_bypass(str(error))
             return
         self._digests = [hash_value([self._options.digest, key.digest]) for key in self._keys]
-        found = owner.cache.load(list(dict.fromkeys(self._digests)), *self._identity, owner.timeout.timeout_s(count))
-        used: set[bytes] = set()
-        for index, digest in enumerate(self._digests):
-            if (entry := found.get(digest)) is None:
-                self._misses.append(index)
-            else:  # The results of repeated inputs must not share memory.
-                self._hits[index] = copy.deepcopy(entry.value) if digest in used else entry.value
-                self._saved_s += entry.compute_s
-                used.add(digest)
+        missing = self._load(range(count))
         lookup_s = time.perf_counter() - started
         owner.break_even.record_lookup(count, lookup_s)
         self._saved_s -= lookup_s
-        if not self._misses:
-            self._assemble({})
+        self._claim(missing)
+
+    def resume(self) -> None:
+        """Fetch the results of the deferred inputs, which should have been stored by now."""
+        self._claim(self._load(self._deferred))
+
+    def _load(self, indexes: Sequence[int]) -> list[int]:
+        """Record the hits among the inputs at `indexes`, and return the other indexes."""
+        digests = [*{self._digests[index]: None for index in indexes}]
+        found = self._owner.cache.load(digests, *self._identity, self._owner.timeout.timeout_s(len(indexes)))
+        used: set[bytes] = set()
+        for index in indexes:
+            if (entry := found.get(digest := self._digests[index])) is not None:
+                # The results of repeated inputs must not share memory.
+                self._hits[index] = copy.deepcopy(entry.value) if digest in used else entry.value
+                self._saved_s += entry.compute_s
+                used.add(digest)
+        return [index for index in indexes if index not in self._hits]
+
+    def _claim(self, missing: list[int]) -> None:
+        """Choose the `missing` inputs to compute now, or complete the call if there are none."""
+        if not missing:
+            self._misses = self._deferred = []
+            self._assemble()
+            return
+        if self.flight is NO_FLIGHT:
+            owner, count = self._owner, len(missing)
+            self.flight = owner.cache.begin_flight(self._identity[0], owner.timeout.compute_s(count), count)
+            if self._is_closed:
+                self.flight.close()
+        slots = [(self._identity[1], self._digests[index]) for index in missing]
+        self._misses = [missing[position] for position in self.flight.claim(slots)]
+        self._deferred = sorted({*missing} - {*self._misses})
+        if self._misses and self._computed:
+            with suppress(RuntimeError, TypeError):  # The next run may reuse its output buffer.
+                self._computed = copy.deepcopy(self._computed)
 
     def run(self) -> Any:
         """Call the function on the inputs that were not found."""
-        args = (select_inputs(self._args[0], self._misses), *self._args[1:]) if self._hits else self._args
+        args = (select_inputs(self._args[0], self._misses), *self._args[1:]) if self._is_partial else self._args
         self._sent, self._started = args, time.perf_counter()
         return self._owner.function(*args, **self._kwargs)
 
@@ -169,7 +223,7 @@ class _Call:
         if count := len(self._misses or self._inputs):
             owner.timeout.record(count, compute_s)
             owner.break_even.record_compute(count, compute_s)
-        if not self._hits:
+        if not self._is_partial:
             self.result, self.is_done = result, True
         if not self._misses:
             return
@@ -182,8 +236,12 @@ class _Call:
             self._disable(error)
             return
         self._store(computed, compute_s / count)
-        if self._hits:
-            self._assemble(computed)
+        self.flight.release()
+        self._computed |= computed
+        if self._deferred:
+            self.resume()
+        elif self._is_partial:
+            self._assemble()
 
     def _store(self, computed: dict[int, Any], compute_s: float) -> None:
         keys, results = [self._options, *(self._keys[index] for index in computed)], list(computed.values())
@@ -201,8 +259,8 @@ class _Call:
             return True
         return list(map(id, self._sent[0])) == [id(self._inputs[index][0]) for index in self._misses]
 
-    def _assemble(self, computed: dict[int, Any]) -> None:
-        results = [value for _, value in sorted((self._hits | computed).items())]
+    def _assemble(self) -> None:
+        results = [value for _, value in sorted((self._hits | self._computed).items())]
         try:
             self.result = join_results(results) if self._owner.batched else results[0]
         except BatchError as error:
@@ -215,7 +273,8 @@ class _Call:
         """Stop caching a function that has shown that it does not process its inputs independently."""
         self._owner.disabled_reason = str(error)
         self._statistics.record_bypass(str(error))
-        self._hits, self._misses = {}, []
+        self._hits, self._misses, self._deferred = {}, [], []
+        self.flight.release()
 
 
 def _unpickle(function: Any, cache: ModelCache, name: str, version: str, batched: bool) -> Any:

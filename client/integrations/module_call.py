@@ -1,8 +1,8 @@
 """Serves one call of a torch module from the cache, computing only what is missing.
 
 1. Fingerprint the module, split the arguments into samples and hash each one.
-2. If the samples are known to be independent, look them up and compute only the misses.
-3. Otherwise, look up the call as a whole.
+2. If the samples are known to be independent, look them up and compute only the misses that no one else is computing.
+3. Otherwise, look up the call as a whole, and wait if another caller is computing it.
 4. On a miss, run the original call. After the first batch, test for independence and cache the verdict for all devices.
 """
 
@@ -18,6 +18,7 @@ import torch
 import xxhash
 
 from ..read_through import AdaptiveTimeout
+from ..single_flight import NO_FLIGHT, Flight
 from .call_policy import CallPolicy
 from .fingerprint import Fingerprinter, random_state, torch_settings
 from .hashing import Unhashable, hash_value
@@ -30,6 +31,7 @@ from .statistics import BreakEven
 
 LAYOUTS_MAX: Final = 64
 MISS: Final = object()
+_BUSY: Final = object()
 
 
 @dataclass
@@ -66,6 +68,7 @@ class ModuleCall:
         self._context = policy.name, torch_settings(self._device), state.is_portable or self._device.type
         self._random_state: object = None
         self._compute_s = 0.0
+        self._flight = NO_FLIGHT
 
         batch = policy.split(arguments)
         self._batch = batch if batch is not None and (len(batch.samples) > 1 or batch.traits) else None
@@ -82,7 +85,32 @@ class ModuleCall:
         self._deadline = time.perf_counter() + state.timeout.timeout_s(self._size)
 
     def look_up(self) -> Any:
-        """Return the result if any of it is cached, or else `MISS`."""
+        """Return the result if any of it is cached, or else `MISS`. Call `close` when the call has ended."""
+        while (result := self._find()) is _BUSY:
+            started = time.perf_counter()
+            self._flight.wait()
+            self._compute_s += time.perf_counter() - started
+        return result
+
+    def close(self) -> None:
+        """Let other callers compute whatever this one has not stored."""
+        self._flight.close()
+
+    def _open_flight(self, count: int) -> Flight:
+        """Return the call's claims, which begin when it is known to lack `count` samples."""
+        if self._flight is NO_FLIGHT:
+            compute_s = self._state.timeout.compute_s(self._size * count // (len(self._digests) or count))
+            self._flight = self._state.cache.begin_flight(self._state.encoder, compute_s, count)
+        return self._flight
+
+    def _claim_all(self, digests: Sequence[bytes]) -> bool:
+        """Return whether `digests`, which make up the whole call, are distinct and nobody else is computing any."""
+        if len(set(digests)) < len(digests):
+            return False
+        slots = [(self._model.version, digest) for digest in digests]
+        return len(self._open_flight(len(self._digests) or 1).claim(slots)) == len(slots)
+
+    def _find(self) -> Any:
         layout = self._load_layout()
         found = self._load(self._digests) if layout else {}
         result, hits = MISS, []
@@ -90,7 +118,10 @@ class ModuleCall:
             hits = list(self._load([self._call_digest]).values())
         if hits:
             result = hits[0].value
-        elif layout and found:
+        elif not layout:
+            if not self._claim_all([self._call_digest]):
+                return _BUSY
+        elif found or not self._claim_all(self._digests):
             try:
                 result = self._complete(found, layout)
                 hits = [found[digest] for digest in self._digests if digest in found]
@@ -123,16 +154,26 @@ class ModuleCall:
         self._state.cache.statistics.record_misses(count)
         self._store(results, compute_s / count)
 
-    def _complete(self, found: Mapping[bytes, CachedResult], layout: Layout) -> Any:
-        """Compute and store the samples that were not found, and return the result of the whole batch."""
+    def _complete(self, found: dict[bytes, CachedResult], layout: Layout) -> Any:
+        """Compute the samples that were not `found`, or add them if another caller does. Return the batch's result."""
         batch = self._batch
         assert batch is not None
-        results = {digest: hit.value for digest, hit in found.items()}
+        computed: dict[bytes, Any] = {}
         missing = {digest: index for index, digest in enumerate(self._digests) if digest not in found}
-        for indices, part in batch.select(list(missing.values())):
-            results |= self._compute_part(part, [self._digests[index] for index in indices], layout)
+
+        def compute(digests: list[bytes]) -> None:
+            for indices, part in batch.select([missing[digest] for digest in digests]):
+                computed.update(self._compute_part(part, [self._digests[index] for index in indices], layout))
+
+        def find(digests: list[bytes]) -> dict[bytes, CachedResult]:
+            found.update(self._load(digests))
+            return found
+
+        if missing:
+            self._open_flight(len(missing)).complete(self._model.version, missing, compute, find)
+        results = {digest: hit.value for digest, hit in found.items()} | computed
         result = join_results([results[digest] for digest in self._digests], layout, batch)
-        self._state.cache.statistics.record_misses(sum(digest in missing for digest in self._digests))
+        self._state.cache.statistics.record_misses(sum(digest in computed for digest in self._digests))
         return result
 
     def _compute_part(self, part: Batch, digests: list[bytes], layout: Layout) -> dict[bytes, Any]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import edgecache
 import pytest
 import torch
 import transformers
+from edgecache.client import single_flight
 from edgecache.client.integrations import inputs, module_call, statistics
 from PIL import Image
 from torch import nn
@@ -258,3 +260,19 @@ def test_misuse_is_reported():
         edgecache.cached(Net(), name="net", version="1")
     with pytest.raises(edgecache.InvalidValue, match="expected a SyncClient"):
         edgecache.cached(Net(), client="localhost")
+
+
+@pytest.mark.parametrize("is_layout_known", [False, True])
+def test_simultaneous_calls_run_the_model_once(monkeypatch, is_layout_known):
+    model, is_waiting, begin_wait = cached_copy(Net()), threading.Event(), single_flight.Flight._begin_wait
+    if is_layout_known:
+        model(images(8, 9))
+    for name in ("WAIT_MARGIN_S", "FIRST_LOCAL_WAIT_S"):
+        monkeypatch.setattr(single_flight, name, 30)
+    monkeypatch.setattr(single_flight.Flight, "_begin_wait", lambda self: is_waiting.set() or begin_wait(self))
+    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: float(is_waiting.wait(30)))
+    batch, before = images(1, 2), edgecache.cache_info(model).misses
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(torch.no_grad()(model), [batch, batch])
+    assert torch.equal(first, second)
+    assert (edgecache.cache_info(model).misses - before, edgecache.cache_info(model).hits) == (2, 2)
