@@ -59,6 +59,7 @@ class ClaimRequest(Request[list[ClaimOutcome]]):
         self, digests: Sequence[bytes], options: RequestOptions, compute_s: float, wait_s: float, release: bool = False
     ) -> None:
         self.is_release = release
+        self.is_answered = False
         self.budget_s = wait_s + _CLAIM_BUDGET_S
         self.result = [ClaimOutcome.COMPUTE] * len(digests)
         self._message = messages.ClientClaim(
@@ -72,7 +73,7 @@ class ClaimRequest(Request[list[ClaimOutcome]]):
     def _handle_response(self, _transport: SocketTransport, response: SocketResponse | None) -> bool:
         claimed = response and response[0]
         if isinstance(claimed, messages.ClientClaimed) and len(claimed.outcomes) == len(self.result):
-            self.result = claimed.outcomes
+            self.result, self.is_answered = claimed.outcomes, True
         return True
 
     async def send_http(self, http: HttpTransport) -> None:
@@ -203,10 +204,16 @@ class Flight:
         if (link := self._link) is None or not self._held:
             return
         held, leased, self._held, self._leased = self._held, self._leased, {}, set()
-        if unstored := [key for key in [*leased] if key in held and not held[key].done()]:
-            self._submit(link, unstored, release=True)
-        for key, flight in held.copy().items():
-            link.table.finish(key, flight)
+
+        def finish(_: object = None) -> None:
+            for key, flight in held.copy().items():
+                link.table.finish(key, flight)
+
+        unstored = [key for key in [*leased] if key in held and not held[key].done()]
+        if unstored and (releases := self._submit(link, unstored, release=True)):
+            releases[-1].add_done_callback(finish)  # The release must not end the lease of this process's next caller.
+        else:
+            finish()
 
     def close(self) -> None:
         """End the call, releasing its claims and any that are still being made."""
@@ -239,7 +246,7 @@ class Flight:
                 with suppress(EdgeCacheError, RuntimeError):  # The node hangs, or the client is closed.
                     link.send(request)
                 outcomes.update(zip(group, request.result, strict=True))
-                self._leased.update(group)
+                self._leased.update(group if request.is_answered else ())
         self._busy_elsewhere = [key for key, outcome in outcomes.items() if outcome is ClaimOutcome.BUSY]
         stored = {key for key, outcome in outcomes.items() if outcome is ClaimOutcome.STORED}
         # A stored entry that the caller's lookup has rejected, perhaps for its fidelity, must be computed.
