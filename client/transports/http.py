@@ -9,6 +9,7 @@ import math
 import os
 import random
 import re
+import threading
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -80,6 +81,13 @@ _TIMEOUT_MIN_S = 1e-6
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*", re.ASCII)  # RFC 6750, 2.1
 
 _T = TypeVar("_T")
+
+# A child that is forked while another thread imports a module can never use that module, so forks wait for this lock.
+_import_lock = threading.Lock()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_import_lock.acquire, after_in_parent=_import_lock.release, after_in_child=_import_lock.release
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -663,7 +671,8 @@ class HttpTransport:
             found = [DEFAULT_URL]
         elif loop.time() >= self._next_mdns_at and not (may_start and autostart.is_serving()):
             # zeroconf takes 60 ms to import, and most clients never need it.
-            from ...common.discovery.mdns import find_nodes
+            with _import_lock:
+                from ...common.discovery.mdns import find_nodes
 
             self._next_mdns_at = loop.time() + MDNS_INTERVAL_S
             timeout_s = min(AUTOSTART_MDNS_TIMEOUT_S if may_start else MDNS_TIMEOUT_S, max(deadline - loop.time(), 0.0))

@@ -134,6 +134,26 @@ while not edgecache.cache_info(embed).hits:
 
 
 @pytest.mark.soak
+def test_workers_that_are_forked_during_the_search_share_the_node(user):
+    program = """
+import multiprocessing, sys, time, edgecache
+
+@edgecache.cached(name="my-model", version="1")
+def embed(text):
+    print("computed", flush=True)
+
+while "edgecache.common.discovery.mdns" not in sys.modules:
+    time.sleep(0.001)
+pool = multiprocessing.get_context("fork").Pool(2)
+pool.map(embed, ["text"] * 2, 1)
+pool.close()
+pool.join()
+"""
+    output, errors = user.run(program)
+    assert (output, errors.count("Started")) == ("computed\n", 1), errors
+
+
+@pytest.mark.soak
 def test_opting_out_a_url_and_plain_clients_start_nothing(user):
     user.run(PROGRAM, EDGECACHE_AUTOSTART="0")
     user.run(PROGRAM, EDGECACHE_URL="http://127.0.0.1:7440")
