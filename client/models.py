@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ..protocol import messages
 from ..protocol import payload as payloads
 from ..protocol.features import Features
+from ..protocol.function_encoders import holds_image_results
 from ..protocol.http import NAMESPACE_HEADER, TIMEOUT_MS_MAX
 from ..protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
 from ..protocol.namespaces import Namespace, storage_digest
@@ -96,10 +97,11 @@ class RequestOptions:
     def accepts(self, payload: payloads.Payload) -> bool:
         """Return whether `payload` has the requested encoder, version and fidelity."""
         encoder = payload.key.encoder
-        return (
-            self.encoder in (None, encoder.name)
-            and (self.version in (None, encoder.version) or encoder.is_spelled(self.version))
-            and (self.min_fidelity is None or payload.fidelity >= self.min_fidelity)
+        is_requested = self.encoder in (None, encoder.name) and (
+            self.version in (None, encoder.version) or encoder.is_spelled(self.version)
+        )
+        return (is_requested or holds_image_results(encoder, self.encoder, self.version)) and (
+            self.min_fidelity is None or payload.fidelity >= self.min_fidelity
         )
 
 

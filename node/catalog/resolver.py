@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from difflib import get_close_matches
 
+from ...protocol.function_encoders import belongs_to_version, function_encoder, holds_calls, holds_image_results
 from ...protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity
 from ...protocol.links import is_pseudo_encoder
 from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
@@ -72,6 +73,22 @@ class EncoderResolver:
         containing = [known for known in names if len(query) >= SUBSTRING_CHARS_MIN and query in known]
         return [names[known] for known in containing or get_close_matches(query, names)][:LISTED_NAMES_MAX]
 
+    def function_results(self, name: str, version: str | None, *, of_all_calls: bool) -> list[EncoderIdentity]:
+        """Return the identities that store the one-image results of the cached function `name`, or all its results.
+
+        The `function:` prefix is optional, unless an encoder has the name without it.
+
+        Raises:
+            AmbiguousEncoder: If the one-image results of several versions match.
+        """
+        if name != (encoder := function_encoder(name)) and self._registry.has_name(name):
+            return []
+        known = [known for known in self._registry.known() if known.name == encoder and self._table.is_current(known)]
+        if of_all_calls:
+            return [each for each in known if version is None or belongs_to_version(encoder, each.version, version)]
+        matches = [each for each in known if holds_image_results(each, name, version)]
+        return [self._choose(matches)] if matches else []
+
     def unnamed_fallbacks(self, version: str | None) -> list[EncoderIdentity]:
         """Return the unnamed identities to try after a request without an encoder name misses."""
         unnamed = [known for known in self._registry.known() if known.name == UNNAMED and self._table.is_current(known)]
@@ -134,7 +151,8 @@ class EncoderResolver:
         for own in self._registry.local:
             if own.name == name and current in (None, own.version):
                 return own
-        known = [known for known in self._registry.known() if known.name == name and current in (None, known.version)]
+        known = [known for known in self._registry.known() if known.name == name and self._table.is_current(known)]
+        known = [each for each in known if holds_image_results(each)] or [e for e in known if not holds_calls(e)]
         if known:
             return self._choose(known)
         if declare:

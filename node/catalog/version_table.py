@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ...protocol.errors import InvalidValue
+from ...protocol.function_encoders import belongs_to_version
 from ...protocol.keys import EncoderIdentity, without_fingerprint
 from ...protocol.messages import ENCODERS_MAX
 from .errors import StaleVersion, UnknownEncoder, format_names
@@ -61,13 +62,13 @@ class VersionTable:
     def check_current(self, name: str, version: str) -> None:
         """Raise `StaleVersion` if an invalidation has made another version of `name` current."""
         current = self._current.get(name)
-        if current is not None and current.version != version:
+        if current is not None and not belongs_to_version(name, version, current.version):
             raise StaleVersion(f"{name}: requested version {version}, but {current.version} is current")
 
     def is_current(self, identity: EncoderIdentity) -> bool:
         """Return whether `identity` has the current version, or its name has never been invalidated."""
         current = self._current.get(identity.name)
-        return current is None or current.version == identity.version
+        return current is None or belongs_to_version(identity.name, identity.version, current.version)
 
     def check_change(self, name: str, version: str, *, is_pending: bool) -> None:
         """Check that `version` of `name` can become current or pending.

@@ -10,6 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from ...protocol import messages
+from ...protocol.function_encoders import CACHED_PREFIXES
 from ...protocol.keys import DIGEST_BYTES, UNNAMED
 from ..catalog.errors import DimensionMismatch
 
@@ -87,10 +88,10 @@ class EncoderManager:
         if (available := await self._store.encoders_in_cloud()) is None:
             return None
         matches = [each for each in available if name is None or each.name == name]
-        matches = [each for each in matches if version in (None, each.version) or each.is_spelled(version)][
-            :CLOUD_ENCODERS_MAX
-        ]
-        return sum(map(self._versions.registry.register, matches)) > 0
+        wanted = [each for each in matches if version in (None, each.version) or each.is_spelled(version)]
+        if (name or "").startswith(CACHED_PREFIXES):  # `cached` finds older entries among the known versions.
+            wanted = list(dict.fromkeys(wanted + matches))
+        return sum(map(self._versions.registry.register, wanted[:CLOUD_ENCODERS_MAX])) > 0
 
     async def announce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
         """Register the `encoder` of a put and, if it is new, announce it to every member.

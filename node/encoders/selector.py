@@ -49,6 +49,9 @@ class EncoderSelector:
         A query without an encoder prefers the one that the nodes run and falls back to unnamed features. A name and a
         version identify a user-declared encoder even if this node has never seen it. `for_delete` completes an
         unknown name with the version that a put would get.
+
+        The name of a cached function also selects its results, except for a caller that would rather compute than
+        wait: it has its own model of that name, whose features may have another layout.
         """
         encoders: list[EncoderIdentity] = []
         failure = None
@@ -63,11 +66,14 @@ class EncoderSelector:
         is_unknown = isinstance(failure, UnknownEncoder | InconclusiveMiss)
         if is_unknown and not encoders and 0 < len(version or "") <= ENCODER_VERSION_CHARS_MAX:
             encoders.append(EncoderIdentity.declared(name, version or ""))
-        if is_unknown and not encoders and for_delete and version is None:
+        results = []
+        if query.encoder is not None and (for_delete or query.wait_s != 0):
+            results = self._versions.resolver.function_results(name, version, of_all_calls=for_delete)
+        if is_unknown and not encoders and not results and for_delete and version is None:
             return EncoderCandidates([self._versions.resolver.resolve(name, None, declare=True)], failure)
-        if failure is not None and not encoders:
+        if failure is not None and not encoders and not results:
             raise failure
-        return EncoderCandidates(encoders, failure)
+        return EncoderCandidates(list(dict.fromkeys(encoders + results)), None if results else failure)
 
     async def resolve(self, query: FeatureQuery) -> EncoderIdentity:
         """Return the encoder that `query` refers to, waiting for the node's own to load only if it could match.
