@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import ExitStack, aclosing
 from dataclasses import asdict
@@ -10,10 +12,14 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
+from ...common.escaping import echo, escape_controls
 from ...protocol.errors import InvalidValue
+from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX, is_legacy_function
 from ...protocol.keys import DIGEST_EXPECTED, parse_digest
 from ...protocol.names import EXPECTED, is_name
 from ..images.files import STANDARD_INPUT, find_images, has_image_extension, is_file
+from ..integrations.legacy_keys import hash_legacy_calls_of_file
+from ..integrations.sources import hash_decoded_file
 from ..models import BatchResult, FeatureLocation
 from .concurrency import RetryPolicy, map_concurrently
 from .digest_lists import find_digests, parse_digest_list
@@ -85,6 +91,16 @@ async def has(cache: Client, arguments: argparse.Namespace) -> int:
 async def rm(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache rm`: delete the features of each digest from the cluster."""
     targets = await _resolve_targets(arguments.digests)
+    encoders: list[list[str]] = []
+    if any(targets.values()):
+        encoders = [name.split("@", 1) for name in (await RetryPolicy(cache).run(cache.cluster)).get("encoders", ())]
+    files = {digest: name for name, digest in targets.items() if digest is not None and is_file(name)}
+    forget = partial(cache.forget, encoder=arguments.encoder, version=arguments.version)
+
+    async def delete(digest: str) -> bool:
+        is_deleted = await forget(digest)
+        related = await asyncio.to_thread(_find_related_digests, files[digest], encoders) if digest in files else ()
+        return any([is_deleted, *[await forget(each) for each in related]])
 
     def report(name: str, is_deleted: bool | None) -> None:
         if is_deleted:
@@ -92,10 +108,23 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
         else:
             _report_failure(reporter, name, targets, "forgotten", "no features to delete")
 
-    delete = partial(cache.forget, encoder=arguments.encoder, version=arguments.version)
     with Reporter(as_json=arguments.json) as reporter:
         await _request_each(cache, targets, delete, report)
+    modules = sorted({name for name, _ in encoders if name.startswith(MODULE_PREFIX)})
+    if modules and arguments.encoder in (None, *modules):
+        note = f"Cached torch modules see only tensors, so rm cannot reach the results of {', '.join(modules)}."
+        echo(escape_controls(f"{note} Delete them with edgecache clear --encoder NAME."), file=sys.stderr)
     return _exit_status(targets, reporter.failed)
+
+
+def _find_related_digests(path: str, encoders: list[list[str]]) -> list[bytes]:
+    """Return the other digests under which the cluster's cached functions may have stored results of a file."""
+    has_functions = any(name.startswith(FUNCTION_PREFIX) for name, _ in encoders)
+    has_legacy = any(is_legacy_function(name, version) for name, version in encoders)
+    return [
+        *(hash_decoded_file(path) if has_functions else ()),
+        *(hash_legacy_calls_of_file(path) if has_legacy else ()),
+    ]
 
 
 async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:

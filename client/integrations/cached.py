@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, overload
 
 from ...compat import Unpack
@@ -26,6 +26,8 @@ class _Options(TypedDict, total=False):
     name: str | None
     version: str | int | None
     batched: bool
+    key: Callable[..., object] | None
+    ignore: str | Iterable[str]
 
 
 @overload
@@ -40,6 +42,8 @@ def cached(
     name: str | None = None,
     version: str | int | None = None,
     batched: bool = False,
+    key: Callable[..., object] | None = None,
+    ignore: str | Iterable[str] = (),
 ) -> Any:
     """Cache the results of a model or function. If no node is reachable, it works as before.
 
@@ -52,12 +56,15 @@ def cached(
         name: The name of the model behind a function.
         version: The version of the model behind a function. Change it whenever the function's results change.
         batched: Whether the function takes a batch of independent samples.
+        key: A function that takes the same arguments, and whose result identifies the call in their place.
+        ignore: The parameters that do not affect the function's result.
 
     Raises:
         InvalidValue: If `model` is none of the above, or the options do not apply to it.
     """
+    options: Any = {"name": name, "version": version, "batched": batched, "key": key, "ignore": ignore}
     if model is _OMITTED:
-        return functools.partial(cached, client=client, exact=exact, name=name, version=version, batched=batched)
+        return functools.partial(cached, client=client, exact=exact, **options)
     if isinstance(client, Client | str):
         raise InvalidValue(f"client of type {type(client).__name__}: expected a SyncClient")
     target, label = _unwrap(model), f"model of type {type(model).__name__}"
@@ -66,8 +73,8 @@ def cached(
             raise InvalidValue(f"{label}: expected a torch module, a pipeline, a llama.cpp chat handler or a function")
         from .functions import cache_function
 
-        return cache_function(model, ModelCache(client, exact=exact), name=name, version=version, batched=batched)
-    if name is not None or version is not None or batched:
+        return cache_function(model, ModelCache(client, exact=exact), **options)
+    if name is not None or version is not None or batched or key is not None or ignore:
         raise InvalidValue(f"{label}: it is identified by its weights; name, version and batched are for functions")
     if _is_module(target):
         from .modules import cache_module

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from collections import OrderedDict
+import sys
+from collections import Counter, OrderedDict, UserDict
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+_BUILT_IN_TYPES: Final = (list, tuple, set, frozenset, dict, OrderedDict, Counter, SimpleNamespace)
+_PYDANTIC_SLOTS: Final = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
 
 
 class Container(NamedTuple):
@@ -18,13 +23,13 @@ class Container(NamedTuple):
     def build(self, children: Sequence[Any]) -> Any:
         """Return a new container that holds `children`."""
         cls = self.type
-        if cls is list:
-            return list(children)
+        if cls in (list, set, frozenset):
+            return cls(children)
         if issubclass(cls, tuple):
             return tuple.__new__(cls, children) if hasattr(cls, "_fields") else cls(children)
         is_mapping = issubclass(cls, dict)
         base: Any = OrderedDict if issubclass(cls, OrderedDict) else dict if is_mapping else object
-        result = base.__new__(cls)
+        result = cls() if cls is SimpleNamespace else base.__new__(cls)
         for key, child in zip(self.keys, children, strict=False):
             base.__setitem__(result, key, child)
             if key in getattr(cls, "__dataclass_fields__", ()):
@@ -35,8 +40,11 @@ class Container(NamedTuple):
 
 
 def is_container_type(cls: type) -> bool:
-    """Return whether `cls` is a built-in container, a named tuple or a dataclass, such as a transformers output."""
-    if cls in (list, tuple, dict, OrderedDict):
+    """Return whether `cls` is a built-in container, a named tuple, a dataclass, a `UserDict` or a pydantic model.
+
+    The models of transformers return dataclasses, and its processors return a `UserDict`.
+    """
+    if cls in _BUILT_IN_TYPES or UserDict in cls.__mro__ or _is_pydantic(cls):
         return True
     if issubclass(cls, tuple):
         return (hasattr(cls, "_fields") and not cls.__dictoffset__) or cls.__module__ == "torch.return_types"
@@ -48,10 +56,11 @@ def take_apart(value: Any) -> tuple[Container, list[Any]] | None:
     cls = type(value)
     if not is_container_type(cls):
         return None
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | set | frozenset):
         return Container(cls), list(value)
     items = dict(value.items()) if isinstance(value, dict) else {}
     fields = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
+    fields += _PYDANTIC_SLOTS if _is_pydantic(cls) else ()
     attributes = {name: getattr(value, name) for name in fields if hasattr(value, name)} | getattr(
         value, "__dict__", {}
     )
@@ -59,3 +68,8 @@ def take_apart(value: Any) -> tuple[Container, list[Any]] | None:
     mirrored = [name for name in fields if name in items and items[name] is attributes.get(name)]
     names = [name for name in attributes if name not in mirrored]
     return Container(cls, list(items), names), [*items.values(), *(attributes[name] for name in names)]
+
+
+def _is_pydantic(cls: type) -> bool:
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base in cls.__mro__ and hasattr(cls, _PYDANTIC_SLOTS[0])

@@ -37,7 +37,7 @@ def split_result(result: Any, count: int) -> list[Any]:
     if type(result) is list or _is_array(result):
         if len(result) == count:
             return split_inputs(result)
-    elif (parts := take_apart(result)) is not None:
+    elif not isinstance(result, set | frozenset) and (parts := take_apart(result)) is not None:
         container, children = parts
         columns = [split_result(child, count) for child in children]
         return [container.build([column[index] for column in columns]) for index in range(count)]

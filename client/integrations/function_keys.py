@@ -1,23 +1,35 @@
-"""Builds the cache keys of a plain function's arguments, identifying files by their contents."""
+"""Builds the cache keys of a plain function's arguments, identifying files and images by their contents."""
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import stat
 import sys
-from collections import UserDict
-from types import SimpleNamespace
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from ...compat import file_sha256
+from ...compat import object_state
+from .bytecode import is_library
 from .containers import take_apart
 from .hashing import DEPTH_MAX, Unhashable, hash_value
+from .sources import Source, identify_object, identify_path
 
-_URL: Final = re.compile(r"[a-z][a-z0-9+.-]{1,20}://", re.IGNORECASE)
-_MEDIA_SUFFIX: Final = re.compile(
+# A word that names a directory with more entries than this bypasses the cache.
+DIRECTORY_ENTRIES_MAX: Final = 10_000
+
+MEDIA_SUFFIX: Final = re.compile(
     r"\.(jpe?g|png|webp|gif|bmp|tiff?|hei[cf]|avif|jxl|p[bgp]m|dcm|dng|pdf|np[yz]|mp4|mkv|mov|avi)", re.IGNORECASE
 )
+_URL: Final = re.compile(r"[a-z][a-z0-9+.-]{1,20}://", re.IGNORECASE)
+_SCALARS: Final = frozenset({type(None), bool, int, float})
+_INERT_TYPES: Final = (logging.Logger, type(threading.Lock()), type(threading.RLock()))
+
+_tokens: dict[int, bytes] = {}  # By the ID of a live object.
 
 
 class TorchMode(NamedTuple):
@@ -30,41 +42,51 @@ class TorchMode(NamedTuple):
     def current(cls) -> TorchMode:
         if (torch := sys.modules.get("torch")) is None:
             return cls()
-        try:
-            devices = [device for device in ("cpu", "cuda", "mps", "xpu") if torch.is_autocast_enabled(device)]
-        except (TypeError, RuntimeError):  # Older releases do not accept these device types.
-            raise Unhashable(f"cannot read the autocast state of torch {torch.__version__}; use 2.6 or later") from None
-        return cls(torch.is_grad_enabled(), tuple(f"{device} {torch.get_autocast_dtype(device)}" for device in devices))
+        autocast = []
+        for device in ("cpu", "cuda", "mps", "xpu"):
+            try:
+                if torch.is_autocast_enabled(device):
+                    autocast.append(f"{device} {torch.get_autocast_dtype(device)}")
+            except RuntimeError:  # This release has no autocast for the device.
+                continue
+            except TypeError:
+                raise Unhashable(f"cannot read the autocast state of torch {torch.__version__}; upgrade it") from None
+        return cls(torch.is_grad_enabled(), tuple(autocast))
 
 
 class ArgumentKey:
-    """The digest of a nested argument and of the files that it names. The constructor raises `Unhashable`."""
+    """The digest of a nested argument, and the images in it. The constructor raises `Unhashable`.
 
-    def __init__(self, value: object, mode: TorchMode) -> None:
-        self._value, self._mode = value, mode
-        self._files: dict[str, tuple[int, int, int]] = {}  # The inode and timestamps of each path.
-        self.digest = hash_value([self._describe(value, 0), *mode])
+    With `describe_opaque`, the value is a model or a user's own key. URLs and the names of missing files are then
+    plain text, and that function describes the objects that cannot be hashed.
+    """
+
+    def __init__(self, value: object, mode: TorchMode, describe_opaque: Callable[[Any], object] | None = None) -> None:
+        self._value, self._mode, self._describe_opaque = value, mode, describe_opaque
+        self._sources: dict[int | str, Source] = {}  # By path, or by the ID of an object in `_identified`.
+        self._identified: list[object] = []
+        self.names_directory = False
+        self.digest = hash_value(self._describe(value, 0))
+        self.sources = list(self._sources.values())
+
+    @property
+    def is_image(self) -> bool:
+        """Whether the argument is itself one image."""
+        value = self._value
+        source = self._sources.get(os.fsdecode(value) if isinstance(value, str | os.PathLike) else id(value))
+        return source is not None and len(source.digests) == 1
 
     def is_current(self) -> bool:
         """Return whether the argument and its files are unchanged. A camera may overwrite either during a call."""
         try:
-            now = ArgumentKey(self._value, self._mode)
+            digest = hash_value(self._describe(self._value, 0))
         except Unhashable:
             return False
-        return (now.digest, now._files) == (self.digest, self._files)
-
-    def is_named_in(self, result: object, depth: int = 0) -> bool:
-        """Return whether `result` mentions one of the files by name, which would be wrong for a copy of that file."""
-        if isinstance(result, str):
-            return any(os.path.basename(path) in result for path in self._files)
-        if not self._files or depth >= DEPTH_MAX or (parts := take_apart(result)) is None:
-            return False
-        container, children = parts
-        return any(
-            self.is_named_in(part, depth + 1) for part in (*container.keys, *children) if type(part) is not float
-        )
+        return digest == self.digest and all(source.is_unchanged() for source in self.sources)
 
     def _describe(self, value: Any, depth: int) -> object:
+        if type(value) in _SCALARS:
+            return value
         if depth >= DEPTH_MAX:
             raise Unhashable(f"an argument contains itself or is nested more than {DEPTH_MAX} levels deep")
         if isinstance(value, str | os.PathLike):
@@ -73,37 +95,103 @@ class ArgumentKey:
             if value.requires_grad and self._mode.is_grad_enabled:
                 raise Unhashable("an argument requires gradients; use torch.no_grad()")
             return "tensor", value.device, value
+        if (source := self._sources.get(id(value)) or identify_object(value)) is not None:
+            self._sources[id(value)] = source
+            self._identified.append(value)
+            return "images", source.digests, source.form
         labels: object = None
         if (parts := take_apart(value)) is not None:
             container, children = parts
             labels = container.keys, container.attributes
-        elif isinstance(value, SimpleNamespace | UserDict):  # transformers' processors return a UserDict.
-            children = [vars(value)]
-        elif type(value) in (set, frozenset) or getattr(getattr(value, "dtype", None), "kind", None) == "U":
-            children = list(value) if isinstance(value, set | frozenset) else [value.tolist()]  # These may hold paths.
-        else:
+        elif getattr(getattr(value, "dtype", None), "kind", None) == "U":  # It may hold paths.
+            children = [value.tolist()]
+        elif self._describe_opaque is None:
             return value
-        return "container", type(value).__qualname__, labels, *(self._describe(child, depth + 1) for child in children)
+        elif isinstance(value, _INERT_TYPES):
+            return None
+        elif not is_library(type(value).__module__) and type(value).__new__ is object.__new__ and not _is_module(value):
+            children = [object_state(value)]
+        else:
+            with suppress(Unhashable):
+                return "value", hash_value(value)
+            return "opaque", self._describe_opaque(value)
+        described = [self._describe(child, depth + 1) for child in children]
+        if isinstance(value, set | frozenset):  # Its order differs between processes.
+            described = [*sorted(map(hash_value, described))]
+        return "container", type(value).__qualname__, labels, *described
 
     def _describe_text_or_path(self, value: str | os.PathLike[str]) -> object:
         path = os.fsdecode(value)
-        suffix = os.path.splitext(path)[1]
-        try:
-            status = os.stat(path)
-        except (OSError, ValueError):
-            if _URL.match(path):
-                raise Unhashable("an argument is a URL, whose contents may change; pass the bytes") from None
-            if not isinstance(value, str) or _MEDIA_SUFFIX.fullmatch(suffix):  # The function may look elsewhere.
-                raise Unhashable("an argument names a file that does not exist; pass its full path") from None
-            return value
-        if not stat.S_ISREG(status.st_mode):
-            raise Unhashable("an argument names a directory, device or pipe")
-        try:
-            with open(path, "rb") as file:
-                contents = file_sha256(file)
-        except OSError as error:
-            raise Unhashable(f"an argument names an unreadable file: {error.strerror}") from None
-        self._files[path] = status.st_ino, status.st_ctime_ns, status.st_mtime_ns  # On Windows, ctime is fixed.
+        if path not in self._sources:
+            try:
+                mode = os.stat(path).st_mode
+            except (OSError, ValueError):
+                mode = 0
+            if not stat.S_ISREG(mode):
+                return self._describe_text(value, path, mode)
+            self._sources[path] = identify_path(path)
         # A bare word may be a prompt or an option that matches a file by accident, so it stays in the key.
-        is_bare = isinstance(value, str) and not os.path.dirname(path) and not _MEDIA_SUFFIX.fullmatch(suffix)
-        return "file", contents, value if is_bare else None
+        is_bare = isinstance(value, str) and not os.path.dirname(path) and not _is_media(path)
+        return "file", self._sources[path].digests, value if is_bare else None
+
+    def _describe_text(self, value: object, text: str, mode: int) -> object:
+        """Describe a string or path that is not a regular file. `mode` is 0 if it does not exist."""
+        if self._describe_opaque is not None:
+            return text
+        if not mode:
+            if _URL.match(text):
+                raise Unhashable("an argument is a URL, whose contents may change; pass the bytes or use key=")
+            if not isinstance(value, str) or _is_media(text):  # The function may look elsewhere.
+                raise Unhashable("an argument names a file that does not exist; pass its full path")
+            return value
+        if not stat.S_ISDIR(mode) or not isinstance(value, str) or os.path.dirname(text) or text in (".", ".."):
+            raise Unhashable("an argument names a directory, device or pipe")
+        self.names_directory = True
+        return "word", value, _list_directory(text)  # It is probably a label, but the function may read the directory.
+
+
+def describe_instance(value: Any) -> object:
+    """Describe an opaque attribute of a method's instance, such as a runtime's session, for this process only."""
+    if isinstance(value, type):
+        return value.__module__.replace("__mp_main__", "__main__"), value.__qualname__
+    if id(value) not in _tokens:
+        try:
+            weakref.finalize(value, _tokens.pop, id(value), None)
+        except TypeError:
+            raise Unhashable(f'the instance holds a {type(value).__name__}; use ignore="self" or key=') from None
+        _tokens.setdefault(id(value), os.urandom(16))
+    if not _is_module(value):
+        return _tokens[id(value)]
+    from .weights import checksum_arrays
+
+    weights = checksum_arrays([*value.parameters(), *value.buffers()])
+    layers = [
+        {name: setting for name, setting in vars(layer).items() if type(setting) in _SCALARS or type(setting) is str}
+        for layer in value.modules()
+    ]
+    return _tokens[id(value)], weights, layers
+
+
+def _is_module(value: object) -> bool:
+    return (torch := sys.modules.get("torch")) is not None and isinstance(value, torch.nn.Module)
+
+
+def _is_media(path: str) -> bool:
+    return MEDIA_SUFFIX.fullmatch(path, max(0, path.rfind("."))) is not None
+
+
+def _list_directory(root: str) -> list[tuple[str, int, int, int]]:
+    listing, pending = [], [root]
+    try:
+        while pending:
+            with os.scandir(pending.pop()) as entries:
+                for entry in entries:
+                    status = entry.stat()
+                    listing.append((entry.path, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+                    if len(listing) > DIRECTORY_ENTRIES_MAX:
+                        raise Unhashable(f"a text names a directory of over {DIRECTORY_ENTRIES_MAX:,} files; use key=")
+                    if entry.is_dir():
+                        pending.append(entry.path)
+    except OSError as error:
+        raise Unhashable(f"a text names an unreadable directory: {error.strerror}") from None
+    return sorted(listing)

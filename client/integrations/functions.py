@@ -11,67 +11,99 @@ import functools
 import inspect
 import pkgutil
 import time
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 from ...protocol.errors import InvalidValue
+from ...protocol.function_encoders import FUNCTION_PREFIX
 from ...protocol.keys import check_names
 from ..read_through import AdaptiveTimeout
 from ..single_flight import NO_FLIGHT
 from .function_batches import BatchError, join_results, select_inputs, split_inputs, split_result
-from .function_keys import ArgumentKey, TorchMode
+from .function_keys import ArgumentKey, TorchMode, describe_instance
+from .function_parameters import NamedArguments, Parameters
+from .function_store import FunctionStore, Lookup
 from .hashing import Unhashable, hash_value
+from .legacy_keys import hash_legacy_call
 from .statistics import BreakEven
 
 if TYPE_CHECKING:
     from .model_cache import ModelCache
 
-# Packed results have their own layout, so they cannot share an encoder with features from `put` or `encode=`.
-ENCODER_PREFIX: Final = "function:"
+_CODE_PICKLERS: Final = frozenset({"cloudpickle", "dill"})
+
+
+def check_identity(prefix: str, name: object, version: object) -> None:
+    """Raise `InvalidValue` unless `name` and `version` can identify a model."""
+    if not isinstance(name, str) or not name or type(version) not in (str, int) or version == "":
+        raise InvalidValue(
+            f"name {name!a:.40} and version {version!a:.40}: both are needed to identify a model, as in "
+            'cached(embed, name="my-model", version="1")'
+        )
+    check_names(prefix + name, str(version))
 
 
 def cache_function(
-    function: Callable[..., Any], cache: ModelCache, *, name: str | None, version: str | int | None, batched: bool
+    function: Callable[..., Any],
+    cache: ModelCache,
+    *,
+    name: str | None,
+    version: str | int | None,
+    batched: bool,
+    key: Callable[..., object] | None = None,
+    ignore: str | Iterable[str] = (),
 ) -> Any:
     """Return a wrapper that calls `function` only for arguments whose result is not in `cache`.
 
     Raises:
-        InvalidValue: If `name` or `version` is missing or invalid, or `function` is a generator function.
+        InvalidValue: If an option is missing or invalid, or `function` is a generator function.
     """
-    if not isinstance(name, str) or not name or type(version) not in (str, int) or version == "":
-        raise InvalidValue(
-            f"name {name!a:.40} and version {version!a:.40}: a function needs both to identify its model, as in "
-            'cached(embed, name="my-model", version="1")'
-        )
-    check_names(ENCODER_PREFIX + name, str(version))
+    check_identity(FUNCTION_PREFIX, name, version)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidValue(f"{name}: a generator cannot be cached; return a list instead")
+    ignored = tuple(ignore) if isinstance(ignore, Iterable) and not isinstance(ignore, str) else (ignore,)
+    if not all(isinstance(each, str) for each in ignored):
+        raise InvalidValue(f"ignore {ignore!a:.80}: expected the names of parameters")
+    if key is not None and (not callable(key) or ignored):
+        raise InvalidValue(f"key {key!a:.80}: expected a function of the call's arguments, and no ignore=")
     # Wrapping again, as when a notebook cell is rerun, must not copy the old version's results to the new one.
     if getattr(function, "_edgecache_wrapper", None) is function:
         function = vars(function)["__wrapped__"]
-    cached = CachedFunction(function, cache, name, str(version), batched)
+    cached = CachedFunction(function, cache, str(name), str(version), batched, key, ignored)
+    if not inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(type(function).__call__):
+        return cached
 
+    @functools.wraps(function, updated=())
     async def call_async(*args: Any, **kwargs: Any) -> Any:  # Frameworks test for a real coroutine function.
         return await cached.call_async(args, kwargs)
 
-    is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-    wrapper = functools.update_wrapper(call_async if is_async else cached, function, updated=())
-    vars(wrapper).update(_edgecache=cache, _edgecache_wrapper=wrapper)
-    return wrapper
+    vars(call_async).update(_edgecache=cache, _edgecache_wrapper=call_async)
+    return call_async
 
 
 class CachedFunction:
     """A function together with its cache and timing estimates. Create one with `cache_function`."""
 
-    def __init__(self, function: Callable[..., Any], cache: ModelCache, name: str, version: str, batched: bool) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        cache: ModelCache,
+        name: str,
+        version: str,
+        batched: bool,
+        key: Callable[..., object] | None = None,
+        ignore: Sequence[str] = (),
+    ) -> None:
         self.function, self.cache, self.name, self.version, self.batched = function, cache, name, version, batched
+        self.key, self.ignore = key, ignore
+        self.parameters, self.store = Parameters(function, ignore), FunctionStore(cache, name, version)
         self.timeout, self.break_even = AdaptiveTimeout(), BreakEven(name)  # Size is measured in inputs.
         self.disabled_reason: str | None = None
-        self.signature: inspect.Signature | None = None
-        with suppress(TypeError, ValueError):  # Some extension functions have none.
-            self.signature = inspect.signature(function, follow_wrapped=False)
+        functools.update_wrapper(self, function, updated=())
+        self._edgecache, self._edgecache_wrapper = cache, self
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         with closing(_Call(self, args, kwargs)) as call:
@@ -101,12 +133,21 @@ class CachedFunction:
         return self if instance is None or not inspect.isfunction(self.function) else MethodType(self, instance)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Refer to the function by its path if this wrapper has taken its name, which pickle would reject."""
+        """Refer to the function by its path if this wrapper has taken its name, which pickle would reject.
+
+        The workers of joblib and Dask cannot import a script, so their pickler gets its function and sends the code.
+        """
         function: Any = self.function
+        key: Any = self.key
         with suppress(AttributeError, ImportError, ValueError):
-            if pkgutil.resolve_name(path := f"{function.__module__}:{function.__qualname__}") is self:
+            is_by_value = function.__module__ == "__main__" and _is_pickling_code()
+            if (
+                not is_by_value
+                and pkgutil.resolve_name(path := f"{function.__module__}:{function.__qualname__}") is self
+            ):
                 function = path
-        return _unpickle, (function, self.cache, self.name, self.version, self.batched)
+                key = f"{path}.key" if "<" in getattr(key, "__qualname__", "") else key  # A lambda has no name.
+        return _unpickle, (function, self.cache, self.name, self.version, self.batched, key, self.ignore)
 
 
 class _Call:
@@ -117,13 +158,9 @@ class _Call:
     """
 
     def __init__(self, owner: CachedFunction, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if kwargs and owner.signature is not None:
-            with suppress(TypeError):  # The function itself reports invalid arguments.
-                bound = owner.signature.bind(*args, **kwargs)
-                args, kwargs = bound.args, bound.kwargs
-        self._owner, self._args, self._kwargs = owner, args, kwargs
-        self._statistics = owner.cache.statistics
-        self._identity = ENCODER_PREFIX + owner.name, owner.version
+        self._owner, self._statistics = owner, owner.cache.statistics
+        self._args, self._kwargs = owner.parameters.normalize(args, kwargs)
+        self._position = owner.parameters.first_index
         self._inputs: list[Any] = []
         self._hits: dict[int, Any] = {}
         self._misses: list[int] = []  # The inputs of the next run. Empty if the call bypasses the cache.
@@ -136,7 +173,8 @@ class _Call:
         self.result: Any = None
         try:
             self._mode = TorchMode.current()
-            self._inputs = split_inputs(args[0] if args else None) if owner.batched else [args[:1]]
+            self._batch = self._args[self._position] if len(self._args) > self._position else None
+            self._inputs = split_inputs(self._batch) if owner.batched else [self._args[:1]]
         except (BatchError, Unhashable) as error:
             self._statistics.record_bypass(str(error))
 
@@ -162,36 +200,36 @@ class _Call:
             return
         if not count or not owner.cache.probe_node():
             return
-        started = time.perf_counter()
+        started, timeout_s = time.perf_counter(), owner.timeout.timeout_s(count)
         try:
-            self._options = ArgumentKey([owner.batched, self._args[1:], dict(sorted(self._kwargs.items()))], self._mode)
-            self._keys = [ArgumentKey(value, self._mode) for value in self._inputs]
+            if owner.key is None:
+                self._find_by_arguments(timeout_s)
+            else:
+                self._find_by_key(owner.key, timeout_s)
         except Unhashable as error:
             self._statistics.record_bypass(str(error))
             return
-        self._digests = [hash_value([self._options.digest, key.digest]) for key in self._keys]
-        missing = self._load(range(count))
         lookup_s = time.perf_counter() - started
         owner.break_even.record_lookup(count, lookup_s)
         self._saved_s -= lookup_s
-        self._claim(missing)
+        self._claim(self._collect(range(count)))
 
     def resume(self) -> None:
         """Fetch the results of the deferred inputs, which should have been stored by now."""
-        self._claim(self._load(self._deferred))
+        lookups = [self._lookups[index] for index in self._deferred]
+        self._owner.store.find(lookups, self._owner.timeout.timeout_s(len(lookups)))
+        self._claim(self._collect(self._deferred))
 
-    def _load(self, indexes: Sequence[int]) -> list[int]:
+    def _collect(self, indexes: Iterable[int]) -> list[int]:
         """Record the hits among the inputs at `indexes`, and return the other indexes."""
-        digests = [*{self._digests[index]: None for index in indexes}]
-        found = self._owner.cache.load(digests, *self._identity, self._owner.timeout.timeout_s(len(indexes)))
-        used: set[bytes] = set()
+        missing = []
         for index in indexes:
-            if (entry := found.get(digest := self._digests[index])) is not None:
-                # The results of repeated inputs must not share memory.
-                self._hits[index] = copy.deepcopy(entry.value) if digest in used else entry.value
-                self._saved_s += entry.compute_s
-                used.add(digest)
-        return [index for index in indexes if index not in self._hits]
+            if (hit := self._lookups[index].hit) is None:
+                missing.append(index)
+            else:
+                self._hits[index] = hit.value
+                self._saved_s += hit.compute_s
+        return missing
 
     def _claim(self, missing: list[int]) -> None:
         """Choose the `missing` inputs to compute now, or complete the call if there are none."""
@@ -201,20 +239,80 @@ class _Call:
             return
         if self.flight is NO_FLIGHT:
             owner, count = self._owner, len(missing)
-            self.flight = owner.cache.begin_flight(self._identity[0], owner.timeout.compute_s(count), count)
+            self.flight = owner.cache.begin_flight(owner.store.encoder, owner.timeout.compute_s(count), count)
             if self._is_closed:
                 self.flight.close()
-        slots = [(self._identity[1], self._digests[index]) for index in missing]
+        slots = [self._lookups[index].slot[:2] for index in missing]
         self._misses = [missing[position] for position in self.flight.claim(slots)]
         self._deferred = sorted({*missing} - {*self._misses})
         if self._misses and self._computed:
             with suppress(RuntimeError, TypeError):  # The next run may reuse its output buffer.
                 self._computed = copy.deepcopy(self._computed)
 
+    def _find_by_arguments(self, timeout_s: float) -> None:
+        owner, mode = self._owner, self._mode
+        named = owner.parameters.name(self._args, self._kwargs)
+        options = self._identify_options(named)
+        self._shared = [*(ArgumentKey(each, mode, describe_instance) for each in named.instance), *options.values()]
+        items = [batch[0] for batch in self._inputs] if owner.batched else named.first
+        self._keys = [ArgumentKey(item, mode) for item in items or [()]]
+        context = len(named.instance), len(named.first), owner.parameters.defaults_digest, *options
+        self._lookups = [self._create_lookup(key, context, has_options=bool(options)) for key in self._keys]
+        owner.store.find(self._lookups, timeout_s)
+        missed = [index for index, each in enumerate(self._lookups) if each.hit is None and not each.is_displaced]
+        if missed and not owner.ignore and owner.store.has_legacy_entries():
+            with suppress(Unhashable):
+                rest = [owner.batched, self._args[1:], dict(sorted(self._kwargs.items()))]
+                digests = hash_legacy_call([self._inputs[index] for index in missed], rest, mode)
+                owner.store.find_legacy(digests, [self._lookups[index] for index in missed], timeout_s)
+
+    def _identify_options(self, named: NamedArguments) -> dict[str, ArgumentKey]:
+        """Return the keys of the options that differ from their defaults, or that name files."""
+        parameters, options = self._owner.parameters, {}
+        for name, value in named.options.items():
+            if not parameters.is_opaque_default(name, value):
+                key = ArgumentKey(value, self._mode)
+                is_on_disk = key.names_directory or any(source.paths for source in key.sources)
+                if is_on_disk or not parameters.equals_default(name, value):
+                    options[name] = key
+        return options
+
+    def _find_by_key(self, key: Callable[..., object], timeout_s: float) -> None:
+        """Look up the values of the user's key. If they hold no image, a miss records the images in the arguments."""
+        owner, store = self._owner, self._owner.store
+        calls = [self._replace_batch(batch[0]) for batch in self._inputs] if owner.batched else [self._args]
+        self._shared = []
+        self._keys = [ArgumentKey(key(*args, **self._kwargs), self._mode, _reject_opaque) for args in calls]
+        self._lookups = [self._create_lookup(each, "key", has_options=False) for each in self._keys]
+        hidden = {each: args for each, args in zip(self._lookups, calls, strict=True) if not each.images}
+        recorded = store.find_images({each.call for each in hidden}, timeout_s)
+        for each in hidden:
+            each.images = recorded.get(each.call, ())
+        store.find([each for each in self._lookups if each not in hidden or each.call in recorded], timeout_s)
+        missed = [each for each in hidden if each.hit is None]
+        for each in missed:
+            sources = ArgumentKey([hidden[each][self._position :], self._kwargs], self._mode, lambda _: None).sources
+            each.images = [digest for source in sources for digest in source.digests]
+        store.record_images(missed)
+        store.find(missed, timeout_s)
+
+    def _create_lookup(self, key: ArgumentKey, context: object, *, has_options: bool) -> Lookup:
+        keys, mode = [key, *self._shared], self._mode
+        batch_type = type(self._batch).__name__ if self._owner.batched else None
+        call = hash_value((batch_type, context, mode.autocast, *(each.digest for each in keys)))
+        sources = [source for each in keys for source in each.sources]
+        images = [digest for source in sources for digest in source.digests]
+        is_one_image = len(images) == 1 and not has_options and key.is_image
+        return Lookup(call, sources, images, is_one_image, mode.is_grad_enabled)
+
+    def _replace_batch(self, batch: Any) -> tuple[Any, ...]:
+        return *self._args[: self._position], batch, *self._args[self._position + 1 :]
+
     def run(self) -> Any:
         """Call the function on the inputs that were not found."""
-        args = (select_inputs(self._args[0], self._misses), *self._args[1:]) if self._is_partial else self._args
-        self._sent, self._started = args, time.perf_counter()
+        self._sent = select_inputs(self._batch, self._misses) if self._is_partial else self._batch
+        args = self._replace_batch(self._sent) if self._is_partial else self._args
+        self._started = time.perf_counter()
         return self._owner.function(*args, **self._kwargs)
 
     def accept(self, result: Any) -> None:
@@ -244,20 +342,16 @@ class _Call:
             self._assemble()
 
     def _store(self, computed: dict[int, Any], compute_s: float) -> None:
-        keys, results = [self._options, *(self._keys[index] for index in computed)], list(computed.values())
-        if not all(key.is_current() for key in keys):
-            self._statistics.record_bypass("an argument or its file was modified during the call")
-        elif any(map(ArgumentKey.is_named_in, keys, [results, *results])):
-            self._statistics.record_bypass("the result contains a file name, but files are identified by content")
+        if all(key.is_current() for key in [*self._shared, *(self._keys[index] for index in computed)]):
+            self._owner.store.store([(self._lookups[index], value) for index, value in computed.items()], compute_s)
         else:
-            entries = {self._digests[index]: value for index, value in computed.items()}
-            self._owner.cache.store(entries, *self._identity, compute_s)
+            self._statistics.record_bypass("an argument or its file was modified during the call")
 
     def _is_batch_unchanged(self) -> bool:
         """Return whether a list of inputs still has its items in order. The function may have sorted it."""
-        if not self._owner.batched or type(self._args[0]) is not list:
+        if not self._owner.batched or type(self._batch) is not list:
             return True
-        return list(map(id, self._sent[0])) == [id(self._inputs[index][0]) for index in self._misses]
+        return list(map(id, self._sent)) == [id(self._inputs[index][0]) for index in self._misses]
 
     def _assemble(self) -> None:
         results = [value for _, value in sorted((self._hits | self._computed).items())]
@@ -267,6 +361,8 @@ class _Call:
             self._disable(error)
         else:
             self.is_done = True
+            for index in self._hits:
+                self._lookups[index].advance_files()
             self._statistics.record_hits(len(self._hits), self._saved_s)
 
     def _disable(self, error: BatchError) -> None:
@@ -277,6 +373,27 @@ class _Call:
         self.flight.release()
 
 
-def _unpickle(function: Any, cache: ModelCache, name: str, version: str, batched: bool) -> Any:
-    function = pkgutil.resolve_name(function) if isinstance(function, str) else function
-    return cache_function(function, cache, name=name, version=version, batched=batched)
+def _reject_opaque(value: object) -> object:
+    raise Unhashable(f"key= returned a value of type {type(value).__name__}, which cannot be hashed")
+
+
+def _is_pickling_code() -> bool:
+    """Return whether cloudpickle or dill is running. The pickle protocol has no way to ask."""
+    return any(
+        frame.f_code.co_name == "dump" and not _CODE_PICKLERS.isdisjoint(frame.f_globals.get("__name__", "").split("."))
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+    )
+
+
+def _unpickle(
+    function: Any,
+    cache: ModelCache,
+    name: str,
+    version: str,
+    batched: bool,
+    key: Any = None,
+    ignore: Sequence[str] = (),
+) -> CachedFunction:
+    function, key = (pkgutil.resolve_name(each) if isinstance(each, str) else each for each in (function, key))
+    function = function.function if isinstance(function, CachedFunction) else function
+    return CachedFunction(function, cache, name, version, batched, key, ignore)

@@ -10,23 +10,26 @@ import functools
 import math
 import sys
 from collections.abc import Mapping
+from enum import Enum
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.input_tensor import TOKENS_MAX, FloatType, InputTensor, cast_floats
+from ...protocol.input_tensor import DIM_MAX, TOKENS_MAX, FloatType, InputTensor, cast_floats
 from ...protocol.monitoring import compute_note
 from ...protocol.notes import NOTE_BYTES_MAX
 from .containers import Container, is_container_type, take_apart
 
 # All entries of an encoder must have the same width. This one allows 67 million values per entry.
 WIDTH: Final = 1024
-_NOTE_MANIFEST_BYTES_MAX: Final = NOTE_BYTES_MAX - 1024
+NOTE_MANIFEST_BYTES_MAX: Final = NOTE_BYTES_MAX - 1024
 _FLOAT_TYPES: Final = {kind.label: kind for kind in FloatType}
 _STORAGE_DTYPES: Final = {FloatType.FLOAT32: np.float32, FloatType.FLOAT16: np.float16, FloatType.BFLOAT16: np.uint16}
 _BFLOAT16_EXPONENT: Final = 0x7F80
+_PATH_TYPES: Final = {cls.__name__: cls for cls in (type(Path()), PurePosixPath, PureWindowsPath)}
 
 
 class PackingError(Exception):
@@ -52,12 +55,14 @@ class PackedResult(NamedTuple):
 
     @property
     def must_be_exact(self) -> bool:
-        """Whether the manifest is in the feature matrix, where quantization would destroy it."""
-        return "manifest_bytes" in self.note
+        """Whether the feature matrix holds bytes, which quantization would destroy."""
+        return "manifest_bytes" in self.note or "sealed_bytes" in self.note
 
 
-def pack(result: CachedResult, device: object = None) -> PackedResult:
+def pack(result: CachedResult, device: object = None, *, as_features: bool = False) -> PackedResult:
     """Return a serialized copy of `result`. Tensors on `device` are restored to the device passed to `unpack`.
+
+    With `as_features`, a result's only float array becomes the feature matrix, in the shape (tokens, last axis).
 
     Raises:
         PackingError: If the result is too large or contains an unsupported value.
@@ -69,20 +74,30 @@ def pack(result: CachedResult, device: object = None) -> PackedResult:
         raise PackingError(f"the result cannot be serialized ({type(error).__name__})") from error
     kind = FloatType.FLOAT16 if writer.float_type is None else writer.float_type
     note: dict[str, Any] = {"manifest": manifest}
-    if len(manifest) > _NOTE_MANIFEST_BYTES_MAX:
+    if len(manifest) > NOTE_MANIFEST_BYTES_MAX:
         writer.append(cast_floats(manifest.astype(np.float32)[None], kind)[0])  # Every float type holds a byte exactly.
         note = {"manifest_bytes": str(len(manifest))}
+    elif as_features and (features := writer.find_features()) is not None:
+        return PackedResult(features, note | compute_note(result.compute_s))
     values = np.zeros(max(1, writer.rows) * WIDTH, _STORAGE_DTYPES[kind])
     for start, array in writer.arrays:
         values[start : start + len(array)] = array
     return PackedResult(InputTensor(values.reshape(-1, WIDTH), kind), note | compute_note(result.compute_s))
 
 
+def holds_tensor(value: object) -> bool:
+    """Return whether a result that `pack` accepts contains a torch tensor."""
+    if (torch := sys.modules.get("torch")) is None:
+        return False
+    parts = take_apart(value)
+    return isinstance(value, torch.Tensor) if parts is None else any(map(holds_tensor, parts[1]))
+
+
 def unpack(packed: PackedResult, device: object = None) -> CachedResult:
     """Rebuild a result that shares no memory with `packed`. Raises `PackingError` if that is not possible."""
     features = packed.features
     try:
-        if packed.must_be_exact:
+        if "manifest_bytes" in packed.note:
             size = int(packed.note["manifest_bytes"])
             rows = features.rows(features.tokens - math.ceil(size / WIDTH), features.tokens)
             manifest = rows.reshape(-1)[:size].astype(np.uint8)
@@ -102,6 +117,21 @@ class _Writer:
         self.float_type: FloatType | None = None
         self.arrays: list[tuple[int, NDArray[Any]]] = []
         self.rows = 0
+        self._widths: list[int] = []  # The last axis of each of `arrays`.
+        self._doubles: list[Any] = []  # The float64 arrays and lists, which the manifest holds exactly.
+
+    def find_features(self) -> InputTensor | None:
+        """Return a copy of the only float array that has been written, if it is valid as a feature matrix."""
+        if len(self.arrays) == 1 and self.float_type is not None:
+            values, width, kind = self.arrays[0][1].copy(), self._widths[0], self.float_type
+        elif not self.arrays and len(self._doubles) == 1:
+            with np.errstate(over="ignore"):
+                values, kind = np.array(self._doubles[0], np.float32, ndmin=1), FloatType.FLOAT32
+            width = values.shape[-1] if np.isfinite(values).all() else 0
+        else:
+            return None
+        is_valid = 0 < width <= DIM_MAX and 0 < values.size <= width * TOKENS_MAX
+        return InputTensor(values.reshape(-1, width), kind) if is_valid else None
 
     def write(self, value: Any) -> Any:
         cls = type(value)
@@ -109,15 +139,23 @@ class _Writer:
             return value
         if (cls is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufcSU":
             data = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
-            tag = "array" if cls is np.ndarray else "scalar"
-            return [tag, str(value.dtype), value.shape, self._write_data(data, str(value.dtype))]
+            tag, dtype = "array" if cls is np.ndarray else "scalar", str(value.dtype)
+            return [tag, dtype, value.shape, self._write_data(data, dtype, value.shape)]
         if (torch := sys.modules.get("torch")) is not None and cls is torch.Tensor:
             return self._write_tensor(torch, value)
-        if (parts := take_apart(value)) is None:
+        if cls in _PATH_TYPES.values():
+            return ["path", cls.__name__, str(value)]
+        if (pillow := sys.modules.get("PIL.Image")) is not None and cls is pillow.Image:
+            return self._write_image(value)
+        if (parts := take_apart(value)) is None and not isinstance(value, Enum):
             raise PackingError(f"the result contains a value of type {cls.__name__}")
         if _find_type(cls.__module__, cls.__qualname__) is not cls:
             raise PackingError(f"the result's type {cls.__name__} is not defined at the top level of a module")
+        if parts is None:
+            return ["enum", cls.__module__, cls.__qualname__, self.write(value.value)]
         container, children = parts
+        if cls is list and len(value) > 1 and all(type(item) is float for item in value):
+            self._doubles.append(value)
         keys, children = list(map(self.write, container.keys)), list(map(self.write, children))
         return ["container", cls.__module__, cls.__qualname__, keys, container.attributes, children]
 
@@ -139,10 +177,18 @@ class _Writer:
         data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
         dtype = str(tensor.dtype).removeprefix("torch.")
         device = None if tensor.device == self._device else str(tensor.device)
-        return ["tensor", dtype, list(tensor.shape), self._write_data(data, dtype), device]
+        return ["tensor", dtype, list(tensor.shape), self._write_data(data, dtype, tensor.shape), device]
 
-    def _write_data(self, data: NDArray[np.uint8], dtype: str) -> int | bytes:
+    def _write_image(self, image: Any) -> Any:
+        if vars(image).get("_exif") is not None and image.getexif() != image.copy().getexif():
+            raise PackingError("the result contains an image with modified EXIF data")
+        palette = None if image.palette is None else [image.palette.mode, bytes(image.getpalette(None) or ())]
+        return ["image", image.mode, image.size, image.tobytes(), palette, self.write(image.info), image.format]
+
+    def _write_data(self, data: NDArray[np.uint8], dtype: str, shape: tuple[int, ...]) -> int | bytes:
         """Return the offset of `data` in the feature matrix, which holds finite floats of one type, or its bytes."""
+        if dtype == "float64" and shape:
+            self._doubles.append(data.view(np.float64).reshape(shape))
         kind = _FLOAT_TYPES.get(dtype)
         if kind is None or self.float_type not in (None, kind):
             return data.tobytes()
@@ -151,6 +197,7 @@ class _Writer:
         if not (values & _BFLOAT16_EXPONENT != _BFLOAT16_EXPONENT if is_bfloat16 else np.isfinite(values)).all():
             return data.tobytes()
         self.float_type = kind
+        self._widths.append(shape[-1] if shape else 1)
         return self.append(values)
 
 
@@ -164,7 +211,19 @@ def _read(tree: Any, features: InputTensor, device: object) -> Any:
             data = torch.from_numpy(_read_data(source, dtype, shape, features))
             flat = data.view(getattr(torch, dtype)) if len(data) else data.to(getattr(torch, dtype))
             return flat.reshape(shape).to(stored_device or device).detach()
-        case ["container", module, name, keys, attributes, children] if cls := _find_type(module, name):
+        case ["path", name, text]:
+            return _PATH_TYPES[name](text)
+        case ["enum", module, name, value] if (cls := _find_type(module, name)) and issubclass(cls, Enum):
+            return cls(_read(value, features, device))
+        case ["image", mode, size, pixels, palette, info, file_format]:
+            image = sys.modules["PIL.Image"].frombytes(mode, tuple(size), pixels)
+            if palette is not None:
+                image.putpalette(palette[1], palette[0])
+            image.info, image.format = _read(info, features, device), file_format
+            return image
+        case ["container", module, name, keys, attributes, children] if (
+            cls := _find_type(module, name)
+        ) and is_container_type(cls):
             container = Container(cls, [_read(key, features, device) for key in keys], attributes)
             return container.build([_read(child, features, device) for child in children])
         case list() | dict():
@@ -181,8 +240,8 @@ def _read_data(source: int | bytes, dtype: str, shape: list[int], features: Inpu
 
 
 def _find_type(module: str, name: str) -> type | None:
-    """Return a container type that is already loaded. A cache entry must never cause an import."""
+    """Return a type that is already loaded. A cache entry must never cause an import."""
     found: Any = functools.reduce(
         lambda scope, part: getattr(scope, "__dict__", {}).get(part), name.split("."), sys.modules.get(module)
     )
-    return found if isinstance(found, type) and is_container_type(found) else None
+    return found if isinstance(found, type) else None

@@ -57,6 +57,8 @@ class FakeClient:
             raise NoNodeAnswers("it is dead")
         if path == "/v1/stats":
             return {}
+        if path == "/v1/cluster":
+            return {"encoders": sorted({f"{name}@{version}" for _, name, version in self.stored})}
         names = json.loads(body)["digests"] if method == "POST" else [path.rpartition("/")[2]]
         keys = [(bytes.fromhex(name), query["encoder"], query["version"]) for name in names]
         if method == "PUT":
