@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, overload
 
 from ...compat import Unpack
 from ...protocol.errors import InvalidValue
+from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX
+from ...protocol.keys import check_names
 from ..client import Client
 from .model_cache import ModelCache
 
@@ -53,8 +55,8 @@ def cached(
         model: A torch module, a transformers pipeline, an unused llama-cpp-python chat handler or a function.
         client: The client to use. By default, the node is located as by `SyncClient()`.
         exact: Store results losslessly. If False, floats are quantized to 8 bits.
-        name: The name of the model behind a function.
-        version: The version of the model behind a function. Change it whenever the function's results change.
+        name: The name of the model. A function needs it, and a module uses it in place of its fingerprint.
+        version: The version that goes with `name`. Change it whenever the results change.
         batched: Whether the function takes a batch of independent samples.
         key: A function that takes the same arguments, and whose result identifies the call in their place.
         ignore: The parameters that do not affect the function's result.
@@ -62,8 +64,8 @@ def cached(
     Raises:
         InvalidValue: If `model` is none of the above, or the options do not apply to it.
     """
-    options: Any = {"name": name, "version": version, "batched": batched, "key": key, "ignore": ignore}
     if model is _OMITTED:
+        options: Any = {"name": name, "version": version, "batched": batched, "key": key, "ignore": ignore}
         return functools.partial(cached, client=client, exact=exact, **options)
     if isinstance(client, Client | str):
         raise InvalidValue(f"client of type {type(client).__name__}: expected a SyncClient")
@@ -73,13 +75,19 @@ def cached(
             raise InvalidValue(f"{label}: expected a torch module, a pipeline, a llama.cpp chat handler or a function")
         from .functions import cache_function
 
-        return cache_function(model, ModelCache(client, exact=exact), **options)
-    if name is not None or version is not None or batched or key is not None or ignore:
-        raise InvalidValue(f"{label}: it is identified by its weights; name, version and batched are for functions")
+        name, version = _check_identity(FUNCTION_PREFIX, name, version)
+        cache = ModelCache(client, exact=exact)
+        return cache_function(model, cache, name=name, version=version, batched=batched, key=key, ignore=ignore)
+    if batched or key is not None or ignore:
+        raise InvalidValue(f"{label}: batched, key and ignore are for functions")
+    is_named = name is not None or version is not None
     if _is_module(target):
         from .modules import cache_module
 
-        cache_module(target, ModelCache(client, exact=exact))
+        identity = _check_identity(MODULE_PREFIX, name, version) if is_named else None
+        cache_module(target, ModelCache(client, exact=exact), identity)
+    elif is_named:
+        raise InvalidValue(f"{label}: it is identified by its weights; name and version are for functions and modules")
     else:
         from .chat_handler import patch_handler
 
@@ -102,6 +110,17 @@ def cache_info(model: object) -> CacheInfo:
     if not isinstance(cache, ModelCache):
         raise InvalidValue(f"model of type {type(model).__name__}: it is not cached; pass it to edgecache.cached first")
     return cache.statistics.snapshot()
+
+
+def _check_identity(prefix: str, name: object, version: object) -> tuple[str, str]:
+    """Return `name` and `version` as strings. Raises `InvalidValue` unless they can identify a model."""
+    if not isinstance(name, str) or not name or type(version) not in (str, int) or version == "":
+        raise InvalidValue(
+            f"name {name!a:.40} and version {version!a:.40}: both are needed to identify a model, as in "
+            'cached(embed, name="my-model", version="1")'
+        )
+    check_names(prefix + name, str(version))
+    return name, str(version)
 
 
 def _unwrap(model: Any) -> Any:

@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
@@ -18,14 +18,16 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
+from ...protocol.function_encoders import MODULE_PREFIX
 from .bytecode import package_of
 from .call_policy import CallPolicy, ImageTokenPolicy
-from .fingerprint import NEEDS_GRADIENTS, Fingerprinter
+from .fingerprint import NEEDS_GRADIENTS, Declaration, DeclaredFingerprinter, Fingerprinter
 from .hashing import Unhashable
 from .inputs import Arguments
 from .model_cache import ModelCache
 from .module_call import MISS, MethodState, ModuleCall
 from .object_graph import MethodWrapper
+from .poolers import apply_pooler, has_separate_pooler
 
 # Other code reads these from a method, in addition to its signature.
 _FORWARDED_ATTRIBUTES: Final = ("__name__", "__qualname__", "__code__", "__annotations__", "__globals__", "__self__")
@@ -38,13 +40,15 @@ _log = logging.getLogger(__name__)
 class CachedMethod(MethodWrapper):
     """Caches the method `name` of `module`. It is stored in the module and is copied and pickled with it."""
 
-    def __init__(self, module: nn.Module, name: str, cache: ModelCache) -> None:
+    declaration: Declaration | None = None  # The pickles of earlier releases lack it.
+
+    def __init__(self, module: nn.Module, name: str, cache: ModelCache, declaration: Declaration | None = None) -> None:
         current = vars(module).get(name)
         self.replaced = current.replaced if isinstance(current, CachedMethod) else current
-        self.module, self.name, self.cache = module, name, cache
+        self.module, self.name, self.cache, self.declaration = module, name, cache, declaration
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"module": self.module, "name": self.name, "cache": self.cache, "replaced": self.replaced}
+        return {name: getattr(self, name) for name in ("module", "name", "cache", "replaced", "declaration")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "make" in state:  # Pickled by an earlier release.
@@ -91,13 +95,14 @@ class CachedMethod(MethodWrapper):
                 call = ModuleCall(state, policy, *_bind(original, args, kwargs), tensors)
                 cleanup.callback(call.close)
                 if (result := call.look_up()) is not MISS:
-                    return result
+                    return apply_pooler(self.module, result) if has_separate_pooler(self.module, self.name) else result
         except Exception as error:
             call = None
             self._record_bypass(error)
 
         started = time.perf_counter()
-        result = original(*args, **kwargs)
+        with nullcontext() if call is None else call.trace():
+            result = original(*args, **kwargs)
         if call is not None:
             try:
                 result = policy.trim(result)  # A miss returns the same fields as a hit.
@@ -130,8 +135,11 @@ class CachedMethod(MethodWrapper):
     def _state(self) -> MethodState:
         """Created on first use, because the module is still incomplete while it is being unpickled."""
         cls = type(self.module)
-        encoder = "torch:" + re.sub(r"\W", "_", cls.__name__, flags=re.ASCII)[:64]
         is_portable = package_of(cls.__module__) in ("transformers", "timm", "torchvision")
+        if self.declaration is not None:
+            declared = DeclaredFingerprinter(self.module, self.name, self.declaration)
+            return MethodState(self.cache, MODULE_PREFIX + self.declaration.name, declared, is_portable)
+        encoder = MODULE_PREFIX + re.sub(r"\W", "_", cls.__name__, flags=re.ASCII)[:64]
         return MethodState(self.cache, encoder, Fingerprinter(self.module, self.name, self.replaced), is_portable)
 
 

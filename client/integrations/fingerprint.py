@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import random
+import sys
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from .bytecode import package_of
 from .guards import Guards
 from .hashing import Unhashable, hash_value
+from .module_versions import format_version, hash_environment
 from .object_graph import ObjectGraph
 from .weights import checksum_arrays, hash_arrays
 
@@ -24,11 +25,21 @@ class Fingerprint:
     """One state of a module."""
 
     version: str
-    """A SHA-256 of the module's structure, code and weights, which is the same in every process."""
+    """A hash of the module's structure, code and weights, which is the same in every process."""
     device: torch.device | None
     """The device of the module's weights."""
     structure: _Structure
     write_counts: list[int]
+    scope: object = None
+    """For a version that the user declared, what tells the model's cached methods apart."""
+
+
+class Declaration(NamedTuple):
+    """The name and version that the user gave a model, and the path of one of its modules."""
+
+    name: str
+    version: str
+    path: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +51,15 @@ class _Structure:
     arrays: list[Any]
     tensors: list[Tensor]
     failure: str | None = None
+    environment: str = ""
 
 
 class Fingerprinter:
     """Tracks one method of a module that may be trained, patched, quantized or moved between any two calls."""
 
-    def __init__(self, module: nn.Module, method: str, replaced: object = None) -> None:
+    def __init__(self, module: nn.Module, method: str, replaced: object = None, *, is_legacy: bool = False) -> None:
+        self._is_legacy = is_legacy
+        self._legacy_versions = "", ""  # A current version, and the one that earlier releases gave the same state.
         self._module, self._method, self._replaced = module, method, replaced
         self._structure: _Structure | None = None
         self._weights: tuple[object, bytes] = None, b""
@@ -65,7 +79,20 @@ class Fingerprinter:
         if (checksum := checksum_arrays(structure.arrays)) != weights[0]:
             weights = self._weights = checksum, hash_arrays(structure.arrays)
         device = next((tensor.device for tensor in tensors if isinstance(tensor, nn.Parameter)), None)
-        return Fingerprint(hash_value([structure.digest, weights[1]]).hex(), device, structure, write_counts)
+        if self._is_legacy:
+            return Fingerprint(hash_value([structure.digest, weights[1]]).hex(), device, structure, write_counts)
+        return Fingerprint(
+            format_version(structure.digest, weights[1], structure.environment), device, structure, write_counts
+        )
+
+    def find_legacy_version(self, current: Fingerprint) -> str:
+        """Return the version under which earlier releases stored the results of the module's `current` state."""
+        if (versions := self._legacy_versions)[0] != current.version:
+            legacy = ""
+            with suppress(Unhashable):
+                legacy = Fingerprinter(self._module, self._method, self._replaced, is_legacy=True).fingerprint().version
+            versions = self._legacy_versions = current.version, legacy
+        return versions[1]
 
     def verify(self, before: Fingerprint) -> None:
         """Raise `Unhashable` if the module has changed during a call.
@@ -80,18 +107,43 @@ class Fingerprinter:
 
     def _traverse(self) -> _Structure:
         guards = Guards()
-        graph = ObjectGraph(self._module, self._method, guards)
+        graph = ObjectGraph(self._module, self._method, guards, is_legacy=self._is_legacy)
         for layer in graph.layers:
             _finish_quantization(layer)
         try:
             digest = hash_value(graph.describe(self._replaced))
         except Unhashable as error:
             return _Structure(guards, b"", [], [], str(error))
-        return _Structure(guards, digest, graph.arrays, [array for array in graph.arrays if isinstance(array, Tensor)])
+        tensors = [array for array in graph.arrays if isinstance(array, Tensor)]
+        environment = hash_environment(graph.libraries, sys.implementation.cache_tag if graph.has_user_code else "")
+        return _Structure(guards, digest, graph.arrays, tensors, environment=environment)
 
 
-def torch_settings(device: torch.device) -> object:
-    """Return the global and thread-local settings that change what torch computes."""
+class DeclaredFingerprinter(Fingerprinter):
+    """Trusts the user's version in place of the module's code and weights, and so never reads them."""
+
+    def __init__(self, module: nn.Module, method: str, declaration: Declaration) -> None:
+        super().__init__(module, method)
+        self._declaration = declaration
+
+    def fingerprint(self) -> Fingerprint:
+        graph = ObjectGraph(self._module, self._method, guards := Guards())
+        graph.check_layers()
+        layers = (layer for layer in self._module.modules() if layer in graph.layers)
+        weights = [weight for layer in layers for weight in layer.parameters(recurse=False)]
+        if torch.is_grad_enabled() and any(weight.requires_grad for weight in weights):
+            raise Unhashable(NEEDS_GRADIENTS)
+        dtypes = sorted({str(weight.dtype) for weight in weights})
+        scope = self._declaration.path, type(self._module).__name__, self._method, dtypes
+        device = next((weight.device for weight in weights if not weight.is_meta), None)
+        return Fingerprint(self._declaration.version, device, _Structure(guards, b"", [], []), [], scope)
+
+    def verify(self, before: Fingerprint) -> None:
+        pass
+
+
+def torch_settings(device: torch.device) -> tuple[object, ...]:
+    """Return the settings that change what torch computes. The first two set dtypes, and the rest only rounding."""
     modes = torch.overrides._get_current_function_mode_stack()  # type: ignore[no-untyped-call]
     if torch._C._len_torch_dispatch_stack() or any(type(mode).__name__ != "DeviceContext" for mode in modes):
         raise Unhashable("a torch function or dispatch mode is active")
@@ -110,14 +162,6 @@ def torch_settings(device: torch.device) -> object:
         (mkldnn.enabled, cudnn.enabled, backends.mha.get_fastpath_enabled()),
         (cuda.flash_sdp_enabled(), cuda.mem_efficient_sdp_enabled(), cuda.math_sdp_enabled()),
     )
-
-
-def random_state(device: torch.device) -> object:
-    """Return the state of the global random generators that a model on `device` can draw from."""
-    states = [torch.get_rng_state(), np.random.get_state()]
-    if device.type != "cpu":
-        states.append(torch.get_device_module(device).get_rng_state(device))
-    return hash_value(states), random.getstate()
 
 
 def _finish_quantization(layer: Any) -> None:

@@ -18,8 +18,6 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 from ...protocol.errors import InvalidValue
-from ...protocol.function_encoders import FUNCTION_PREFIX
-from ...protocol.keys import check_names
 from ..read_through import AdaptiveTimeout
 from ..single_flight import NO_FLIGHT
 from .function_batches import BatchError, join_results, select_inputs, split_inputs, split_result
@@ -36,22 +34,12 @@ if TYPE_CHECKING:
 _CODE_PICKLERS: Final = frozenset({"cloudpickle", "dill"})
 
 
-def check_identity(prefix: str, name: object, version: object) -> None:
-    """Raise `InvalidValue` unless `name` and `version` can identify a model."""
-    if not isinstance(name, str) or not name or type(version) not in (str, int) or version == "":
-        raise InvalidValue(
-            f"name {name!a:.40} and version {version!a:.40}: both are needed to identify a model, as in "
-            'cached(embed, name="my-model", version="1")'
-        )
-    check_names(prefix + name, str(version))
-
-
 def cache_function(
     function: Callable[..., Any],
     cache: ModelCache,
     *,
-    name: str | None,
-    version: str | int | None,
+    name: str,
+    version: str,
     batched: bool,
     key: Callable[..., object] | None = None,
     ignore: str | Iterable[str] = (),
@@ -59,9 +47,8 @@ def cache_function(
     """Return a wrapper that calls `function` only for arguments whose result is not in `cache`.
 
     Raises:
-        InvalidValue: If an option is missing or invalid, or `function` is a generator function.
+        InvalidValue: If an option is invalid, or `function` is a generator function.
     """
-    check_identity(FUNCTION_PREFIX, name, version)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidValue(f"{name}: a generator cannot be cached; return a list instead")
     ignored = tuple(ignore) if isinstance(ignore, Iterable) and not isinstance(ignore, str) else (ignore,)
@@ -72,7 +59,7 @@ def cache_function(
     # Wrapping again, as when a notebook cell is rerun, must not copy the old version's results to the new one.
     if getattr(function, "_edgecache_wrapper", None) is function:
         function = vars(function)["__wrapped__"]
-    cached = CachedFunction(function, cache, str(name), str(version), batched, key, ignored)
+    cached = CachedFunction(function, cache, name, version, batched, key, ignored)
     if not inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(type(function).__call__):
         return cached
 

@@ -8,9 +8,11 @@
 
 from __future__ import annotations
 
+import logging
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -20,18 +22,24 @@ import xxhash
 from ..read_through import AdaptiveTimeout
 from ..single_flight import NO_FLIGHT, Flight
 from .call_policy import CallPolicy
-from .fingerprint import Fingerprinter, random_state, torch_settings
+from .cluster_history import ClusterHistory
+from .fingerprint import Fingerprinter, torch_settings
 from .hashing import Unhashable, hash_value
 from .independence import find_layout
 from .inputs import Arguments, Batch
 from .model_cache import ModelCache
+from .module_versions import describe_difference, is_legacy_version
 from .outputs import Layout, LayoutMismatch, join_results, split_result
 from .packing import CachedResult
+from .random_draws import TRACED_AT_FIRST, RandomDraws
 from .statistics import BreakEven
 
 LAYOUTS_MAX: Final = 64
 MISS: Final = object()
 _BUSY: Final = object()
+
+_log = logging.getLogger(__name__)
+_own_versions: deque[str] = deque(maxlen=256)  # Those that this process has used, which are no news to its user.
 
 
 @dataclass
@@ -46,6 +54,12 @@ class MethodState:
     timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
     break_even: BreakEven = field(default_factory=BreakEven)
     layouts: dict[bytes, Layout | None] = field(default_factory=dict)
+    shared_generators: frozenset[str] | None = None
+    """The random generators that have changed during a call, or None before the first."""
+    has_warned: bool = False
+
+    def __post_init__(self) -> None:
+        self.history = ClusterHistory(self.cache, self.encoder)
 
 
 class ModuleCall:
@@ -65,8 +79,12 @@ class ModuleCall:
         self._input_checksum = _checksum(arguments)
         self._model = state.fingerprinter.fingerprint()
         self._device = self._model.device or tensors[0].device
-        self._context = policy.name, torch_settings(self._device), state.is_portable or self._device.type
-        self._random_state: object = None
+        settings = torch_settings(self._device)
+        if self._model.scope is not None:
+            settings = *settings[:2], self._model.scope
+        self._context = policy.name, settings, state.is_portable or self._device.type
+        if self._model.version not in _own_versions:
+            _own_versions.append(self._model.version)
         self._compute_s = 0.0
         self._flight = NO_FLIGHT
 
@@ -79,7 +97,8 @@ class ModuleCall:
             axes = {
                 name: (axis, arguments[name].ndim, arguments[name].dtype) for name, axis in self._batch.axes.items()
             }
-            self._layout_digest = self._hash(arguments | axes, "layout", self._model.version, self._batch.traits)
+            self._layout_arguments = arguments | axes
+            self._layout_digest = self._hash_layout(self._model.version)
         is_covered = self._batch is not None and self._batch.is_lossless
         self._call_digest = hash_value(self._digests) if is_covered else self._hash(arguments)
         self._deadline = time.perf_counter() + state.timeout.timeout_s(self._size)
@@ -128,11 +147,16 @@ class ModuleCall:
             except LayoutMismatch:
                 self._remember_layout(None)
         if result is MISS:
-            self._random_state = random_state(self._device)
+            self._explain_miss()
+            self._watch_draws()
         lookup_s = time.perf_counter() - self._started - self._compute_s
         self._state.break_even.record_lookup(self._size, lookup_s)
         self._state.cache.statistics.record_hits(len(hits), sum(hit.compute_s for hit in hits) - lookup_s)
         return result
+
+    def trace(self) -> AbstractContextManager[None]:
+        """Return the context in which to run the model after a miss."""
+        return self._draws.trace()
 
     def store(self, result: Any, started: float) -> None:
         """Cache the result of the original call, which began at the `perf_counter` time `started`."""
@@ -177,7 +201,7 @@ class ModuleCall:
         return result
 
     def _compute_part(self, part: Batch, digests: list[bytes], layout: Layout) -> dict[bytes, Any]:
-        self._random_state = random_state(self._device)
+        self._watch_draws()
         started = time.perf_counter()
         result = self._run_trimmed(part.join())
         compute_s = _elapsed_s(started, self._device)
@@ -188,9 +212,15 @@ class ModuleCall:
         self._store(results, compute_s / len(results))
         return results
 
+    def _watch_draws(self) -> None:
+        shared = self._state.shared_generators
+        self._draws = RandomDraws(self._device, TRACED_AT_FIRST if shared is None else shared)
+
     def _check_purity(self) -> None:
-        if random_state(self._device) != self._random_state:
-            raise Unhashable("random numbers were drawn during the call")
+        try:
+            self._draws.check()
+        finally:
+            self._state.shared_generators = self._draws.changed.union(self._state.shared_generators or ())
         if _checksum(self._arguments) != self._input_checksum:
             raise Unhashable("the model modifies its arguments")
         self._state.fingerprinter.verify(self._model)
@@ -207,7 +237,12 @@ class ModuleCall:
         self._state.layouts[self._layout_digest] = layout
 
     def _run_trimmed(self, arguments: Arguments) -> Any:
-        return self._policy.trim(self._run(arguments))
+        with self.trace():
+            return self._policy.trim(self._run(arguments))
+
+    def _hash_layout(self, version: str) -> bytes:
+        assert self._batch is not None
+        return self._hash(self._layout_arguments, "layout", version, self._batch.traits)
 
     def _hash(self, arguments: Arguments, *labels: object) -> bytes:
         return hash_value([self._context, labels, self._policy.normalize(arguments)])
@@ -215,7 +250,36 @@ class ModuleCall:
     def _load(self, digests: Sequence[bytes]) -> dict[bytes, CachedResult]:
         """Look up `digests`. Even after the deadline, the minimum budget lets the local node's hits arrive."""
         state, timeout_s = self._state, self._deadline - time.perf_counter()
-        return state.cache.load([*dict.fromkeys(digests)], state.encoder, self._model.version, timeout_s, self._device)
+        digests = [*dict.fromkeys(digests)]
+        found = state.cache.load(digests, state.encoder, self._model.version, timeout_s, self._device)
+        if len(found) < len(digests) and self._model.scope is None:
+            found |= self._load_legacy([digest for digest in digests if digest not in found])
+        return found
+
+    def _load_legacy(self, digests: Sequence[bytes]) -> dict[bytes, CachedResult]:
+        """Look up `digests` among the entries of earlier releases, if the cluster has any for this module."""
+        state, versions = self._state, self._state.history.list_versions()
+        if not any(map(is_legacy_version, versions)):
+            return {}
+        if (version := state.fingerprinter.find_legacy_version(self._model)) not in versions:
+            return {}
+        old = {self._hash_layout(version) if each == self._layout_digest else each: each for each in digests}
+        found = state.cache.load([*old], state.encoder, version, self._deadline - time.perf_counter(), self._device)
+        return {old[digest]: hit for digest, hit in found.items()}
+
+    def _explain_miss(self) -> None:
+        """Warn once if the cluster has this class of model only under other fingerprints."""
+        state, own = self._state, self._model.version
+        if state.has_warned or self._model.scope is not None or own in (versions := state.history.list_versions()):
+            return
+        differences = [describe_difference(own, other) for other in versions if other not in _own_versions]
+        if difference := min(filter(None, differences), key=lambda text: (text.count(" and "), text), default=None):
+            state.has_warned = True
+            _log.warning(
+                "Another device or program has cached %s, but its results are not shared because of a difference in "
+                "the %s. If the models are equivalent, pass the same name= and version= to cached() in both.",
+                state.encoder, difference,
+            )  # fmt: skip
 
     def _store(self, results: Mapping[bytes, object], compute_s: float) -> None:
         self._state.cache.store(results, self._state.encoder, self._model.version, compute_s, self._device)

@@ -11,19 +11,23 @@ from torch import nn
 
 from .bytecode import package_of
 from .cached_method import CachedMethod
+from .fingerprint import Declaration
 from .model_cache import ModelCache
 
 # The entry points of plain modules, timm and OpenCLIP.
 _METHODS: Final = ("forward", "forward_features", "encode_image")
 
 
-def cache_module(model: nn.Module, cache: ModelCache) -> None:
-    """Replace the methods of `model` that encode images with cached versions."""
-    for method in find_cached_methods(model):  # No part of the model may keep using an earlier client.
-        vars(method.module)[method.name] = CachedMethod(method.module, method.name, cache)
-    targets = _find_targets(model)
-    for module, name in targets:
-        vars(module)[name] = CachedMethod(module, name, cache)
+def cache_module(model: nn.Module, cache: ModelCache, identity: tuple[str, str] | None = None) -> None:
+    """Replace the methods of `model` that encode images with cached versions.
+
+    `identity` is a name and a version to use in place of fingerprints.
+    """
+    targets, paths = _find_targets(model), {layer: path for path, layer in model.named_modules()}
+    # No part of the model may keep using an earlier client or version.
+    for module, name in [*((method.module, method.name) for method in find_cached_methods(model)), *targets]:
+        declaration = None if identity is None else Declaration(*identity, paths.get(module, ""))
+        vars(module)[name] = CachedMethod(module, name, cache, declaration)
     vars(model)["_edgecache"] = cache
     if not targets:
         cache.statistics.record_bypass(

@@ -30,6 +30,7 @@ from ...compat import code_name
 from .bytecode import describe_code, find_references, is_library, package_of, package_version
 from .guards import MISSING, Guards
 from .hashing import Unhashable, hash_value
+from .poolers import has_separate_pooler
 
 OBJECTS_MAX: Final = 200_000
 
@@ -71,6 +72,12 @@ _LIBRARY_BOOKKEEPING: Final = {
     },
     "bitsandbytes": {"idx", "subB"},
 }  # fmt: skip
+# A traced module, such as a torchvision feature extractor, runs the `forward` that torch generated from its graph.
+_TRACING_BOOKKEEPING: Final = frozenset({
+    "__call__", "_create_node_hooks", "_deepcopy_hooks", "_erase_node_hooks", "_graph", "_lineno_map",
+    "_prologue_start", "_replace_hooks", "_tracer_cls", "_tracer_extras", "_wrapped_call", "eval_graph", "meta",
+    "shape_env", "train_graph",
+})  # fmt: skip
 _MARKERS: Final = frozenset({"_is_hf_initialized", "_edgecache"})
 
 
@@ -86,13 +93,20 @@ class MethodWrapper:
 class ObjectGraph:
     """One breadth-first traversal. Objects refer to each other by number, which captures sharing and cycles."""
 
-    def __init__(self, root: nn.Module, method: str, guards: Guards) -> None:
+    def __init__(self, root: nn.Module, method: str, guards: Guards, *, is_legacy: bool = False) -> None:
+        """With `is_legacy`, describe the module as earlier releases did, to find their entries."""
+        self.libraries: dict[str, object] = {}
+        """The version of each library that was reached."""
+        self.has_user_code = False
+        self._is_legacy = is_legacy
         self.arrays: list[Any] = []
         """The tensors and arrays that were reached. Their contents are not part of the description."""
         self._root, self._method, self._guards = root, method, guards
         self._numbers: dict[int, int] = {}
         self._objects: list[object] = []
         self._unused = _unused_attributes(root, method)
+        if not is_legacy and has_separate_pooler(root, method):
+            self._unused |= {"pooler"}
         skipped = {child for name, child in root.named_children() if name in self._unused}
         self.layers = {layer for _, layer in root.named_modules(memo=skipped)}
         self._layer_classes = {base for layer in self.layers for base in type(layer).__mro__}
@@ -114,6 +128,17 @@ class ObjectGraph:
             is_dynamic = _ANY_NAME in self._mentioned
             roots += [self._refer(method) for method in self._deferred if is_dynamic or method[0] in self._mentioned]
         return [roots, descriptions]
+
+    def check_layers(self) -> None:
+        """Raise `Unhashable` if a layer is in training mode or has a hook, without describing anything."""
+        self._check_hooks(nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks)
+        for layer in self.layers:
+            self._describe_layer(layer)
+
+    def _record_version(self, module: str | None) -> object:
+        if version := package_version(module):
+            self.libraries[package_of(module)] = version
+        return version
 
     def _refer(self, value: Any) -> object:
         """Return an immutable value itself, or the number of an object that will be described later."""
@@ -158,7 +183,7 @@ class ObjectGraph:
         if isinstance(value, types.ModuleType):
             if not is_library(value.__name__) or value.__name__ in _IMPURE_MODULES:
                 raise Unhashable(f"the model holds a reference to the module {value.__name__}")
-            return "module", value.__name__, package_version(value.__name__)
+            return "module", value.__name__, self._record_version(value.__name__)
         if cls in (dict, list, set):
             return cls.__name__, self._describe_contents(value)
         own_class = self._refer(self._guards.read_attribute(value, "__class__"))
@@ -250,7 +275,7 @@ class ObjectGraph:
         if cls.__module__ in self._model_files:
             members = self._guards.read_items(vars(cls))
             members = {name: member for name, member in members.items() if _is_code_or_constant(member)}
-        name = cls.__module__, cls.__qualname__, package_version(cls.__module__)
+        name = cls.__module__, cls.__qualname__, self._record_version(cls.__module__)
         return name, bases, self._refer_by_name(members, _CLASS_BOOKKEEPING | _ignored_attributes(cls) | {"__init__"})
 
     def _describe_function(self, function: types.FunctionType) -> object:
@@ -259,12 +284,16 @@ class ObjectGraph:
         module = scope.get("__name__")  # Unlike `__module__`, this is not copied by `functools.wraps`.
         is_installed = is_library(module) and code.co_filename in (scope.get("__file__"), f"<frozen {module}>")
         cells = tuple(read(cell, "cell_contents") for cell in function.__closure__ or () if cell != types.CellType())
+        is_standard = is_installed and package_of(module) in sys.stdlib_module_names
+        if is_standard and not self._is_legacy:  # Its defaults differ between Python versions.
+            return module, code_name(code), self._refer(cells)
         state = self._refer((cells, read(function, "__defaults__"), read(function, "__kwdefaults__")))
-        if is_installed and package_of(module) in sys.stdlib_module_names:
+        if is_standard:
             return module, code_name(code), state
+        self.has_user_code |= not is_installed
         identity = describe_code(code, by_source=is_installed)
         if is_installed and module not in self._model_files:
-            return identity, package_version(module), state
+            return identity, self._record_version(module), state
         references = find_references(code)
         variables = {name: self._guards.read_variable(scope, name) for name in references.variables}
         self._mentioned.update(references.attributes)
@@ -282,7 +311,7 @@ class ObjectGraph:
 
     def _find_import(self, name: str) -> object:
         if is_library(name) and name not in _IMPURE_MODULES:
-            return package_version(name)
+            return self._record_version(name)
         if (module := self._guards.read_variable(sys.modules, name)) is MISSING:
             raise Unhashable(f"the model's code imports {name or 'a module'} while it runs")
         return module
@@ -334,6 +363,8 @@ def _unused_attributes(root: nn.Module, method: str) -> frozenset[str]:
 
 def _ignored_attributes(cls: type) -> frozenset[str]:
     ignored = _MARKERS | _LAYER_BOOKKEEPING if issubclass(cls, nn.Module) else _MARKERS
+    if issubclass(cls, torch.fx.GraphModule) and all(is_library(base.__module__) for base in cls.__mro__):
+        ignored |= _TRACING_BOOKKEEPING
     return ignored.union(*(_LIBRARY_BOOKKEEPING.get(package_of(base.__module__), ()) for base in cls.__mro__))
 
 

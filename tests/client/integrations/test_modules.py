@@ -257,7 +257,9 @@ def test_misuse_is_reported():
     with pytest.raises(edgecache.InvalidValue, match="it is not cached"):
         edgecache.cache_info(Net())
     with pytest.raises(edgecache.InvalidValue, match="are for functions"):
-        edgecache.cached(Net(), name="net", version="1")
+        edgecache.cached(Net(), batched=True)
+    with pytest.raises(edgecache.InvalidValue, match="both are needed"):
+        edgecache.cached(Net(), name="net")
     with pytest.raises(edgecache.InvalidValue, match="expected a SyncClient"):
         edgecache.cached(Net(), client="localhost")
 
