@@ -120,6 +120,8 @@ class ModelCache:
         with suppress(InvalidValue, RuntimeError):  # `_store` reports an invalid name or a closed client.
             cache, executor = self._connect()
             options = self._client._client._options.resolve(encoder, version, exact=self._exact)
+            if len(digests) == 1 and (hit := run_inline(cache.find_in_memory(digests[0], options, executor))):
+                return {digests[0]: hit}
             return run_inline(cache.find(digests, options, timeout_s, executor))
         return {}
 
