@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import logging
 import statistics
 import tempfile
 import time
@@ -100,6 +101,7 @@ def main() -> None:
     parser.add_argument("--calls", type=int, default=20, help="calls per round (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=7, help="rounds per row (default: %(default)s)")
     options = parser.parse_args()
+    logging.disable(logging.WARNING)  # The function is faster than any cache.
     rows = []
     with servers.node() as node, edgecache.SyncClient("http://{}:{}".format(*node.http)) as client:
         programs.wait_for_shared_memory(client)

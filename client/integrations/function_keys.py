@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import re
@@ -14,13 +15,14 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ...compat import object_state
-from .bytecode import is_library
+from .bytecode import is_library, package_of
 from .containers import take_apart
 from .hashing import DEPTH_MAX, Unhashable, hash_value
 from .sources import Source, identify_object, identify_path
 
 # A word that names a directory with more entries than this bypasses the cache.
 DIRECTORY_ENTRIES_MAX: Final = 10_000
+WARNINGS_MAX: Final = 64
 
 MEDIA_SUFFIX: Final = re.compile(
     r"\.(jpe?g|png|webp|gif|bmp|tiff?|hei[cf]|avif|jxl|p[bgp]m|dcm|dng|pdf|np[yz]|mp4|mkv|mov|avi)", re.IGNORECASE
@@ -29,6 +31,7 @@ _URL: Final = re.compile(r"[a-z][a-z0-9+.-]{1,20}://", re.IGNORECASE)
 _SCALARS: Final = frozenset({type(None), bool, int, float})
 _INERT_TYPES: Final = (logging.Logger, type(threading.Lock()), type(threading.RLock()))
 
+_log = logging.getLogger(__name__)
 _tokens: dict[int, bytes] = {}  # By the ID of a live object.
 
 
@@ -109,7 +112,7 @@ class ArgumentKey:
             return value
         elif isinstance(value, _INERT_TYPES):
             return None
-        elif not is_library(type(value).__module__) and type(value).__new__ is object.__new__ and not _is_module(value):
+        elif _is_plain_object(value):
             children = [object_state(value)]
         else:
             with suppress(Unhashable):
@@ -160,6 +163,7 @@ def describe_instance(value: Any) -> object:
         except TypeError:
             raise Unhashable(f'the instance holds a {type(value).__name__}; use ignore="self" or key=') from None
         _tokens.setdefault(id(value), os.urandom(16))
+        _warn_not_shared(type(value).__name__)
     if not _is_module(value):
         return _tokens[id(value)]
     from .weights import checksum_arrays
@@ -169,7 +173,23 @@ def describe_instance(value: Any) -> object:
         {name: setting for name, setting in vars(layer).items() if type(setting) in _SCALARS or type(setting) is str}
         for layer in value.modules()
     ]
-    return _tokens[id(value)], weights, layers
+    return _tokens[id(value)], weights, layers, [type(layer).__qualname__ for layer in value.modules()]
+
+
+@functools.lru_cache(WARNINGS_MAX)
+def _warn_not_shared(kind: str) -> None:
+    _log.warning(
+        "A cached method's instance holds a %s, which cannot be hashed, so its results are not shared with other "
+        'instances or processes. If the name and version identify the model, pass ignore="self" to cached().',
+        kind,
+    )
+
+
+def _is_plain_object(value: object) -> bool:
+    """Return whether `value` has a class of the user's that keeps all its state in attributes."""
+    module = type(value).__module__
+    is_foreign = is_library(module) or package_of(module) == package_of(__name__)
+    return not is_foreign and type(value).__new__ is object.__new__ and not _is_module(value)
 
 
 def _is_module(value: object) -> bool:

@@ -63,6 +63,8 @@ class Parameters:
 
     def name(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NamedArguments:
         """Sort normalized arguments by role. Raises `Unhashable` if one is passed twice."""
+        if len(args) == 1 and not (kwargs or self._ignored or self.first_index):
+            return NamedArguments([], [args[0]], {})
         names = self._positional + [f"*{index}" for index in range(len(self._positional), len(args))]
         values = dict(zip(names, args, strict=False))
         if not values.keys().isdisjoint(kwargs):

@@ -14,6 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
+from hashlib import sha256
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,6 +32,7 @@ from .statistics import BreakEven
 if TYPE_CHECKING:
     from .model_cache import ModelCache
 
+CONTEXTS_MAX: Final = 256
 _CODE_PICKLERS: Final = frozenset({"cloudpickle", "dill"})
 
 
@@ -160,7 +162,7 @@ class _Call:
         self.result: Any = None
         try:
             self._mode = TorchMode.current()
-            self._batch = self._args[self._position] if len(self._args) > self._position else None
+            self._batch: Any = self._args[self._position] if len(self._args) > self._position else None
             self._inputs = split_inputs(self._batch) if owner.batched else [self._args[:1]]
         except (BatchError, Unhashable) as error:
             self._statistics.record_bypass(str(error))
@@ -286,7 +288,9 @@ class _Call:
     def _create_lookup(self, key: ArgumentKey, context: object, *, has_options: bool) -> Lookup:
         keys, mode = [key, *self._shared], self._mode
         batch_type = type(self._batch).__name__ if self._owner.batched else None
-        call = hash_value((batch_type, context, mode.autocast, *(each.digest for each in keys)))
+        call = sha256(
+            b"".join([_hash_context(batch_type, context, mode.autocast), *[each.digest for each in keys]])
+        ).digest()
         sources = [source for each in keys for source in each.sources]
         images = [digest for source in sources for digest in source.digests]
         is_one_image = len(images) == 1 and not has_options and key.is_image
@@ -297,7 +301,7 @@ class _Call:
 
     def run(self) -> Any:
         """Call the function on the inputs that were not found."""
-        self._sent = select_inputs(self._batch, self._misses) if self._is_partial else self._batch
+        self._sent: Any = select_inputs(self._batch, self._misses) if self._is_partial else self._batch
         args = self._replace_batch(self._sent) if self._is_partial else self._args
         self._started = time.perf_counter()
         return self._owner.function(*args, **self._kwargs)
@@ -358,6 +362,11 @@ class _Call:
         self._statistics.record_bypass(str(error))
         self._hits, self._misses, self._deferred = {}, [], []
         self.flight.release()
+
+
+@functools.lru_cache(CONTEXTS_MAX)
+def _hash_context(*context: object) -> bytes:
+    return hash_value(context)
 
 
 def _reject_opaque(value: object) -> object:

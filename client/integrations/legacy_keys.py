@@ -13,7 +13,7 @@ from typing import Any
 from .containers import take_apart
 from .function_keys import MEDIA_SUFFIX, TorchMode
 from .hashing import DEPTH_MAX, Unhashable, hash_value
-from .sources import identify_path, is_pending, read_all
+from .sources import describe_exif_edits, identify_path, is_pending, read_all
 
 
 def hash_legacy_call(inputs: list[Any], options: list[Any], mode: TorchMode) -> list[bytes]:
@@ -68,9 +68,10 @@ def _reopen(pillow: Any, image: Any) -> Any:
     try:
         twin = pillow.open(io.BytesIO(read_all(image.fp)))
         twin.draft(image.mode, image.size)
+        is_edited = describe_exif_edits(image) is not None
     except Exception as error:
         raise Unhashable(f"cannot read a PIL image: {error}") from None
-    if (twin.mode, twin.size) != (image.mode, image.size) or vars(image).get("_exif") is not None:
+    if (twin.mode, twin.size) != (image.mode, image.size) or is_edited or twin.tell() != image.tell():
         raise Unhashable("the image has been modified")
     twin.info = dict(image.info)
     return twin

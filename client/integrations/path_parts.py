@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
@@ -24,7 +25,11 @@ _NUMBER: Final = re.compile(r"\d{1,30}(?:\.\d{1,30})?")
 
 def spell_paths(paths: Sequence[str]) -> list[str]:
     """Return each path as given, as an absolute path and with its symbolic links resolved."""
-    return [spelling for path in paths for spelling in (path, os.path.abspath(path), os.path.realpath(path))]
+    spellings = list(paths)
+    for path in paths:
+        with suppress(OSError, ValueError):  # An upload's name may be anything.
+            spellings += os.path.abspath(path), os.path.realpath(path)
+    return spellings
 
 
 def contains_path_part(result: object, paths: Sequence[str]) -> bool:

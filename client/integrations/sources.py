@@ -20,6 +20,8 @@ import xxhash
 
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..images.snapshot import _infer_mode, _serialize_array
+from .bytecode import is_library
+from .containers import is_container_type
 from .hashing import Unhashable, hash_value, sort_keys
 
 # The number of files whose SHA-256 is remembered. Beyond it, the table starts over.
@@ -27,7 +29,8 @@ FILES_MAX: Final = 16_384
 _CHUNK_BYTES: Final = 64 * 1024
 _FILE_TYPES: Final = (io.IOBase, tempfile.SpooledTemporaryFile, tempfile._TemporaryFileWrapper)
 
-_K, _V = TypeVar("_K"), TypeVar("_V")
+_K = TypeVar("_K")
+_V = TypeVar("_V")
 
 _digests: dict[tuple[int, ...], tuple[bytes, bytes]] = {}  # A checksum and a digest, by stat signature.
 _decoded: dict[bytes, bytes] = {}  # The checksum of the decoded image, by file digest.
@@ -120,7 +123,7 @@ def _identify_array(array: Any, form: object) -> Source | None:
     before = checksum()
     try:
         if is_file:
-            digests: Iterable[bytes] = [sha256(np.ascontiguousarray(array)).digest()]
+            digests: Iterable[bytes] = [sha256(np.ascontiguousarray(array).data).digest()]
         else:
             digests = map(_hash_array, array if array.ndim == 4 else [array])  # (images, height, width, channels)
         return Source(tuple(digests), form, lambda: checksum() == before)
@@ -208,16 +211,19 @@ def _identify_file(file: Any) -> Source:
 
 
 def _identify_upload(upload: Any) -> Source | None:
-    """Identify the wrapper that Starlette, Flask, Django or aiohttp puts around an uploaded file."""
-    if not hasattr(type(upload), "read") and not hasattr(upload, "content_type"):
+    """Identify the wrapper that Starlette, Flask or Django puts around an uploaded file."""
+    if is_container_type(kind := type(upload)) or not (hasattr(kind, "read") or hasattr(upload, "content_type")):
         return None
-    for attribute in ("file", "stream"):
-        if isinstance(file := getattr(upload, attribute, None), _FILE_TYPES):
-            source = _identify_file(file)
-            names = _as_paths(getattr(upload, "filename", None) or getattr(upload, "name", None))
-            form = "upload", source.form, str(getattr(upload, "content_type", None))
-            return replace(source, form=form, paths=names + source.paths)
-    return None
+    files = (getattr(upload, attribute, None) for attribute in ("file", "stream"))
+    if (file := next((each for each in files if isinstance(each, _FILE_TYPES)), None)) is None:
+        return None
+    # A framework's other attributes are request headers, whereas the user's own class may hold anything.
+    own = {} if is_library(kind.__module__) else vars(upload)
+    state = {name: value for name, value in own.items() if value is not file and name not in ("filename", "name")}
+    source = _identify_file(file)
+    names = _as_paths(getattr(upload, "filename", None) or getattr(upload, "name", None))
+    form = "upload", source.form, str(getattr(upload, "content_type", None)), hash_value(state)
+    return replace(source, form=form, paths=names + source.paths)
 
 
 def _as_paths(name: object) -> tuple[str, ...]:
@@ -264,18 +270,24 @@ def is_pending(image: Any) -> bool:
     return not has_pixels and bool(attributes.get("tile")) and attributes.get("fp") is not None
 
 
+def describe_exif_edits(image: Any) -> str | None:
+    """Return the EXIF tags of an undecoded image if they differ from those in its file."""
+    if (exif := vars(image).get("_exif")) is None:
+        return None
+    original = type(exif)()
+    with suppress(Exception):  # Pillow keeps the tags that precede malformed data.
+        original.load(image.info.get("exif"))
+    return None if (tags := _spell_exif(exif)) == _spell_exif(original) else tags
+
+
+def _spell_exif(exif: Any) -> str:
+    return repr(sorted(exif.items()))
+
+
 def _identify_pending(image: Any) -> Source:
-    source, exif = _identify_file(image.fp), vars(image).get("_exif")
-    edits = None if exif is None or exif == _parse_exif(image.info.get("exif")) else repr(dict(exif))
-    form = "image", _describe_layout(image), hash_value(_describe_metadata(image)), edits
+    source = _identify_file(image.fp)
+    form = "image", _describe_layout(image), hash_value(_describe_metadata(image)), describe_exif_edits(image)
     return Source(source.digests, form, source.is_unchanged)
-
-
-def _parse_exif(data: bytes | None) -> Any:
-    exif = sys.modules["PIL.Image"].Exif()
-    with suppress(Exception):
-        exif.load(data)
-    return exif
 
 
 def _find_original(path: str, checksum: bytes) -> Source | None:
@@ -305,8 +317,9 @@ def _describe_metadata(image: Any) -> object:
 def _checksum_pixels(image: Any) -> bytes:
     pixels = image.tobytes()  # Decoding may change the metadata, so it comes first.
     exif = None
-    with suppress(Exception):  # Malformed EXIF data is still covered as bytes.
-        exif = repr(dict(image.getexif()))
+    for _ in range(2):  # Only the first read of malformed EXIF data fails. It is still covered as bytes.
+        with suppress(Exception):
+            exif = _spell_exif(image.getexif())
     return hash_value([pixels, image.getpalette("RGBA"), exif, _describe_metadata(image)], algorithm=xxhash.xxh3_128)
 
 

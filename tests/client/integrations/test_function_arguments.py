@@ -233,3 +233,25 @@ def test_function_of_a_script_is_sent_by_code_only_with_cloudpickle(monkeypatch)
     data = cloudpickle.dumps(script.embed)
     del script.embed
     assert pickle.loads(data)(1) == 2  # noqa: S301
+
+
+def test_other_attributes_of_an_upload_count():
+    embed, _ = wrap(lambda upload: upload.size)
+    for size in (1, 2, 1):
+        upload = Upload(b"a")
+        upload.size, upload.filename = size, "a\0b"
+        assert embed(upload) == size
+        upload.close()
+    assert counts(embed) == (2, 1)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("exif", [b"Exif\0\0garbage!", b"Exif\0\0II*\0\x08\0\0\0\x09\0\x12\x01"])
+@pytest.mark.parametrize("prepare", [lambda image: image, lambda image: image.convert("L")])
+def test_malformed_exif_does_not_prevent_caching(exif, prepare):
+    Image.new("RGB", (8, 8)).save("bad.jpg", exif=exif)
+    embed, _ = wrap()
+    for _ in range(2):
+        with Image.open("bad.jpg") as image:
+            embed(prepare(image))
+    assert counts(embed) == (1, 1)
