@@ -58,8 +58,8 @@ class Lookup:
     hit: CachedResult | None = None
     slot: Slot = field(init=False)
     """The slot that was searched last, and that receives the result after a miss."""
-    is_displaced: bool = False
-    """Whether a slot held the result of other circumstances."""
+    depends_on_path: bool = False
+    """Whether this call's result for another path contains that path, which the keys of earlier releases ignore."""
     positions: str = field(default="", init=False)
 
     @property
@@ -192,7 +192,7 @@ class FunctionStore:
                 if lookup.accepts(entry.note):
                     lookup.hit, lookup.positions = unpack(entry), str(entry.note.get("positions", ""))
                 else:
-                    lookup.is_displaced = True
+                    lookup.depends_on_path |= "paths" in entry.note and entry.note.get("call") == lookup.call.hex()
                     displaced.append(lookup)
         return displaced
 

@@ -248,7 +248,7 @@ class _Call:
         context = len(named.instance), len(named.first), owner.parameters.defaults_digest, *options
         self._lookups = [self._create_lookup(key, context, has_options=bool(options)) for key in self._keys]
         owner.store.find(self._lookups, timeout_s)
-        missed = [index for index, each in enumerate(self._lookups) if each.hit is None and not each.is_displaced]
+        missed = [index for index, each in enumerate(self._lookups) if each.hit is None and not each.depends_on_path]
         if missed and not owner.ignore and owner.store.has_legacy_entries():
             with suppress(Unhashable):
                 rest = [owner.batched, self._args[1:], dict(sorted(self._kwargs.items()))]

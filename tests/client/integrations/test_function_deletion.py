@@ -150,6 +150,14 @@ def test_entries_of_the_previous_release_hit_unless_the_image_was_deleted(cache,
     assert embed(photos[1], *rest) == "new"
 
 
+def test_old_entry_hits_although_another_form_of_the_image_is_stored(cache, photos):
+    embed, data = define(cache, lambda: "new"), Path(photos[0]).read_bytes()
+    digests = hash_legacy_call([(data,)], [False, (), {}], TorchMode())
+    embed.cache.store(dict.fromkeys(digests, "old"), f"function:{embed.name}", "1", 0.0)
+    cache.stats()
+    assert [embed(photos[0]), embed(data)] == ["new", "old"]
+
+
 def test_rm_says_that_it_cannot_reach_modules(cache, url, photos, capfd):
     cache.put(os.urandom(32), np.ones(4, np.float32), encoder="torch:Net", version="1")
     main(["rm", photos[0], "--url", url])
