@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from edgecache import SyncClient
 from edgecache.client import single_flight
+from edgecache.client.integrations import function_store
 from edgecache.client.single_flight import Flight
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
@@ -139,6 +140,23 @@ def test_repeats_of_an_uncacheable_result_are_computed_in_one_more_run(wrap):
     runs = []
     embed = wrap(lambda texts: runs.append(len(texts)) or [object() for _ in texts], batched=True)
     assert (len(embed(["text"] * 5)), runs) == (5, [1, 4])
+
+
+@pytest.mark.parametrize("clients", [1, 2])
+def test_simultaneous_calls_with_options_agree_on_the_secret_of_their_image(wrap, monkeypatch, clients):
+    runs, both_miss, get = [], threading.Barrier(2), function_store.FunctionStore._get_bytes
+
+    def get_together(*args):
+        if not (found := get(*args)):
+            both_miss.wait(TIMEOUT_S)
+        return found
+
+    monkeypatch.setattr(function_store.FunctionStore, "_get_bytes", get_together)
+    monkeypatch.setattr(function_store, "_SECRET_LEASE_S", TIMEOUT_S)
+    wrappers = [wrap(lambda image, size: runs.append(size)) for _ in range(clients)]
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda embed: embed(np.zeros((8, 8, 3), np.uint8), 224), [wrappers[0], wrappers[-1]]))
+    assert runs == [224]
 
 
 def test_full_table_stops_coalescing(monkeypatch):
