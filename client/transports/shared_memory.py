@@ -59,6 +59,7 @@ ATTACH_TIMEOUT_S = 10.0  # Attaching runs in the background, so no request waits
 HEARTBEAT_TIMEOUT_NS = 3_000_000_000
 RESOLVED_ENCODERS_MAX = 64
 READ_ATTEMPTS_MAX = 3
+COMPRESSED_VALUES_MAX = 2048  # Larger compressed entries use the socket.
 _METADATA_BYTES = FIELDS_AT + ENTRY_METADATA.size
 
 
@@ -256,7 +257,7 @@ class SharedMemoryTransport:
     def _get_slow(
         self, digest: bytes, packed: bytes, options: RequestOptions, resolved: _ResolvedEncoder
     ) -> Features | None:
-        """Read an uncompressed entry of any shape, with its note, without requiring the C extension.
+        """Read an entry of any shape, with its note, without requiring the C extension.
 
         Returns None on a miss, or if the entry changes during every attempt.
         """
@@ -265,8 +266,20 @@ class SharedMemoryTransport:
             if fields is None:
                 return None
             offset, size, tokens, dim, body_at, codec, compression, kind, fidelity, note_bytes, _ = fields
-            if compression or (options.min_fidelity is not None and fidelity < options.min_fidelity):
+            if options.min_fidelity is not None and fidelity < options.min_fidelity:
                 return None
+            if compression:  # Such as the padded rows of a cached function's result.
+                if tokens * dim > COMPRESSED_VALUES_MAX:
+                    return None
+                data, key = memoryview(self._map[offset : offset + size]), FeatureKey(digest, resolved.encoder)
+                if self._load(word) != seq:
+                    continue
+                self._record_access(word, seq)
+                checksum = int.from_bytes(data[8:16], "little")
+                payload = Payload(
+                    data, key, Codec(codec), Compression(compression), tokens, dim, fidelity, checksum, body_at
+                )
+                return Features(payload, key, fidelity, payload.codec.label, Source.MEMORY, self._node)
             values = self._decode(offset + body_at, codec, tokens, dim)
             note = self._map[offset + size - note_bytes : offset + size] if note_bytes else b""
             if self._load(word) == seq:  # Seqlock: an unchanged sequence number means the read was consistent.

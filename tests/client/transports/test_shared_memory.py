@@ -104,7 +104,7 @@ def test_every_codec_is_read(node: Node, codec: Codec) -> None:
         assert np.array_equal(node.get(image).tensor.numpy(), stored.array())
 
 
-def test_notes_are_read_and_compressed_entries_are_skipped(node: Node) -> None:
+def test_notes_are_read_and_large_compressed_entries_are_skipped(node: Node) -> None:
     node.put(0)
     node.get(0)
     node.put(1, note={"grid": "3 x 4"})
@@ -112,6 +112,14 @@ def test_notes_are_read_and_compressed_entries_are_skipped(node: Node) -> None:
     node.store.put(payload.encode(np.ones((64, 64), np.float32), FeatureKey(digest(2), ENCODER)))
     assert node.store.peek(FeatureKey(digest(2), ENCODER).packed).compression
     assert node.get(2) is None
+
+
+def test_small_compressed_entry_is_read(node: Node) -> None:
+    node.put(0)
+    node.get(0)
+    node.store.put(payload.encode(np.ones((1, 1024), np.float32), FeatureKey(digest(1), ENCODER), exact=True))
+    assert node.store.peek(FeatureKey(digest(1), ENCODER).packed).compression
+    assert node.get(1).array.sum() == 1024
 
 
 def test_batch_read(node: Node, implementation: str) -> None:
