@@ -37,7 +37,7 @@ from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from .cluster import Cluster
 from .machines import virtual_time
 from .machines.memory_directory import MemoryDirectory
-from .machines.modeled import DeviceEncoder, FeatureModel
+from .machines.modeled import DeviceEncoder, FeatureModel, sample_encode_times
 from .world import CLIENT_STREAM, InvariantViolation
 
 DEVICES_MIN, DEVICES_MAX = 3, 8
@@ -80,7 +80,9 @@ class SoakRunner:
             self._rng.randint(DEVICES_MIN, DEVICES_MAX - 2),
             seed=seed,
             memory_bytes=self._rng.choice([20_000, 200_000, 2_000_000]),  # From constant eviction to none.
-            encoder=lambda index: DeviceEncoder(self._model, ENCODE_S),
+            encoder=lambda index: DeviceEncoder(
+                self._model, ENCODE_S, times_s=sample_encode_times(ENCODE_S, seed, index)
+            ),
             disk=self._create_disk,
             can_move=True,
         )

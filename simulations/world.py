@@ -26,7 +26,14 @@ from .machines.cloud import CloudService, Site, SiteRemote
 from .machines.devices import MODELS, DeviceProfile
 from .machines.disk import ModeledDisk
 from .machines.links import LINKS
-from .machines.modeled import WAITING_IMAGES_MAX, BodyPool, CompactMemoryStore, DeviceEncoder, FeatureModel
+from .machines.modeled import (
+    WAITING_IMAGES_MAX,
+    BodyPool,
+    CompactMemoryStore,
+    DeviceEncoder,
+    FeatureModel,
+    sample_encode_times,
+)
 from .machines.network import Host
 from .machines.process_memory import freeze_heap, reduce_gc_frequency, use_mmap_for_buffers
 from .record import Meter, Outcome, RunRecord
@@ -305,7 +312,8 @@ class World:
             return None
         encode_s = self._device_profile(index).encode_s[self._scenario.model]
         model = self._model(self._versions[index])
-        return DeviceEncoder(model, encode_s, digest=lambda image: image[:DIGEST_BYTES], is_packed_later=True)
+        times_s = sample_encode_times(encode_s, self._scenario.seed, index)
+        return DeviceEncoder(model, encode_s, lambda image: image[:DIGEST_BYTES], is_packed_later=True, times_s=times_s)
 
     def _create_cloud_tier(self, index: int) -> CloudTier:
         return CloudTier(

@@ -8,11 +8,13 @@ exchange and validate complete payloads.
 from __future__ import annotations
 
 import asyncio
+import random
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -29,6 +31,8 @@ from ...protocol.payload import Codec, EntryVersion, Payload, read_entry_version
 from ...protocol.quantization import CODE_MAX
 
 WAITING_IMAGES_MAX = 64  # The same as the real encoder worker's queue limit.
+# The standard deviation of the logarithm of 100 encode times of dinov2-small, on two busy x86 cores.
+ENCODE_SIGMA = 0.12
 _SCALE, _CHECKSUM = struct.Struct("<f"), struct.Struct("<Q")
 _CHECKSUM_AT, _CHECKED_FROM, _DIGEST_AT = 8, 16, 64
 
@@ -44,6 +48,13 @@ class Description:
 def _describe_model(tokens: int, dim: int, version: str, name: str = "modelled") -> Description:
     fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
     return Description(EncoderIdentity(name, version, fingerprint), (tokens, dim))
+
+
+def sample_encode_times(mean_s: float, seed: int, device: int) -> Iterator[float]:
+    """Yield the log-normal durations of a device's encodes. Runs with and without a cache get the same sequence."""
+    rng = random.Random(f"{seed}:{device}:encoder")
+    while True:
+        yield mean_s * rng.lognormvariate(-(ENCODE_SIGMA**2) / 2, ENCODE_SIGMA)
 
 
 class FeatureModel:
@@ -220,7 +231,7 @@ class ModeledEncoder(SimulatedEncoder):
 
 
 class DeviceEncoder(SimulatedEncoder):
-    """A simulated local encoder that processes a bounded queue of images serially, taking `encode_s` for each."""
+    """A simulated local encoder that processes a bounded queue of images serially, taking `encode_s` on average."""
 
     def __init__(
         self,
@@ -229,14 +240,17 @@ class DeviceEncoder(SimulatedEncoder):
         digest: Callable[[bytes], bytes] = digest_of,
         *,
         is_packed_later: bool = False,
+        times_s: Iterator[float] | None = None,
     ) -> None:
         """Create an encoder that returns the features of `model`.
 
         Args:
             digest: Computes an image's digest. Simulations use the digest itself as the image.
             is_packed_later: Return a placeholder array, because the caller uses `FeatureModel.pack`.
+            times_s: The duration of each encode, usually from `sample_encode_times`. The default has no jitter.
         """
         super().__init__(model.description, encode_s)
+        self._times_s = times_s or repeat(encode_s)
         self.model = model
         self._is_packed_later = is_packed_later
         self._digest = digest
@@ -250,7 +264,7 @@ class DeviceEncoder(SimulatedEncoder):
         self._waiting += 1
         try:
             async with self._lock:
-                await asyncio.sleep(self.encode_s)
+                await asyncio.sleep(next(self._times_s))
         finally:
             self._waiting -= 1
         self.encoded.append(self._digest(image))

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from .. import processes
-from ..machines.modeled import WAITING_IMAGES_MAX
+from ..machines.modeled import WAITING_IMAGES_MAX, sample_encode_times
 from ..record import Meter, Outcome, RunRecord
 from ..replay import load_requests
 from ..scenario import Scenario
@@ -75,6 +75,8 @@ def _replay_without_cache(local: RunRecord) -> RunRecord:
     outcomes = np.where(local.outcomes == Outcome.DOWN, Outcome.DOWN, Outcome.ENCODER).astype(np.int8)
     latencies = np.zeros(len(requests))
     completions: list[deque[float]] = [deque() for _ in range(scenario.devices)]
+    mean_s = profile.encode_s[scenario.model]
+    times_s = [sample_encode_times(mean_s, scenario.seed, device) for device in range(scenario.devices)]
     for index in np.flatnonzero(outcomes == Outcome.ENCODER):
         now, queue = float(requests.times[index]), completions[requests.devices[index]]
         while queue and queue[0] <= now:
@@ -82,6 +84,6 @@ def _replay_without_cache(local: RunRecord) -> RunRecord:
         if len(queue) == WAITING_IMAGES_MAX:
             outcomes[index] = Outcome.FAILED
         else:
-            queue.append((queue[-1] if queue else now) + profile.encode_s[scenario.model])
+            queue.append((queue[-1] if queue else now) + next(times_s[requests.devices[index]]))
             latencies[index] = queue[-1] - now  # Without a cache there is no round trip to a node.
     return RunRecord(scenario, requests, outcomes, latencies, meters=[Meter(int((outcomes == Outcome.ENCODER).sum()))])

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from ..machines.cloud import slow_start_s
 from ..machines.links import LINKS
+from ..machines.modeled import sample_encode_times
 from ..record import Meter, Outcome, RunRecord
 from ..scenario import Scenario, entry_bytes
 from ..workloads.requests import HOUR_S
@@ -134,7 +135,8 @@ def always_encode_latencies(record: RunRecord) -> NDArray[np.float64]:
     latencies = np.zeros(len(record.requests))
     for number in range(record.scenario.devices):
         mask = record.requests.devices == number
-        latencies[mask] = _queue_latencies(record.requests.times[mask], encode_s) + device.answer_s
+        times_s = np.fromiter(sample_encode_times(encode_s, record.scenario.seed, number), np.float64, int(mask.sum()))
+        latencies[mask] = _queue_latencies(record.requests.times[mask], times_s) + device.answer_s
     return latencies
 
 

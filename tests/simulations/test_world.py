@@ -12,6 +12,7 @@ from edgecache.node.store.sweeps import SweepRunner
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import world
 from edgecache.simulations.machines.links import LINKS
+from edgecache.simulations.machines.modeled import sample_encode_times
 from edgecache.simulations.record import Meter, Outcome, RunRecord
 from edgecache.simulations.results import measure
 from edgecache.simulations.scenario import SCENARIOS, Scenario, apply_overrides, load_scenario
@@ -69,18 +70,19 @@ def test_a_helper_encodes_for_devices_that_cannot() -> None:
 def test_without_a_cache_each_request_pays_for_an_encode(kiosks: RunRecord) -> None:
     encode_s = 0.194
     encoding = measure.always_encode_latencies(kiosks)
-    assert encoding.min() == pytest.approx(encode_s + 0.0006)
     is_first_device = kiosks.requests.devices == 0
+    times_s = np.fromiter(sample_encode_times(encode_s, kiosks.scenario.seed, 0), float, is_first_device.sum())
+    assert (encoding[is_first_device] - times_s).min() == pytest.approx(0.0006)
     finished = kiosks.requests.times[is_first_device] + encoding[is_first_device] - 0.0006
-    assert (np.diff(finished) >= encode_s - 1e-9).all()  # Encodes never overlap.
+    assert (np.diff(finished) >= times_s[1:] - 1e-9).all()  # Encodes never overlap.
     assert measure.cloud_only_latencies(kiosks).min() > 120_000 / (38e6 / 8)
 
 
 def test_device_measurements_override_profile() -> None:
     result = measure.summarize(simulate(short("retail", device={"kind": "rpi4", "encode_ms": 50.0, "answer_ms": 2.0})))
     assert result["scenario"]["device_numbers"] == {"answer_ms": 2.0, "encode_ms": 50.0}
-    assert result["without_cache"]["always_encode"]["latency_ms"]["p50"] == 52.0
-    assert 52.0 <= result["latency_ms"]["encoder"]["p50"] < 65.0
+    assert result["without_cache"]["always_encode"]["latency_ms"]["p50"] == pytest.approx(52.0, rel=0.03)
+    assert 0.97 * 52.0 <= result["latency_ms"]["encoder"]["p50"] < 65.0
     assert result["joules"]["encoding"] == pytest.approx(result["encodes"] * 0.05 * 3.7)
 
 

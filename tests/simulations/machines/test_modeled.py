@@ -13,12 +13,14 @@ from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import digest_of
 from edgecache.simulations.machines.devices import MODELS
 from edgecache.simulations.machines.modeled import (
+    ENCODE_SIGMA,
     WAITING_IMAGES_MAX,
     BodyPool,
     CompactMemoryStore,
     CompactPayload,
     DeviceEncoder,
     FeatureModel,
+    sample_encode_times,
 )
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -104,3 +106,11 @@ async def test_full_queue_rejects_image() -> None:
     with pytest.raises(EncoderUnavailable, match=r"queue is full \(64 images\)"):
         await encoder.encode(b"one more")
     await asyncio.gather(*waiting)
+
+
+def test_encode_times_vary_around_their_mean_and_depend_only_on_seed_and_device() -> None:
+    first, again, other = (np.fromiter(sample_encode_times(0.1, 0, device), float, 2000) for device in (0, 0, 1))
+    assert first.mean() == pytest.approx(0.1, rel=0.01)
+    assert np.log(first).std() == pytest.approx(ENCODE_SIGMA, rel=0.05)
+    assert (first == again).all()
+    assert (first != other).all()
