@@ -3,7 +3,8 @@
 The node queries only peers that are likely to beat its encoder (`peers/cost_model.py`). After a tenth of the encode
 time it also starts encoding. The first result wins, and the other task is canceled. The encode is delayed slightly
 longer for a peer with stable latency, and much longer only while another node is encoding the same image and should
-finish in time (`peers/lease_table.py`). It is not delayed for a cloud that would report a miss too late.
+finish in time (`peers/lease_wait.py`). If the owner reports that only after the encode has started, the encode is
+withdrawn. It is not delayed for a cloud that would report a miss too late.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..peers.cost_model import ENCODE_DEFAULT_S
-from ..peers.lease_table import LeaseBusy, LeaseGrant
+from ..peers.lease_table import LEASE_FACTOR, LeaseBusy, LeaseGrant
+from ..peers.lease_wait import lease_wait_s
 from ..peers.peers import FETCH_TIMEOUT_S
 from .results import FoundFeatures, LookupScope
 
@@ -34,6 +36,10 @@ if TYPE_CHECKING:
 
 # The lease duration to request before the first encode has been timed: half of what other nodes would wait.
 FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2
+# A request claims the lease again when its holder fails, up to this many times in total.
+CLAIMS_MAX = 3
+# An owner that is too slow to wait for is still asked for the lease if a fetch takes less than this share of an encode.
+LATE_CLAIM_FRACTION = 0.5
 
 
 def _create_signal() -> asyncio.Future[None]:
@@ -70,10 +76,23 @@ class RaceState:
     """Set when the local encode has finished. Any features that a peer sends afterwards originated here."""
     granted_by: NodeId | None = None
     """The owner that granted this node the lease to encode."""
+    computing: asyncio.Task[FoundFeatures] | None = None
+    """The local encode, unless it has not started or was withdrawn."""
+    computing_since: float = 0.0
+    lease_wait_until: float = 0.0
+    """How long the search may last because another node is encoding the image."""
 
     def start_encode(self) -> None:
         """Signal that the local encode should start immediately."""
         _set_signal(self.encode_requested)
+
+    def postpone_encode(self, until: float) -> None:
+        """Delay the local encode, and withdraw it if it is already running."""
+        self.encode_at = max(self.encode_at, until)
+        if self.encode_requested.done():
+            self.encode_requested = _create_signal()
+        if self.computing is not None and not self.encoded.done() and self.computing.cancel():
+            self.computing = None
 
     def mark_encoded(self) -> None:
         """Signal that the local encode has finished."""
@@ -81,7 +100,7 @@ class RaceState:
 
 
 class _EncodeNow(Exception):
-    """Aborts the search because the lease holder will not finish in time."""
+    """Aborts the search because the lease holder did not deliver."""
 
 
 class EncodeRace:
@@ -111,23 +130,18 @@ class EncodeRace:
         """
         state.encode_at = state.started + state.costs.fetch_wait_s(state.queue_depth)
         searching = asyncio.ensure_future(self._search_fast_sources(state))
-        computing: asyncio.Task[FoundFeatures] | None = None
         try:
-            while (
-                not (searching.done() or state.encode_requested.done())
-                and (remaining_s := state.encode_at - self._now()) > 0
-            ):
-                events: set[asyncio.Future[Any]] = {searching, state.encode_requested}
-                await asyncio.wait(events, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
-            if searching.done() and (found := searching.result()) is not None:
-                return found
-            computing = asyncio.ensure_future(compute())
-            if not searching.done():
-                await asyncio.wait({searching, computing}, return_when=asyncio.FIRST_COMPLETED)
-                if not computing.done() and (found := searching.result()) is not None:
+            while state.computing is None:
+                await self._wait_for_encode_start(state, searching)
+                if searching.done() and (found := searching.result()) is not None:
                     return found
+                state.computing, state.computing_since = asyncio.ensure_future(compute()), self._now()
+                if not searching.done():
+                    await asyncio.wait({searching, state.computing}, return_when=asyncio.FIRST_COMPLETED)
+            if not state.computing.done() and (found := searching.result()) is not None:
+                return found
             try:
-                computed = await computing
+                computed = await state.computing
             except (DeadlyImage, EncoderUnavailable):  # Another node may still have the features.
                 if (found := await searching) is None:
                     raise
@@ -136,11 +150,19 @@ class EncodeRace:
                 state.granted_by = None  # The lease ends when the owner receives its replica.
             return computed
         finally:
-            for task in (searching, computing):
+            for task in (searching, state.computing):
                 if task is not None:
                     task.cancel()
             if state.granted_by is not None:
                 self._leases.abandon(state.granted_by, state.key.packed)
+
+    async def _wait_for_encode_start(self, state: RaceState, searching: asyncio.Future[Any]) -> None:
+        """Wait until the search ends, the encode is requested or `state.encode_at`, which may move, has come."""
+        while (remaining_s := state.encode_at - self._now()) > 0:
+            events = {searching, state.encode_requested}
+            if any(event.done() for event in events):
+                return
+            await asyncio.wait(events, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
 
     # -- search order -------------------------------------------------------------------------------------------
 
@@ -156,7 +178,10 @@ class EncodeRace:
                 return found
             holders = self._cheaper_than_encoding(state, self._selector.holders(packed))
             found = await self._fetch_hedged(state, holders, self._encode_finish_time(state))
-            return found or await self._search_beyond_replicas(state, self._encode_finish_time(state))
+            found = found or await self._search_beyond_replicas(state, self._encode_finish_time(state))
+            if found is None and owner is not None and owner not in (self._selector.me, *holders):
+                found = await self._claim_while_encoding(state, owner)
+            return found
         except _EncodeNow:
             return None
 
@@ -215,7 +240,9 @@ class EncodeRace:
         in_flight: TaskSet[FoundFeatures | None] = TaskSet()
         try:
             while waiting or in_flight:
-                if (wait_s := max(deadline, self._encode_finish_time(state)) - self._now()) <= 0:
+                if (
+                    wait_s := max(deadline, self._encode_finish_time(state), state.lease_wait_until) - self._now()
+                ) <= 0:
                     return None
                 if waiting:
                     node = waiting.popleft()
@@ -245,69 +272,73 @@ class EncodeRace:
         reply = await self._selector.get(node, state.key.packed, timeout_s)
         return self._to_peer_result(state, node, reply.payload if reply is not None else None)
 
-    async def _claim(self, state: RaceState, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
-        """Request the features or the encode lease from `owner`, waiting if another node holds the lease.
+    # -- single-flight ------------------------------------------------------------------------------------------
 
-        Returns None if there are no valid features. A granted lease is recorded in `state.granted_by`. Raises
-        `_EncodeNow` if the lease holder will not finish in time.
+    async def _claim(self, state: RaceState, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
+        """Request the features or the encode lease from `owner`. If another node holds the lease, await its result.
+
+        Returns None if there are no valid features and no other node is encoding them. A granted lease is recorded in
+        `state.granted_by`. Raises `_EncodeNow` if the lease holder does not deliver.
         """
-        packed = state.key.packed
         encode_s = state.costs.encode_s(state.queue_depth)
         encode_s = FIRST_ENCODE_S if encode_s is None else encode_s
-        has_waited = False
-        while True:
-            reply = await self._leases.acquire(owner, packed, encode_s, timeout_s)
-            if reply is not None and isinstance(reply.lease, LeaseGrant):
+        for attempt in range(CLAIMS_MAX):
+            reply = await self._leases.acquire(owner, state.key.packed, encode_s, timeout_s)
+            payload, lease = (None, None) if reply is None else (reply.payload, reply.lease)
+            if isinstance(lease, LeaseGrant):
                 state.granted_by = owner
-            if reply is None or not isinstance(reply.lease, LeaseBusy):
-                break
-            timeout_s = state.costs.lease_wait_s(
-                self._now() - state.started, reply.lease.expected_s, owner, state.queue_depth
-            )
-            if timeout_s <= 0:
-                raise _EncodeNow
-            has_waited = True
-            state.encode_at = max(state.encode_at, self._now() + timeout_s)
-            # If the lease holder is late, this node also encodes, and the first result wins.
-            payload = await self._leases.wait_for_payload(owner, packed, timeout_s + encode_s, state.start_encode)
-            if (result := self._to_peer_result(state, owner, payload)) is not None:
-                return result
-            # The lease holder died or gave up. If there is time left, claim the lease again.
-            if (timeout_s := state.encode_at - self._now()) <= 0 or state.encode_requested.done():
-                return await self._race_lease_holder(state, owner, encode_s)
-        found = self._to_peer_result(state, owner, reply.payload if reply is not None else None)
-        if found is None and has_waited:
-            return await self._race_lease_holder(state, owner, encode_s)
-        return found
-
-    async def _race_lease_holder(self, state: RaceState, owner: NodeId, encode_s: float) -> FoundFeatures | None:
-        """Start the local encode. Return the owner's features if they arrive first, or else raise `_EncodeNow`.
-
-        `encode_s` is the expected local encode time. On a lossy link, a lease holder that appears lost is usually about
-        to finish.
-        """
-        state.start_encode()
-        packed = state.key.packed
-        remaining_s = self._encode_finish_time(state) - self._now()
-        if state.granted_by is None:  # Without an active lease, the owner would respond without waiting.
-            reply = await self._leases.acquire(owner, packed, encode_s, remaining_s)
-            if reply is not None and isinstance(reply.lease, LeaseGrant):
-                state.granted_by = owner
-            if reply is not None and (found := self._to_peer_result(state, owner, reply.payload)) is not None:
+            found = self._to_peer_result(state, owner, payload)
+            if found is not None or not (attempt or isinstance(lease, LeaseBusy)):
                 return found
-            remaining_s = self._encode_finish_time(state) - self._now()
-        waiting = asyncio.ensure_future(
-            self._leases.wait_for_payload(owner, packed, max(0.0, remaining_s), lambda: None)
+            wait_s = self._lease_wait_s(state, owner, lease) if isinstance(lease, LeaseBusy) else 0.0
+            if wait_s > 0:
+                state.postpone_encode(self._now() + wait_s)
+            else:
+                state.start_encode()
+            # Even a holder that is slow, late or presumed lost may beat the local encode, and then cancels it.
+            if (found := await self._await_holder(state, owner, wait_s + LEASE_FACTOR * encode_s)) is not None:
+                return found
+            if state.encoded.done() or not isinstance(lease, LeaseBusy):
+                break
+            timeout_s = encode_s
+        raise _EncodeNow
+
+    async def _claim_while_encoding(self, state: RaceState, owner: NodeId) -> FoundFeatures | None:
+        """Start the encode, and claim the lease for a new image from an `owner` that is too slow to wait for.
+
+        A burst slows every response. Without this, it would turn single-flight off when it is needed most.
+        """
+        encode_s = state.costs.encode_s(state.queue_depth) or 0.0
+        is_stored = owner in self._selector.peers.reported_holders(state.key.packed)
+        if is_stored or state.costs.fetch_s(owner) >= LATE_CLAIM_FRACTION * encode_s:
+            return None
+        state.start_encode()
+        return await self._claim(state, owner, LEASE_FACTOR * encode_s)
+
+    def _lease_wait_s(self, state: RaceState, owner: NodeId, lease: LeaseBusy) -> float:
+        """Return how long to wait for the holder of `lease`, whose features travel through `owner`."""
+        now = self._now()
+        return lease_wait_s(
+            lease.expected_s + 2 * state.costs.fetch_s(owner),
+            state.costs.encode_s(state.queue_depth),
+            elapsed_s=now - state.started,
+            encoded_s=0.0 if state.computing is None else now - state.computing_since,
         )
-        waited: set[asyncio.Future[Any]] = {waiting, state.encoded}
+
+    async def _await_holder(self, state: RaceState, owner: NodeId, timeout_s: float) -> FoundFeatures | None:
+        """Return the lease holder's features, or None if the lease, the local encode or `timeout_s` ends first."""
+        state.lease_wait_until = self._now() + timeout_s
+        waiting = asyncio.ensure_future(
+            self._leases.wait_for_payload(owner, state.key.packed, timeout_s, state.start_encode)
+        )
+        events: set[asyncio.Future[Any]] = {waiting, state.encoded}
         try:
-            await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
-            payload = waiting.result() if waiting.done() else None
+            await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+            return None if state.encoded.done() else self._to_peer_result(state, owner, waiting.result())
         finally:
             waiting.cancel()
-        if (found := self._to_peer_result(state, owner, payload)) is None:
-            raise _EncodeNow
-        return found
+
+    # -- results ------------------------------------------------------------------------------------------------
 
     def _to_peer_result(self, state: RaceState, node: NodeId, payload: Payload | None) -> FoundFeatures | None:
         """Wrap a payload from `node`, which may be this node, as a result. Return None if it is missing or invalid."""

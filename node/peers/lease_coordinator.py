@@ -1,8 +1,8 @@
 """Cluster-wide single-flight for encodes, built on the leases in `lease_table.py`.
 
 A key's owner lets one node encode it and notifies the others of the expected completion time. They wait, or encode the
-image themselves if that is cheaper. A lease ends when the features arrive, when it expires, or when its holder releases
-it, disconnects or stops responding (`lease_watchdog.py`).
+image themselves if that is much faster (`lease_wait.py`). A lease ends when the features arrive, when it expires, or
+when its holder releases it, disconnects or stops responding (`lease_watchdog.py`).
 """
 
 from __future__ import annotations
@@ -63,20 +63,20 @@ class LeaseCoordinator:
         return self._leases.status(self._now(), key) is not None
 
     async def wait(self, key: bytes, timeout_s: float) -> None:
-        """Wait until the features of `key` arrive, its lease is given up or `timeout_s` passes.
+        """Wait until the features of `key` arrive, its lease ends or `timeout_s` passes.
 
         Returns immediately if `key` has no unexpired lease or `WAITING_MAX` requests are already waiting. The caller
         must check the store for the outcome. If a remote holder stops responding, all its leases are revoked.
         """
-        holder = self._leases.holder(key)
-        if self._leases.status(self._now(), key) is None or holder is None or self._waiter_count >= WAITING_MAX:
+        holder, remaining_s = self._leases.holder(key), self._leases.remaining_s(self._now(), key)
+        if not remaining_s or holder is None or self._waiter_count >= WAITING_MAX:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.setdefault(key, []).append(waiter)
         self._waiter_count += 1
         try:
             with self._monitor(holder, key, lambda: self.revoke_all(holder)):
-                await asyncio.wait({waiter}, timeout=timeout_s)
+                await asyncio.wait({waiter}, timeout=min(timeout_s, remaining_s))
         finally:
             self._waiter_count -= 1
             waiting = self._waiters.get(key, [])

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 
 # A lease lasts this multiple of the holder's expected encode time. After that, the holder is presumed to have failed.
-LEASE_FACTOR = 2.0
-LEASE_S_MIN = 0.05
+LEASE_FACTOR = 3.0
+LEASE_S_MIN = 0.25  # However fast the encoder is, a busy device can stall it for over 0.1 s.
 LEASE_S_MAX = 30.0
 LEASES_MAX = 4096
 
@@ -76,6 +76,11 @@ class LeaseTable:
         if lease is None or now >= lease.expires_at:
             return None
         return LeaseBusy(min(abs(lease.expected_at - now), lease.expires_at - now))
+
+    def remaining_s(self, now: float, key: bytes) -> float:
+        """Return the time until the lease for `key` expires, or 0 if there is none."""
+        lease = self._leases.get(key)
+        return 0.0 if lease is None else max(0.0, lease.expires_at - now)
 
     def holder(self, key: bytes) -> NodeId | None:
         """Return the holder of the recorded lease for `key`, even if it has expired, or None."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
 import numpy as np
 import pytest
 from edgecache.node.lookup.results import FoundFeatures
 from edgecache.node.node import Node
+from edgecache.node.peers.lease_table import LEASE_FACTOR, LEASE_S_MIN
 from edgecache.node.peers.lease_watchdog import POLL_ATTEMPTS, POLL_INTERVAL_MAX_S, RETRY_DELAY_S_MIN
 from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.node.peers.peers import FETCH_TIMEOUT_S
@@ -16,6 +18,7 @@ from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, Undecodab
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel, sample_encode_times
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
 
@@ -76,6 +79,91 @@ def test_thousand_concurrent_gets_on_five_nodes_encode_once(is_warm: bool) -> No
     scenario()
 
 
+class CountingEncoder(ModeledEncoder):
+    """Also counts the time spent on encodes that were canceled."""
+
+    busy_s = 0.0
+
+    async def encode(self, image: bytes) -> NDArray[np.float32]:
+        now = asyncio.get_running_loop().time
+        started_at = now()
+        try:
+            return await super().encode(image)
+        finally:
+            self.busy_s += now() - started_at
+
+
+async def burst(cluster: Cluster, image: bytes, holder: int, others: Iterable[int]) -> float:
+    """Request `image` on `holder` and immediately afterward on `others`. Return the highest latency of the others."""
+    first = asyncio.ensure_future(timed(cluster.nodes[holder], cluster, image))
+    await asyncio.sleep(0.002)
+    results = await asyncio.gather(*(timed(cluster.nodes[index], cluster, image) for index in others))
+    first.cancel()
+    return max(took_s for _, took_s in results)
+
+
+@in_virtual_time
+async def test_bursts_encode_once_despite_inference_jitter() -> None:
+    model, means_s = FeatureModel(4, 8), [ENCODE_S * factor for factor in (1.0, 1.0, 1.2, 1.5)]
+    times_s = [sample_encode_times(mean_s, 0, index) for index, mean_s in enumerate(means_s)]
+    async with Cluster(4, encoder=lambda n: DeviceEncoder(model, means_s[n], times_s=times_s[n])) as cluster:
+        await warm_up(cluster)
+        before = encodes(cluster)
+        for image in IMAGES:
+            await asyncio.gather(*(timed(node, cluster, image) for node in cluster.nodes))
+        assert encodes(cluster) == before + len(IMAGES)
+
+
+@in_virtual_time
+async def test_no_other_encode_starts_while_holder_takes_over_twice_its_usual_time() -> None:
+    async with Cluster(4, encoder=lambda index: CountingEncoder()) as cluster:
+        await warm_up(cluster)
+        before_s = sum(encoder.busy_s for encoder in cluster.encoders)
+        cluster.encoders[2].encode_s = 2.5 * ENCODE_S
+        await burst(cluster, owned_by(cluster, 0), 2, (0, 1, 3))
+        assert sum(encoder.busy_s for encoder in cluster.encoders) - before_s == pytest.approx(2.5 * ENCODE_S)
+
+
+@pytest.mark.parametrize("is_known_to_be_slow", [False, True])
+def test_encode_is_withdrawn_when_slow_owner_reports_a_lease(is_known_to_be_slow: bool) -> None:
+    @in_virtual_time
+    async def scenario() -> None:
+        async with Cluster(4, encoder=lambda index: CountingEncoder()) as cluster:
+            await warm_up(cluster)
+            cluster.network.slow_down("n3", 0.1 * ENCODE_S)
+            await asyncio.sleep(120.0 * is_known_to_be_slow)
+            owner = cluster.nodes[0].id
+            assert (
+                bool(cluster.nodes[3].peer_selector.costs.cheaper_than_encoding(0.0, [owner], 0)) != is_known_to_be_slow
+            )
+            before, before_s = encodes(cluster), cluster.encoders[3].busy_s
+            await burst(cluster, owned_by(cluster, 0), 0, [3])
+            assert encodes(cluster) == before + 1
+            assert 0 < cluster.encoders[3].busy_s - before_s < 0.4 * ENCODE_S
+
+    scenario()
+
+
+@in_virtual_time
+async def test_much_faster_node_does_not_wait_for_lease_holder() -> None:
+    async with Cluster(3, encoder=lambda index: ModeledEncoder(ENCODE_S * (3 if index == 2 else 1))) as cluster:
+        await warm_up(cluster)
+        assert await burst(cluster, owned_by(cluster, 0), 2, (0, 1)) < LATENCY_BUDGET_S
+
+
+@pytest.mark.parametrize("others_s", [ENCODE_S, 10 * ENCODE_S])
+def test_hung_encoder_on_responsive_node_costs_one_lease(others_s: float) -> None:
+    @in_virtual_time
+    async def scenario() -> None:
+        async with Cluster(4, encoder=lambda index: ModeledEncoder(ENCODE_S if index == 2 else others_s)) as cluster:
+            await warm_up(cluster)
+            cluster.encoders[2].encode_s = 3600.0
+            took_s = await burst(cluster, owned_by(cluster, 0), 2, (0, 1, 3))
+            assert took_s < min(LEASE_FACTOR * others_s, LEASE_S_MIN) + others_s + 0.01
+
+    scenario()
+
+
 @pytest.mark.parametrize("holder", ["owner", "replica", "other"])
 def test_crashed_lease_holder_is_replaced_immediately(holder: str) -> None:
     @in_virtual_time
@@ -95,7 +183,7 @@ def test_crashed_lease_holder_is_replaced_immediately(holder: str) -> None:
                 assert found.payload.key == cluster.key(image)
                 assert took_s < 0.02 + LATENCY_BUDGET_S + 0.01  # The time already spent waiting, plus one encode.
             after = sum(len(encoder.encoded) for encoder in survivors if encoder is not None)
-            assert after - before == 2  # Each has waited once, and a second wait would exceed the latency budget.
+            assert after - before == (2 if holder == "owner" else 1)  # A live owner grants the lease again.
             lease_holder.cancel()
 
     scenario()

@@ -36,8 +36,8 @@ async def test_a_claim_for_existing_features_returns_them(harness: ResponderHarn
 
 async def test_the_first_claim_gets_the_lease_and_the_next_an_expected_time(harness: ResponderHarness) -> None:
     key = features(b"a").key.packed
-    assert claim(harness, key) == messages.Granted(120)
-    assert claim(harness, key) == messages.Granted(120)  # the same peer
+    assert claim(harness, key) == messages.Granted(250)
+    assert claim(harness, key) == messages.Granted(250)  # the same peer
     leased = harness.node.leases.claim(key, "another", 0.06)
     assert isinstance(leased, LeaseBusy)
     assert leased.expected_s == pytest.approx(0.06, abs=0.02)

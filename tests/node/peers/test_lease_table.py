@@ -24,9 +24,9 @@ def test_the_first_claimant_gets_the_lease_and_others_an_expected_time() -> None
 def test_an_expired_lease_goes_to_the_next_claimant() -> None:
     leases = LeaseTable()
     leases.claim(0.0, KEY, "a", 0.1)
-    assert isinstance(leases.claim(0.19, KEY, "b", 0.1), LeaseBusy)
-    assert isinstance(leases.claim(0.2, KEY, "b", 0.1), LeaseGrant)
-    assert isinstance(leases.claim(0.2, KEY, "a", 0.1), LeaseBusy)
+    assert isinstance(leases.claim(0.29, KEY, "b", 0.1), LeaseBusy)
+    assert isinstance(leases.claim(0.31, KEY, "b", 0.1), LeaseGrant)
+    assert isinstance(leases.claim(0.31, KEY, "a", 0.1), LeaseBusy)
 
 
 def test_overdue_holder_is_expected_to_need_its_delay_again() -> None:
@@ -35,7 +35,7 @@ def test_overdue_holder_is_expected_to_need_its_delay_again() -> None:
     status = leases.status(0.13, KEY)
     assert status is not None
     assert status.expected_s == pytest.approx(0.03)
-    status = leases.status(0.19, KEY)
+    status = leases.status(0.29, KEY)
     assert status is not None
     assert status.expected_s == pytest.approx(0.01)  # no longer than the lease
 
@@ -88,7 +88,7 @@ def test_a_full_table_drops_expired_leases_then_grants_unrecorded_ones(monkeypat
     leases.claim(0.1, b"2", "a", 0.1)
     assert leases.claim(0.1, b"3", "a", 0.1) == LeaseGrant(0.0)
     assert len(leases) == 2
-    assert leases.claim(0.2, b"3", "a", 0.1) == LeaseGrant(LEASE_FACTOR * 0.1)
+    assert leases.claim(0.31, b"3", "a", 0.1) == LeaseGrant(LEASE_FACTOR * 0.1)
     assert len(leases) == 2
 
 
