@@ -596,6 +596,7 @@ class Node:
             encoder_status=self._local_encoders.status,
             secondary_encoders=self._local_encoders.describe_secondary(),
             issues=self.monitor.poll_issues() + ([unreachable] if unreachable else []),
+            replicas=self.rebalancer.status(),
         )
 
     async def activities(self) -> dict[str, messages.Activity]:
@@ -611,7 +612,9 @@ class Node:
     def activity(self) -> messages.Activity:
         """Return a summary of this node's health and its counters since startup."""
         report = self.monitor.report() if self._machine.is_monitored else None
-        return status.summarize_activity(self.stats, self.versions.registry, self._costs.encode_s(0), report)
+        return status.summarize_activity(
+            self.stats, self.versions.registry, self._costs.encode_s(0), report, self.rebalancer.status()
+        )
 
     def counters(self) -> dict[str, Any]:
         """Return this node's counters and storage statistics."""

@@ -16,7 +16,7 @@ from .members.membership import MemberState
 if TYPE_CHECKING:
     from ..common.network.base import Address
     from ..common.stats import Stats
-    from ..protocol.monitoring import Issue, Report
+    from ..protocol.monitoring import Issue, ReplicaStatus, Report
     from .catalog.registry import EncoderRegistry
     from .catalog.versions import Versions
     from .members.membership import Member
@@ -55,6 +55,7 @@ def describe_cluster(
     encoder_status: Mapping[str, str] | None = None,
     secondary_encoders: Sequence[Mapping[str, Any]] = (),
     issues: Sequence[Issue] = (),
+    replicas: ReplicaStatus | None = None,
 ) -> dict[str, Any]:
     """Return the body of GET /v1/cluster (`api.ClusterInfo`).
 
@@ -73,6 +74,7 @@ def describe_cluster(
             "encoder_status": encoder_status,
             "secondary_encoders": list(secondary_encoders),
             "issues": msgspec.to_builtins(list(issues)),
+            "replicas": msgspec.to_builtins(replicas),
         },
         "members": [
             local_member,
@@ -116,7 +118,7 @@ def describe_bookkeeping(store: TieredStore, order: WriteOrder, memory_bytes: in
 
 
 def summarize_activity(
-    stats: Stats, registry: EncoderRegistry, encode_s: float | None, report: Report | None
+    stats: Stats, registry: EncoderRegistry, encode_s: float | None, report: Report | None, replicas: ReplicaStatus
 ) -> messages.Activity:
     """Return the counters that this node reports to its peers. `encode_s` is that of its default encoder."""
     encoder = "" if registry.own is None else registry.display_name(registry.own)
@@ -133,6 +135,7 @@ def summarize_activity(
         encode_ms,
         report,
         secondary,
+        replicas,
     )
 
 

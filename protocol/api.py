@@ -21,7 +21,7 @@ from .keys import (
     VERSION_TEXT_CHARS_MAX,
 )
 from .labels import TEXT_CHARS_MAX, ImageLabel
-from .monitoring import Issue
+from .monitoring import Issue, ReplicaStatus
 from .names import NAME_CHARS_MAX, PREFIX
 
 DIGESTS_MAX = 1024
@@ -101,7 +101,7 @@ class SecondaryEncoderStatus(EncoderStatus, frozen=True):
 
 
 class NodeInfo(MemberInfo, frozen=True):
-    """The responding node and its configuration. Older releases omit `listens`, `mdns` and `issues`."""
+    """The responding node and its configuration. Older releases omit `listens`, `mdns`, `issues` and `replicas`."""
 
     cluster: str = ""
     secured: Annotated[bool, Meta(description="Whether the node has a cluster key")] = False
@@ -112,6 +112,7 @@ class NodeInfo(MemberInfo, frozen=True):
     encoder_status: EncoderStatus | None = None
     issues: list[Issue] | None = None
     secondary_encoders: list[SecondaryEncoderStatus] = []
+    replicas: ReplicaStatus | None = None
 
 
 class RingInfo(Struct, frozen=True):

@@ -17,7 +17,7 @@ from .compression import BANDWIDTH_MAX
 from .errors import RemoteProtocolError
 from .fences import Fence
 from .labels import LabelQuery
-from .monitoring import Report
+from .monitoring import ReplicaStatus, Report
 
 PROTOCOL_VERSION: Final = 1
 
@@ -296,6 +296,8 @@ class Applied(Message, frozen=True, array_like=True):
     """The keys of the payloads in a PutMany that were not stored."""
     overtaken: list[bytes] | None = None
     """The names of a put that have a higher stamp than the put. None leaves that open."""
+    busy_ms: DurationMs = 0
+    """How long the node took to store the payloads, which the sender must not mistake for a slow link."""
 
 
 # -- leases: a key's owner picks the node that encodes it ------------------------------------------------------
@@ -853,6 +855,7 @@ class Activity(Message, frozen=True, array_like=True):
     """Health, time saved and history. Older nodes omit it."""
     secondary_encoders: Annotated[list[Annotated[str, Meta(max_length=512)]], Meta(max_length=ENCODERS_MAX)] = []
     """NAME@VERSION of the encoders that it runs besides `encoder`."""
+    replicas: ReplicaStatus | None = None
 
 
 # -- similarity search: only to nodes with the ability SIMILARITY -------------------------------------------------

@@ -38,6 +38,16 @@ class Issue(Struct, frozen=True):
     remedy: _Text
 
 
+class ReplicaStatus(Struct, frozen=True):
+    """Whether a node's entries have their configured number of `copies`, and how far it is with rebalancing them."""
+
+    copies: _Count
+    rebalancing: Annotated[_Text, Meta(description="idle, waiting (for stable membership) or copying")] = "idle"
+    checked: Annotated[_Count, Meta(description="The entries that rebalancing has dealt with")] = 0
+    total: Annotated[_Count, Meta(description="An estimate of the entries that it has to check")] = 0
+    shortage: Annotated[_Text, Meta(description="Why entries may have fewer copies, or empty")] = ""
+
+
 class Traffic(Struct, frozen=True, array_like=True):
     """The lookups in a period, in the order of `OUTCOMES`. `latency_us` is the sum over those that were `timed`."""
 

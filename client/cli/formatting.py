@@ -89,6 +89,7 @@ def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[
         f"{stats['items']} features, "
         f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
         *_format_lower_tiers(stats.get("tiers", {})),
+        *_format_replicas(node.get("replicas")),
         *_format_encoder(node),
         *([f"saved     {stats['saved_seconds']:,.1f} s of inference"] if "saved_seconds" in stats else []),
         *_format_health(node),
@@ -100,6 +101,20 @@ def _format_health(node: Mapping[str, Any]) -> list[str]:
     lines = ["health    ok"] if node.get("issues") == [] else []
     for issue in node.get("issues") or ():
         lines += [f"degraded  {issue['summary']}: {issue['cause']}", f"          {issue['remedy']}"]
+    return list(map(escape_controls, lines))
+
+
+def _format_replicas(replicas: Mapping[str, Any] | None) -> list[str]:
+    """Return the state of the node's replicas, and the progress of rebalancing. Older releases report neither."""
+    if not replicas:
+        return []
+    copies, shortage = replicas["copies"], replicas["shortage"]
+    lines = [f"replicas  may be fewer than {copies}: {shortage}" if shortage else f"replicas  {copies} per entry"]
+    if replicas["rebalancing"] == "waiting":
+        lines.append("          rebalancing starts when the membership is stable")
+    elif replicas["rebalancing"] == "copying":
+        checked, total = replicas["checked"], replicas["total"]
+        lines.append(f"          rebalancing: {checked:,} of {total:,} entries checked ({checked / max(1, total):.0%})")
     return list(map(escape_controls, lines))
 
 

@@ -13,7 +13,17 @@ from ...protocol.monitoring import OUTCOMES, Series
 from .history import COARSE_STEP_S, FINE_STEP_S, add_series, add_traffic
 
 _COUNTERS = ("requests", "hits", "misses", "encodes", "bytes_in", "bytes_out")
-_FIELDS = ("encoder", "secondary_encoders", *_COUNTERS, "encode_ms", "saved_ms", "uptime_s", "issues", "lookups")
+_FIELDS = (
+    "encoder",
+    "secondary_encoders",
+    *_COUNTERS,
+    "encode_ms",
+    "saved_ms",
+    "uptime_s",
+    "issues",
+    "lookups",
+    "replicas",
+)
 
 
 def describe_members(rows: Iterable[dict[str, Any]], activities: Mapping[str, Activity]) -> list[dict[str, Any]]:
@@ -29,6 +39,7 @@ def describe_members(rows: Iterable[dict[str, Any]], activities: Mapping[str, Ac
             fields |= {name: getattr(activity, name) for name in _COUNTERS}
             fields |= {"encoder": activity.encoder or None, "encode_ms": activity.encode_ms or None}
             fields["secondary_encoders"] = activity.secondary_encoders
+            fields["replicas"] = msgspec.to_builtins(activity.replicas)
             if (report := activity.report) is not None:
                 fields |= {"saved_ms": report.saved_ms, "uptime_s": report.uptime_s}
                 fields |= {"issues": msgspec.to_builtins(report.issues), "lookups": _by_outcome(report.total.lookups)}

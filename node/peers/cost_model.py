@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 FETCH_WAIT_FRACTION = 0.10
 REPLICATION_WAIT_FRACTION = 0.05
 STABLE_WAIT_FRACTION = 0.15
-LEASE_WAIT_FRACTION = 1.2  # Wait for another node's encode if it should arrive within this time of the request.
-LEASE_GRACE_FRACTION = 0.25  # How late that result may be before this node also encodes.
 
 # Caps the wait for slow encoders. A LAN peer that has not responded by then is not going to.
 PEER_WAIT_MAX_S = 0.25
@@ -251,21 +249,6 @@ class CostModel:
         quick_s = self._encode_quantile(0.25, queued)
         return min(REPLICATION_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
 
-    def lease_wait_s(self, elapsed_s: float, expected_s: float, node: NodeId, queued: int) -> float:
-        """Return how long to wait for another node's encode, due in `expected_s` and relayed by the owner `node`.
-
-        `elapsed_s` is the age of the request, and `queued` is the number of images ahead in the local encoder. Returns
-        0 if the result would arrive after 1.2 × the local encode time. Otherwise the wait includes a grace period,
-        because a local encode started at that point would finish even later.
-        """
-        local_s = self._encode_quantile(0.25, queued)
-        if local_s is None:
-            budget_s = wait_s = ENCODE_DEFAULT_S - elapsed_s
-        else:
-            budget_s = LEASE_WAIT_FRACTION * local_s - elapsed_s
-            wait_s = expected_s + 2 * self._slowest_fetch_s(node) + LEASE_GRACE_FRACTION * local_s
-        return wait_s if expected_s + 2 * self._slowest_fetch_s(node) <= budget_s else 0.0
-
     def cheaper_than_encoding(self, now: float, nodes: Iterable[NodeId], queued: int) -> list[NodeId]:
         """Return the `nodes` from which fetching is cheaper than encoding locally, cheapest first.
 
@@ -329,10 +312,6 @@ class CostModel:
         elif peer.fetches is _NO_SAMPLES:
             peer.fetches = SampleWindow(FETCH_SAMPLES)
         peer.fetches.add(seconds)
-
-    def _slowest_fetch_s(self, node: NodeId) -> float:
-        """Return the slowest recent fetch time of `node`, or the expected time if there are no samples."""
-        return self._get_stats(node).fetches.quantile(1.0) or self.fetch_s(node)
 
     def _has_enough_samples(self, now: float, peer: _PeerStats) -> bool:
         """Return whether `peer` has enough recent fetch times to be assessed."""

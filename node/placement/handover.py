@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
 from itertools import chain, islice
 from typing import TYPE_CHECKING
+
+from .windows import read_window
 
 if TYPE_CHECKING:
     from ..members.ring import NodeId, Ring
     from ..peers.peers import Peers
     from ..store.tiered_store import TieredStore
 
-PUTS_IN_FLIGHT = 8
+# The replicas receive their windows concurrently. Together, these cross a link of 4 Mbit/s within the timeout.
+IN_FLIGHT_BYTES = 1024 * 1024
+REPLICAS_IN_FLIGHT = 8
 BATCH_KEYS = 512
 QUERY_TIMEOUT_S = 2.0
 PUT_TIMEOUT_S = 2.0
@@ -25,32 +30,31 @@ async def hand_over(store: TieredStore, ring: Ring, peers: Peers, deadline: floa
     replica is replaced by the next node on the ring. Transfers stop at `deadline`.
     """
     keys, accepted = chain.from_iterable(store.scan_keys()), 0
-    under_replicated: list[tuple[NodeId, bytes]] = []
+    under_replicated: dict[NodeId, deque[bytes]] = defaultdict(deque)
 
-    async def put(waiting: Iterator[tuple[NodeId, bytes]]) -> None:
+    async def send(node: NodeId, waiting: deque[bytes], slots: asyncio.Semaphore, window_bytes: int) -> None:
         nonlocal accepted
-        for node, key in waiting:
-            payload = await store.read(key) if peers.is_healthy(node) else None
-            if (remaining_s := deadline - now()) <= 0:
-                return
-            if payload is not None and (
-                response := await peers.put_many(node, [payload], 0.0, min(PUT_TIMEOUT_S, remaining_s))
-            ):
-                accepted += response.count
+        while waiting and peers.is_healthy(node) and now() < deadline:
+            async with slots:
+                window = await read_window(waiting, store.read, window_bytes)
+                if window and (timeout_s := min(PUT_TIMEOUT_S, deadline - now())) > 0:
+                    response = await peers.put_many(node, window, 0.0, timeout_s)
+                    accepted += 0 if response is None else response.count
 
-    async def put_all(copies: Iterable[tuple[NodeId, bytes]]) -> None:
-        waiting = iter(copies)
-        await asyncio.gather(*(put(waiting) for _ in range(PUTS_IN_FLIGHT)))
+    async def send_all(shares: Mapping[NodeId, deque[bytes]]) -> None:
+        slots = asyncio.Semaphore(count := min(len(shares), REPLICAS_IN_FLIGHT))
+        await asyncio.gather(*(send(node, share, slots, IN_FLIGHT_BYTES // count) for node, share in shares.items()))
 
     while now() < deadline and (batch := list(islice(keys, BATCH_KEYS))):
         ring, stored = await _query_replicas(batch, ring, peers)
-        unreplicated: list[tuple[NodeId, bytes]] = []
+        unreplicated: dict[NodeId, deque[bytes]] = defaultdict(deque)
         for key in batch:
             holders = ring.holders(key)
             lacking = [node for node in holders if key not in stored[node]]
-            (unreplicated if len(lacking) == len(holders) else under_replicated).extend((node, key) for node in lacking)
-        await put_all(unreplicated)  # Send these now, because there may not be time to query every batch.
-    await put_all(under_replicated)
+            for node in lacking:
+                (unreplicated if len(lacking) == len(holders) else under_replicated)[node].append(key)
+        await send_all(unreplicated)  # Send these now, because there may not be time to query every batch.
+    await send_all(under_replicated)
     return accepted
 
 

@@ -1,4 +1,4 @@
-"""Rate-limited background rebalancing after membership changes.
+"""Background rebalancing after membership changes, at a fraction of the link's throughput (`pacer.py`).
 
 Once a new ring takes effect, each node walks its keys, most valuable first, and sends each to the new replicas that
 lack it. If the membership changes again, the node restarts from the last ring that it completed and skips the keys that
@@ -15,10 +15,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from ...protocol.messages import KEYS_MAX
+from ...protocol.monitoring import ReplicaStatus
 from ..members.ring import rebalance_targets
+from .pacer import Pacer, rest_s
+from .windows import read_window
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
@@ -29,12 +34,6 @@ if TYPE_CHECKING:
     from ..store.tiered_store import TieredStore
     from .replicator import Replicator
 
-# A fifth of a busy Wi-Fi link. A 10 GB node that joins seven others receives its share in 20 minutes.
-BYTES_PER_S = 2_000_000
-# Small entries are pipelined in windows, so that a round trip per entry does not limit the rate.
-WINDOW_PUTS = 32
-WINDOW_S = 0.03  # A window holds as many bytes as the rate limit allows in this time.
-BATCH_INTERVAL_S = 0.05  # Planning a batch of 128 keys takes 5 ms.
 QUERY_TIMEOUT_S = 2.0
 HINT_RETRY_S = 10.0  # Gives a slow or stopped replica time to recover.
 PUT_TIMEOUT_S = 5.0
@@ -64,15 +63,48 @@ class Rebalancer:
         self._now = now
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
+        self._settled_nodes: Collection[NodeId] = ()  # The members when this node last had nothing to rebalance.
+        self._change: RingChange | None = None  # The change that is being worked on.
+        self._checked = self._total = 0
+        self._pacers: dict[NodeId, Pacer] = {}  # At most one per member.
 
     @property
     def is_done(self) -> bool:
         """Whether rebalancing for the latest ring is complete and no hints remain."""
         return self._rings.is_balanced and not len(self._backlog)
 
+    def status(self) -> ReplicaStatus:
+        """Return the progress of rebalancing, and why entries may have fewer replicas than configured."""
+        ring, change = self._rings.ring(), self._change
+        is_due = bool(self._settled_nodes) and set(self._settled_nodes) != set(ring.nodes) and len(ring.nodes) > 1
+        if not self._count_entries() or not (is_due or change):
+            return ReplicaStatus(ring.replicas, shortage=self._describe_shortage(ring, is_repairing=False))
+        # A member that has restarted is absent from `change.before`.
+        survivors = set(self._settled_nodes if change is None else change.before.nodes).intersection(ring.nodes)
+        is_repairing = bool(self._settled_nodes) and len(survivors) < max(len(self._settled_nodes), ring.replicas)
+        shortage = self._describe_shortage(ring, is_repairing=is_repairing and ring.replicas > 1)
+        if change is None:
+            return ReplicaStatus(ring.replicas, "waiting", 0, self._count_entries(), shortage)
+        return ReplicaStatus(ring.replicas, "copying", min(self._checked, self._total), self._total, shortage)
+
+    def _describe_shortage(self, ring: Ring, *, is_repairing: bool) -> str:
+        if is_repairing:
+            return "the members have changed, and copying has not finished"
+        if len(ring.nodes) < ring.replicas and self._count_entries():
+            return f"only {len(ring.nodes)} {'member is' if len(ring.nodes) == 1 else 'members are'} online"
+        if hints := len(self._backlog):
+            return f"{hints:,} {'transfer is' if hints == 1 else 'transfers are'} waiting for a retry"
+        return ""
+
+    def _count_entries(self) -> int:
+        """Estimate the number of local keys. Most of those in the smaller tier are also in the larger one."""
+        return max(len(self._store.memory), 0 if self._store.disk is None else len(self._store.disk.tier))
+
     def tick(self) -> None:
         """Start rebalancing or hint delivery if either is due. Call this every second."""
         self._rings.tick()
+        if self._rings.is_balanced:
+            self._settled_nodes = self._rings.ring().nodes
         if self._task is not None or self._is_closed:
             return
         if self._rings.is_balanced:
@@ -84,46 +116,85 @@ class Rebalancer:
 
     async def _rebalance(self, change: RingChange) -> None:
         """Transfer all keys affected by a ring `change`, stopping early if the ring changes again."""
-        moved_before, is_complete = self._stats.moved, True
+        moved_before = self._stats.moved
+        self._change, self._checked, self._total = change, 0, self._count_entries()
+        self._pacers.clear()
         try:
-            for keys in await self._store.ranked_keys() if len(change.after.nodes) > 1 else ():
-                if not self._rings.is_current(change):
-                    return
-                resume_at = self._now() + BATCH_INTERVAL_S
-                is_complete &= await self._transfer_batch(keys, change.before, change.after)
-                await asyncio.sleep(max(0.0, resume_at - self._now()) if keys else 0.0)
+            batches = await self._store.ranked_keys() if len(change.after.nodes) > 1 else ()
+            is_complete = await self._transfer(batches, change)
             if self._rings.is_current(change):
                 if is_complete:
                     self._rings.finish(change)
+                    self._settled_nodes = change.after.nodes
                 else:
                     self._rings.retry()
         finally:
-            self._task = None
+            self._task = self._change = None
             if self._stats.moved != moved_before:
                 _log.info("rebalanced %d features to their new replicas", self._stats.moved - moved_before)
 
+    async def _transfer(self, batches: Iterable[list[bytes]], change: RingChange) -> bool:
+        """Send the keys in `batches` to their new replicas, and return whether all of those responded."""
+        plan: dict[NodeId, list[bytes]] = defaultdict(list)
+        checked, is_complete = 0, True
+        for keys in batches:
+            if not self._rings.is_current(change):
+                return False
+            started = self._now()
+            for key in keys:
+                for node in self._targets(key, change.before, change.after):
+                    plan[node].append(key)
+            checked += len(keys)
+            await asyncio.sleep(rest_s(self._now() - started))
+            if sum(map(len, plan.values())) >= KEYS_MAX:  # Fewer keys would not fill the messages.
+                is_complete &= await self._transfer_plan(plan, checked)
+                plan.clear()
+            if not plan:
+                self._checked = checked
+        return await self._transfer_plan(plan, checked) and is_complete
+
+    async def _transfer_plan(self, plan: dict[NodeId, list[bytes]], checked: int) -> bool:
+        """Send each node its keys, advance the progress to `checked`, and return whether all nodes responded."""
+        is_complete, step = True, (checked - self._checked) // max(1, len(plan))
+        for node, keys in plan.items():
+            rejected = await self._copy(node, keys, self._store.read)
+            is_complete &= rejected is not None
+            for key in rejected or ():
+                self._backlog.add(node, key)
+            self._checked += step
+        return is_complete
+
     async def _deliver_hints(self) -> None:
         """Retry the replications in the backlog."""
-        selector = self._peer_selector
+        self._pacers.clear()
+        plan: dict[NodeId, list[bytes]] = defaultdict(list)
         try:
             for node, key in self._backlog.next_attempts():
                 # Use the settled ring, not the current one. A replica that was briefly presumed dead does not count as
                 # new when it returns, so only this hint can deliver the entry.
-                holders = self._rings.last_balanced_holders(key)
-                if node not in holders:
+                if node in self._rings.last_balanced_holders(key):
+                    plan[node].append(key)
+                else:
                     self._backlog.discard(node, key)
-                elif selector.is_available(node):
-                    if key in (await selector.has(node, [key], QUERY_TIMEOUT_S) or ()):
-                        self._backlog.discard(node, key)
-                        continue
-                    payload, is_resolved = await self._fetch(key, [other for other in holders if other != node])
-                    if payload is not None:
-                        is_resolved = await self._put(node, payload)
-                        await asyncio.sleep(payload.nbytes / BYTES_PER_S)
-                    if is_resolved:
-                        self._backlog.discard(node, key)
+            for node, keys in plan.items():
+                await self._deliver_hints_to(node, keys)
         finally:
             self._task = None
+
+    async def _deliver_hints_to(self, node: NodeId, keys: list[bytes]) -> None:
+        """Send `keys` to `node`, and discard the hints of those that it now has or that no longer exist."""
+        unanswered: set[bytes] = set()
+
+        async def fetch(key: bytes) -> Payload | None:
+            holders = [other for other in self._rings.last_balanced_holders(key) if other != node]
+            payload, is_conclusive = await self._fetch(key, holders)
+            if payload is None and not is_conclusive:
+                unanswered.add(key)
+            return payload
+
+        if (rejected := await self._copy(node, keys, fetch)) is not None:
+            for key in set(keys).difference(rejected, unanswered):
+                self._backlog.discard(node, key)
 
     async def _fetch(self, key: bytes, holders: Sequence[NodeId]) -> tuple[Payload | None, bool]:
         """Fetch `key` locally or, since another put may have removed the local entry, from one of its `holders`.
@@ -138,51 +209,42 @@ class Rebalancer:
                 payload, is_conclusive = (None, False) if reply is None else (reply.payload, is_conclusive)
         return payload, is_conclusive
 
-    async def _transfer_batch(self, keys: list[bytes], before: Ring, after: Ring) -> bool:
-        """Send `keys` to the replicas that are new in the ring `after` and lack them, at up to `BYTES_PER_S`.
+    async def _copy(
+        self, node: NodeId, keys: list[bytes], read: Callable[[bytes], Awaitable[Payload | None]]
+    ) -> list[bytes] | None:
+        """Send `node` those of `keys` that it lacks, in paced windows.
 
-        Returns False if an unavailable replica was skipped. Failed transfers are added to the backlog.
+        Returns the keys whose transfer failed, or None if `node` is unavailable or the ring has changed again.
         """
-        selector = self._peer_selector
-        plan: dict[NodeId, list[bytes]] = {}
-        for key in keys:
-            for node in self._targets(key, before, after):
-                plan.setdefault(node, []).append(key)
-        wanted: dict[bytes, list[NodeId]] = {}
-        is_complete = True
-        for node, assigned in plan.items():
-            if not selector.is_available(node):
-                is_complete = False
-                continue
-            stored = await selector.has(node, assigned, QUERY_TIMEOUT_S) or set()
-            for key in assigned:
-                if key not in stored:
-                    wanted.setdefault(key, []).append(node)
-        window: list[tuple[NodeId, Payload]] = []
-        for key in [key for key in keys if key in wanted]:
-            if (payload := await self._store.read(key)) is None:  # The entry was evicted in the meantime.
-                continue
-            for node in wanted[key]:
-                window.append((node, payload))
-                if len(window) >= WINDOW_PUTS or sum(each.nbytes for _, each in window) >= WINDOW_S * BYTES_PER_S:
-                    await self._send_window(window)
-                    window = []
-        await self._send_window(window)
-        return is_complete
+        selector, change = self._peer_selector, self._change
+        stored = await selector.has(node, keys, QUERY_TIMEOUT_S) if selector.is_available(node) else None
+        if stored is None:
+            return None
+        if (pacer := self._pacers.get(node)) is None:
+            pacer = self._pacers[node] = Pacer(self._sender_share())
+        waiting, rejected = deque(key for key in keys if key not in stored), list[bytes]()
+        while waiting:
+            if not selector.is_available(node) or (change is not None and not self._rings.is_current(change)):
+                return None
+            started = self._now()
+            if not (window := await read_window(waiting, read, pacer.window_bytes)):
+                break
+            sent_at, nbytes = self._now(), sum(payload.nbytes for payload in window)
+            response = await selector.put_many(node, window, 0.0, PUT_TIMEOUT_S, is_bulk=True)
+            rejected += [payload.key.packed for payload in window] if response is None else response.rejected
+            window.clear()  # Release the memory slots before the pause.
+            if response is not None and response.count:  # Payloads that the peer cannot take are not even sent.
+                self._stats.moved += 0 if change is None else response.count
+                busy_s, round_trip_s = response.busy_ms / 1000, selector.costs.round_trip_s(node)
+                pacer.record_window(nbytes, self._now() - sent_at, busy_s=busy_s, round_trip_s=round_trip_s)
+            await asyncio.sleep(pacer.pause_s(nbytes, self._now() - started))
+        return rejected
 
-    async def _send_window(self, window: list[tuple[NodeId, Payload]]) -> None:
-        """Send payloads concurrently, add the failures to the backlog, and pause to stay within `BYTES_PER_S`."""
-        puts = (self._put(node, payload) for node, payload in window)
-        for (node, payload), is_stored in zip(window, await asyncio.gather(*puts), strict=True):
-            if is_stored:
-                self._stats.moved += 1
-            else:
-                self._backlog.add(node, payload.key.packed)
-        await asyncio.sleep(sum(payload.nbytes for _, payload in window) / BYTES_PER_S)
-
-    async def _put(self, node: NodeId, payload: Payload) -> bool:
-        response = await self._peer_selector.put_many(node, [payload], 0.0, PUT_TIMEOUT_S)
-        return response is not None and response.count > 0
+    def _sender_share(self) -> float:
+        """Return this node's part of the entries that the members may be sending now. A new member has none."""
+        weights, change = self._rings.ring().virtual_nodes, self._change
+        senders = change.before.nodes if change is not None and change.before.nodes else weights
+        return weights[self._me] / sum(weights.get(node, 0) for node in {self._me, *senders})
 
     def _targets(self, key: bytes, before: Ring, after: Ring) -> list[NodeId]:
         """Return the nodes to which this node must send `key` when the ring changes from `before` to `after`."""

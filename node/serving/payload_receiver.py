@@ -7,6 +7,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from ...compat import aio
 from ...protocol import messages
 from ...protocol.connection import LARGE_BYTES
@@ -55,7 +57,10 @@ class PayloadReceiver:
         bodies = [blob] if isinstance(request, messages.Put) else messages.split_blob(request, request.sizes, blob)
         if len(blob) > LARGE_BYTES:
             return self._receive_large(peer, request, bodies)
+        received_at = self._now()
         response = self._store_all(peer, request, self._parse(bodies), request.age_ms / 1000)
+        if isinstance(response.message, messages.Applied) and request.is_bulk:
+            response = PeerResponse(replace(response.message, busy_ms=round(1000 * (self._now() - received_at))))
         if isinstance(request, messages.PutMany) and request.is_bulk and self._store.disk is not None:
             return self._respond_after_backlog(response, request.left_ms / 2000)
         return response

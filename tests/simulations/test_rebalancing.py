@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 
 import numpy as np
 import pytest
+from edgecache.client.cli.formatting import format_status
 from edgecache.node.lookup.deadline import Deadline
 from edgecache.node.lookup.peer_search import PeerSearch
 from edgecache.node.members.ring_history import REBALANCE_DELAY_S
@@ -14,9 +16,13 @@ from edgecache.node.node import Node
 from edgecache.node.placement import rebalancer as limits
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.monitoring import ReplicaStatus
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster
-from edgecache.simulations.machines.virtual_time import run
+from edgecache.simulations.machines.links import LINKS
+from edgecache.simulations.machines.virtual_time import in_virtual_time, run
+
+from benchmarks.repair import simulate
 
 ENCODER = EncoderIdentity.declared("mine", "1")
 NUMBERS = range(300)
@@ -69,7 +75,7 @@ async def _read_continuously(cluster: Cluster, indices: Sequence[int]) -> None:
         if entry.key.packed not in node.store:
             found = []
             search = PeerSearch(node.peer_selector, [entry.key.packed], Deadline(now), now)
-            await search.fetch(lambda _, received, found=found: found.extend(received) or [received[0].key.packed])
+            await search.fetch(lambda _, got, found=found: found.extend(got) or [each.key.packed for each in got])
             assert found, f"{entry.key} was not found by {node.name}"
         number += 7
         await asyncio.sleep(0.05)
@@ -238,24 +244,99 @@ def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
     run(scenario())
 
 
-def test_rebalancing_is_rate_limited_and_ordered_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "BYTES_PER_S", 1000)
+@in_virtual_time
+async def test_most_valuable_entries_move_first() -> None:
+    async with Cluster(1, encoder=lambda index: None, link=lambda index: LINKS["4g"]) as cluster:
+        await asyncio.sleep(2 * REBALANCE_DELAY_S)
+        await _put_all(cluster)
+        hot = [ENTRIES[number] for number in (250, 3, 120)]
+        for entry in hot:
+            assert await cluster.nodes[0].lookup.get(entry.key) is not None
+        newcomer = await cluster.join()
+        await cluster.wait_until(lambda: len(newcomer.store.memory) > 0, 60.0)
+        assert len(newcomer.store.memory) < len(ENTRIES)
+        assert all(entry.key.packed in newcomer.store for entry in hot)
 
-    async def day() -> None:
-        async with Cluster(1, encoder=lambda index: None) as cluster:
-            await asyncio.sleep(2 * REBALANCE_DELAY_S)
-            await _put_all(cluster)
-            hot = [ENTRIES[number] for number in (250, 3, 120)]
-            for entry in hot:
-                assert await cluster.nodes[0].lookup.get(entry.key) is not None
-            newcomer = await cluster.join()
-            await cluster.wait_until(lambda: cluster.nodes[0].stats.moved >= 3, 60.0)
-            assert sorted(cached.key.packed for cached in newcomer.store.memory)[:3] == sorted(
-                entry.key.packed for entry in hot
-            )
-            before, started_at = cluster.nodes[0].stats.moved, asyncio.get_running_loop().time()
-            await asyncio.sleep(20.0)
-            moved = cluster.nodes[0].stats.moved - before
-            assert 20 < moved * ENTRIES[0].nbytes / (asyncio.get_running_loop().time() - started_at) < 1100
 
-    run(day())
+@pytest.mark.parametrize(("link", "size", "count"), [("lan", 3, 200), ("wifi", 3, 100), ("wifi", 8, 400)])
+def test_all_nodes_together_repair_at_a_fifth_of_the_link(link: str, size: int, count: int) -> None:
+    repair = run(simulate(link, size, 196, count, idle_s=3.0))
+    link_bytes_per_s = LINKS[link].up_bytes_per_s / (2 if LINKS[link].is_shared else 1)
+    assert 0.1 < repair.bytes_per_s / link_bytes_per_s < 0.28
+    assert np.median(repair.busy_s) < 1.25 * np.median(repair.idle_s)
+
+
+@in_virtual_time
+async def test_small_entries_share_messages() -> None:
+    async with _cluster(1, 2) as cluster:
+        await _put_all(cluster)
+        node, sizes = cluster.nodes[0], []
+        put_many = node.peers.put_many
+
+        async def count_and_put(peer, window, *arguments, **options):
+            sizes.append(len(window))
+            return await put_many(peer, window, *arguments, **options)
+
+        node.peers.put_many = count_and_put
+        await cluster.join()
+        await cluster.wait_until(cluster.membership_converged)
+        await cluster.wait_until(lambda: _is_placed(cluster), 60.0)
+        assert sum(sizes) == len(ENTRIES)
+        assert len(sizes) <= 4
+
+
+@in_virtual_time
+async def test_transfer_resumes_after_replica_hangs() -> None:
+    async with Cluster(1, encoder=lambda index: None, link=lambda index: LINKS["4g"]) as cluster:
+        await asyncio.sleep(2 * REBALANCE_DELAY_S)
+        await _put_all(cluster)
+        newcomer = await cluster.join()
+        await cluster.wait_until(lambda: len(newcomer.store.memory) > 0, 60.0)
+        cluster.network.freeze(newcomer.name)
+        await asyncio.sleep(2 * limits.PUT_TIMEOUT_S)
+        assert len(newcomer.store.memory) < len(ENTRIES)
+        cluster.network.thaw(newcomer.name)
+        await cluster.wait_until(cluster.membership_converged)
+        await cluster.wait_until(lambda: _is_placed(cluster), 120.0)
+
+
+@in_virtual_time
+async def test_status_follows_a_repair() -> None:
+    async with Cluster(3, encoder=lambda index: None, link=lambda index: LINKS["4g"]) as cluster:
+        await asyncio.sleep(2 * REBALANCE_DELAY_S)
+        for node in cluster.nodes:
+            for entry in ENTRIES:
+                if node.id in node.ring().holders(entry.key.packed):
+                    node.store.put(entry)
+        node = cluster.nodes[2]
+
+        def lines() -> list[str]:
+            return format_status(node.cluster(), node.counters())
+
+        assert "replicas  2 per entry" in lines()
+        await cluster.crash(0)
+        await cluster.wait_until(cluster.membership_converged)
+        repairing = "replicas  may be fewer than 2: the members have changed, and copying has not finished"
+        assert {repairing, "          rebalancing starts when the membership is stable"} <= set(lines())
+        await cluster.wait_until(lambda: node.rebalancer.status().rebalancing == "copying", 20.0)
+        assert repairing in lines()
+        assert any(re.fullmatch(r" +rebalancing: \d+ of \d+ entries checked \(\d+%\)", line) for line in lines())
+        assert node.activity().replicas.shortage
+        await cluster.wait_until(lambda: _is_placed(cluster), 60.0)
+        assert node.rebalancer.status() == ReplicaStatus(2)
+        await cluster.crash(1)
+        await asyncio.sleep(3 * REBALANCE_DELAY_S)
+        assert "replicas  may be fewer than 2: only 1 member is online" in lines()
+
+
+@in_virtual_time
+async def test_join_is_not_reported_as_a_shortage_but_a_missed_transfer_is() -> None:
+    async with _cluster(2, 2) as cluster:
+        await asyncio.sleep(2 * REBALANCE_DELAY_S)
+        await _put_all(cluster)
+        node = cluster.nodes[0]
+        await cluster.join()
+        await cluster.wait_until(cluster.membership_converged)
+        assert node.rebalancer.status() == ReplicaStatus(2, "waiting", 0, len(ENTRIES))
+        node.replicator.backlog.add(cluster.nodes[1].id, ENTRIES[0].key.packed)
+        assert node.rebalancer.status().shortage == "1 transfer is waiting for a retry"

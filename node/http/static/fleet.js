@@ -18,6 +18,24 @@ function showHealth({node, issues, members}) {
   )));
 }
 
+function describeRebalancing({rebalancing, checked, total}) {
+  if (rebalancing === "copying") return [`${formatCount(checked)} of ${formatCount(total)} entries checked`, bar({peer: checked}, total)];
+  return rebalancing === "waiting" ? "starts when the membership is stable" : ABSENT;
+}
+
+/** Lists the devices that are rebalancing or short of replicas. A device that has always been alone is not news. */
+function showReplicas({members}) {
+  const listed = members.filter(({replicas}) => members.length > 1 && replicas && (replicas.shortage || replicas.rebalancing !== "idle"));
+  const short = listed.find(member => member.replicas.shortage);
+  byId("replicas").hidden = !listed.length;
+  byId("replicas-title").textContent = short ? `Some entries may have fewer than ${short.replicas.copies} replicas` : "Rebalancing";
+  fillTable(byId("replica-rows"), listed.map(({name, replicas}) => [
+    [dot(replicas.shortage ? "warning" : "good"), element("strong", name)],
+    replicas.shortage || `${replicas.copies} per entry`,
+    describeRebalancing(replicas),
+  ]));
+}
+
 function showFirstStep({node, members, totals, issues}) {
   byId("welcome").hidden = Boolean(issues.length || totals.hits || members.some(member => member.used_bytes));
   const canEncode = node.encoder_status || members.some(member => member.encoder);

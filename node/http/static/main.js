@@ -29,7 +29,7 @@ async function refresh() {
   byId("fleet").classList.toggle("stale", !stats);
   if (!stats) return;
   byId("fleet").hidden = false;
-  for (const show of [showHealth, showFirstStep, showTotals, showDevices, showEncoders]) show(fleet);
+  for (const show of [showHealth, showReplicas, showFirstStep, showTotals, showDevices, showEncoders]) show(fleet);
   showTiers(stats);
   showHistory(fleet.history, range);
 }

@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 from edgecache.common.network.cluster_key import READ_ONLY_PREFIX
 from edgecache.protocol.errors import UnsupportedImage
+from edgecache.protocol.monitoring import ReplicaStatus
 from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.results.plots import COLORS
 
@@ -63,6 +64,15 @@ async def test_page_opens_with_health_and_history_and_fits_the_screen(
         assert await page.evaluate("document.querySelector('#hit-chart title').textContent") == "memory: 3\nencoder: 1"
         assert await page.evaluate("document.querySelectorAll('#latency-chart circle').length") == 2
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+async def test_missing_replicas_and_rebalancing_progress_are_shown(cluster, browser: str, serve: Serve) -> None:
+    node, peer = await cluster.start_many(2)
+    peer.rebalancer.status = lambda: ReplicaStatus(2, "copying", 250, 900, MARKUP)
+    async with open_page(browser, (await serve(node)).make_url("/")) as page:
+        text = await page.wait_for("Some entries may have fewer than 2 replicas")
+        assert "250 of 900 entries checked" in text
+        assert MARKUP in text
 
 
 async def test_markup_in_a_nodes_name_is_shown_as_text(cluster, browser: str, serve: Serve) -> None:

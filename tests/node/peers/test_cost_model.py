@@ -6,14 +6,12 @@ import math
 
 import pytest
 from edgecache.node.peers.cost_model import (
-    ENCODE_DEFAULT_S,
     FETCH_SAMPLES_MIN,
     FETCH_SAMPLES_TTL_S,
     FETCH_WAIT_FRACTION,
     HEDGE_DEFAULT_S,
     HEDGE_MAX_S,
     HEDGE_MIN_S,
-    LEASE_GRACE_FRACTION,
     PEER_WAIT_DEFAULT_S,
     PEER_WAIT_MAX_S,
     PEERS_MAX,
@@ -131,23 +129,9 @@ def test_fetch_wait_is_based_on_fast_encodes() -> None:
     assert model.fetch_wait_s(0) == pytest.approx(FETCH_WAIT_FRACTION * 0.01)
 
 
-def test_lease_wait_is_longer_before_first_encode() -> None:
+def test_fetch_wait_has_a_default_before_first_encode() -> None:
     model = costs(None)
     assert model.fetch_wait_s(0) == PEER_WAIT_DEFAULT_S
-    assert model.lease_wait_s(0.5, 1.0, "a", 0) == pytest.approx(ENCODE_DEFAULT_S - 0.5)
-    assert model.lease_wait_s(0.5, 2.0, "a", 0) == 0.0
-
-
-def test_remote_encode_is_awaited_only_within_latency_budget() -> None:
-    model = costs(0.1)
-    fetches_s = 2 * model.fetch_s("a")
-    assert model.lease_wait_s(0.001, 0.1, "a", 0) == pytest.approx(0.1 + fetches_s + LEASE_GRACE_FRACTION * 0.1)
-    assert model.lease_wait_s(0.05, 0.03, "a", 0) == pytest.approx(0.03 + fetches_s + LEASE_GRACE_FRACTION * 0.1)
-    assert model.lease_wait_s(0.001, 0.13, "a", 0) == 0.0
-    assert model.lease_wait_s(0.05, 0.1, "a", 0) == 0.0
-    for now in range(40):
-        model.record_response(now, "slow", 0.3)
-    assert model.lease_wait_s(0.001, 0.1, "slow", 0) == 0.0
 
 
 def test_peers_slower_than_an_encode_are_left_out_and_others_sorted_by_cost() -> None:
