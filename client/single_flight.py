@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from ..protocol import messages
 from ..protocol.errors import EdgeCacheError
-from ..protocol.messages import CLAIM_KEYS_MAX, ClaimOutcome
+from ..protocol.messages import CLAIM_KEYS_MAX, LEASE_FACTOR, ClaimOutcome
 from ..protocol.namespaces import storage_digest
 from .execution import wait_for_futures
 from .models import RequestOptions, to_timeout_ms
@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     from .transports.payload_decoder import SocketResponse
     from .transports.socket import SocketTransport
 
-# A call waits for others for at most this multiple of its own compute time, as a node does, plus the margin.
-WAIT_FACTOR: Final = 1.45
+# A call waits for others for as long as a node would (`LEASE_FACTOR`), plus this margin.
 WAIT_MARGIN_S: Final = 0.1
 # Before a model has been timed, its leases last as long as those of a node's untimed encoder.
 FIRST_COMPUTE_S: Final = 1.0
@@ -265,7 +264,7 @@ class Flight:
     def _remaining_s(self, *, is_local: bool) -> float:
         if self._compute_s is None:
             return (FIRST_LOCAL_WAIT_S if is_local else FIRST_WAIT_S) - self._waited_s
-        return WAIT_FACTOR * self._compute_s + WAIT_MARGIN_S - self._waited_s
+        return LEASE_FACTOR * self._compute_s + WAIT_MARGIN_S - self._waited_s
 
     def _build_requests(
         self, keys: Iterable[Key], *, wait_s: float = 0.0, release: bool = False

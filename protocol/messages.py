@@ -302,6 +302,9 @@ class Applied(Message, frozen=True, array_like=True):
 
 # -- leases: a key's owner picks the node that encodes it ------------------------------------------------------
 
+# A lease lasts this multiple of the holder's expected encode time. Others wait for at most this multiple of their own.
+LEASE_FACTOR: Final = 3.0
+
 
 class Claim(Message, frozen=True, array_like=True):
     """A Get that requests a lease on a miss, for an encode of `encode_ms`. Response: Found, Granted or Leased."""

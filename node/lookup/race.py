@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any
 from ...common.tasks import TaskSet
 from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
+from ...protocol.messages import LEASE_FACTOR
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..peers.cost_model import ENCODE_DEFAULT_S
-from ..peers.lease_table import LEASE_FACTOR, LeaseBusy, LeaseGrant
+from ..peers.lease_table import LeaseBusy, LeaseGrant
 from ..peers.lease_wait import lease_wait_s
 from ..peers.peers import FETCH_TIMEOUT_S
 from .results import FoundFeatures, LookupScope

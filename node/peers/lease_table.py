@@ -11,12 +11,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ...protocol.messages import LEASE_FACTOR
+
 if TYPE_CHECKING:
     from ..members.ring import NodeId
 
 
-# A lease lasts this multiple of the holder's expected encode time. After that, the holder is presumed to have failed.
-LEASE_FACTOR = 3.0
 LEASE_S_MIN = 0.25  # However fast the encoder is, a busy device can stall it for over 0.1 s.
 LEASE_S_MAX = 30.0
 LEASES_MAX = 4096

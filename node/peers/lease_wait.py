@@ -7,8 +7,8 @@ estimates and causes more duplicates.
 
 from __future__ import annotations
 
+from ...protocol.messages import LEASE_FACTOR
 from .cost_model import ENCODE_DEFAULT_S
-from .lease_table import LEASE_FACTOR
 
 # A duplicate encode must be expected to finish this many times sooner than the lease holder's.
 DUPLICATE_SPEEDUP_MIN = 2.0

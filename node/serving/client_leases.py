@@ -15,8 +15,8 @@ from ...protocol import messages
 from ...protocol.errors import EdgeCacheError
 from ...protocol.keys import check_names
 from ...protocol.messages import ClaimOutcome
-from ..peers.cost_model import LEASE_GRACE_FRACTION, LEASE_WAIT_FRACTION
 from ..peers.lease_table import LeaseBusy, LeaseTable
+from ..peers.lease_wait import lease_wait_s
 from .response import DECLINED, PeerResponse
 
 if TYPE_CHECKING:
@@ -100,11 +100,11 @@ class ClientLeases:
             group = remote[start : start + CONCURRENT_REQUESTS]
             states.update(zip(group, await asyncio.gather(*map(claim, group)), strict=True))
         # As with a node's encoder, a holder that would finish much later than the client is not worth waiting for.
-        patience_s = LEASE_WAIT_FRACTION * compute_s + CLAIM_TIMEOUT_MIN_S
-        return {
-            key: ClaimOutcome.COMPUTE if isinstance(state, LeaseBusy) and state.expected_s > patience_s else state
-            for key, state in states.items()
-        }
+        for key, state in states.items():
+            if isinstance(state, LeaseBusy):
+                due_s = max(0.0, state.expected_s - CLAIM_TIMEOUT_MIN_S)
+                states[key] = state if lease_wait_s(due_s, compute_s, elapsed_s=0.0) else ClaimOutcome.COMPUTE
+        return states
 
     async def _claim(self, key: bytes, *, client: str, compute_s: float, deadline: float) -> ClaimOutcome | LeaseBusy:
         if key in self._store:
@@ -124,10 +124,9 @@ class ClientLeases:
         return lease if isinstance(lease, LeaseBusy) else ClaimOutcome.COMPUTE
 
     async def _wait_all(self, busy: Mapping[bytes, LeaseBusy], compute_s: float, wait_s: float) -> None:
-        """Wait until every lease in `busy` has ended or is overdue, or an owner stops responding."""
+        """Wait until every lease in `busy` has ended, the client's patience has, or an owner stops responding."""
         keys, is_stalled = list(busy), asyncio.Event()
-        expected_s = max((lease.expected_s for lease in busy.values()), default=0.0)
-        deadline = self._now() + min(wait_s, expected_s + LEASE_GRACE_FRACTION * compute_s + CLAIM_TIMEOUT_MIN_S)
+        deadline = self._now() + min(wait_s, lease_wait_s(0.0, compute_s, elapsed_s=0.0) + CLAIM_TIMEOUT_MIN_S)
 
         async def wait_in_groups() -> None:
             for start in range(0, len(keys), CONCURRENT_REQUESTS):

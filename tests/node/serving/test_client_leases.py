@@ -27,13 +27,13 @@ async def fill(node):
     for key in KEYS:
         payload = payloads.encode(np.ones((1, 8), np.float32), key)
         node.local_writer.store(payload, asyncio.get_running_loop().time())
-        await node.replicator.replicate_in_background(payload, asyncio.get_running_loop().time(), 1.0)
+        await node.replicator.replicate_in_background([payload], asyncio.get_running_loop().time(), 1.0)
 
 
 @pytest.mark.parametrize("waiter", [0, 1], ids=["same node", "other node"])
 @pytest.mark.parametrize(
     ("ending", "outcome", "waits_s"),
-    [("fill", STORED, 0.5), ("release", COMPUTE, 0.5), ("disconnect", COMPUTE, 0.5), ("hang", BUSY, 1.3)],
+    [("fill", STORED, 0.5), ("release", COMPUTE, 0.5), ("disconnect", COMPUTE, 0.5), ("hang", COMPUTE, 3.0)],
 )
 @in_virtual_time
 async def test_second_client_waits_until_the_lease_ends(waiter, ending, outcome, waits_s):
@@ -51,9 +51,6 @@ async def test_second_client_waits_until_the_lease_ends(waiter, ending, outcome,
             nodes[0].client_handler._leases.revoke_all("first")
         assert (await waiting, now() - started) == ({BUSY}, pytest.approx(waits_s, abs=0.1))
         assert await claim(nodes[waiter], "second") == {outcome}
-        if ending == "hang":
-            await asyncio.sleep(2)
-            assert await claim(nodes[waiter], "second") == {COMPUTE}
 
 
 @in_virtual_time
