@@ -89,7 +89,7 @@ def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[
         f"{stats['items']} features, "
         f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
         *_format_lower_tiers(stats.get("tiers", {})),
-        *_format_replicas(node.get("replicas")),
+        *_format_replicas(node.get("replicas"), is_alone=sum(states.values()) == 1),
         *_format_encoder(node),
         *([f"saved     {stats['saved_seconds']:,.1f} s of inference"] if "saved_seconds" in stats else []),
         *_format_health(node),
@@ -104,9 +104,9 @@ def _format_health(node: Mapping[str, Any]) -> list[str]:
     return list(map(escape_controls, lines))
 
 
-def _format_replicas(replicas: Mapping[str, Any] | None) -> list[str]:
+def _format_replicas(replicas: Mapping[str, Any] | None, *, is_alone: bool) -> list[str]:
     """Return the state of the node's replicas, and the progress of rebalancing. Older releases report neither."""
-    if not replicas:
+    if not replicas or (is_alone and not replicas["shortage"]):
         return []
     copies, shortage = replicas["copies"], replicas["shortage"]
     lines = [f"replicas  may be fewer than {copies}: {shortage}" if shortage else f"replicas  {copies} per entry"]

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from edgecache.protocol.http import UNBOUND_BATCH
 
 from tests.system.nodes import MODELLED, NODE, Nodes, RunningNode
 
@@ -25,6 +26,7 @@ CAPPED_NODE = f"import resource; resource.setrlimit(resource.RLIMIT_DATA, ({CAP_
 PHOTO_BYTES = 4000 * 3000 * 3
 ENCODE, PUT = "POST /v1/features", "PUT /v1/features/{digest}?encoder=upload&version=1"
 BATCH, INVALIDATE = "POST /v1/features:batchGet?encoder=stored&version=1", "POST /v1/invalidations"
+BATCH_PUT = "POST /v1/features:batchPut?encoder=upload&version=1"
 EMBED = "POST /v1/embeddings"
 LABEL = "POST /v1/features/{digest}/labels?encoder=stored&version=1"
 STORED = [f"{number:064x}" for number in range(256)]
@@ -57,6 +59,7 @@ LOADS: dict[str, tuple[str, Callable[[], bytes], int]] = {
     "batch from disk": (BATCH, lambda: json.dumps({"digests": STORED[::8]}).encode(), 200),
     "oversized batch from disk": (BATCH, lambda: json.dumps({"digests": STORED}).encode(), 413),
     "oversized batch request": (BATCH, lambda: bytes(PHOTO_BYTES), 413),
+    "oversized batch of puts": (BATCH_PUT, lambda: bytes(PHOTO_BYTES), 413),
     "oversized label": (LABEL, lambda: bytes(PHOTO_BYTES), 413),
     "label": (LABEL, lambda: json.dumps({"name": "x" * 1024}).encode(), 204),
     "oversized invalidation": (INVALIDATE, lambda: bytes(PHOTO_BYTES), 413),
@@ -87,6 +90,7 @@ def send_concurrently(node: RunningNode, route: str, body: bytes, clients: int, 
     def send(number: int) -> int:
         parts: Any = [body, f"{label} {clients} {number}".encode()] if route.partition("?")[0] == ENCODE else [body]
         headers = {} if "chunked" in label else {"Content_Length": str(sum(map(len, parts)))}
+        headers |= {"Content_Type": UNBOUND_BATCH} if route == BATCH_PUT else {}
         return node.request(method, path.format(digest=f"{number:064x}"), parts, **headers).status
 
     process = Path(f"/proc/{node.process.pid}")

@@ -69,7 +69,7 @@ def _handle(connection: socket.socket) -> None:
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = arguments
-    nodes.DEFAULT_URL = parser.DEFAULT_URL = environment[URL_VARIABLE]
+    nodes.DEFAULT_URL = node_choice.DEFAULT_URL = parser.DEFAULT_URL = environment[URL_VARIABLE]
     try:
         status = _run(*arguments)
     except SystemExit as end:
@@ -125,7 +125,7 @@ def _run_blocks(page: dict[str, object]) -> int:
 if __name__ == "__main__":
     import edgecache
     from edgecache.client.cli import main as cli
-    from edgecache.client.cli import parser
+    from edgecache.client.cli import node_choice, parser
     from edgecache.client.sync import SyncClient  # noqa: F401
     from edgecache.client.transports import http as nodes
     from edgecache.encoder.workbench import cli as workbench

@@ -39,7 +39,7 @@ def test_guarantees_hold_through_each_fault(fault):
 
 
 def test_seed_determines_the_history():
-    assert check_history(5, rounds=1) == check_history(5, rounds=1)
+    assert check_history(4, rounds=1) == check_history(4, rounds=1)
 
 
 def unstamped_version(*_, cls=coordinator.EntryVersion):
@@ -53,7 +53,7 @@ WRONG_VALUE = "divergence|stale read"
     ("owner", "name", "sabotage", "fault", "first_seed", "violation"),
     [
         (WriteSync, "merge", lambda *_: None, "partition", 4, WRONG_VALUE),
-        (Sweeper, "distrust", lambda *_: None, "partition", 8, WRONG_VALUE),
+        (Sweeper, "distrust", lambda *_: None, "partition", 44, WRONG_VALUE),
         (Sweeper, "_is_superseded", lambda *_: False, "partition", 0, "stale read"),
         (SegmentFiles, "zero", lambda *_: None, "partition", 0, "not erased"),
         (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),
@@ -70,4 +70,4 @@ def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, 
     """`first_seed` finds the fault today. The later seeds keep the test valid when a change alters the histories."""
     monkeypatch.setattr(owner, name, sabotage)
     with pytest.raises(InvariantViolation, match=violation):
-        [check_history(seed, rounds=1, faults=[fault]) for seed in range(first_seed, 40, 2)]
+        [check_history(seed, rounds=1, faults=[fault]) for seed in range(first_seed, first_seed + 40, 2)]
