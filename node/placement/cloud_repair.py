@@ -64,7 +64,7 @@ class CloudRepair:
         self._cursor = 0
         self._postponed = 0
         self._expired_at = -math.inf
-        self._written_at: dict[bytes, float] = {}  # By image digest, the oldest first.
+        self._written: dict[bytes, tuple[float, bytes]] = {}  # The time and name by image digest, the oldest first.
         assert store.cloud is not None
         cloud.on_written, cloud.on_uploads_canceled = self._on_written, self._on_withdrawn
         store.cloud.on_rejected = self._on_unwanted
@@ -199,15 +199,20 @@ class CloudRepair:
             rows.append((write.name, order.stamp_of_packed(write.name)))
         # This change may have landed on top of a newer one from another node.
         order.add_to_outbox(row for row in rows if row[1] > write.stamp)
-        self._written_at.pop(digest := write.name[:DIGEST_BYTES], None)
-        self._written_at[digest] = self._now()
-        if len(self._written_at) > RECENT_MAX:
-            del self._written_at[next(iter(self._written_at))]
+        self._written.pop(digest := write.name[:DIGEST_BYTES], None)
+        self._written[digest] = self._now(), write.name
+        if len(self._written) > RECENT_MAX:
+            del self._written[next(iter(self._written))]
 
     def _on_withdrawn(self, name: bytes) -> None:
-        """Recheck an object that this node changed recently. A delayed write may have reached the cloud before that."""
-        if self._now() - self._written_at.get(name[:DIGEST_BYTES], -math.inf) < RECENT_S:
-            self._order.add_to_outbox(self._order.tombstones.rows_under(name))
+        """Recheck the objects under `name` that this node changed recently, perhaps after a delayed write did."""
+        order, recent_since = self._order, self._now() - RECENT_S
+        if is_clear(name):
+            stamp, encoders = order.tombstones.get(name), order.encoders_under(name)
+            recent = (key for at, key in self._written.values() if at > recent_since)
+            order.add_to_outbox((key, stamp) for key in recent if key[DIGEST_BYTES:] in encoders)
+        elif self._written.get(name[:DIGEST_BYTES], (-math.inf,))[0] > recent_since:
+            order.add_to_outbox(order.tombstones.rows_under(name))
 
     def _on_unwanted(self, payload: Payload) -> None:
         """Treat a rejected cloud payload as missing, and repair or delete it if it is superseded or outdated."""

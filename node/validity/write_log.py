@@ -24,7 +24,7 @@ from ..store.disk.frame_file import FrameFile, frame_bytes
 from .history import OLDER_RELEASES
 from .stamp_table import TableHeader, Tombstone, add_writers
 from .stamps import WRITER_MASK, SyncVectors
-from .write_order import Change
+from .write_order import Change, Link
 
 if TYPE_CHECKING:
     from ..store.disk.executors import DiskExecutor
@@ -73,6 +73,8 @@ class _Row(NamedTuple):
 class _ChangeEntry(msgspec.Struct, frozen=True, array_like=True, tag=1):
     change: Change
     rows: Sequence[_Row]
+    link: Link | None = None
+    """Lets a node that crashed tell which writes it has applied since the last checkpoint."""
 
 
 class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -122,7 +124,7 @@ class WriteLog:
             self.saved_wall_s, self._files = legacy.saved_at, []
         self._legacy = None
         self._saved = self._checkpoint()
-        order.on_change = lambda change, rows: self._append(_ChangeEntry(change, rows))  # type: ignore[arg-type]
+        order.on_change = lambda change, rows, link: self._append(_ChangeEntry(change, rows, link))  # type: ignore[arg-type]
         order.is_saved = lambda: self._committed in self._files
         if self.error is not None:
             return
@@ -357,6 +359,8 @@ class WriteLog:
             order.missed.merge(SyncVectors.unpack(missed).discarded)
         elif entry.change is Change.TOMBSTONE:
             tombstones += ((name, at, at & WRITER_MASK if by is None else by) for name, at, by in entry.rows)
+            if entry.link is not None:
+                order.follow(entry.link)
         elif entry.change is Change.OUTBOX_ADD:
             order.add_to_outbox(row[:2] for row in entry.rows)
         else:

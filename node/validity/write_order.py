@@ -42,6 +42,9 @@ ENCODERS_MAX = 1024
 UNCHAINED = STAMP_MAX
 """The `previous` of a write that must not count as the successor of any other."""
 
+Link = tuple[int, int, int]
+"""A write's place in its writer's sequence: the previous stamp, its own stamp and the writer ID."""
+
 _T = TypeVar("_T")
 
 
@@ -130,7 +133,7 @@ class WriteOrder:
         self.aged_s = 0.0
         self.recorded = 0
         """The number of tombstones added or raised since startup."""
-        self.on_change: Callable[[Change, Sequence[Row] | Sequence[Tombstone]], None] = lambda change, rows: None
+        self.on_change: Callable[[Change, Sequence[Row] | Sequence[Tombstone], Link | None], None] = lambda *_: None
         self.is_saved: Callable[[], bool] = lambda: True
         """Returns whether the tombstones recorded so far would survive a restart."""
         self._rng = rng
@@ -237,15 +240,23 @@ class WriteOrder:
             self.observe(stamp)
             self.progress.latest.add(dot)
             names = others
-        new = self.record([(name, stamp, writer) for name in names], added)
-        previous = write.previous and make_dot(write.previous, writer)
-        if self.progress.applied.covers(previous):
-            self._advance(dot)
-        elif write.previous != UNCHAINED:
-            _put_bounded(self._early, previous, dot, EARLY_MAX)
+        link = write.previous, stamp, writer
+        new = self.record([(name, stamp, writer) for name in names], added, link)
+        self.follow(link)
         return new
 
-    def record(self, rows: Iterable[Tombstone], added: Iterable[Tombstone] = ()) -> list[Tombstone]:
+    def follow(self, link: Link) -> None:
+        """Mark a write whose tombstones are recorded as applied, as soon as its predecessor is."""
+        previous, stamp, writer = link
+        predecessor = previous and make_dot(previous, writer)
+        if self.progress.applied.covers(predecessor):
+            self._advance(make_dot(stamp, writer))
+        elif previous != UNCHAINED:
+            _put_bounded(self._early, predecessor, make_dot(stamp, writer), EARLY_MAX)
+
+    def record(
+        self, rows: Iterable[Tombstone], added: Iterable[Tombstone] = (), link: Link | None = None
+    ) -> list[Tombstone]:
         """Add tombstones and advance the clock. Return the new ones and those already `added`, and log them all."""
         new, last, table = list(added), -1, self.tombstones
         for row in rows:
@@ -268,7 +279,7 @@ class WriteOrder:
                 self.progress.latest.add(make_dot(stamp + 1, UNKNOWN_WRITER))
         self.recorded += len(new)
         if new:
-            self.on_change(Change.TOMBSTONE, new)
+            self.on_change(Change.TOMBSTONE, new, link)
         return new
 
     def _is_tie(self, row: Tombstone) -> bool:
@@ -458,17 +469,17 @@ class WriteOrder:
             elif self.outbox.raise_to(name, stamp):
                 new.append((name, stamp))
         if new:
-            self.on_change(Change.OUTBOX_ADD, new)
+            self.on_change(Change.OUTBOX_ADD, new, None)
 
     def remove_from_outbox(self, name: bytes, up_to: int) -> None:
         """Mark the cloud change for `name` as complete, unless its stamp is higher than `up_to`."""
         if self.outbox.discard(name, up_to):
-            self.on_change(Change.OUTBOX_REMOVE, [(name, up_to)])
+            self.on_change(Change.OUTBOX_REMOVE, [(name, up_to)], None)
 
     def adopt(self, live_writers: Container[int | None]) -> Iterator[None]:
         """Take over the unconfirmed cloud changes of processes that are gone. Yields between slices."""
         applied, uploaded = self.progress.applied, self.progress.uploaded
-        # After a crash, the last writes can be in `latest` only. They are never confirmed, since some may be missing.
+        # After a gap, the last writes can be in `latest` only. They are never confirmed, since some may be missing.
         known = [*applied, *(dot for dot in self.progress.latest if not self._taken_over.covers(dot))]
         orphans = [dot for dot in known if dot & WRITER_MASK not in live_writers and not uploaded.covers(dot)]
         complete = [dot for dot in orphans if applied.entry(dot) == dot]
@@ -498,8 +509,11 @@ class WriteOrder:
     def trusts_cloud(self, payload: Payload) -> bool:
         """Return whether a payload from the cloud tier that passes `allows` is safe to serve."""
         key, stamp = payload.key, self.stamp_of(payload.key)
+        names = key.packed, key.digest, clear_name(key.encoder.name)
+        if payload.stamp < self.horizon and any(map(self.outbox.get, names)):
+            return False  # This node has yet to repair it, and the tombstone may be gone.
         if payload.stamp > stamp > 0:
-            name = max(key.packed, key.digest, clear_name(key.encoder.name), key=self.tombstones.get)
+            name = max(names, key=self.tombstones.get)
             if not self.progress.uploaded.covers(self._dot_of(name, stamp)):
                 return False  # Another cluster stamped it, and this cluster's write has not replaced it yet.
         return payload.stamp >= self.horizon or not self.is_cloud_behind

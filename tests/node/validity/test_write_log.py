@@ -37,6 +37,17 @@ async def flushed():
     return True
 
 
+def test_restart_after_a_kill_knows_which_writes_were_applied_without_a_gap():
+    order, _ = opened(directory := MemoryDirectory())
+    for number in range(3):
+        write(order, number)
+    applied = list(order.progress.applied)
+    order.issue([bytes(32)], 0)  # This one never arrives.
+    write(order, 4)
+    after, _ = opened(directory.after_process_crash())
+    assert list(after.progress.applied) == applied != list(after.progress.latest)
+
+
 def test_changes_survive_a_kill_without_a_save():
     order, _ = opened(directory := MemoryDirectory())
     for number in range(3):

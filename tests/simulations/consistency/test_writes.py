@@ -7,13 +7,15 @@ from edgecache.compat import aio
 from edgecache.node.members import write_sync
 from edgecache.node.members.swim_driver import SwimDriver
 from edgecache.node.validity import stamps
+from edgecache.node.validity.tombstone_names import clear_name
+from edgecache.node.validity.write_order import OrderedWrite
 from edgecache.node.writes import sender as write_sender
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import apply_put, delete, files_with, get, put, put_everywhere, values
+from .helpers import apply_put, delete, files_with, get, is_in_bucket, put, put_everywhere, values
 
 
 @in_virtual_time
@@ -183,3 +185,16 @@ async def test_second_width_is_accepted_and_logged_once(caplog):
         for width in (8, 16):
             assert f"these have {width}" in await node.encoders.announce(encoder, width)
         assert caplog.text.count("--strict-width") == 1
+
+
+@in_virtual_time
+async def test_clear_that_arrives_late_removes_what_was_uploaded_after_its_purge():
+    async with (fleet := Fleet(3, has_cloud=True)).cluster as cluster:
+        first, *_ = cluster.nodes
+        await put(first, 1, 1)
+        await asyncio.sleep(2)
+        assert is_in_bucket(fleet, 1)
+        first.local_writer.apply(OrderedWrite([clear_name("numbered")], first.order.clock + 1, 0, "", 77))
+        assert first.order.outbox.get(numbered_key(1).packed)
+        await asyncio.sleep(5)
+        assert not is_in_bucket(fleet, 1)
