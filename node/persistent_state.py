@@ -141,10 +141,12 @@ class PersistentState:
             return
         await disk.ready()
         if is_late := not _has_loaded(disk):
+            self._store.is_withheld = lambda entry_version: True  # Entries may load between two polls.
             self._open_disk()
             while not _has_loaded(disk):  # noqa: ASYNC110  The disk itself retries only every 30 s.
                 await asyncio.sleep(DISK_POLL_S)
             self._store.disable_disk_reads()
+            self._store.is_withheld = None
         await self._survey_disk(disk)
         if len(disk):
             await self.has_caught_up.wait()

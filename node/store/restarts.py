@@ -39,7 +39,7 @@ async def _sample(store: TieredStore, encoder: bytes) -> Payload | None:
         return (key for keys in disk.scan([encoder]) for key in keys if key.endswith(encoder))
 
     for key in islice(scan(), SAMPLES_MAX):
-        if (payload := await store.read(key)) is not None:
+        if (payload := await store.read(key, may_be_stale=True)) is not None:
             return payload
     for key in scan():  # Reading has deleted the invalid entries, but not those that are withheld.
         with contextlib.suppress(CorruptPayload):

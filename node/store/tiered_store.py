@@ -577,10 +577,15 @@ class TieredStore:
         in_memory = self.memory.ranked_keys()
         return _merge_tiers(in_memory, () if self.disk is None else await self.disk.tier.ranked_keys())
 
-    async def read(self, key: bytes) -> Payload | None:
-        """Return a payload from memory or disk, or None, without recording an access or promoting it."""
+    async def read(self, key: bytes, *, may_be_stale: bool = False) -> Payload | None:
+        """Return a payload from memory or disk, or None, without recording an access or promoting it.
+
+        `may_be_stale` allows reading a disk that has not been checked yet.
+        """
         if (cached := self.memory.peek(key)) is not None or self.disk is None or key not in self.disk.tier:
             return cached
+        if not self.is_disk_readable and not may_be_stale:
+            return None
         if (payload := self.disk.accept(key, self.disk.tier.get_nowait(key))) is None:
             return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, elapsed_s: payload)
         return payload

@@ -152,6 +152,9 @@ async def test_disk_that_opens_late_serves_nothing_that_was_replaced_meanwhile(d
             await delete(cluster.nodes[0], key)
         await asyncio.sleep(5)
         fleet.set_disk(1)
-        await asyncio.sleep(60)
+        for _ in range(400):  # The disk loads some time before the node notices and checks it.
+            await asyncio.sleep(0.1)
+            assert await node.store.read(numbered_key(DELETED).packed) is None
+        await asyncio.sleep(20)
         assert await values(cluster, DELETED) == {None}
         assert len(node.order.tombstones) <= LIMIT
