@@ -47,14 +47,18 @@ async def _sample(store: TieredStore, encoder: bytes) -> Payload | None:
     return None
 
 
-async def write_back(store: TieredStore) -> None:
-    """Write the entries that arrived while the disk was loading, replacing any older values on it."""
+async def write_back(store: TieredStore, *, is_distrusted: bool = False) -> None:
+    """Write the entries that arrived while the disk was loading, replacing any older values on it.
+
+    With `is_distrusted`, a value with the same stamp is replaced too. It may be a deleted fill whose tombstone is gone.
+    """
     disk = store.erasable_disk
     assert disk is not None
     for keys in in_batches(store.memory.keys()):
         for payload in filter(None, map(store.memory.peek, keys)):
             key = payload.key.packed
-            if (entry_version := disk.entry_version_of(key)) is not None and entry_version < payload.entry_version:
+            old, new = disk.entry_version_of(key), payload.entry_version
+            if old is not None and (old <= new if is_distrusted else old < new):
                 disk.remove(key)
                 if store.disk is not None:
                     store.disk.invalidate_reads(key)

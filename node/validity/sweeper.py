@@ -99,7 +99,8 @@ class Sweeper:
         """
         disk, order, retention = self._store.erasable_disk, self._order, self._validity.retention
         assert disk is not None
-        await write_back(self._store)  # Sweeps judge a key by its entry in memory, if it has one.
+        # Sweeps judge a key by its entry in memory, if it has one.
+        await write_back(self._store, is_distrusted=self._has_trimmed or bool(self._distrusted))
         if self._has_trimmed:  # The disk opened too late to be checked against those tombstones.
             self._distrust_disk(order.limits_since(self._saved_discards))
         if self._distrusted:  # Entries in memory arrived later.
