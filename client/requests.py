@@ -321,7 +321,7 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         return [digest for digest in dict.fromkeys(self._digests) if digest not in hits and digest not in self._misses]
 
     def _finish_if_complete(self) -> bool:
-        """Set `result` and return True if every digest is a hit or has been settled on the socket."""
+        """Set `result` and return True if every digest is a hit, a definite miss or reported as unanswered."""
         count = len(self.hits) + len(self._misses)
         if count < len(self._digests):
             self._distinct_count = self._distinct_count or len(set(self._digests))

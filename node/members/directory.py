@@ -73,7 +73,7 @@ class Directory:
         return [node for node, key_list in self._key_lists.items() if fingerprint in key_list.keys]
 
     def lists_any(self, keys: Sequence[bytes]) -> bool:
-        """Return whether `holders` would return a peer for any of `keys`."""
+        """Return whether some peer's key list contains any of `keys`."""
         fingerprints = list(map(codes.fingerprint, keys))
         return any(key_list.keys.contains_any(fingerprints) for key_list in self._key_lists.values())
 

@@ -60,7 +60,7 @@ class Peers(Protocol):
         """Return the peers that store `key` according to the directory. A miss corrects a stale entry."""
 
     def is_any_reported(self, keys: Sequence[bytes]) -> bool:
-        """Return whether `reported_holders` would return a peer for any of `keys`."""
+        """Return whether some peer stores any of `keys` according to the directory."""
 
     def unsynced_peers(self) -> Sequence[NodeId]:
         """Return the peers whose key lists are unknown and which may therefore store any key."""

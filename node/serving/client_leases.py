@@ -124,7 +124,7 @@ class ClientLeases:
         return lease if isinstance(lease, LeaseBusy) else ClaimOutcome.COMPUTE
 
     async def _wait_all(self, busy: Mapping[bytes, LeaseBusy], compute_s: float, wait_s: float) -> None:
-        """Wait until every lease in `busy` has ended, the client's patience has, or an owner stops responding."""
+        """Wait until every lease in `busy` has ended, the wait times out or an owner stops responding."""
         keys, is_stalled = list(busy), asyncio.Event()
         deadline = self._now() + min(wait_s, lease_wait_s(0.0, compute_s, elapsed_s=0.0) + CLAIM_TIMEOUT_MIN_S)
 

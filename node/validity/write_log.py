@@ -74,7 +74,7 @@ class _ChangeEntry(msgspec.Struct, frozen=True, array_like=True, tag=1):
     change: Change
     rows: Sequence[_Row]
     link: Link | None = None
-    """Lets a node that crashed tell which writes it has applied since the last checkpoint."""
+    """The write's place in its writer's sequence, from which a replay restores the version vector."""
 
 
 class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
