@@ -15,17 +15,17 @@ if TYPE_CHECKING:
     from .client.errors import CorruptImage, InconclusiveMiss, NoNodeAnswers, Refused
     from .client.images.files import Unreadable
     from .client.integrations.cached import cache_info, cached
-    from .client.integrations.function_types import Cached
+    from .client.integrations.engines.mlx_cache import VisionCache, vision_cache
+    from .client.integrations.plain_functions.static_types import Cached
     from .client.integrations.statistics import CacheInfo
-    from .client.integrations.vision_cache import VisionCache, vision_cache
     from .client.listing import Listing
     from .client.models import BatchResult, FeatureLocation
     from .client.similarity import Similar, SimilarMatch
     from .client.sync import SyncClient
     from .client.sync_listing import SyncListing
-    from .client.video.regions import Region
-    from .client.video.reuse import ReuseStats
-    from .client.video.stream import Stream
+    from .client.video.frame_reuse.policy import ReuseStats
+    from .client.video.frame_reuse.regions import Region
+    from .client.video.frame_reuse.stream import Stream
     from .client.video.sync import SyncRegion, SyncStream, SyncWatch
     from .client.video.watch import Frame, Watch
     from .protocol.errors import (
@@ -93,7 +93,7 @@ __all__ = [
 _LAZY = {
     "BatchResult": "client.models",
     "CacheInfo": "client.integrations.statistics",
-    "Cached": "client.integrations.function_types",
+    "Cached": "client.integrations.plain_functions.static_types",
     "Client": "client.client",
     "CorruptImage": "client.errors",
     "EdgeCacheError": "protocol.errors",
@@ -112,12 +112,12 @@ _LAZY = {
     "Listing": "client.listing",
     "NoNodeAnswers": "client.errors",
     "Refused": "client.errors",
-    "Region": "client.video.regions",
-    "ReuseStats": "client.video.reuse",
+    "Region": "client.video.frame_reuse.regions",
+    "ReuseStats": "client.video.frame_reuse.policy",
     "Similar": "client.similarity",
     "SimilarMatch": "client.similarity",
     "Source": "protocol.features",
-    "Stream": "client.video.stream",
+    "Stream": "client.video.frame_reuse.stream",
     "SyncClient": "client.sync",
     "SyncListing": "client.sync_listing",
     "SyncRegion": "client.video.sync",
@@ -126,13 +126,13 @@ _LAZY = {
     "UndecodableImage": "protocol.errors",
     "Unreadable": "client.images.files",
     "UnsupportedImage": "protocol.errors",
-    "VisionCache": "client.integrations.vision_cache",
+    "VisionCache": "client.integrations.engines.mlx_cache",
     "Watch": "client.video.watch",
     "cache_info": "client.integrations.cached",
     "cached": "client.integrations.cached",
     "is_text": "protocol.texts",
     "unwrap_text": "protocol.texts",
-    "vision_cache": "client.integrations.vision_cache",
+    "vision_cache": "client.integrations.engines.mlx_cache",
 }
 
 aliases.install()

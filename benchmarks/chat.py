@@ -20,7 +20,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.client.integrations.layer_calls import layer_calls
+from tests.client.integrations.torch_modules.layer_calls import layer_calls
 from tests.system.nodes import Nodes
 
 from . import chat_llama

@@ -16,9 +16,9 @@ from tempfile import TemporaryDirectory
 from unittest import mock
 
 import av
-from edgecache.client.video import gop
-from edgecache.client.video.recordings import read_video
-from edgecache.client.video.sources import parse_source
+from edgecache.client.video.capture import gop
+from edgecache.client.video.capture.recordings import read_video
+from edgecache.client.video.capture.sources import parse_source
 
 from .report import Table, processor
 from .scenes import DOCS

@@ -12,8 +12,8 @@ from pathlib import Path
 from statistics import median
 
 import numpy as np
+from edgecache.encoder.hub.preset_download import fetch_sentencepiece
 from edgecache.encoder.load import load
-from edgecache.encoder.models.preset_download import fetch_sentencepiece
 from edgecache.encoder.presets import PRESETS
 
 from tests.system.nodes import Nodes, photo

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import numpy as np
-from edgecache.client.video.raw_frames import RawFrame
-from edgecache.client.video.recordings import read_video
-from edgecache.client.video.sampling import FPS
-from edgecache.client.video.sources import parse_source
+from edgecache.client.video.capture.raw_frames import RawFrame
+from edgecache.client.video.capture.recordings import read_video
+from edgecache.client.video.capture.sampling import FPS
+from edgecache.client.video.capture.sources import parse_source
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont, ImageOps
 

@@ -28,9 +28,9 @@ from typing import Any
 import numpy as np
 from edgecache.client.images.pixel_files import iter_bmp_chunks, pack_bmp_rows
 from edgecache.client.images.snapshot import hash_pixels
-from edgecache.client.video.raw_frames import RawFrame
-from edgecache.client.video.reuse import PROMISE
-from edgecache.client.video.stream import Stream
+from edgecache.client.video.capture.raw_frames import RawFrame
+from edgecache.client.video.frame_reuse.policy import PROMISE
+from edgecache.client.video.frame_reuse.stream import Stream
 from edgecache.encoder.load import load
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import FeatureKey

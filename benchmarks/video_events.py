@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import numpy as np
-from edgecache.client.video.center_crop import SMALLEST_CROP
+from edgecache.client.video.frame_reuse.center_crop import SMALLEST_CROP
 
 from .report import Table
 from .scenes import Pixels, draw_counters, draw_person, make_clips, read_clip, shift, write_clip

@@ -23,11 +23,11 @@ from typing import Any
 
 import numpy as np
 from edgecache.client.images.snapshot import hash_pixels
-from edgecache.client.video.center_crop import CROPS, make_probe_image
-from edgecache.client.video.regions import Box, Region, split_into_tiles
-from edgecache.client.video.reuse import PROMISE
-from edgecache.client.video.sampling import FPS
-from edgecache.client.video.stream import Stream
+from edgecache.client.video.capture.sampling import FPS
+from edgecache.client.video.frame_reuse.center_crop import CROPS, make_probe_image
+from edgecache.client.video.frame_reuse.policy import PROMISE
+from edgecache.client.video.frame_reuse.regions import Box, Region, split_into_tiles
+from edgecache.client.video.frame_reuse.stream import Stream
 from edgecache.encoder.experimental.motion import PATCH, warp_features
 from edgecache.protocol.features import Features
 from numpy.typing import NDArray

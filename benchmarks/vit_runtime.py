@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from edgecache.encoder.models.preset_download import fetch_preset
+from edgecache.encoder.hub.preset_download import fetch_preset
 from edgecache.encoder.native import kernels, recipes
 from edgecache.encoder.native.load import load_tower
 from edgecache.encoder.native.tower import NativeTower

@@ -57,14 +57,14 @@ from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, f
 from .similarity import Similar, build_query, format_label_query, rank_candidates, warn_if_partial
 from .transports.http import HttpResponse, HttpTransport
 from .transports.urls import list_members
-from .video.sampling import FPS
+from .video.capture.sampling import FPS
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from ..compat import Self
     from .tensors import FeaturesLike
-    from .video.stream import Stream
+    from .video.frame_reuse.stream import Stream
     from .video.watch import Watch
 
 _T = TypeVar("_T")
@@ -662,9 +662,9 @@ class Client:
         """Return the stream with these settings. Creating one may evict the least recently used."""
         # Most programs use no video, and should not wait for these imports.
         from .frame_labels import FrameLabeler
-        from .video.key_frames import KeyFrameStore
-        from .video.shared_key_frames import SharedKeyFrames
-        from .video.stream import Stream
+        from .video.frame_reuse.key_frames import KeyFrameStore
+        from .video.frame_reuse.shared_key_frames import SharedKeyFrames
+        from .video.frame_reuse.stream import Stream
 
         key = name, promise, whole_frame, ignore_small_changes
         is_labeled = is_shared and self._options.namespace is None

@@ -29,7 +29,7 @@ from .models import BatchResult, FeatureLocation
 from .requests import GetManyRequest, GetRequest, LocateRequest
 from .similarity import Similar
 from .sync_listing import SyncListing
-from .video.sampling import FPS
+from .video.capture.sampling import FPS
 from .video.sync import SyncStream, SyncWatch
 from .write_behind import LINGER_S, WriteBehind
 

@@ -88,7 +88,8 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
             return _load_preset(spec, threads)
         case Kind.HUGGINGFACE:
             with require_extra("hf"):
-                from .models import backbone, hub, huggingface
+                from .hub import model as hub
+                from .models import backbone, huggingface
             if spec.is_projected:
                 return huggingface.load_projected(spec.source)
             model = hub.resolve_model(spec.source)
@@ -125,7 +126,8 @@ def _load_native(spec: Spec, threads: int) -> Encoder | None:
     if not all(map(find_spec, ("torch", "transformers"))):  # Let the fallback report this before any download.
         return None
     with require_extra("hf"):
-        from .models import hub, runtime_choice
+        from .hub import model as hub
+        from .models import runtime_choice
     model = hub.resolve_model(spec.source)
     return runtime_choice.load_native(model, threads, spec.output) if model.is_known_vit else None
 

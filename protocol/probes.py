@@ -1,6 +1,7 @@
-"""The digests of the test patterns that streams encode to detect a center crop (`client/video/center_crop.py`).
+"""The digests of the test patterns that streams encode to detect a center crop.
 
-Search hides them by digest, which also covers the copies that older clients have stored.
+`client/video/frame_reuse/center_crop.py` draws them. Search hides them by digest, which also covers the copies that
+older clients have stored.
 """
 
 PROBE_DIGESTS = frozenset(

@@ -25,7 +25,7 @@ from ...common.command_line import OneLineParser
 from ...common.escaping import echo, escape_controls
 from ...common.extras import install_command
 from ...compat import aio
-from ...encoder.models.download_progress import show_progress
+from ...encoder.hub.download_progress import show_progress
 from ...encoder.presets import PRESETS
 from ...encoder.spec import TINY
 from ...protocol.errors import EdgeCacheError
@@ -75,7 +75,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _choose_encoder() -> str:
     """Download the preset and return its name, or fall back to the bundled model."""
-    from ...encoder.models.preset_download import fetch_preset  # Deferred because the Hub's client is slow to import.
+    from ...encoder.hub.preset_download import fetch_preset  # Deferred because the Hub's client is slow to import.
 
     try:
         with show_progress(DINOV2_SMALL) as on_progress:

@@ -19,8 +19,8 @@ from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX, is_leg
 from ...protocol.keys import DIGEST_EXPECTED, is_digest, parse_digest
 from ...protocol.names import EXPECTED, is_name
 from ..images.files import STANDARD_INPUT, find_images, has_image_extension, is_file
-from ..integrations.legacy_keys import hash_legacy_calls_of_file
-from ..integrations.sources import hash_decoded_file
+from ..integrations.plain_functions.image_arguments import hash_decoded_file
+from ..integrations.plain_functions.legacy_keys import hash_legacy_calls_of_file
 from ..models import BatchResult
 from .concurrency import RetryPolicy, map_concurrently
 from .digest_lists import find_digests, parse_digest_list

@@ -13,7 +13,7 @@ from ...common.command_line import OneLineParser, add_command
 from ...common.escaping import echo
 from .. import environment
 from ..defaults import DEFAULT_TIMEOUT_S, DEFAULT_URL, PROMISE
-from ..video.sampling import FPS
+from ..video.capture.sampling import FPS
 from .completion import generate_script
 from .formatting import SUCCESS
 

@@ -19,8 +19,8 @@ from ...common.escaping import echo
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..errors import ModelGone
 from ..images.files import Unreadable, are_all_missing
-from ..video.camera import BACKOFF_INITIAL_S, BACKOFF_MAX_S
-from ..video.containers import import_av
+from ..video.capture.camera import BACKOFF_INITIAL_S, BACKOFF_MAX_S
+from ..video.capture.containers import import_av
 from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail
 from .json_lines import JsonLinesWriter
 from .model_wait import ModelWait
@@ -33,7 +33,7 @@ from .watch_status import StatusLine, Tally, message_prefix
 
 if TYPE_CHECKING:
     from ..client import Client
-    from ..video.reuse import ReuseStats
+    from ..video.frame_reuse.policy import ReuseStats
     from ..video.watch import Frame, Watch
 
 NOISY_FRAMES_MIN = 30

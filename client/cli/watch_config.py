@@ -14,10 +14,10 @@ from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
 from ..client import STREAMS_MAX
 from ..images.files import Unreadable
-from ..video.reuse import ReusePolicy
-from ..video.sampling import check_fps
-from ..video.sources import parse_source
-from ..video.tls import check_tls_verify
+from ..video.capture.sampling import check_fps
+from ..video.capture.sources import parse_source
+from ..video.capture.tls import check_tls_verify
+from ..video.frame_reuse.policy import ReusePolicy
 
 CAMERAS_MAX = STREAMS_MAX
 _NAME_CHARS_MAX = 64

@@ -16,7 +16,7 @@ from .model_cache import ModelCache
 
 if TYPE_CHECKING:
     from ..sync import SyncClient
-    from .function_types import Cached, Decorator, Model
+    from .plain_functions.static_types import Cached, Decorator, Model
     from .statistics import CacheInfo
 
 _P = ParamSpec("_P")
@@ -81,7 +81,7 @@ def cached(
     if not _is_module(target) and not _comes_from(model, "llama_cpp."):
         if not callable(model):
             raise InvalidValue(f"{label}: expected a torch module, a pipeline, a llama.cpp chat handler or a function")
-        from .functions import cache_function
+        from .plain_functions.cached_function import cache_function
 
         name, version = _check_identity(FUNCTION_PREFIX, name, version)
         cache = ModelCache(client, exact=exact)
@@ -90,14 +90,14 @@ def cached(
         raise InvalidValue(f"{label}: batched, key and ignore are for functions")
     is_named = name is not None or version is not None
     if _is_module(target):
-        from .modules import cache_module
+        from .torch_modules.methods import cache_module
 
         identity = _check_identity(MODULE_PREFIX, name, version) if is_named else None
         cache_module(target, ModelCache(client, exact=exact), identity)
     elif is_named:
         raise InvalidValue(f"{label}: it is identified by its weights; name and version are for functions and modules")
     else:
-        from .chat_handler import patch_handler
+        from .engines.llama_cpp_handler import patch_handler
 
         patch_handler(target, ModelCache(client, exact=exact))
     return model
@@ -112,7 +112,7 @@ def cache_info(model: object) -> CacheInfo:
     target = _unwrap(model)
     cache = getattr(target, "_edgecache", None)
     if _is_module(target):
-        from .modules import find_cached_methods
+        from .torch_modules.methods import find_cached_methods
 
         cache = next((method.cache for method in find_cached_methods(target)), cache)
     if not isinstance(cache, ModelCache):

@@ -1,1 +1,1 @@
-"""Video streams, in which an unchanged frame reuses the features of an earlier key frame."""
+"""Video and cameras. Start with `watch.py`, which reads frames with `capture` and encodes them with `frame_reuse`."""

@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from ...compat import Self
     from ...protocol.features import Features
     from ..images.snapshot import ImageLike
-    from . import regions
-    from . import stream as streams
     from . import watch as watches
-    from .regions import Box
-    from .reuse import ReuseStats
+    from .frame_reuse import regions
+    from .frame_reuse import stream as streams
+    from .frame_reuse.policy import ReuseStats
+    from .frame_reuse.regions import Box
     from .watch import Frame
 
 _T = TypeVar("_T")

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import TEXT_CHARS_MAX
 from ..errors import NoNodeAnswers, Refused
-from .camera import BACKOFF_MAX_S
-from .decoding import read_frames
-from .raw_frames import RawFrame
-from .reuse import ReuseStats
-from .sampling import check_fps
-from .sources import VideoSource, parse_source
-from .threaded_iterator import ThreadedIterator
-from .tls import TlsVerify, check_tls_verify
+from .capture.camera import BACKOFF_MAX_S
+from .capture.decoding import read_frames
+from .capture.raw_frames import RawFrame
+from .capture.sampling import check_fps
+from .capture.sources import VideoSource, parse_source
+from .capture.threaded_iterator import ThreadedIterator
+from .capture.tls import TlsVerify, check_tls_verify
+from .frame_reuse.policy import ReuseStats
 
 if TYPE_CHECKING:
     import numpy as np
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from ...compat import Self
     from ...protocol.features import Features
-    from .stream import Stream
+    from .frame_reuse.stream import Stream
 
 _log = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 
 from ...protocol.errors import InvalidValue
 from ..description import Description
+from ..hub.model import Model, is_timm_config
 from ..images.preprocessing import Preprocessing
 from ..native.checkpoint import read_config
 from ..runtimes import Array, require_extra
 from ..spec import POOLED_SUFFIX
-from .hub import Model, is_timm_config
 from .torch_encoder import ModuleEncoder, check_finite_weights
 from .variants import check_aspect_ratio, choose_backbone_decoding, list_backbone_files
 

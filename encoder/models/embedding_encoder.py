@@ -10,6 +10,7 @@ from PIL import Image
 
 from ...protocol.errors import EncoderUnavailable, ImageError, UnsupportedImage
 from ..description import Description
+from ..hub.model_files import get_cache_directory
 from ..native.checkpoint import detect_family, find_weight_files, index_checkpoint, parse_shape, read_config
 from ..native.float_layers import Weights
 from ..native.heads import load_head
@@ -18,7 +19,6 @@ from ..native.text_tower import TextTower, count_positions
 from ..presets import PresetFile
 from ..runtimes import Array
 from .image_encoder import ImageEncoder
-from .model_files import get_cache_directory
 from .native_encoder import NativeEncoder
 from .tokenizer import TOKENIZER, TOKENIZER_CONFIG, OptionalTokenizer
 from .variants import choose_backbone_decoding, preprocess_like_transformers

@@ -12,11 +12,11 @@ import torch
 import transformers
 
 from ...protocol.errors import InvalidValue
+from ..hub.model import resolve_model
 from ..images.preprocessing import Preprocessing, parse_preprocessing
 from ..native.checkpoint import find_weight_files
 from ..spec import PROJECTED_SUFFIX
 from . import checkpoint
-from .hub import resolve_model
 from .projected import ProjectedEncoder, Projector
 from .torch_encoder import TorchEncoder
 from .variants import list_projected_files

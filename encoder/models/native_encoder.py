@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from ..description import Description
+from ..hub.model_files import get_cache_directory
 from ..images.preprocessing import Preprocessing
 from ..native.load import load_tower
 from ..native.recipes import Recipe
 from .image_encoder import ImageEncoder
-from .model_files import get_cache_directory
 
 
 class NativeEncoder(ImageEncoder):

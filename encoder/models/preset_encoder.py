@@ -6,11 +6,11 @@ import threading
 from importlib.util import find_spec
 
 from ...protocol.pooling import TEXT_PRESET_NAMES
+from ..hub.preset_download import fetch_preset, fetch_sentencepiece
 from ..presets import Preset, ProgressCallback
 from .embedding_encoder import EmbeddingEncoder
 from .image_encoder import ImageEncoder
 from .native_encoder import NativeEncoder
-from .preset_download import fetch_preset, fetch_sentencepiece
 
 
 def load(

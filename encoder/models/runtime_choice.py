@@ -20,6 +20,8 @@ import msgspec
 from ...common.files import read_small_file, replace_small_file
 from ...compat import python_command
 from ...protocol.errors import InvalidValue
+from ..hub.model import Model
+from ..hub.model_files import get_cache_directory
 from ..images.preprocessing import Preprocessing
 from ..native import kernels, recipes
 from ..native.checkpoint import find_weight_files
@@ -27,9 +29,7 @@ from ..native.load import NeedsFloat
 from ..spec import POOLED_SUFFIX, PROJECTED_SUFFIX
 from .agreement import LOSSLESS_COSINE
 from .embedding_encoder import EmbeddingEncoder, PooledEncoder
-from .hub import Model
 from .image_encoder import ImageEncoder
-from .model_files import get_cache_directory
 from .native_encoder import NativeEncoder
 from .variants import choose_backbone_decoding, list_backbone_files, list_projected_files
 

@@ -19,12 +19,12 @@ import torch
 from ...protocol.errors import InvalidValue
 from ...protocol.texts import TRUNCATE_TO_FIT, wrap_text
 from ..description import Description
+from ..hub.model import resolve_model
 from ..native import recipes
 from ..native.load import NeedsFloat
 from ..spec import PROJECTED_SUFFIX
 from . import backbone, huggingface
 from .agreement import LOSSLESS_COSINE, compute_worst_cosine, make_test_images
-from .hub import resolve_model
 from .native_encoder import NativeEncoder
 from .runtime_choice import Trial, hash_model, open_native
 

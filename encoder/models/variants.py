@@ -8,10 +8,10 @@ from pathlib import Path
 from PIL import Image
 
 from ...protocol.errors import ImageTooLarge
+from ..hub.model import Model
 from ..images.preprocessing import Preprocessing, preprocess_image
 from ..native.checkpoint import find_weight_files
 from ..runtimes import Array
-from .hub import Model
 from .tokenizer import TOKENIZER, TOKENIZER_CONFIG
 
 # Image processors resize the shorter side before they crop, so their memory use grows with the aspect ratio.

@@ -14,7 +14,7 @@ from ...common.columns import wrap_for
 from ...common.escaping import echo, escape_controls
 from ...common.variables import warn_about_unknown_variables
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ..models.download_progress import show_progress
+from ..hub.download_progress import show_progress
 from ..runtimes import Runtime, require_extra
 from ..spec import Kind, Spec
 from . import outputs
@@ -71,14 +71,14 @@ def _fetch_optional_files(encoder: str) -> None:
     spec = Spec.parse(encoder)
     if spec.kind is Kind.PRESET:
         with require_extra("images"):
-            from ..models.preset_download import fetch_sentencepiece
+            from ..hub.preset_download import fetch_sentencepiece
         fetch_sentencepiece(PRESETS[spec.source])
 
 
 def _prepare_copy(encoder: str, directory: Path) -> Callable[[], None]:
     """Check the arguments of `download --to` before a long download, and return a function that writes the files."""
-    from ..models.hub import copy_model
-    from ..models.preset_download import copy_preset
+    from ..hub.model import copy_model
+    from ..hub.preset_download import copy_preset
     from ..presets import PRESETS
 
     spec = Spec.parse(encoder)

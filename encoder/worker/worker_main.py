@@ -30,9 +30,9 @@ from ...protocol.errors import EdgeCacheError, ImageError, InvalidValue
 from ...protocol.pooling import get_text_shape
 from ...protocol.texts import is_text
 from ..allotment import Canceled
+from ..hub.download_progress import report_downloads
+from ..hub.model_files import remember_digests
 from ..load import Encoder, load
-from ..models.download_progress import report_downloads
-from ..models.model_files import remember_digests
 from . import wire
 from .lanes import Lanes, Response
 

@@ -1,7 +1,8 @@
 """Recognizes the entries that a cached function reads on its way to a result, so that a call counts as one request.
 
 A function with arguments besides its image first reads that image's secret, from which it derives the result's digest
-(`client/integrations/sealing.py`). Secrets and results share an encoder, but only results record an inference time.
+(`client/integrations/plain_functions/sealing.py`). Secrets and results share an encoder, but only results record an
+inference time.
 """
 
 from __future__ import annotations

@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 from ...client.client import Client
 from ...client.images.files import Unreadable
 from ...client.images.snapshot import ImageLike
-from ...client.video.center_crop import CenterCrop, detect_crop
-from ...client.video.distance import Thumbnail
-from ...client.video.reuse import AdaptiveThreshold
-from ...client.video.stream import Stream
+from ...client.video.frame_reuse.center_crop import CenterCrop, detect_crop
+from ...client.video.frame_reuse.distance import Thumbnail
+from ...client.video.frame_reuse.policy import AdaptiveThreshold
+from ...client.video.frame_reuse.stream import Stream
 from ...client.video.watch import Watch
 from ...common.escaping import echo
 from ...common.progress import ProgressBar

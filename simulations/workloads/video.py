@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ...client.video.reuse import PROMISE, AdaptiveThreshold
+from ...client.video.frame_reuse.policy import PROMISE, AdaptiveThreshold
 from .requests import HOUR_S, Requests, check_request_count, pack_ids, sample_zipf, sort_requests
 from .video_trace import VideoTrace, read
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ...client.video.reuse import KEY_FRAMES, AdaptiveThreshold
+from ...client.video.frame_reuse.policy import KEY_FRAMES, AdaptiveThreshold
 from ...protocol.errors import InvalidValue
 
 SUFFIX = ".npz"

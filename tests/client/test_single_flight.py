@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from edgecache import SyncClient
 from edgecache.client import single_flight
-from edgecache.client.integrations import function_store
+from edgecache.client.integrations.plain_functions import store as function_store
 from edgecache.client.single_flight import Flight
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport

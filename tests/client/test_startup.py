@@ -30,7 +30,7 @@ def test_cached_imports_only_what_it_needs():
     modules = set(subprocess.check_output([sys.executable, "-c", PROGRAM], text=True).split())
     assert not modules.intersection(UNNEEDED)
     video = {name.rpartition(".")[2] for name in modules if name.startswith("edgecache.client.video.")}
-    assert video == {"sampling", "sync"}  # These hold a default value and the blocking wrappers.
+    assert video == {"capture", "sampling", "sync"}  # These hold a default value and the blocking wrappers.
 
 
 @pytest.fixture

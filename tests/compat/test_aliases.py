@@ -5,7 +5,7 @@ from importlib import import_module
 
 import edgecache
 import pytest
-from edgecache.compat.aliases import ALIASES, MOVED_MODULES
+from edgecache.compat.moved import MOVED_MODULES, MOVED_NAMES
 
 
 def resolve(path):
@@ -14,12 +14,12 @@ def resolve(path):
 
 
 # The connector imports vLLM, so its alias is tested with the connector.
-@pytest.mark.parametrize("old", [old for old in ALIASES if ".connector." not in old])
+@pytest.mark.parametrize("old", [old for old in MOVED_NAMES if ".connector." not in old])
 def test_old_path_resolves_to_the_current_object(old):
-    assert resolve(old) is resolve(ALIASES[old])
+    assert resolve(old) is resolve(MOVED_NAMES[old])
 
 
-@pytest.mark.parametrize("old", MOVED_MODULES)
+@pytest.mark.parametrize("old", [old for old in MOVED_MODULES if old != "client.integrations.connector"])
 def test_moved_module_has_the_same_names(old):
     current = vars(import_module(f"edgecache.{MOVED_MODULES[old]}"))
     assert all(resolve(f"{old}.{name}") is value for name, value in current.items() if not name.startswith("__"))

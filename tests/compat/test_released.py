@@ -7,7 +7,6 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import edgecache
-import pytest
 import torch
 
 RECORDED = json.loads(Path(__file__).with_name("bf5bd3b.json").read_text())

@@ -13,8 +13,9 @@ import torch
 
 transformers: Any = pytest.importorskip("transformers")
 
-from edgecache.encoder.models import hub_retries, huggingface  # noqa: E402
-from edgecache.encoder.models.download_progress import report_downloads  # noqa: E402
+from edgecache.encoder.hub import retries as hub_retries  # noqa: E402
+from edgecache.encoder.hub.download_progress import report_downloads  # noqa: E402
+from edgecache.encoder.models import huggingface  # noqa: E402
 from edgecache.encoder.workbench import cli  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue  # noqa: E402
 from huggingface_hub import constants  # noqa: E402

@@ -13,8 +13,8 @@ from edgecache import SyncClient
 from edgecache.client.transports import http as http_transport
 
 from tests.client.integrations.fake_client import settled
-from tests.client.integrations.layer_calls import layer_calls
 from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
+from tests.client.integrations.torch_modules.layer_calls import layer_calls
 from tests.system.nodes import Nodes
 
 

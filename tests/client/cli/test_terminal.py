@@ -9,7 +9,7 @@ from edgecache import Client
 from edgecache.client.cli import digests
 from edgecache.client.cli.parser import build_parser
 from edgecache.client.cli.terminal import hide_internal_names
-from edgecache.client.video.key_frames import KeyFrameStore
+from edgecache.client.video.frame_reuse.key_frames import KeyFrameStore
 from edgecache.common.columns import shorten, text_width, wrap_lines
 from edgecache.node.monitoring.health import check_cloud
 from edgecache.protocol.keys import digest_of

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from edgecache.client.cli import watch
 from edgecache.client.cli.watch_config import CAMERAS_MAX, WatchSettings, read_cameras
-from edgecache.client.video import camera
+from edgecache.client.video.capture import camera
 from edgecache.protocol.errors import InvalidValue
 
 from tests.certificates import write_certificate

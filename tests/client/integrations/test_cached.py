@@ -16,8 +16,8 @@ from edgecache.client.integrations import model_cache, statistics
 from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient, settled
-from tests.client.integrations.layer_calls import layer_calls
 from tests.client.integrations.tiny_vlms import MODELS, WORDS, SyntheticImage, image_inputs, model_inputs, tiny
+from tests.client.integrations.torch_modules.layer_calls import layer_calls
 
 CAT, DOG, CAR = SyntheticImage(1), SyntheticImage(2, crops=5), SyntheticImage(3)
 

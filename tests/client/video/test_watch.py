@@ -17,8 +17,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, NoNodeAnswers, SyncClient
 from edgecache.client.images.files import Unreadable
-from edgecache.client.video import camera as cameras
-from edgecache.client.video import folder, watch
+from edgecache.client.video import watch
+from edgecache.client.video.capture import camera as cameras
+from edgecache.client.video.capture import folder
 from edgecache.compat import aio
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import digest_of

@@ -13,10 +13,11 @@ from types import SimpleNamespace
 
 import pytest
 from edgecache.common.hub_snapshots import find_snapshot
-from edgecache.encoder.models import hub_cache, hub_retries
-from edgecache.encoder.models.download_progress import report_downloads
-from edgecache.encoder.models.hub import copy_model, resolve_model
-from edgecache.encoder.models.preset_download import copy_preset, fetch_preset
+from edgecache.encoder.hub import cache as hub_cache
+from edgecache.encoder.hub import retries as hub_retries
+from edgecache.encoder.hub.download_progress import report_downloads
+from edgecache.encoder.hub.model import copy_model, resolve_model
+from edgecache.encoder.hub.preset_download import copy_preset, fetch_preset
 from edgecache.encoder.presets import PRESETS, PresetFile
 from edgecache.encoder.workbench import cli
 from edgecache.protocol.errors import EncoderUnavailable

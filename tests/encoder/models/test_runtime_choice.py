@@ -7,10 +7,10 @@ import sys
 import msgspec
 import numpy as np
 import pytest
+from edgecache.encoder.hub.model_files import get_cache_directory
 from edgecache.encoder.load import load, load_reference
 from edgecache.encoder.models import runtime_choice
 from edgecache.encoder.models.agreement import compute_worst_cosine
-from edgecache.encoder.models.model_files import get_cache_directory
 from edgecache.encoder.models.runtime_trial import run_trial
 from edgecache.encoder.native import kernels
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue

@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from edgecache.encoder.hub.preset_download import fetch_preset
 from edgecache.encoder.images.decoding import decode_image
 from edgecache.encoder.images.preprocessing import preprocess_image
 from edgecache.encoder.models import checkpoint
-from edgecache.encoder.models.preset_download import fetch_preset
 from edgecache.encoder.native import recipes
 from edgecache.encoder.native.load import load_tower
 from edgecache.encoder.presets import PRESETS

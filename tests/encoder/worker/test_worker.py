@@ -67,17 +67,17 @@ class Encoder:
         return np.full(self.shape, len(command), np.float32)
 
 def make_after_downloading():
-    from edgecache.encoder.models.download_progress import ProgressReporter
+    from edgecache.encoder.hub.download_progress import ProgressReporter
     ProgressReporter(9_000_000).report(2_000_000)
     time.sleep(60)
 
 def make_after_waiting():
-    from edgecache.encoder.models.download_progress import report_wait
+    from edgecache.encoder.hub.download_progress import report_wait
     report_wait("retrying in 25 s")
     time.sleep(60)
 
 def make_after_hashing():
-    from edgecache.encoder.models.model_files import hash_file
+    from edgecache.encoder.hub.model_files import hash_file
     Encoder.identity = EncoderIdentity("hashed", "1", hash_file(pathlib.Path(os.__file__)))
     return Encoder()
 

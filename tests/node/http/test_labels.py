@@ -10,7 +10,7 @@ from datetime import datetime
 import numpy as np
 import pytest
 from edgecache import Refused
-from edgecache.client.video.center_crop import CROPS, make_probe_image
+from edgecache.client.video.frame_reuse.center_crop import CROPS, make_probe_image
 from edgecache.node.similarity import vectors
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.labels import ImageLabel

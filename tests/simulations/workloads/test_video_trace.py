@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache import Client
-from edgecache.client.video.distance import SIDE, Thumbnail
-from edgecache.client.video.reuse import AdaptiveThreshold, ReusePolicy
+from edgecache.client.video.frame_reuse.distance import SIDE, Thumbnail
+from edgecache.client.video.frame_reuse.policy import AdaptiveThreshold, ReusePolicy
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
 from edgecache.simulations.workloads import recording, video_trace

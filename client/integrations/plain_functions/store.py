@@ -1,0 +1,268 @@
+"""Decides where the results of a function are stored, and finds them there.
+
+A result has up to three slots, and goes in the first that no other result occupies:
+
+1. If the call has one image and no other arguments: that image's digest, where `get` and `similar` find it.
+2. A digest of the call.
+3. A digest of the call and its circumstances, such as the image's path.
+
+An entry's note lists the circumstances that its result depends on. In slots 2 and 3, the results of images are sealed
+(`sealing.py`). Most lookups end at their first slot.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ....protocol.features import to_input_tensor
+from ....protocol.function_encoders import FUNCTION_PREFIX, function_versions
+from ....protocol.keys import DIGEST_BYTES
+from ..cluster_history import ClusterHistory
+from ..hashing import hash_value
+from ..packing import CachedResult, PackedResult, PackingError, holds_tensor, pack, unpack
+from .path_parts import contains_path_part, spell_paths
+from .sealing import SECRET_BYTES, derive, pack_bytes, seal, unpack_bytes, unseal
+
+if TYPE_CHECKING:
+    from ..model_cache import ModelCache
+    from .image_arguments import Source
+
+_CIRCUMSTANCES: Final = ("call", "paths", "gradients", "decoded")
+# The time that a caller has to store a new secret, including the delay of the write-behind queue.
+_SECRET_LEASE_S: Final = 0.1
+
+
+class Slot(NamedTuple):
+    """A place for a result. `key` encrypts it."""
+
+    version: str
+    digest: bytes
+    key: bytes | None = None
+
+
+@dataclass(slots=True, eq=False)
+class Lookup:
+    """The search for one input's result."""
+
+    call: bytes
+    """A digest of all arguments."""
+    sources: Sequence[Source]
+    images: Sequence[bytes]
+    """The digests of the images whose deletion erases the result."""
+    is_one_image: bool
+    is_grad_enabled: bool
+    is_read_only: bool = False
+    """Whether no result will be stored after a miss, so that the search need not write anything either."""
+    path_types: str = ""
+    """The types of the paths among the arguments, which a result that contains a path may repeat."""
+    hit: CachedResult | None = None
+    code: str = field(default="", init=False)
+    """The digest of the code that computed `hit`. Earlier releases recorded none."""
+    settings: str = field(default="", init=False)
+    """The digest of that code's closure and instance, if it had any."""
+    slot: Slot = field(init=False)
+    """The slot that was searched last, and that receives the result after a miss."""
+    depends_on_path: bool = False
+    """Whether this call's result for another path contains that path, which the keys of earlier releases ignore."""
+    positions: str = field(default="", init=False)
+    unknown_images: Collection[bytes] = field(default=(), init=False)
+    """The images for which the search found no secret, and created one."""
+
+    @property
+    def paths(self) -> list[str]:
+        return [path for source in self.sources for path in source.paths]
+
+    def describe(self, circumstance: str) -> str:
+        if circumstance == "call":
+            return self.call.hex()
+        if circumstance == "paths":
+            return hash_value(spell_paths(self.paths)).hex()
+        if circumstance == "path_types":
+            return hash_value(self.path_types)[:8].hex()
+        if circumstance == "gradients":
+            return str(self.is_grad_enabled)
+        return "".join(str(int(source.decoding.was_pending)) for source in self.sources if source.decoding)
+
+    def accepts(self, note: Mapping[str, Any]) -> bool:
+        """Return whether an entry was computed by the same call in equivalent circumstances."""
+        names = *_CIRCUMSTANCES, "path_types"  # The third slot's digest omits the types, as in earlier releases.
+        return "call" in note and all(note[name] == self.describe(name) for name in names if name in note)
+
+    def build_note(self, result: object) -> dict[str, str]:
+        """Return the circumstances that `result` depends on, and the positions at which the function left its files."""
+        is_relevant = (
+            True,
+            contains_path_part(result, self.paths),
+            not self.is_grad_enabled and holds_tensor(result),  # With gradients, the result might require them.
+            any(source.decoding and not source.decoding.is_irrelevant() for source in self.sources),
+        )
+        note = {name: self.describe(name) for name, counts in zip(_CIRCUMSTANCES, is_relevant, strict=True) if counts}
+        if "paths" in note:
+            note["path_types"] = self.describe("path_types")
+        if files := [source.file for source in self.sources if source.file is not None]:
+            note["positions"] = " ".join("closed" if file.closed else str(file.tell()) for file in files)
+        return note
+
+    def advance_files(self) -> None:
+        """Leave the caller's files where the function left them, since a caller may read on from there."""
+        files = (source.file for source in self.sources if source.file is not None)
+        for file, position in zip(files, self.positions.split(), strict=False):
+            if position.isdecimal():
+                file.seek(int(position))
+
+
+class FunctionStore:
+    """The results of one version of a function. It is safe to use from several threads."""
+
+    def __init__(self, cache: ModelCache, name: str, version: str) -> None:
+        self._cache, self.encoder, self._versions = cache, FUNCTION_PREFIX + name, function_versions(version)
+        self._history = ClusterHistory(cache, self.encoder)
+
+    def find(self, lookups: Sequence[Lookup], timeout_s: float) -> None:
+        """Set the `hit` of each lookup, or else the `slot` for its result."""
+        pending = [lookup for lookup in lookups if lookup.is_one_image]
+        for lookup in pending:
+            lookup.slot = Slot(self._versions.image, lookup.images[0])
+        pending = self._search(pending, self._versions.image, timeout_s)
+        pending += [lookup for lookup in lookups if not lookup.is_one_image]
+        if not pending:
+            return
+        images = {image for lookup in pending for image in lookup.images}
+        if pending[0].is_read_only:
+            secrets, created = self._get_bytes("secret", images, timeout_s), set[bytes]()
+            pending = [lookup for lookup in pending if secrets.keys() >= set(lookup.images)]
+        else:
+            secrets, created = self._get_secrets(images, timeout_s)
+            for lookup in pending if created else ():
+                lookup.unknown_images = created.intersection(lookup.images)
+        for is_last in (False, True):
+            for lookup in pending:
+                call = hash_value([*map(lookup.describe, _CIRCUMSTANCES)]) if is_last else lookup.call
+                place = derive(call, [secrets[image] for image in lookup.images]) if lookup.images else (call, None)
+                lookup.slot = Slot(self._versions.calls, *place)
+            pending = [lookup for lookup in pending if created.isdisjoint(lookup.images)]  # The others must miss.
+            if not (pending := self._search(pending, self._versions.calls, timeout_s)):
+                break
+
+    def store(
+        self, results: Iterable[tuple[Lookup, object]], compute_s: float, code: str = "", settings: str = ""
+    ) -> None:
+        """Copy each result, which took `compute_s`, and store it in the background with the digests of its origin."""
+        entries: dict[str, dict[bytes, PackedResult]] = {}
+        failures = set()
+        origin = {name: digest for name, digest in (("code", code), ("settings", settings)) if digest}
+        for lookup, result in results:
+            version, digest, key = lookup.slot
+            try:
+                entry = pack(CachedResult(result, compute_s), as_features=version == self._versions.image)
+                entry = PackedResult(entry.features, {**entry.note, **lookup.build_note(result), **origin})
+                if key is not None:
+                    entry = seal(entry, key, compute_s, exact=self._cache._exact)
+            except PackingError as error:
+                failures.add(str(error))
+            else:
+                entries.setdefault(version, {})[digest] = entry
+        for failure in failures:
+            self._cache.statistics.record_bypass(failure)
+        for version, batch in entries.items():
+            self._cache._store(batch, self.encoder, version)
+
+    def forget(self, lookups: Iterable[Lookup]) -> None:
+        """Delete the cached result of each lookup. Raises the errors of `SyncClient.forget`.
+
+        Storage that is out of reach may hold the result under another secret, and so in a slot that cannot be derived
+        here. Only deleting the image's secret keeps that result from returning.
+        """
+        may_hide_entries, entries = self._cache.may_hide_entries(), set()
+        for lookup in lookups:
+            entries.add(lookup.slot[:2])
+            images = lookup.images if may_hide_entries else lookup.unknown_images
+            entries.update((self._versions.calls, image) for image in images)
+        for version, digest in entries:
+            self._cache.forget(digest, self.encoder, version)
+
+    def find_images(self, calls: Collection[bytes], timeout_s: float) -> dict[bytes, list[bytes]]:
+        """Return the images that `record_images` stored for each of `calls`."""
+        digests = {hash_value(("images", call)): call for call in calls}
+        return {
+            digests[digest]: [data[at : at + DIGEST_BYTES] for at in range(0, len(data), DIGEST_BYTES)]
+            for digest, data in self._get_bytes("images", digests, timeout_s).items()
+            if not len(data) % DIGEST_BYTES
+        }
+
+    def record_images(self, lookups: Iterable[Lookup]) -> None:
+        """Store the images of calls whose `key=` hides them, so that a hit need not hash them."""
+        entries = {hash_value(("images", each.call)): pack_bytes("images", b"".join(each.images)) for each in lookups}
+        self._cache._store(entries, self.encoder, self._versions.calls)
+
+    def has_legacy_entries(self) -> bool:
+        return self._versions.legacy in self._history.list_versions()
+
+    def find_legacy(self, digests: Sequence[bytes], lookups: Sequence[Lookup], timeout_s: float) -> None:
+        """Set the `hit` of each lookup from its old digest, unless one of its images has ever been deleted."""
+        found = self._cache.get([*dict.fromkeys(digests)], self.encoder, self._versions.legacy, timeout_s)
+        hits = [(lookup, found[digest]) for digest, lookup in zip(digests, lookups, strict=True) if digest in found]
+        secrets, _ = self._get_secrets({image for lookup, _ in hits for image in lookup.images}, timeout_s)
+        entries = {image: pack_bytes("secret", secret) for image, secret in secrets.items()}
+        intact = self._history.find_never_deleted(entries, self._versions.calls)
+        for lookup, features in hits:
+            if intact.issuperset(lookup.images):
+                with suppress(PackingError):
+                    lookup.hit = unpack(PackedResult(to_input_tensor(features), features.note))
+        for lookup, _ in hits if self._cache._exact else ():  # Quantizing again would add to the error.
+            if lookup.hit is not None and not lookup.is_read_only:
+                self.store([(lookup, lookup.hit.value)], lookup.hit.compute_s)
+
+    def _search(self, lookups: Sequence[Lookup], version: str, timeout_s: float) -> list[Lookup]:
+        """Look in each lookup's slot, and return the lookups whose slot holds another result."""
+        if not lookups:
+            return []
+        found = self._cache.get([*{each.slot.digest: None for each in lookups}], self.encoder, version, timeout_s)
+        displaced = []
+        for lookup in lookups:
+            slot = lookup.slot
+            if (features := found.get(slot.digest)) is None:
+                continue
+            with suppress(PackingError):
+                entry = PackedResult(to_input_tensor(features), features.note)
+                if slot.key is not None:
+                    entry = unseal(entry, slot.key, exact=self._cache._exact)
+                if lookup.accepts(entry.note):
+                    lookup.hit, lookup.positions = unpack(entry), str(entry.note.get("positions", ""))
+                    lookup.code = str(entry.note.get("code", ""))
+                    lookup.settings = str(entry.note.get("settings", ""))
+                else:
+                    lookup.depends_on_path |= "paths" in entry.note and entry.note.get("call") == lookup.call.hex()
+                    displaced.append(lookup)
+        return displaced
+
+    def _get_secrets(self, images: Collection[bytes], timeout_s: float) -> tuple[dict[bytes, bytes], set[bytes]]:
+        """Return the secret of each image, and the images whose secrets this call has created.
+
+        A new secret is claimed like a result, so that simultaneous callers agree on it. It is stored before the
+        function runs, so that a delete during the call wins.
+        """
+        secrets, created = self._get_bytes("secret", images, timeout_s), set[bytes]()
+
+        def create(missing: list[bytes]) -> None:
+            created.update(missing)
+            secrets.update((image, os.urandom(SECRET_BYTES)) for image in missing)
+            entries = {image: pack_bytes("secret", secrets[image]) for image in missing}
+            self._cache._store(entries, self.encoder, self._versions.calls)
+
+        def find(missing: list[bytes]) -> Collection[bytes]:
+            secrets.update(self._get_bytes("secret", missing, timeout_s))
+            return secrets
+
+        if missing := [image for image in images if image not in secrets]:
+            with closing(self._cache.begin_flight(self.encoder, _SECRET_LEASE_S, 1)) as flight:
+                flight.complete(self._versions.calls, missing, create, find)
+        return secrets, created
+
+    def _get_bytes(self, name: str, digests: Collection[bytes], timeout_s: float) -> dict[bytes, bytes]:
+        found = self._cache.get(list(digests), self.encoder, self._versions.calls, timeout_s) if digests else {}
+        return {digest: data for digest, hit in found.items() if (data := unpack_bytes(name, hit.note)) is not None}

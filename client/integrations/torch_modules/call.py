@@ -1,0 +1,296 @@
+"""Serves one call of a torch module from the cache, computing only what is missing.
+
+1. Fingerprint the module, split the arguments into samples and hash each one.
+2. If the samples are known to be independent, look them up and compute only the misses that no one else is computing.
+3. Otherwise, look up the call as a whole, and wait if another caller is computing it.
+4. On a miss, run the original call. After the first batch, test for independence and cache the verdict for all devices.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+import xxhash
+
+from ...read_through import AdaptiveTimeout
+from ...single_flight import NO_FLIGHT, Flight
+from ..cluster_history import ClusterHistory
+from ..hashing import Unhashable, hash_value
+from ..model_cache import ModelCache
+from ..packing import CachedResult
+from ..statistics import BreakEven
+from .call_policy import CallPolicy
+from .fingerprint import Fingerprinter, torch_settings
+from .independence import find_layout
+from .inputs import Arguments, Batch
+from .outputs import Layout, LayoutMismatch, join_results, split_result
+from .random_draws import TRACED_AT_FIRST, RandomDraws
+from .versions import describe_difference, is_legacy_version
+
+LAYOUTS_MAX: Final = 64
+MISS: Final = object()
+_BUSY: Final = object()
+
+_log = logging.getLogger(__name__)
+_own_versions: deque[str] = deque(maxlen=256)  # Those that this process has used, which are no news to its user.
+
+
+@dataclass
+class MethodState:
+    """What the calls of one cached method share."""
+
+    cache: ModelCache
+    encoder: str
+    fingerprinter: Fingerprinter
+    is_portable: bool
+    """Whether results are known to be on the model's device, so that CPUs and accelerators can share them."""
+    timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
+    break_even: BreakEven = field(default_factory=BreakEven)
+    layouts: dict[bytes, Layout | None] = field(default_factory=dict)
+    shared_generators: frozenset[str] | None = None
+    """The random generators that have changed during a call, or None before the first."""
+    has_warned: bool = False
+
+    def __post_init__(self) -> None:
+        self.history = ClusterHistory(self.cache, self.encoder)
+
+
+class ModuleCall:
+    """One call. Every method raises `Unhashable` if the call turns out to be uncacheable."""
+
+    def __init__(
+        self,
+        state: MethodState,
+        policy: CallPolicy,
+        run: Callable[[Arguments], Any],
+        arguments: Arguments,
+        tensors: Sequence[torch.Tensor],
+    ) -> None:
+        self._started = time.perf_counter()
+        self._state, self._policy, self._run, self._arguments = state, policy, run, arguments
+        self._size = sum(tensor.numel() for tensor in tensors)
+        self._input_checksum = _checksum(arguments)
+        self._model = state.fingerprinter.fingerprint()
+        self._device = self._model.device or tensors[0].device
+        settings = torch_settings(self._device)
+        if self._model.scope is not None:
+            settings = *settings[:2], self._model.scope
+        self._context = policy.name, settings, state.is_portable or self._device.type
+        if self._model.version not in _own_versions:
+            _own_versions.append(self._model.version)
+        self._compute_s = 0.0
+        self._flight = NO_FLIGHT
+
+        batch = policy.split(arguments)
+        self._batch = batch if batch is not None and (len(batch.samples) > 1 or batch.traits) else None
+        self._digests: list[bytes] = []
+        self._layout_digest = b""
+        if self._batch is not None:
+            self._digests = [self._hash(policy.strip(sample)) for sample in self._batch.samples]
+            axes = {
+                name: (axis, arguments[name].ndim, arguments[name].dtype) for name, axis in self._batch.axes.items()
+            }
+            self._layout_arguments = arguments | axes
+            self._layout_digest = self._hash_layout(self._model.version)
+        is_covered = self._batch is not None and self._batch.is_lossless
+        self._call_digest = hash_value(self._digests) if is_covered else self._hash(arguments)
+        self._deadline = time.perf_counter() + state.timeout.timeout_s(self._size)
+
+    def look_up(self) -> Any:
+        """Return the result if any of it is cached, or else `MISS`. Call `close` when the call has ended."""
+        while (result := self._find()) is _BUSY:
+            started = time.perf_counter()
+            self._flight.wait()
+            self._compute_s += time.perf_counter() - started
+        return result
+
+    def close(self) -> None:
+        """Let other callers compute whatever this one has not stored."""
+        self._flight.close()
+
+    def _open_flight(self, count: int) -> Flight:
+        """Return the call's claims, which begin when it is known to lack `count` samples."""
+        if self._flight is NO_FLIGHT:
+            compute_s = self._state.timeout.compute_s(self._size * count // (len(self._digests) or count))
+            self._flight = self._state.cache.begin_flight(self._state.encoder, compute_s, count)
+        return self._flight
+
+    def _claim_all(self, digests: Sequence[bytes]) -> bool:
+        """Return whether `digests`, which make up the whole call, are distinct and nobody else is computing any."""
+        if len(set(digests)) < len(digests):
+            return False
+        slots = [(self._model.version, digest) for digest in digests]
+        return len(self._open_flight(len(self._digests) or 1).claim(slots)) == len(slots)
+
+    def _find(self) -> Any:
+        layout = self._load_layout()
+        found = self._load(self._digests) if layout else {}
+        result, hits = MISS, []
+        if len(found) < len(set(self._digests)) or not found:
+            hits = list(self._load([self._call_digest]).values())
+        if hits:
+            result = hits[0].value
+        elif not layout:
+            if not self._claim_all([self._call_digest]):
+                return _BUSY
+        elif found or not self._claim_all(self._digests):
+            try:
+                result = self._complete(found, layout)
+                hits = [found[digest] for digest in self._digests if digest in found]
+            except LayoutMismatch:
+                self._remember_layout(None)
+        if result is MISS:
+            self._explain_miss()
+            self._watch_draws()
+        lookup_s = time.perf_counter() - self._started - self._compute_s
+        self._state.break_even.record_lookup(self._size, lookup_s)
+        self._state.cache.statistics.record_hits(len(hits), sum(hit.compute_s for hit in hits) - lookup_s)
+        return result
+
+    def trace(self) -> AbstractContextManager[None]:
+        """Return the context in which to run the model after a miss."""
+        return self._draws.trace()
+
+    def store(self, result: Any, started: float) -> None:
+        """Cache the result of the original call, which began at the `perf_counter` time `started`."""
+        compute_s = _elapsed_s(started, self._device)
+        self._state.timeout.record(self._size, compute_s)
+        self._state.break_even.record_compute(self._size, compute_s)
+        self._check_purity()
+        batch, layouts = self._batch, self._state.layouts
+        if batch is not None and self._layout_digest not in layouts and len(set(self._digests)) > 1:
+            verdict = find_layout(self._run_trimmed, batch, result, stress=self._policy.needs_stress_test)
+            self._check_purity()
+            self._remember_layout(verdict)
+            self._store({self._layout_digest: verdict}, 0.0)
+        results, count = {self._call_digest: result}, 1
+        if batch is not None and (layout := layouts.get(self._layout_digest)):
+            with suppress(LayoutMismatch):
+                results = dict(zip(self._digests, split_result(result, layout, batch), strict=True))
+                count = len(self._digests)
+        self._state.cache.statistics.record_misses(count)
+        self._store(results, compute_s / count)
+
+    def _complete(self, found: dict[bytes, CachedResult], layout: Layout) -> Any:
+        """Compute the samples that were not `found`, or add them if another caller does. Return the batch's result."""
+        batch = self._batch
+        assert batch is not None
+        computed: dict[bytes, Any] = {}
+        missing = {digest: index for index, digest in enumerate(self._digests) if digest not in found}
+
+        def compute(digests: list[bytes]) -> None:
+            for indices, part in batch.select([missing[digest] for digest in digests]):
+                computed.update(self._compute_part(part, [self._digests[index] for index in indices], layout))
+
+        def find(digests: list[bytes]) -> dict[bytes, CachedResult]:
+            found.update(self._load(digests))
+            return found
+
+        if missing:
+            self._open_flight(len(missing)).complete(self._model.version, missing, compute, find)
+        results = {digest: hit.value for digest, hit in found.items()} | computed
+        result = join_results([results[digest] for digest in self._digests], layout, batch)
+        self._state.cache.statistics.record_misses(sum(digest in computed for digest in self._digests))
+        return result
+
+    def _compute_part(self, part: Batch, digests: list[bytes], layout: Layout) -> dict[bytes, Any]:
+        self._watch_draws()
+        started = time.perf_counter()
+        result = self._run_trimmed(part.join())
+        compute_s = _elapsed_s(started, self._device)
+        self._compute_s += compute_s
+        self._state.timeout.record(self._size * len(digests) // len(self._digests), compute_s)
+        self._check_purity()
+        results = dict(zip(digests, split_result(result, layout, part), strict=True))
+        self._store(results, compute_s / len(results))
+        return results
+
+    def _watch_draws(self) -> None:
+        shared = self._state.shared_generators
+        self._draws = RandomDraws(self._device, TRACED_AT_FIRST if shared is None else shared)
+
+    def _check_purity(self) -> None:
+        try:
+            self._draws.check()
+        finally:
+            self._state.shared_generators = self._draws.changed.union(self._state.shared_generators or ())
+        if _checksum(self._arguments) != self._input_checksum:
+            raise Unhashable("the model modifies its arguments")
+        self._state.fingerprinter.verify(self._model)
+
+    def _load_layout(self) -> Layout | None:
+        if self._batch is not None and self._layout_digest not in self._state.layouts:
+            for verdict in self._load([self._layout_digest]).values():
+                self._remember_layout(verdict.value)
+        return self._state.layouts.get(self._layout_digest)
+
+    def _remember_layout(self, layout: Layout | None) -> None:
+        if len(self._state.layouts) >= LAYOUTS_MAX:
+            self._state.layouts.clear()
+        self._state.layouts[self._layout_digest] = layout
+
+    def _run_trimmed(self, arguments: Arguments) -> Any:
+        with self.trace():
+            return self._policy.trim(self._run(arguments))
+
+    def _hash_layout(self, version: str) -> bytes:
+        assert self._batch is not None
+        return self._hash(self._layout_arguments, "layout", version, self._batch.traits)
+
+    def _hash(self, arguments: Arguments, *labels: object) -> bytes:
+        return hash_value([self._context, labels, self._policy.normalize(arguments)])
+
+    def _load(self, digests: Sequence[bytes]) -> dict[bytes, CachedResult]:
+        """Look up `digests`. Even after the deadline, the minimum budget lets the local node's hits arrive."""
+        state, timeout_s = self._state, self._deadline - time.perf_counter()
+        digests = [*dict.fromkeys(digests)]
+        found = state.cache.load(digests, state.encoder, self._model.version, timeout_s, self._device)
+        if len(found) < len(digests) and self._model.scope is None:
+            found |= self._load_legacy([digest for digest in digests if digest not in found])
+        return found
+
+    def _load_legacy(self, digests: Sequence[bytes]) -> dict[bytes, CachedResult]:
+        """Look up `digests` among the entries of earlier releases, if the cluster has any for this module."""
+        state, versions = self._state, self._state.history.list_versions()
+        if not any(map(is_legacy_version, versions)):
+            return {}
+        if (version := state.fingerprinter.find_legacy_version(self._model)) not in versions:
+            return {}
+        old = {self._hash_layout(version) if each == self._layout_digest else each: each for each in digests}
+        found = state.cache.load([*old], state.encoder, version, self._deadline - time.perf_counter(), self._device)
+        return {old[digest]: hit for digest, hit in found.items()}
+
+    def _explain_miss(self) -> None:
+        """Warn once if the cluster has this class of model only under other fingerprints."""
+        state, own = self._state, self._model.version
+        if state.has_warned or self._model.scope is not None or own in (versions := state.history.list_versions()):
+            return
+        differences = [describe_difference(own, other) for other in versions if other not in _own_versions]
+        if difference := min(filter(None, differences), key=lambda text: (text.count(" and "), text), default=None):
+            state.has_warned = True
+            _log.warning(
+                "Another device or program has cached %s, but its results are not shared because of a difference in "
+                "the %s. If the models are equivalent, pass the same name= and version= to cached() in both.",
+                state.encoder, difference,
+            )  # fmt: skip
+
+    def _store(self, results: Mapping[bytes, object], compute_s: float) -> None:
+        self._state.cache.store(results, self._state.encoder, self._model.version, compute_s, self._device)
+
+
+def _elapsed_s(started: float, device: torch.device) -> float:
+    """Return the time since `started`, including work that is still queued on an accelerator."""
+    if device.type in ("cuda", "mps", "xpu"):
+        torch.accelerator.synchronize(device)
+    return time.perf_counter() - started
+
+
+def _checksum(arguments: Arguments) -> bytes:
+    return hash_value(arguments, algorithm=xxhash.xxh3_64)

@@ -1,0 +1,178 @@
+"""Fingerprints everything besides its arguments that the result of a torch module's method depends on."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ..bytecode import package_of
+from ..hashing import Unhashable, hash_value
+from .guards import Guards
+from .object_graph import ObjectGraph
+from .torch_internals import count_writes, has_dispatch_mode, has_forward_gradients, has_function_mode
+from .versions import format_version, hash_environment
+from .weights import checksum_arrays, hash_arrays
+
+NEEDS_GRADIENTS = "gradients are enabled; use torch.no_grad() or torch.inference_mode()"
+
+
+@dataclass(frozen=True, slots=True)
+class Fingerprint:
+    """One state of a module."""
+
+    version: str
+    """A hash of the module's structure, code and weights, which is the same in every process."""
+    device: torch.device | None
+    """The device of the module's weights."""
+    structure: _Structure
+    write_counts: list[int]
+    scope: object = None
+    """For a version that the user declared, what tells the model's cached methods apart."""
+
+
+class Declaration(NamedTuple):
+    """The name and version that the user gave a model, and the path of one of its modules."""
+
+    name: str
+    version: str
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Structure:
+    """The outcome of a traversal, which remains valid while its guards hold."""
+
+    guards: Guards
+    digest: bytes
+    arrays: list[Any]
+    tensors: list[Tensor]
+    failure: str | None = None
+    environment: str = ""
+
+
+class Fingerprinter:
+    """Tracks one method of a module that may be trained, patched, quantized or moved between any two calls."""
+
+    def __init__(self, module: nn.Module, method: str, replaced: object = None, *, is_legacy: bool = False) -> None:
+        self._is_legacy = is_legacy
+        self._legacy_versions = "", ""  # A current version, and the one that earlier releases gave the same state.
+        self._module, self._method, self._replaced = module, method, replaced
+        self._structure: _Structure | None = None
+        self._weights: tuple[object, bytes] = None, b""
+        self._stateless_version: str | None = None
+
+    def fingerprint(self) -> Fingerprint:
+        """Return the module's current fingerprint. Raises `Unhashable` if its results must not be cached."""
+        structure = self._structure
+        if structure is None or not structure.guards.hold():
+            structure = self._structure = self._traverse()
+        if structure.failure:
+            raise Unhashable(structure.failure)
+        tensors = structure.tensors
+        if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
+            raise Unhashable(NEEDS_GRADIENTS)
+        write_counts, weights = _count_writes(tensors), self._weights
+        if (checksum := checksum_arrays(structure.arrays)) != weights[0]:
+            weights = self._weights = checksum, hash_arrays(structure.arrays)
+        device = next((tensor.device for tensor in tensors if isinstance(tensor, nn.Parameter)), None)
+        if self._is_legacy:
+            return Fingerprint(hash_value([structure.digest, weights[1]]).hex(), device, structure, write_counts)
+        return Fingerprint(
+            format_version(structure.digest, weights[1], structure.environment), device, structure, write_counts
+        )
+
+    def find_legacy_version(self, current: Fingerprint) -> str:
+        """Return the version under which earlier releases stored the results of the module's `current` state."""
+        if (versions := self._legacy_versions)[0] != current.version:
+            legacy = ""
+            with suppress(Unhashable):
+                legacy = Fingerprinter(self._module, self._method, self._replaced, is_legacy=True).fingerprint().version
+            versions = self._legacy_versions = current.version, legacy
+        return versions[1]
+
+    def verify(self, before: Fingerprint) -> None:
+        """Raise `Unhashable` if the module has changed during a call.
+
+        Once a version has survived one call unchanged, its weights are read again only if torch has counted a write.
+        """
+        is_untouched = before.structure.guards.hold() and _count_writes(before.structure.tensors) == before.write_counts
+        if not is_untouched or before.version != self._stateless_version:
+            if self.fingerprint().version != before.version:
+                raise Unhashable("the model changed its own state during the call")
+            self._stateless_version = before.version
+
+    def _traverse(self) -> _Structure:
+        guards = Guards()
+        graph = ObjectGraph(self._module, self._method, guards, is_legacy=self._is_legacy)
+        for layer in graph.layers:
+            _finish_quantization(layer)
+        try:
+            digest = hash_value(graph.describe(self._replaced))
+        except Unhashable as error:
+            return _Structure(guards, b"", [], [], str(error))
+        tensors = [array for array in graph.arrays if isinstance(array, Tensor)]
+        environment = hash_environment(graph.libraries, sys.implementation.cache_tag if graph.has_user_code else "")
+        return _Structure(guards, digest, graph.arrays, tensors, environment=environment)
+
+
+class DeclaredFingerprinter(Fingerprinter):
+    """Trusts the user's version in place of the module's code and weights, and so never reads them."""
+
+    def __init__(self, module: nn.Module, method: str, declaration: Declaration) -> None:
+        super().__init__(module, method)
+        self._declaration = declaration
+
+    def fingerprint(self) -> Fingerprint:
+        graph = ObjectGraph(self._module, self._method, guards := Guards())
+        graph.check_layers()
+        layers = (layer for layer in self._module.modules() if layer in graph.layers)
+        weights = [weight for layer in layers for weight in layer.parameters(recurse=False)]
+        if torch.is_grad_enabled() and any(weight.requires_grad for weight in weights):
+            raise Unhashable(NEEDS_GRADIENTS)
+        dtypes = sorted({str(weight.dtype) for weight in weights})
+        scope = self._declaration.path, type(self._module).__name__, self._method, dtypes
+        device = next((weight.device for weight in weights if not weight.is_meta), None)
+        return Fingerprint(self._declaration.version, device, _Structure(guards, b"", [], []), [], scope)
+
+    def verify(self, before: Fingerprint) -> None:
+        pass
+
+
+def torch_settings(device: torch.device) -> tuple[object, ...]:
+    """Return the settings that change what torch computes. The first two set dtypes, and the rest only rounding."""
+    if has_dispatch_mode() or has_function_mode():
+        raise Unhashable("a torch function or dispatch mode is active")
+    if has_forward_gradients():
+        raise Unhashable("forward-mode differentiation is active")
+    backends: Any = torch.backends
+    cuda, cudnn, mkldnn = backends.cuda, backends.cudnn, backends.mkldnn
+    if hasattr(backends, "fp32_precision"):  # Once these have been set, reading the older flags raises an error.
+        precision = [owner.fp32_precision for owner in (cuda.matmul, cudnn.conv, mkldnn.matmul, mkldnn.conv)]
+    else:
+        precision = [torch.get_float32_matmul_precision(), cudnn.allow_tf32]
+    return (
+        torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type),
+        torch.get_default_dtype(),
+        precision,
+        (mkldnn.enabled, cudnn.enabled, backends.mha.get_fastpath_enabled()),
+        (cuda.flash_sdp_enabled(), cuda.mem_efficient_sdp_enabled(), cuda.math_sdp_enabled()),
+    )
+
+
+def _finish_quantization(layer: Any) -> None:
+    """Run a bitsandbytes layer on zeros. It repacks its weights on first use, which would change its fingerprint."""
+    if package_of(type(layer).__module__) != "bitsandbytes" or not isinstance(layer, nn.Linear):
+        return
+    infers_dtype = not getattr(layer, "compute_type_is_set", True)  # It must see a real input first.
+    if not (infers_dtype or layer.training or layer.weight.is_meta or torch.is_grad_enabled()):
+        dtype = getattr(layer.bias, "dtype", torch.float16)
+        type(layer).forward(layer, torch.zeros(1, layer.in_features, dtype=dtype, device=layer.weight.device))
+
+
+def _count_writes(tensors: list[Tensor]) -> list[int]:
+    return list(map(count_writes, tensors))

@@ -1,0 +1,94 @@
+"""Chooses which methods of a torch model to cache."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Final
+
+import torch
+from torch import nn
+
+from ..bytecode import package_of
+from ..model_cache import ModelCache
+from .cached_method import CachedMethod
+from .fingerprint import Declaration
+
+# The entry points of plain modules, timm and OpenCLIP.
+_METHODS: Final = ("forward", "forward_features", "encode_image")
+_COMPILED_CHILD: Final = "_orig_mod"  # Where the result of `torch.compile` keeps the model.
+
+
+def cache_module(model: nn.Module, cache: ModelCache, identity: tuple[str, str] | None = None) -> None:
+    """Replace the methods of `model` that encode images with cached versions.
+
+    `identity` is a name and a version to use in place of fingerprints.
+    """
+    targets, paths = _find_targets(model), {layer: path for path, layer in model.named_modules()}
+    # No part of the model may keep using an earlier client or version.
+    for module, name in [*((method.module, method.name) for method in find_cached_methods(model)), *targets]:
+        declaration = None if identity is None else Declaration(*identity, paths.get(module, ""))
+        vars(module)[name] = CachedMethod(module, name, cache, declaration)
+    vars(model)["_edgecache"] = cache
+    if not targets:
+        cache.statistics.record_bypass(
+            f"{type(model).__name__} has no image encoder that can be inspected; "
+            "wrap a function that calls it with cached(function, name=..., version=...)"
+        )
+
+
+def find_cached_methods(model: nn.Module) -> list[CachedMethod]:
+    return [value for layer in model.modules() for value in vars(layer).values() if isinstance(value, CachedMethod)]
+
+
+def _find_targets(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    if isinstance(model, torch.jit.ScriptModule) or _COMPILED_CHILD in dict(model.named_children()):
+        return []
+    if _is_pretrained(model):
+        return _find_pretrained_targets(model)
+    # Wrappers such as SentenceTransformer and PeftModel hold tokenizers or call `generate`, and compute little.
+    backbones = _find_outermost(model, _is_pretrained)
+    if 2 * sum(map(_count_weights, backbones)) > _count_weights(model):
+        return [target for backbone in backbones for target in _find_pretrained_targets(backbone)]
+    return [(model, name) for name in _METHODS if callable(getattr(type(model), name, None))]
+
+
+def _find_pretrained_targets(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    """Return the part of a transformers model that depends only on the image, so that the text may vary."""
+    if encoders := [layer for layer in model.modules() if _is_vision_language_model(layer)]:
+        return [(encoders[-1], "get_image_features")]
+    has_prompts = _takes_text(model) or hasattr(model, "get_image_features")
+    if has_prompts and (towers := _find_outermost(model, _is_vision_tower)):
+        return [(tower, "forward") for tower in towers]
+    return [] if hasattr(model, "generate") else [(model, "forward")]
+
+
+def _find_outermost(model: nn.Module, matches: Callable[[nn.Module], bool]) -> list[nn.Module]:
+    return [
+        found
+        for child in model.children()
+        for found in ([child] if matches(child) else _find_outermost(child, matches))
+    ]
+
+
+def _is_pretrained(module: nn.Module) -> bool:
+    bases = type(module).__mro__
+    return any(cls.__name__ == "PreTrainedModel" and package_of(cls.__module__) == "transformers" for cls in bases)
+
+
+def _is_vision_language_model(module: nn.Module) -> bool:
+    cls = type(module)
+    return hasattr(cls, "get_image_features") and not hasattr(cls, "get_text_features") and _takes_text(module)
+
+
+def _is_vision_tower(module: nn.Module) -> bool:
+    first = next(iter(inspect.signature(module.forward).parameters), None)
+    return first in ("pixel_values", "flattened_patches") and not _takes_text(module)
+
+
+def _takes_text(module: nn.Module) -> bool:
+    return any(name.endswith("input_ids") for name in inspect.signature(module.forward).parameters)
+
+
+def _count_weights(module: nn.Module) -> int:
+    return sum(weight.numel() for weight in module.parameters() if not nn.parameter.is_lazy(weight))

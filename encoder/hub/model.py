@@ -1,0 +1,250 @@
+"""Locates or downloads the model of an `hf:` spec and derives its identity, without importing torch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from huggingface_hub import constants
+from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError, RevisionNotFoundError
+from huggingface_hub.utils import filter_repo_objects  # type: ignore[attr-defined]
+
+from ...common.hub_snapshots import find_snapshot
+from ...protocol.errors import EncoderUnavailable, InvalidValue
+from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
+from ..description import Description, compute_fingerprint
+from ..images.preprocessing import Preprocessing
+from ..native import checkpoint
+from ..runtimes import require_extra
+from .cache import CachedModel
+from .client import list_files, resolve_commit
+from .model_files import hash_file
+from .retries import TransferFailed, Unreachable
+
+# Other weight formats (.bin, .pt) are pickles, which can execute code, so they are never downloaded or opened. Remote
+# code (trust_remote_code) is disabled too: transformers would prompt on standard input, which carries the node's
+# frames.
+_ALLOW_PATTERNS = ["*.json", "*.safetensors"]
+# Skip pipeline components, exports and LAION's duplicate OpenCLIP weights (10 GB for the largest model).
+_IGNORE_PATTERNS = ["*/*", "open_clip_*"]
+_MAIN = "main"
+_WEIGHTS = "safetensors"
+_CONFIG = "config.json"
+_PREPROCESSOR_CONFIG = "preprocessor_config.json"
+_PROCESSOR_CONFIG = "processor_config.json"
+_UNSUPPORTED_WEIGHT_SUFFIXES = (".bin", ".ckpt", ".gguf", ".h5", ".msgpack", ".npz", ".onnx", ".pkl", ".pt", ".pth")
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A complete model on disk. `version` is its Hub commit, or "local"."""
+
+    directory: Path
+    name: str
+    version: str
+
+    @property
+    def is_known_vit(self) -> bool:
+        """Whether edgecache has its own implementation of the architecture."""
+        return str(checkpoint.read_config(self.directory).get("model_type")) in checkpoint.DEFAULTS
+
+    @property
+    def processor_files(self) -> list[Path]:
+        """The files that configure the image processor."""
+        return [path for name in (_PREPROCESSOR_CONFIG, _PROCESSOR_CONFIG) if (path := self.directory / name).exists()]
+
+    def hash_files(self, paths: Iterable[Path]) -> list[tuple[str, bytes]]:
+        """Return the names and digests of `paths` and `config.json`, sorted by name."""
+        return [(path.name, hash_file(path)) for path in sorted([*paths, self.directory / _CONFIG])]
+
+    def describe(
+        self, digests: list[tuple[str, bytes]], preprocessing: Preprocessing, shape: tuple[int, int], output: str = ""
+    ) -> Description:
+        """Return the description, given the result of `hash_files`. `output` is the spec's suffix, if any."""
+        if output:
+            digests = [*digests, ("output", sha256(output.encode()).digest())]
+        name = ("hf:" + re.sub(r"[^!-?A-~]", "-", self.name))[: ENCODER_NAME_CHARS_MAX - len(output)] + output
+        return Description(
+            EncoderIdentity(name, self.version, compute_fingerprint(digests, preprocessing, shape)), shape
+        )
+
+
+def is_timm_config(config: Mapping[str, Any]) -> bool:
+    """Return whether timm wrote this `config.json`."""
+    return "architecture" in config and "pretrained_cfg" in config
+
+
+def resolve_model(source: str) -> Model:
+    """Locate or download a model, given a directory, ORG/NAME or ORG/NAME@REVISION.
+
+    Raises:
+        InvalidValue: If `source` does not contain a usable model.
+        EncoderUnavailable: If a download is needed and fails.
+    """
+    if Path(source).is_dir():
+        directory = Path(source).resolve()
+        if missing := _find_missing(directory):
+            raise InvalidValue(_explain_missing(str(directory), missing, [path.name for path in directory.iterdir()]))
+        return Model(directory, directory.name, "local")
+    repository, at, revision = source.partition("@")
+    if at and not revision:
+        raise InvalidValue(f"{source!a}: expected a branch, tag or commit after the @")
+    try:
+        directory = _fetch_snapshot(repository, revision or None)
+    except HFValidationError as error:
+        raise InvalidValue(f"neither a directory nor a model ID: {error}") from error
+    except GatedRepoError as error:
+        raise InvalidValue(f"{repository} is gated: accept its terms on the hub, and set HF_TOKEN") from error
+    except RepositoryNotFoundError as error:
+        raise InvalidValue("no such directory, and no such model on the hub; a private one needs HF_TOKEN") from error
+    except RevisionNotFoundError as error:
+        raise InvalidValue(f"{repository} has no branch, tag or commit {revision!a} on the hub") from error
+    cache = CachedModel(repository)
+    cache.remove_leftovers()
+    if revision == directory.name:
+        cache.pin(revision, revision)
+    return Model(directory, repository, directory.name)
+
+
+def copy_model(source: str, root: Path) -> None:
+    """Write the files of ORG/NAME or ORG/NAME@REVISION under `root`, in the layout of a Hugging Face cache.
+
+    Errors are as for `resolve_model`, plus `OSError`.
+    """
+    model = resolve_model(source)
+    copy = CachedModel(model.name, root)
+    names = _select_names(path.name for path in model.directory.iterdir())
+    copy.add_copies(model.version, [model.directory / name for name in names])
+    revision = source.partition("@")[2] or _MAIN
+    copy.write_ref(revision, model.version)
+    if revision == model.version:
+        copy.pin(revision, revision)
+
+
+def _fetch_snapshot(repository: str, revision: str | None) -> Path:
+    """Return the directory of a Hub snapshot, downloading files only if the cached copy is missing or incomplete."""
+    label = f"{repository} at revision {revision or _MAIN}"
+    # Do not check for updates. Devices must start offline, and a push to the repository must not change a fleet's
+    # encoder.
+    cached = find_snapshot(repository, revision)
+    if cached is not None and not _find_missing(cached):
+        return cached
+    try:
+        # If another program downloaded only the weights, try to fetch the rest from the same commit first.
+        can_resume = cached is not None and _is_on_hub(repository, cached.name) and any(cached.glob("*.safetensors"))
+        for candidate in [cached.name, revision] if cached is not None and can_resume else [revision]:
+            directory, names = _download_snapshot(repository, candidate)
+            if not (missing := _find_missing(directory)):
+                return directory
+    except (EncoderUnavailable, TransferFailed) as error:
+        _raise_if_not_found(error)
+        if cached is not None and not _find_missing(cached):
+            return cached
+        if isinstance(error, EncoderUnavailable):
+            raise
+        reason = f"the hub cannot be reached: {error}" if isinstance(error, Unreachable) else str(error)
+        if cached is None and isinstance(error, Unreachable):
+            raise EncoderUnavailable(f"no such directory, not in the cache, and {reason}") from error
+        if cached is None:
+            raise EncoderUnavailable(f"cannot download {label}: {reason}") from error
+        problem = _explain_missing(
+            f"{label} in the cache", _find_missing(cached), [path.name for path in cached.iterdir()], repository
+        )
+        if constants.HF_HUB_OFFLINE:
+            raise InvalidValue(f"{problem}; HF_HUB_OFFLINE prevents downloading the rest") from error
+        if isinstance(error, Unreachable):
+            raise EncoderUnavailable(f"{problem}; {reason}") from error
+        raise EncoderUnavailable(f"cannot download the rest of {label}: {reason}") from error
+    raise InvalidValue(_explain_missing(label, missing, names, repository))
+
+
+def _raise_if_not_found(error: BaseException) -> None:
+    """Raise the Hub client's exception behind `error` if it says that a model is missing, private or gated."""
+    while (cause := error.__cause__) is not None:
+        if isinstance(cause, RepositoryNotFoundError | RevisionNotFoundError):
+            raise cause from None
+        error = cause
+
+
+def _download_snapshot(repository: str, revision: str | None) -> tuple[Path, list[str]]:
+    """Download a revision's usable files, and return their directory and the names of all files on the Hub."""
+    commit, cache = resolve_commit(repository, revision), CachedModel(repository)
+    files = {file.name: file for file in list_files(repository, commit)}
+    _check_family(cache.fetch(commit, [files[_CONFIG]] if _CONFIG in files else []))
+    directory = cache.fetch(commit, [files[name] for name in _select_names(files)])
+    cache.write_ref(revision or _MAIN, commit)
+    return directory, list(files)
+
+
+def _select_names(names: Iterable[str]) -> list[str]:
+    return list(filter_repo_objects(names, allow_patterns=_ALLOW_PATTERNS, ignore_patterns=_IGNORE_PATTERNS))
+
+
+def _check_family(directory: Path) -> None:
+    """Raise `InvalidValue` if `config.json` names an unsupported model, to avoid downloading gigabytes of weights."""
+    if not (directory / _CONFIG).exists():
+        return
+    config = checkpoint.read_config(directory)
+    family = str(config.get("model_type", config.get("architecture")))
+    if family in checkpoint.DEFAULTS or is_timm_config(config):
+        return
+    with require_extra("hf"):
+        from transformers import CONFIG_MAPPING, IMAGE_PROCESSOR_MAPPING
+    if (
+        family not in CONFIG_MAPPING
+        or CONFIG_MAPPING[family] not in IMAGE_PROCESSOR_MAPPING
+        or hasattr(CONFIG_MAPPING[family], "num_frames")
+    ):
+        raise InvalidValue(
+            f"a model of type {family!a}, expected an image model that transformers or timm implements: "
+            "any other model runs as onnx:FILE after exporting it"
+        )
+
+
+def _is_on_hub(repository: str, commit: str) -> bool:
+    """Return whether the Hub still has `commit`. Raises `TransferFailed` if it does not say."""
+    try:
+        resolve_commit(repository, commit)
+    except TransferFailed as error:
+        if isinstance(error.__cause__, RevisionNotFoundError):
+            return False
+        raise
+    return True
+
+
+def _find_missing(directory: Path) -> str:
+    """Return the name of the first required model component missing from `directory`, or "" if it is complete."""
+    if not any(directory.glob("*.safetensors")):
+        return _WEIGHTS
+    if missing := checkpoint.find_missing_shards(directory):
+        return ", ".join(missing)
+    if not (directory / _CONFIG).exists():
+        return _CONFIG
+    if (directory / _PREPROCESSOR_CONFIG).exists() or is_timm_config(checkpoint.read_config(directory)):
+        return ""
+    try:  # transformers 5 stores all processor settings in one file.
+        processor = msgspec.json.decode((directory / _PROCESSOR_CONFIG).read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.MsgspecError):
+        processor = {}
+    return "" if "image_processor" in processor else _PREPROCESSOR_CONFIG
+
+
+def _explain_missing(label: str, missing: str, names: list[str], repository: str = "") -> str:
+    """Return an error message and remedy for a model that has the files `names` but lacks `missing`."""
+    if missing == _PREPROCESSOR_CONFIG:
+        return f"{label} lacks {missing}, which defines the preprocessing: copy it from the base model"
+    if missing != _WEIGHTS:
+        return f"{label} lacks {missing}"
+    unsupported = (
+        ", ".join(sorted(name for name in names if name.endswith(_UNSUPPORTED_WEIGHT_SUFFIXES))) or "no weights"
+    )
+    where = f"a revision that has them, as in hf:{repository}@refs/pr/N, or " if repository else ""
+    return (
+        f"{label} has {unsupported}, expected safetensors (pickles are never read): "
+        f"use {where}a directory written by transformers' save_pretrained"
+    )

@@ -1,0 +1,161 @@
+"""Tests that frames are skipped from a loss to the next key frame, and that intact streams lose none."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache.client.video.capture.h264 import GapDetector
+from edgecache.client.video.capture.recordings import read_video
+from edgecache.client.video.capture.sources import parse_source
+from PIL import Image
+
+from tests.client.video.films import CORRIDOR, film
+
+av = pytest.importorskip("av")
+
+DOCS = Path(__file__).parents[4] / "docs"
+FRAMES, GROUP, TS_BYTES, VIDEO_PID = 30, 10, 188, 0x100
+GRAIN = np.random.default_rng(1).integers(0, 64, (FRAMES, *CORRIDOR.shape), np.uint8)
+SCENES = [np.roll(CORRIDOR // 2, 3 * index, 1) + GRAIN[index] for index in range(FRAMES)]
+
+
+def record(path, codec="libx264", params="bframes=0", scenes=SCENES, **options):
+    params = f"keyint={GROUP}:scenecut=0:{params}" + (
+        ":open-gop=0:log-level=none" if codec == "libx265" else ":threads=1"
+    )
+    return film(path, scenes, codec=codec, **{f"{codec[3:]}-params": params}, **options)
+
+
+def read(path):
+    return [frame.digest() for frame in read_video(parse_source(path), 100)]
+
+
+def delivered(damaged, whole):
+    """Return the index of each delivered frame in the intact video, or None if it is smeared."""
+    indexes = {digest: index for index, digest in enumerate(read(whole))}
+    return [indexes.get(digest) for digest in read(damaged)]
+
+
+def rewrite(whole, position, edit):
+    path = whole.with_stem("damaged")
+    with av.open(str(whole)) as source, av.open(str(path), "w") as damaged:
+        stream = damaged.add_stream_from_template(source.streams[0])
+        for number, packet in zip(range(FRAMES), source.demux(), strict=False):
+            if data := edit(bytes(packet)) if number == position else bytes(packet):
+                copy = av.Packet(data)
+                copy.stream, copy.pts, copy.dts, copy.time_base = stream, packet.pts, packet.dts, packet.time_base
+                copy.is_keyframe, copy.duration = packet.is_keyframe, packet.duration
+                damaged.mux(copy)
+    return path
+
+
+def video_packets(data):
+    return [
+        at for at in range(0, len(data), TS_BYTES) if int.from_bytes(data[at + 1 : at + 3], "big") & 0x1FFF == VIDEO_PID
+    ]
+
+
+EDITS = {
+    "truncated": lambda data: data[: len(data) // 2],
+    "lost": lambda data: b"",
+}
+
+
+@pytest.mark.parametrize("position", [10, 11, 14, 19])
+@pytest.mark.parametrize(("edit", "suffix"), [*((edit, "ts") for edit in EDITS), ("lost", "mp4"), ("lost", "flv")])
+def test_h264_resumes_at_the_next_key_frame(tmp_path, caplog, position, edit, suffix):
+    whole = record(tmp_path / f"whole.{suffix}")
+    assert delivered(rewrite(whole, position, EDITS[edit]), whole) == [*range(position), *range(20, FRAMES)]
+    is_unnoticed = (edit, position) == ("lost", 19)  # Nothing was predicted from it.
+    assert caplog.text.count("skipping corrupt frames") == (not is_unnoticed)
+
+
+def test_holes_inside_h264_frames_are_noticed(tmp_path):
+    photo = np.asarray(Image.open(DOCS / "photos" / "coffee.jpg").resize((480, 240)))
+    whole = record(tmp_path / "whole.ts", scenes=[photo[:, 4 * index :][:, :320] for index in range(FRAMES)])
+
+    def cut(data):
+        return data[: len(data) * 6 // 10] + data[len(data) * 8 // 10 :]
+
+    smeared = [None in delivered(rewrite(whole, position, cut), whole) for position in range(10, 20)]
+    assert sum(smeared) <= 2  # The remaining bits occasionally form a valid frame.
+
+
+def test_parameter_sets_are_read_from_the_container():
+    with av.open(str(DOCS / "corridor.mp4")) as container:
+        detector = GapDetector(container.streams[0].codec_context.extradata)
+        packets = [bytes(packet) for packet in container.demux()]
+    assert not any(map(detector.advance, packets))
+    assert any(map(detector.advance, packets[:3] + packets[30:32]))
+
+
+@pytest.mark.parametrize("position", range(10, 17))
+def test_lost_frame_smears_no_reordered_frame(tmp_path, position):
+    whole = record(tmp_path / "whole.ts", params="bframes=3:b-adapt=0")
+    frames = delivered(rewrite(whole, position, EDITS["lost"]), whole)
+    assert None not in frames
+    assert {*range(10), *range(20, FRAMES)} <= {*frames}
+
+
+@pytest.mark.parametrize("codec", ["libx264", "libx265"])
+@pytest.mark.parametrize("position", [10, 14])
+def test_lost_transport_packet_is_noticed(tmp_path, codec, position):
+    whole = record(tmp_path / "whole.ts", codec)
+    data = whole.read_bytes()
+    packets = video_packets(data)
+    starts = [index for index, at in enumerate(packets) if data[at + 1] & 0x40]
+    at = packets[(starts[position] + starts[position + 1]) // 2]
+    (damaged := tmp_path / "damaged.ts").write_bytes(data[:at] + data[at + TS_BYTES :])
+    assert delivered(damaged, whole) == [*range(position), *range(20, FRAMES)]
+
+
+@pytest.mark.parametrize("codec", ["libx264", "libx265"])
+def test_segments_that_restart_their_counters_lose_only_their_last_frame(tmp_path, codec):
+    whole = record(tmp_path / "whole.ts", codec)
+    (joined := tmp_path / "joined.ts").write_bytes(3 * whole.read_bytes())
+    frames = delivered(joined, whole)
+    assert [frame for frame in frames if frame != FRAMES - 1] == 3 * [*range(FRAMES - 1)]
+
+
+def test_stuck_counter_does_not_blind_the_camera(tmp_path):
+    whole = record(tmp_path / "whole.ts")
+    data = bytearray(whole.read_bytes())
+    for at in video_packets(data):
+        data[at + 3] &= 0xF0
+    (stuck := tmp_path / "stuck.ts").write_bytes(data)
+    assert {*range(GROUP, FRAMES)} <= {*delivered(stuck, whole)}
+
+
+CUSTOM_MATRIX = "cqm4=" + ",".join(map(str, range(8, 24)))
+
+
+@pytest.mark.parametrize("suffix", ["h264", "mp4"])
+@pytest.mark.parametrize(
+    ("params", "options"),
+    [
+        ("bframes=0:keyint=100", {"profile": "baseline"}),
+        ("bframes=3:b-adapt=0:b-pyramid=normal:open-gop=1", {}),
+        ("bframes=2:interlaced=1:slices=3", {}),
+        ("bframes=0:intra-refresh=1", {}),
+        (f"bframes=0:{CUSTOM_MATRIX}", {"pixels": "yuv444p"}),
+    ],
+)
+def test_intact_h264_loses_nothing_and_its_gaps_are_found(tmp_path, caplog, params, options, suffix):
+    whole = record(tmp_path / f"whole.{suffix}", params=params, **options)
+    assert len(read(whole)) == FRAMES
+    assert not caplog.text
+    with av.open(str(whole)) as container:
+        detector = GapDetector(container.streams[0].codec_context.extradata)
+        packets = [bytes(packet) for packet in container.demux()]
+    assert any(map(detector.advance, packets[:2] + packets[7:9]))
+
+
+def test_gap_detector_survives_garbage():
+    rng = random.Random(1)
+    for _ in range(2000):
+        units = [bytes([rng.choice(b"\x67\x65\x41\x01")]) + rng.randbytes(rng.randrange(40)) for _ in range(4)]
+        detector = GapDetector(rng.choice([b"", b"\1" + rng.randbytes(20)]))
+        assert all(detector.advance(b"\0\0\1" + unit) in (True, False) for unit in units)

@@ -1,0 +1,127 @@
+"""Tests for sharing key frames between devices."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from edgecache import Client
+from edgecache.client.video.frame_reuse import shared_key_frames
+from edgecache.client.video.frame_reuse.distance import SIDE, Thumbnail
+from edgecache.client.video.frame_reuse.shared_key_frames import (
+    KEYS_MAX,
+    KeyFrame,
+    entry_name,
+    merge_records,
+    select_comparable,
+)
+
+from tests.client.video.films import CORRIDOR, STREET
+from tests.client.video.frame_reuse.test_stream import MINE, NOWHERE, capture, encode
+
+if TYPE_CHECKING:
+    from edgecache.client.video.frame_reuse.stream import Stream
+
+    from tests.cluster import LocalNode
+    from tests.fixtures import Connect
+
+SCENES = [np.roll(scene, shift, 1) for scene in (CORRIDOR, STREET) for shift in range(0, 160, 40)]
+
+
+async def watched(camera: Stream, count: int = 5) -> list[str]:
+    """Encode the scenes in order, and return how each frame got its features."""
+    results = [await camera.encode(capture(scene)) for scene in SCENES for _ in range(count)]
+    return ["encoded" if features.reused_from is None else "reused" for features in results]
+
+
+async def test_second_device_reuses_shared_key_frames(connect: Connect, node: LocalNode) -> None:
+    first, second, third = [await connect(node, **MINE) for _ in range(3)]
+    assert (await watched(first.stream("corridor"))).count("encoded") >= len(SCENES)
+    await first.close()
+    camera = second.stream("corridor")
+    assert (await watched(camera)).count("encoded") <= 4
+    assert (camera.stats.broken, camera.stats.frames) == (0, 5 * len(SCENES))
+    assert camera.stats.checks >= 3
+    assert (await watched(third.stream("another"))).count("encoded") >= len(SCENES)
+
+
+async def test_reused_features_belong_to_the_reported_frame(connect: Connect, node: LocalNode) -> None:
+    first, second = await connect(node, **MINE), await connect(node, **MINE)
+    await watched(first.stream("corridor"))
+    await first.close()
+    camera = second.stream("corridor")
+    for scene in SCENES:
+        for _ in range(5):
+            result = await camera.encode(capture(scene))
+            assert np.abs(result.array - encode(scene)).max() < 5
+            if result.reused_from is not None:
+                named = await second.get(result.reused_from)
+                assert named is not None
+                assert np.allclose(named.array, result.array, atol=1)
+
+
+async def test_concurrent_devices_exchange_key_frames(
+    connect: Connect, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_key_frames, "SYNC_INTERVAL_S", 0.0)
+    cameras = [(await connect(node, **MINE)).stream("corridor") for _ in range(2)]
+    encoded = [0, 0]
+    for scene in SCENES:
+        for number, camera in enumerate(cameras):
+            encoded[number] += (await camera.encode(capture(scene))).reused_from is None
+            await camera.close()
+    assert encoded[0] == len(SCENES)
+    assert encoded[1] <= 3
+
+
+async def test_first_check_detects_a_false_record(connect: Connect, node: LocalNode) -> None:
+    """The shared record claims that the corridor's image has the features of the street."""
+    cache = await connect(node, **MINE)
+    street = await cache.encode(STREET)
+    camera = cache.stream("corridor")
+    await camera.encode(capture(CORRIDOR))
+    part = camera._shared
+    assert part is not None
+    part._pending = {
+        f"{street.key.digest.hex()} {name.partition(' ')[2]}": pixels for name, pixels in part._pending.items()
+    }
+    await part.close()
+    other = (await connect(node, **MINE)).stream("corridor")
+    for _ in range(20):
+        result = await other.encode(capture(CORRIDOR))
+        assert np.abs(result.array - encode(CORRIDOR)).max() < 5
+
+
+async def test_deleted_features_are_encoded_again(connect: Connect, node: LocalNode) -> None:
+    first, second = await connect(node, **MINE), await connect(node, **MINE)
+    camera = first.stream("corridor")
+    results = [await camera.encode(capture(scene)) for scene in SCENES]
+    await first.close()
+    for features in results:
+        await second.forget(features.key.digest)
+    assert (await watched(second.stream("corridor"))).count("encoded") >= len(SCENES)
+
+
+async def test_stream_works_without_a_node() -> None:
+    async with Client(NOWHERE, **MINE) as cache:
+        assert (await watched(cache.stream("corridor"))).count("reused") > len(SCENES)
+
+
+def thumbnail(channels: int = 3) -> Thumbnail:
+    return Thumbnail(np.full((channels, SIDE, SIDE), 128, np.uint8), ((1280, 720), 0.875))
+
+
+def test_record_keeps_the_newest_entries_and_ignores_malformed_ones() -> None:
+    pixels = np.zeros((3, SIDE, SIDE), np.uint8)
+    names = [entry_name(KeyFrame(bytes([number]) * 32, thumbnail())) for number in range(2 * KEYS_MAX)]
+    record = merge_records(dict.fromkeys(names[:3], pixels), dict.fromkeys(names, pixels))
+    assert list(record) == names[:KEYS_MAX]
+    assert [key.digest[0] for key in select_comparable(record, thumbnail())] == list(range(KEYS_MAX))
+    assert select_comparable(record, thumbnail(channels=1)) == []
+    nonsense: Any = {
+        "": pixels, "a b": pixels, names[0][1:]: pixels, names[1]: "text", names[2]: pixels[:, :5],
+        names[3]: pixels.astype(np.float32), names[4] + " ": pixels,
+        names[5]: np.zeros((32, 32, 3), np.uint8),  # From an earlier release: too coarse to show small changes.
+    }  # fmt: skip
+    assert select_comparable(nonsense, thumbnail()) == []
