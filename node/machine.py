@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from ..common.network.base import Address, Network
     from ..protocol.conversion import Conversion
     from ..protocol.payload import Payload
+    from .encoders.interface import LocalEncoder, SecondaryEncoder
     from .lookup.access_log import AccessLog
     from .ordering.write_log import WriteLog
-    from .settings import LocalEncoder, SecondaryEncoder
     from .store.memory.memory_store import MemoryStore
     from .store.memory.pressure import MemoryReading
     from .store.memory.shared import SharedMemory

@@ -1,64 +1,18 @@
-"""A node's settings, and the interfaces of its encoders."""
+"""The values that a node runs with. `daemon/user_settings` reads what the user asked for and fills in the rest."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from ..protocol import messages
 from .eviction.policies import DEFAULT_POLICY
-from .lookup.encoder_queue import Encoder
 from .ordering.trimmer import TOMBSTONES_MAX
 from .peers.cost_model import LATENCY_ONLY, EnergyPrices
 from .peers.offer_table import DelegationPolicy
 
 if TYPE_CHECKING:
     from ..common.network.base import Address
-    from ..protocol.keys import EncoderIdentity
-
-
-class EncoderDescription(Protocol):
-    @property
-    def identity(self) -> EncoderIdentity: ...
-
-    @property
-    def shape(self) -> tuple[int, int]: ...
-
-
-class LocalEncoder(Encoder, Protocol):
-    """The interface of a node's encoder, implemented by `EncoderWorker` and by simulated encoders."""
-
-    @property
-    def spec(self) -> str:
-        """The value of `--encoder`, which labels the encoder even if it has never loaded."""
-
-    @property
-    def known(self) -> EncoderDescription | None:
-        """The encoder's identity and output shape, or None if the model must be loaded to determine them."""
-
-    @property
-    def status(self) -> dict[str, str]:
-        """The fields of `api.EncoderStatus`."""
-
-    async def start(self) -> None:
-        """Start loading the model in the background."""
-
-    async def describe(self) -> EncoderDescription:
-        """Wait for and return the encoder's identity and output shape. Raises `EncoderUnavailable` on failure."""
-
-    async def close(self) -> None:
-        """Shut down the encoder."""
-
-
-class SecondaryEncoder(LocalEncoder, Protocol):
-    """An encoder besides the default one. It loads when needed and can be unloaded."""
-
-    @property
-    def idle_for_s(self) -> float:
-        """How long the model has been loaded without work, or 0 if it is busy or not loaded."""
-
-    def unload(self) -> None:
-        """Release the model's memory until its next image, unless it is busy."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..catalog.registry import EncoderRegistry
     from ..lookup.encoder_queue import EncoderQueue
-    from ..settings import LocalEncoder, SecondaryEncoder
     from ..store.memory.pressure import MemoryReading
+    from .interface import LocalEncoder, SecondaryEncoder
 
 # An encoder whose name is unknown delays requests that are probably not for it until at most this long after it starts
 # loading. It may be downloading for hours, or hung.

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from ..settings import EncoderDescription, LocalEncoder
+    from .interface import EncoderDescription, LocalEncoder
 
 
 class StandbyEncoder:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from ...protocol.labels import LabelQuery
     from ...protocol.listing import Rows
     from ...protocol.payload import Payload
+    from ..members.node_id import NodeId
     from ..members.reachability import Reachability
-    from ..members.ring import NodeId
     from ..peers.peer_client import PeerClient
     from ..validity.admission import ValidityChecker
     from .local_lister import LocalLister

@@ -24,7 +24,7 @@ from .cluster_lister import MEMBER_TIMEOUT_S
 if TYPE_CHECKING:
     from ...protocol.fences import Fence
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from ..peers.peer_client import PeerClient
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore

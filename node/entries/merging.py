@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ...protocol.labels import ImageLabel, LabelQuery
     from ...protocol.listing import FeatureRow, LabelRow, Rows
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
 
 
 @dataclass(slots=True)

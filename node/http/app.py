@@ -23,11 +23,11 @@ from .status_api import StatusApi
 from .writes import WritesApi
 
 if TYPE_CHECKING:
-    from ..node import Node
+    from .backend import Backend
 
 
 def http_app(
-    node: Node,
+    node: Backend,
     *,
     body_bytes_max: int = BODY_BYTES_MAX,
     bodies_bytes_max: int = BUDGET_BYTES_MAX,

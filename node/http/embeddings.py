@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from ..lookup.results import FoundFeatures
-    from ..node import Node
+    from .backend import Backend
     from .features import FeaturesApi
 
 # During parsing, an image is in memory three times: as JSON, as base64 and decoded.
@@ -83,7 +83,7 @@ _Input = bytes | _CachedImage  # The bytes are an image file or a wrapped text.
 class EmbeddingsApi:
     """Handles /v1/embeddings and /v1/models."""
 
-    def __init__(self, node: Node, features: FeaturesApi) -> None:
+    def __init__(self, node: Backend, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 

@@ -37,7 +37,7 @@ from .responses import json_response, negotiate_media_type
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..entries.cluster_lister import Page
-    from ..node import Node
+    from .backend import Backend
     from .features import FeaturesApi
 
 LIST_PARAMETERS = ("encoder", "version", "camera", "since", "until", "added_since", "limit", "cursor", "timeout_ms")
@@ -47,7 +47,7 @@ IMPORT_PARAMETERS = ("exported", "overwrite", "timeout_ms")
 class EntriesApi:
     """Handles GET and POST /v1/entries."""
 
-    def __init__(self, node: Node, features: FeaturesApi) -> None:
+    def __init__(self, node: Backend, features: FeaturesApi) -> None:
         self._node = node
         self._bodies = features.bodies
 

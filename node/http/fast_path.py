@@ -39,8 +39,8 @@ from .responses import (
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..lookup.memory_reader import MemoryReader
-    from ..node import Node
     from .access_guard import AccessGuard
+    from .backend import Backend
     from .cors import CorsPolicy
     from .load_shedding import LoadShedder
     from .metrics import Metrics
@@ -104,7 +104,7 @@ class HttpFastPath:
     """Builds responses to raw HTTP requests directly from the memory tier."""
 
     def __init__(
-        self, node: Node, guard: AccessGuard, cors: CorsPolicy, shedder: LoadShedder, metrics: Metrics
+        self, node: Backend, guard: AccessGuard, cors: CorsPolicy, shedder: LoadShedder, metrics: Metrics
     ) -> None:
         self._node = node
         self._guard = guard

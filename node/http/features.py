@@ -60,8 +60,8 @@ from .tokens import is_read_only, read_only_error
 if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.payload import Payload
-    from ..node import Node
     from ..requests.reads import ReadResult
+    from .backend import Backend
 
 _T = TypeVar("_T")
 
@@ -76,7 +76,7 @@ class FeaturesApi:
 
     def __init__(
         self,
-        node: Node,
+        node: Backend,
         body_bytes_max: int = BODY_BYTES_MAX,
         bodies_bytes_max: int = BUDGET_BYTES_MAX,
     ) -> None:

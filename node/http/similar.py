@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from ...protocol.labels import LabelQuery
     from ..lookup.results import FoundFeatures
-    from ..node import Node
+    from .backend import Backend
     from .features import FeaturesApi
 
 COUNT_DEFAULT, COUNT_MAX = 10, 1000
@@ -52,7 +52,7 @@ class _Search(NamedTuple):
 class SimilarApi:
     """Handles /v1/similar, /v1/features/DIGEST/similar and /v1/features/DIGEST/labels."""
 
-    def __init__(self, node: Node, features: FeaturesApi) -> None:
+    def __init__(self, node: Backend, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 

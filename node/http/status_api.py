@@ -17,7 +17,7 @@ from .problems import Problem
 from .query import parse_query
 
 if TYPE_CHECKING:
-    from ..node import Node
+    from .backend import Backend
     from .metrics import Metrics
 
 # The prefix of a failing component's state.
@@ -27,7 +27,7 @@ DEGRADED = "degraded"
 class StatusApi:
     """Handles the endpoints that describe the node and its cluster."""
 
-    def __init__(self, node: Node, metrics: Metrics) -> None:
+    def __init__(self, node: Backend, metrics: Metrics) -> None:
         self._node = node
         self._metrics = metrics
         self._openapi = cache(document)  # Building it at startup would stall the event loop.

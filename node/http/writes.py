@@ -42,7 +42,7 @@ from .responses import json_response, key_headers
 
 if TYPE_CHECKING:
     from ..catalog.version_table import InvalidationResult
-    from ..node import Node
+    from .backend import Backend
     from .features import FeaturesApi
 
 BATCH_PUT_BYTES_MAX = HEAD_BYTES_MAX + messages.PUT_BYTES_MAX
@@ -51,7 +51,7 @@ BATCH_PUT_BYTES_MAX = HEAD_BYTES_MAX + messages.PUT_BYTES_MAX
 class WritesApi:
     """Handles PUT and DELETE /v1/features/DIGEST, POST /v1/features:batchPut and POST /v1/invalidations."""
 
-    def __init__(self, node: Node, features: FeaturesApi) -> None:
+    def __init__(self, node: Backend, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 

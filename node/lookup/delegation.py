@@ -27,7 +27,7 @@ from .results import FoundFeatures
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
 
 OFFER_TIMEOUT_S = 0.5

@@ -17,7 +17,7 @@ from ..members.inconclusive import InconclusiveMiss, unresponsive_error
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
     from .deadline import Deadline
 

@@ -29,7 +29,7 @@ from .results import FoundFeatures, LookupScope
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from ..peers.cost_model import CostModel
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector

@@ -20,8 +20,8 @@ from .results import FoundFeatures, LookupOptions, LookupScope
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
+    from ..members.node_id import NodeId
     from ..members.reachability import Reachability
-    from ..members.ring import NodeId
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker

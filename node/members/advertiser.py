@@ -19,7 +19,7 @@ from ...protocol import messages
 
 if TYPE_CHECKING:
     from ...common.network.base import Address
-    from .ring import NodeId
+    from .node_id import NodeId
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ...common.network.peer_connection import PeerConnection
     from .connection_pool import ConnectionPool
     from .membership import Membership
-    from .ring import NodeId
+    from .node_id import NodeId
 
 # With exponential backoff, a node that is just starting is reached within a second, and one that is off costs little.
 REDIAL_INITIAL_S = 0.1

@@ -31,7 +31,7 @@ from .fingerprint_set import FingerprintSet
 from .journal import INCOMPLETE, Journal, boot_of
 
 if TYPE_CHECKING:
-    from .ring import NodeId
+    from .node_id import NodeId
 
 
 TRACKED_MAX = 64

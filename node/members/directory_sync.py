@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from .connection_pool import ConnectionPool
     from .membership import Membership
-    from .ring import NodeId
+    from .node_id import NodeId
 
 
 # A starting node fetches 0.1 MB from each peer. Two fetches run concurrently so that one slow link cannot block the

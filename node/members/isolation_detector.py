@@ -15,7 +15,7 @@ from .membership import MemberState
 
 if TYPE_CHECKING:
     from .membership import Member, Membership
-    from .ring import NodeId
+    from .node_id import NodeId
 
 UNRESPONSIVE_MIN = 2
 # Each node probes one member per second and is probed equally often.

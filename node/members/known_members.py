@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ...common.discovery.address_book import AddressBook
     from .directory import Directory
     from .membership import Member, Membership
-    from .ring import NodeId
+    from .node_id import NodeId
 
 # Only a node that has just started learns of members that it never met. Otherwise, a visiting device would make this
 # cluster wait for the members of its own. A node with an empty address book counts this time from its first contact,

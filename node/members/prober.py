@@ -23,7 +23,7 @@ from ...protocol.datagrams import DatagramMessage, IndirectProbe, Probe, ProbeAc
 
 if TYPE_CHECKING:
     from .membership import Member, Membership
-    from .ring import NodeId
+    from .node_id import NodeId
 
 Address = tuple[str, int]
 

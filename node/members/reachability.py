@@ -13,7 +13,7 @@ from .isolation_detector import REJOIN_GRACE_S
 if TYPE_CHECKING:
     from ..store.tiered_store import TieredStore
     from ..validity.persistent_state import PersistentState
-    from .ring import NodeId
+    from .node_id import NodeId
     from .roster import Roster
 
 SWITCHED_OFF_REMEDY = (

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from ...common.stats import Stats
     from ...protocol.messages import Activity
-    from ..settings import LocalEncoder, SecondaryEncoder
+    from ..encoders.interface import LocalEncoder, SecondaryEncoder
     from ..store.tiered_store import TieredStore
 
 SAMPLE_INTERVAL_S = 1.0

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from ...protocol.monitoring import Issue
-    from ..settings import LocalEncoder
+    from ..encoders.interface import LocalEncoder
     from .inference_times import InferenceTimes
 
 LOAD_POLL_S = 0.02

@@ -20,7 +20,7 @@ from .peers import Peers, Reply
 if TYPE_CHECKING:
     from ...protocol import messages
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from ..members.ring_history import RingHistory
     from ..ordering.ordered_write import OrderedWrite
     from .cost_model import CostModel

@@ -16,7 +16,8 @@ from .windows import read_window
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId, Ring
+    from ..members.node_id import NodeId
+    from ..members.ring import Ring
     from ..peers.peers import Peers
     from ..store.tiered_store import TieredStore
 

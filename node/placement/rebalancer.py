@@ -31,7 +31,8 @@ from .windows import read_window
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId, Ring
+    from ..members.node_id import NodeId
+    from ..members.ring import Ring
     from ..members.ring_history import RingChange
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore

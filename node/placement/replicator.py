@@ -17,7 +17,8 @@ from ...protocol.messages import Purpose
 if TYPE_CHECKING:
     from ...protocol.messages import Applied
     from ...protocol.payload import Payload
-    from ..members.ring import NodeId, Ring
+    from ..members.node_id import NodeId
+    from ..members.ring import Ring
     from ..ordering.ordered_write import OrderedWrite
     from ..peers.peer_selector import PeerSelector
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from ..store.tier import SCAN_KEYS
 
 if TYPE_CHECKING:
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
     from ..store.tiered_store import TieredStore
 

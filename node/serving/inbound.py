@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.messages import Hello
     from ..members.advertiser import Advertiser
-    from ..members.ring import NodeId
+    from ..members.node_id import NodeId
     from .client_handler import ClientHandler
     from .responder import Responder
 

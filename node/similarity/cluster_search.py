@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from ...protocol.labels import LabelQuery
     from ...protocol.messages import SimilarResult
     from ...protocol.payload import Payload
+    from ..members.node_id import NodeId
     from ..members.reachability import Reachability
-    from ..members.ring import NodeId
     from ..peers.peer_selector import PeerSelector
     from .index import SimilarityIndex
     from .label_store import LabelStore
