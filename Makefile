@@ -33,9 +33,8 @@ CONSTRAINTS = $(shell $(BIN)/python -c 'import platform, sys; \
 
 # These start no processes and do not import torch. Check a candidate with `pytest --durations` before adding it.
 FAST_TESTS := tests/protocol \
-  tests/node/catalog tests/node/lookup tests/node/members tests/node/monitoring tests/node/peers tests/node/placement \
-  tests/node/prefetch tests/node/ordering tests/node/similarity tests/node/validity tests/node/writes \
-  tests/node/store/test_*.py tests/node/test_several_encoders.py \
+  tests/node/directory tests/node/discovery tests/node/lookup tests/node/monitoring tests/node/ordering tests/node/peers \
+  tests/node/ring tests/node/validity tests/node/writes tests/node/tiers/test_*.py tests/node/test_several_encoders.py \
   tests/node/eviction/test_classical.py tests/simulations/machines/test_virtual_time.py \
   tests/simulations/consistency/test_cloud.py tests/simulations/test_conversions.py \
   tests/simulations/test_delegation.py tests/simulations/test_deletes.py tests/simulations/test_faults.py \

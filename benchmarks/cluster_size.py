@@ -26,7 +26,7 @@ from unittest import mock
 
 import numpy as np
 from edgecache.common.network.peer_connection import PeerConnection
-from edgecache.node.members.membership import MEMBERS_MAX
+from edgecache.node.discovery.membership import MEMBERS_MAX
 from edgecache.node.writes.batches import PutEntry
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads

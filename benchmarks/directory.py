@@ -19,10 +19,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
 
-from edgecache.node.members.directory import Directory
-from edgecache.node.members.fingerprint_set import FingerprintSet
-from edgecache.node.members.journal import Journal
-from edgecache.node.members.prober import PROBE_INTERVAL_S
+from edgecache.node.directory.directory import Directory
+from edgecache.node.directory.fingerprint_set import FingerprintSet
+from edgecache.node.directory.journal import Journal
+from edgecache.node.discovery.prober import PROBE_INTERVAL_S
 from edgecache.protocol import fingerprints
 from edgecache.protocol.datagrams import DirectoryUpdate
 from edgecache.protocol.messages import Keys

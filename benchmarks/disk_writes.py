@@ -12,8 +12,8 @@ import argparse
 import asyncio
 import logging
 
-from edgecache.node.store.disk.disk_store import DiskStore
-from edgecache.node.store.disk.executors import InlineExecutor
+from edgecache.node.tiers.disk.disk_store import DiskStore
+from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory

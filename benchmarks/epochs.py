@@ -14,14 +14,14 @@ import itertools
 import random
 
 import numpy as np
-from edgecache.node.daemon.private_eviction import limit_demotions
+from edgecache.node.daemon.private_node.eviction import limit_demotions
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.store.disk.disk_store import DiskStore
-from edgecache.node.store.disk.executors import InlineExecutor
-from edgecache.node.store.memory.memory_store import MemoryStore
-from edgecache.node.store.restarts import demote_all
-from edgecache.node.store.tiered_store import TieredStore
-from edgecache.node.store.warm_start import warm_memory
+from edgecache.node.tiers.disk.disk_store import DiskStore
+from edgecache.node.tiers.disk.executors import InlineExecutor
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.restarts import demote_all
+from edgecache.node.tiers.tiered_store import TieredStore
+from edgecache.node.tiers.warm_start import warm_memory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.machines.memory_directory import MemoryDirectory

@@ -12,17 +12,17 @@ import time
 from pathlib import Path
 
 import numpy as np
-from edgecache.node.catalog.versions import Versions
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.monitoring.census import Census, count_distinct
 from edgecache.node.monitoring.encoder_figures import EncoderReporter
 from edgecache.node.monitoring.meter import RequestMeter
-from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
-from edgecache.node.store.disk.executors import ThreadedExecutor
-from edgecache.node.store.disk.files import RealDirectory
-from edgecache.node.store.memory.memory_store import MemoryStore
-from edgecache.node.store.tier import EntrySizes
-from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
+from edgecache.node.tiers.disk.executors import ThreadedExecutor
+from edgecache.node.tiers.disk.files import RealDirectory
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.tier import EntrySizes
+from edgecache.node.tiers.tiered_store import TieredStore
+from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 

@@ -20,10 +20,10 @@ from bisect import bisect
 from collections.abc import Callable
 
 import numpy as np
-from edgecache.node.daemon.setting_values import parse_size
+from edgecache.node.daemon.user_settings.parsers import parse_size
 from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
-from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory_store import ENTRY_OVERHEAD_BYTES, MemoryStore
+from edgecache.node.tiers.memory.arena import Arena
+from edgecache.node.tiers.memory.memory_store import ENTRY_OVERHEAD_BYTES, MemoryStore
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Codec, Compression, Payload
 

@@ -17,8 +17,8 @@ from edgecache.encoder.spec import TINY
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
-from edgecache.node.settings import Settings
-from edgecache.node.store.identity import Identity
+from edgecache.node.resolved_settings import Settings
+from edgecache.node.tiers.identity import Identity
 from edgecache.protocol import payload
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from edgecache.node.members.membership import MemberState
+from edgecache.node.discovery.membership import MemberState
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS, Link
 from edgecache.simulations.machines.virtual_time import run

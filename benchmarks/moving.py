@@ -15,7 +15,7 @@ import statistics
 from collections.abc import Callable
 
 import numpy as np
-from edgecache.node.members.ring import Ring
+from edgecache.node.ring.ring import Ring
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster

@@ -16,11 +16,11 @@ import tracemalloc
 from pathlib import Path
 
 import numpy as np
-from edgecache.node.daemon.setting_values import parse_size
+from edgecache.node.daemon.user_settings.parsers import parse_size
 from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
 from edgecache.node.eviction.policy import EvictionHints
-from edgecache.node.store.memory.arena import ENTRY_BYTES, Arena
-from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.tiers.memory.arena import ENTRY_BYTES, Arena
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Codec

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from statistics import fmean, stdev
 
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.prefetch.forecasts import Forecast, PrefetchPlanner
+from edgecache.node.lookup.prefetch.forecasts import Forecast, PrefetchPlanner
 from edgecache.simulations.policies import policies
 from edgecache.simulations.policies.prefetching import PrefetchResult, run
 from edgecache.simulations.policies.traces import Trace

@@ -21,12 +21,12 @@ from tempfile import TemporaryDirectory
 import numpy as np
 from edgecache.common.resources import tune_allocator
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.similarity.index import SimilarityIndex
-from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
-from edgecache.node.store.disk.executors import ThreadedExecutor
-from edgecache.node.store.disk.files import RealDirectory
-from edgecache.node.store.memory.memory_store import MemoryStore
-from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.lookup.similarity.index import SimilarityIndex
+from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
+from edgecache.node.tiers.disk.executors import ThreadedExecutor
+from edgecache.node.tiers.disk.files import RealDirectory
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, SearchableKey, digest_of
 

@@ -12,8 +12,8 @@ from edgecache.node.ordering.retention import Retention
 from edgecache.node.ordering.trimmer import TOMBSTONES_MAX
 from edgecache.node.ordering.write_log import WriteLog
 from edgecache.node.ordering.write_order import WriteOrder
-from edgecache.node.store.disk.executors import ThreadedExecutor
-from edgecache.node.store.disk.files import RealDirectory, disk_usage_bytes
+from edgecache.node.tiers.disk.executors import ThreadedExecutor
+from edgecache.node.tiers.disk.files import RealDirectory, disk_usage_bytes
 
 COUNT = 1_000_000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from edgecache.node.http.responses import iter_body
+from edgecache.node.api.http.responses import iter_body
 from edgecache.protocol.http import MediaType
 
 from . import caches, http, peer, servers

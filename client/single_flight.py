@@ -4,7 +4,7 @@ After a lookup, a caller passes its misses to `Flight.claim`. It computes and st
 gets none, and then looks up the rest again. A caller never waits while it has something to compute, so overlapping
 batches cannot deadlock. Results travel through the cache, so every caller gets its own copy.
 
-Threads and tasks meet in a `FlightTable`. Processes and devices meet at the node (`node/serving/client_leases.py`).
+Threads and tasks meet in a `FlightTable`. Processes and devices meet at the node (`node/api/binary/client_leases.py`).
 """
 
 from __future__ import annotations

@@ -47,6 +47,11 @@ class AliasImporter:
 
 
 class _AliasModule(ModuleType):
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        # With the path of the current package, Python would load a second copy of each module under its old name.
+        self.__path__ = []
+
     def __getattr__(self, name: str) -> object:
         old_module = self.__name__.removeprefix(_PREFIX)
         if f"{old_module}.{name}" in MOVED_NAMES:

@@ -1,16 +1,22 @@
 """The cache server. Start with `lookup/lookup.py`, which shows how a request for features is served.
 
-| Part of the design                             | Package                                                     |
-|------------------------------------------------|-------------------------------------------------------------|
-| The API                                        | `http`, `serving` (binary protocol), `requests` (both)      |
-| Reads                                          | `lookup`, `prefetch`, `similarity`, `entries` (listing)     |
-| Puts and deletes                               | `writes`, `ordering`, `validity`                            |
-| Discovery, the hash ring and key directories   | `members`                                                   |
-| Fetching from peers; replicating to them       | `peers`; `placement`                                        |
-| Memory, disk and cloud tiers                   | `store`, `eviction`                                         |
-| Running encoders; their names and versions     | `encoders`; `catalog`                                       |
-| Health and statistics                          | `monitoring`                                                |
-| The process and its configuration              | `daemon`                                                    |
+| Package      | What it does                                                                              |
+|--------------|-------------------------------------------------------------------------------------------|
+| `daemon`     | Runs a node as a process, with the user's settings.                                       |
+| `api`        | Serves HTTP, the binary protocol and shared memory.                                       |
+| `monitoring` | Reports health and statistics.                                                            |
+| `encoders`   | Loads, selects and invalidates encoders.                                                  |
+| `lookup`     | Serves reads: by digest, by image, by similarity and as a listing.                        |
+| `writes`     | Carries out puts and deletes. `writes/deleter.py` coordinates a delete.                   |
+| `peers`      | Fetches from other nodes and replicates to them.                                          |
+| `ring`       | Assigns keys to nodes. `ring/ring.py` chooses the replicas of a key.                      |
+| `directory`  | Tracks which nodes store which keys.                                                      |
+| `discovery`  | Finds the other nodes and detects their failures.                                         |
+| `validity`   | Decides whether an entry may be served, given its version, tombstones and age.            |
+| `ordering`   | Orders writes with stamps and tombstones, so that a replaced value never returns.         |
+| `tiers`      | Stores entries in memory, on disk and in the cloud.                                       |
+| `eviction`   | Chooses what a full tier drops.                                                           |
 
-`node.py` wires these together from a `Settings` and a `Machine`, which `daemon` or the simulator supplies.
+A package imports only from those below it. `node.py` wires them together from `Settings` and a `Machine`, which
+`daemon` or the simulator supplies.
 """

@@ -25,7 +25,7 @@ def node_main() -> int:
     command_line.prepare_streams()
     from ..common import logs, variables
     from ..protocol.errors import EdgeCacheError, InvalidValue
-    from .daemon import config as configuration
+    from .daemon.user_settings import config as configuration
 
     try:
         config = configuration.load(sys.argv[1:], os.environ)

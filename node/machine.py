@@ -12,8 +12,8 @@ from ..common.discovery.address_book import AddressBook
 from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
-from .catalog.version_store import VersionStore
 from .ordering.retention import uptime_s
+from .validity.versions.version_store import VersionStore
 
 if TYPE_CHECKING:
     from ..common.discovery.candidates import Discovery
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from .encoders.interface import LocalEncoder, SecondaryEncoder
     from .lookup.access_log import AccessLog
     from .ordering.write_log import WriteLog
-    from .store.memory.memory_store import MemoryStore
-    from .store.memory.pressure import MemoryReading
-    from .store.memory.shared import SharedMemory
-    from .store.tier import Cloud, DiskTier
+    from .tiers.memory.memory_store import MemoryStore
+    from .tiers.memory.pressure import MemoryReading
+    from .tiers.memory.shared import SharedMemory
+    from .tiers.tier import Cloud, DiskTier
 
 
 def _hour_of_the_day() -> int:

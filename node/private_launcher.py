@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from ..common.private_node import DISK_VARIABLE, Budget, RunDirectory, create_run_directory, default_data_root
-from .daemon.private_lock import POLL_S, TAKEOVER_TIMEOUT_S, PrivateLock
+from .daemon.private_node.lock import POLL_S, TAKEOVER_TIMEOUT_S, PrivateLock
 
 # The lock's holder may be a private node that is starting or exiting.
 LOCK_TIMEOUT_S: Final = TAKEOVER_TIMEOUT_S
@@ -74,7 +74,7 @@ def _read_requested_bytes() -> int | None:
     """Return the disk budget that the caller asks for, if any. Raises `InvalidValue` if it is malformed."""
     if not (setting := os.environ.get(DISK_VARIABLE)):
         return None
-    from .daemon.config import load
+    from .daemon.user_settings.config import load
 
     return load([], {DISK_VARIABLE: setting}).disk_bytes
 

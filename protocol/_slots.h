@@ -1,4 +1,4 @@
-/* Scans the slots of a disk segment without the GIL. `node/store/disk/records.py` describes the layout. */
+/* Scans the slots of a disk segment without the GIL. `node/tiers/disk/records.py` describes the layout. */
 
 #include <unistd.h>
 

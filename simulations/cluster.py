@@ -12,15 +12,15 @@ from typing import Any
 from ..common.discovery.address_book import AddressBook
 from ..common.discovery.interfaces import LocalAddresses
 from ..common.network.base import Address
+from ..node.discovery.membership import MemberState
 from ..node.machine import Machine
-from ..node.members.membership import MemberState
 from ..node.node import Node
 from ..node.ordering.write_log import WriteLog
 from ..node.peers.offer_table import DelegationPolicy
-from ..node.settings import Settings
-from ..node.store.identity import Identity
-from ..node.store.memory.memory_store import MemoryStore
-from ..node.store.tier import Cloud, DiskTier
+from ..node.resolved_settings import Settings
+from ..node.tiers.identity import Identity
+from ..node.tiers.memory.memory_store import MemoryStore
+from ..node.tiers.tier import Cloud, DiskTier
 from ..protocol import payload as payloads
 from ..protocol.conversion import Conversion
 from ..protocol.fingerprints import fingerprint

@@ -10,9 +10,9 @@ from typing import Any
 
 from ..common.command_line import suggest_closest
 from ..common.text_files import read_toml
-from ..node.daemon.setting_values import parse_size
+from ..node.daemon.user_settings.parsers import parse_size
+from ..node.discovery.membership import MEMBERS_MAX
 from ..node.eviction.policies import DEFAULT_POLICY, POLICIES
-from ..node.members.membership import MEMBERS_MAX
 from ..protocol.errors import InvalidValue
 from .faults import FAULTS
 from .machines.devices import DEVICES, DeviceProfile, apply_measurements, get_device_profile

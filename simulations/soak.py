@@ -24,13 +24,13 @@ import numpy as np
 
 from ..common.tasks import TaskSet
 from ..compat import aio
-from ..node.catalog.errors import StaleVersion
+from ..node.discovery.membership import MemberState
 from ..node.lookup.results import FoundFeatures
-from ..node.members.inconclusive import InconclusiveMiss
-from ..node.members.membership import MemberState
 from ..node.node import HOUSEKEEPING_S, Node
-from ..node.store.disk.disk_store import DiskStore
-from ..node.store.disk.executors import InlineExecutor
+from ..node.peers.inconclusive import InconclusiveMiss
+from ..node.tiers.disk.disk_store import DiskStore
+from ..node.tiers.disk.executors import InlineExecutor
+from ..node.validity.versions.errors import StaleVersion
 from ..protocol import payload as payloads
 from ..protocol.errors import EncoderUnavailable
 from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of

@@ -14,8 +14,8 @@ from ..common.tasks import TaskSet
 from ..node.eviction.policies import POLICIES
 from ..node.lookup.results import FoundFeatures
 from ..node.peers.offer_table import DelegationPolicy
-from ..node.store.cloud.cloud_tier import CloudTier
-from ..node.store.cloud.queue import WriteQueue, puts_bytes_max
+from ..node.tiers.cloud.cloud_tier import CloudTier
+from ..node.tiers.cloud.queue import WriteQueue, puts_bytes_max
 from ..protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
 from ..protocol.features import Source
 from ..protocol.keys import DIGEST_BYTES, FeatureKey

@@ -26,10 +26,10 @@ from edgecache.node.eviction.policy import EvictionPolicy
 from edgecache.node.lookup.access_log import AccessLog
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
-from edgecache.node.settings import Settings
-from edgecache.node.store.identity import Identity
-from edgecache.node.store.memory.memory_store import MemoryStore
-from edgecache.node.store.tier import Cloud, DiskTier
+from edgecache.node.resolved_settings import Settings
+from edgecache.node.tiers.identity import Identity
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.tier import Cloud, DiskTier
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.datagrams import Gone
 from edgecache.simulations.machines import datagrams, transport

@@ -8,7 +8,7 @@ from hashlib import sha256
 from typing import Any
 
 import numpy as np
-from edgecache.node.store.tier import group_by_encoder
+from edgecache.node.tiers.tier import group_by_encoder
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.payload import read_entry_version

@@ -12,9 +12,9 @@ from aiohttp.test_utils import TestClient, TestServer
 from aiohttp.web import BaseRunner
 from edgecache import Client
 from edgecache.client.cli import main as client_cli
-from edgecache.node.http.app import http_app
-from edgecache.node.http.server import http_runner
-from edgecache.node.prefetch.forecasts import PrefetchPlanner
+from edgecache.node.api.http.app import http_app
+from edgecache.node.api.http.server import http_runner
+from edgecache.node.lookup.prefetch.forecasts import PrefetchPlanner
 
 from tests.cluster import LocalCluster, LocalNode
 

@@ -6,7 +6,8 @@ import argparse
 import re
 from pathlib import Path
 
-from edgecache.node.daemon import config, setting_values
+from edgecache.node.daemon.user_settings import config
+from edgecache.node.daemon.user_settings import parsers as setting_values
 
 PAGE = Path(__file__).parents[1] / "docs/configuration.md"
 BEGIN, END = (

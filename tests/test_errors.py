@@ -28,7 +28,7 @@ def subclasses(kind):
 def create(kind):
     if not inspect.isfunction(kind.__init__):
         return kind("the reason")
-    arguments = ARGUMENTS | {"cause": edgecache.node.members.inconclusive.InconclusiveMiss("the cause")}
+    arguments = ARGUMENTS | {"cause": edgecache.node.peers.inconclusive.InconclusiveMiss("the cause")}
     parameters = inspect.signature(kind).parameters
     return kind(**{name: arguments.get(name, f"the {name}") for name in parameters})
 

@@ -11,8 +11,8 @@ import edgecache
 from edgecache.client.cli import parser as cli
 from edgecache.common.command_line import OneLineParser
 from edgecache.encoder.workbench import cli as workbench
-from edgecache.node.daemon import config
-from edgecache.node.http.openapi import document
+from edgecache.node.api.http.openapi import document
+from edgecache.node.daemon.user_settings import config
 from edgecache.simulations import cli as simulations
 from edgecache.simulations import scenario
 from edgecache.simulations.results import sweep

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 import yaml
 from edgecache.common.extras import REQUIREMENTS
-from edgecache.node.daemon import config, setting_values
+from edgecache.node.api.http.openapi import document
 from edgecache.node.daemon import real_machine as device
-from edgecache.node.http.openapi import document
+from edgecache.node.daemon.user_settings import config
+from edgecache.node.daemon.user_settings import parsers as setting_values
 
 ROOT = Path(__file__).parents[1]
 PACKAGING = ROOT / "packaging"

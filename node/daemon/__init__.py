@@ -1,4 +1,4 @@
-"""Runs a node as a real process: its configuration, sockets, files and signals. Start with `process.py`.
+"""Runs a node as a real process: its sockets, files and signals. Start with `process.py`.
 
-The `private_*` modules run the private node that `edgecache.cached` starts. Start with `private_process.py`.
+`private_process.py` runs the private node, which `edgecache.cached` starts for a user who has no other.
 """

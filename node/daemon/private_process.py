@@ -20,18 +20,18 @@ from ...common.resources import raise_descriptor_limit, trim_heap_periodically, 
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ..node import Node
-from ..settings import Settings
-from ..store.disk.disk_store import DiskStore
-from ..store.identity import Identity
-from . import config as configuration
-from .private_budget import capacity_for, choose_budget
-from .private_directories import claim_directory, dismiss_request, is_requested, measure_segments
-from .private_eviction import AccessReporter, limit_demotions
-from .private_lock import remove_stale_run_directories
-from .private_merging import DirectoryMerger
-from .private_versions import VersionEvictor
+from ..resolved_settings import Settings
+from ..tiers.disk.disk_store import DiskStore
+from ..tiers.identity import Identity
+from .private_node.budget import capacity_for, choose_budget
+from .private_node.directories import claim_directory, dismiss_request, is_requested, measure_segments
+from .private_node.eviction import AccessReporter, limit_demotions
+from .private_node.lock import remove_stale_run_directories
+from .private_node.merging import DirectoryMerger
+from .private_node.versions import VersionEvictor
 from .process import HTTP_BACKLOG, create_http_runner, serve_local_clients, stop_on_signals, wait_for_disk
 from .real_machine import build_machine
+from .user_settings import config as configuration
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from ...common.network.base import Address
     from ...protocol.keys import EncoderIdentity
-    from .config import Config
+    from .user_settings.config import Config
 
 MEMORY_BYTES_MAX: Final = 256 * 1024**2
 # The node exits this long after its last client has disconnected.

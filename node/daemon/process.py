@@ -28,19 +28,19 @@ from ...common.private_node import default_data_root
 from ...common.resources import raise_descriptor_limit, trim_heap_periodically, tune_allocator
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ..http.app import http_app
-from ..http.certificates import HttpsCertificates
-from ..http.https import HttpsSite
-from ..http.request_memory import choose_limits, usable_ram_bytes
-from ..http.server import http_runner
+from ..api.http.app import http_app
+from ..api.http.certificates import HttpsCertificates
+from ..api.http.https import HttpsSite
+from ..api.http.request_memory import choose_limits, usable_ram_bytes
+from ..api.http.server import http_runner
 from ..node import Node
-from ..settings import Settings
-from ..store.identity import Identity, IdentityLock, claim
-from .config import Config, default_memory_bytes
-from .private_directories import mark_regular
-from .private_lock import displace_private_node
+from ..resolved_settings import Settings
+from ..tiers.identity import Identity, IdentityLock, claim
+from .private_node.directories import mark_regular
+from .private_node.lock import displace_private_node
 from .real_machine import build_machine
-from .setting_values import HTTP_PORT
+from .user_settings.config import Config, default_memory_bytes
+from .user_settings.parsers import HTTP_PORT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -334,7 +334,7 @@ def _apply_role(config: Config) -> Config:
     """Adjust `config` for its role. A cloud node has no mDNS, no encoder, and a cluster name that excludes members."""
     if config.role == "edge":
         return config
-    from ..store.cloud.node_backend import cloud_cluster
+    from ..tiers.cloud.node_backend import cloud_cluster
 
     return replace(config, cluster=cloud_cluster(config.cluster), no_mdns=True, no_encoder=True)
 

@@ -21,22 +21,22 @@ from ...common.stats import Stats
 from ...encoder.devices import AUTO, resolve_device
 from ...encoder.worker.worker import EncoderWorker
 from ...protocol.pooling import DINOV2_SMALL
-from ..catalog.version_store import VersionStore
 from ..encoders.standby import StandbyEncoder
 from ..machine import Machine
 from ..ordering.legacy import read_removals_file
 from ..ordering.write_log import WriteLog
-from ..settings import Settings
-from ..store.disk.disk_store import READS_MAX, DiskStore
-from ..store.disk.executors import ThreadedExecutor
-from ..store.disk.files import RealDirectory, disk_usage_bytes
-from ..store.disk.index import ENTRY_MEMORY_BYTES
-from ..store.disk.segments import may_have_segments
-from ..store.identity import Identity
-from ..store.memory.monitor import MemoryMonitor
-from ..store.memory.shared import SharedMemory
-from .config import Config, default_disk_bytes
-from .setting_values import DISK_BYTES_MIN, cloud_node_address
+from ..resolved_settings import Settings
+from ..tiers.disk.disk_store import READS_MAX, DiskStore
+from ..tiers.disk.executors import ThreadedExecutor
+from ..tiers.disk.files import RealDirectory, disk_usage_bytes
+from ..tiers.disk.index import ENTRY_MEMORY_BYTES
+from ..tiers.disk.segments import may_have_segments
+from ..tiers.identity import Identity
+from ..tiers.memory.monitor import MemoryMonitor
+from ..tiers.memory.shared import SharedMemory
+from ..validity.versions.version_store import VersionStore
+from .user_settings.config import Config, default_disk_bytes
+from .user_settings.parsers import DISK_BYTES_MIN, cloud_node_address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from ...common.network.base import Network
     from ...protocol.conversion import Conversion
     from ..lookup.access_log import AccessLog
-    from ..store.cloud.cloud_tier import CloudBackend
-    from ..store.tier import Cloud
+    from ..tiers.cloud.cloud_tier import CloudBackend
+    from ..tiers.tier import Cloud
 
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"
@@ -167,14 +167,14 @@ async def _create_cloud(config: Config, settings: Settings, identity: Identity, 
     """Create the cloud tier, or return None if none is configured."""
     if config.cloud is None:
         return None
-    from ..store.cloud.cloud_tier import CloudTier
-    from ..store.cloud.queue import WriteQueue, puts_bytes_max
+    from ..tiers.cloud.cloud_tier import CloudTier
+    from ..tiers.cloud.queue import WriteQueue, puts_bytes_max
 
     now = asyncio.get_running_loop().time
     remote = _create_node_remote(config, settings, identity, network)
     if remote is None:
-        from ..store.cloud.mount_check import open_cloud
-        from ..store.cloud.object_backend import ObjectBackend
+        from ..tiers.cloud.mount_check import open_cloud
+        from ..tiers.cloud.object_backend import ObjectBackend
 
         remote = ObjectBackend(
             await asyncio.to_thread(open_cloud, config.cloud, _data_path(identity, "cloud.txt")), now
@@ -196,7 +196,7 @@ def _create_node_remote(
         return None
     from ...common.network.partial_transfers import PartialTransfers
     from ...protocol.messages import PAYLOAD_2, PROTOCOL_VERSION, ZSTD, Hello
-    from ..store.cloud.node_backend import NodeBackend, cloud_cluster
+    from ..tiers.cloud.node_backend import NodeBackend, cloud_cluster
 
     # No ports, since the other side never calls back.
     hello = Hello(

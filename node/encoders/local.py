@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from ...protocol.keys import EncoderIdentity
-    from ..catalog.registry import EncoderRegistry
     from ..lookup.encoder_queue import EncoderQueue
-    from ..store.memory.pressure import MemoryReading
+    from ..tiers.memory.pressure import MemoryReading
+    from ..validity.versions.registry import EncoderRegistry
     from .interface import LocalEncoder, SecondaryEncoder
 
 # An encoder whose name is unknown delays requests that are probably not for it until at most this long after it starts

@@ -10,15 +10,15 @@ from ...compat import aio
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
 from ...protocol.function_encoders import CACHED_PREFIXES
 from ...protocol.keys import ENCODER_VERSION_CHARS_MAX, UNNAMED, VERSION_USUAL, EncoderIdentity
-from ..catalog.errors import AmbiguousEncoder, UnknownEncoder
 from ..lookup.query import FeatureQuery
 from ..lookup.results import LookupScope
-from ..members.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
+from ..peers.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
+from ..validity.versions.errors import AmbiguousEncoder, UnknownEncoder
 
 if TYPE_CHECKING:
-    from ..catalog.versions import Versions
-    from ..members.reachability import Reachability
+    from ..peers.reachability import Reachability
     from ..validity.persistent_state import PersistentState
+    from ..validity.versions.versions import Versions
     from .manager import EncoderManager
 
 _log = logging.getLogger(__name__)

@@ -25,7 +25,7 @@ from ...protocol.function_encoders import holds_calls
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity
 from ...protocol.links import is_pseudo_encoder
 from ...protocol.payload import PAYLOAD_BYTES_MAX, Payload
-from ..store.memory import arena
+from ..tiers.memory import arena
 from .bookkeeping import is_bookkeeping
 
 FILE_BYTES_MAX = 64 * 1024 * 1024

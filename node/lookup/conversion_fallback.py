@@ -12,7 +12,7 @@ from .results import FoundFeatures
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tiered_store import TieredStore
 
 IMAGES_MAX = 256
 BYTES_MAX = 64 * 1024 * 1024

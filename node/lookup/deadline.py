@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ..members.inconclusive import WAIT_DEFAULT_S, ConcurrentWrite, InconclusiveMiss
+from ..peers.inconclusive import WAIT_DEFAULT_S, ConcurrentWrite, InconclusiveMiss
 from ..peers.peers import FETCH_TIMEOUT_S, NO_WAIT_S
 
 _T = TypeVar("_T")

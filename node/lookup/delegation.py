@@ -27,7 +27,7 @@ from .results import FoundFeatures
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
 
 OFFER_TIMEOUT_S = 0.5
@@ -37,7 +37,7 @@ OFFER_GRACE_S = 0.035
 OFFER_TTL_S = 1.0
 # How long to retry while no member accepts the image. The whole lookup stays below the client's 30 s timeout.
 ACCEPT_TIMEOUT_S = 20.0
-# The timeout for a delegated encode, which equals that of an HTTP request (`http/query.py`).
+# The timeout for a delegated encode, which equals that of an HTTP request (`api/http/query.py`).
 ENCODE_TIMEOUT_S = 120.0
 BUSY_PAUSE_S = 0.1
 FAILED_PAUSE_S = 2.0

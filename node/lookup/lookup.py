@@ -13,7 +13,8 @@ A failed step falls through to the next. With an image, steps 4 and 6 may take o
 (`peers/cost_model.py`, `docs/latency.md`). Without an image, the lookup can end in a miss. That requires a response
 from every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`deadline.py`).
 
-A batch takes steps 1, 3 and 4 for all its keys together. `requests/reads.py` turns a client's request into lookups.
+A batch takes steps 1, 3 and 4 for all its keys together. `api/operations/reads.py` turns a client's request into
+lookups.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
 from ...protocol.keys import SearchableKey
-from ..members.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveBatch, InconclusiveMiss
+from ..peers.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveBatch, InconclusiveMiss
 from ..peers.peers import FETCH_TIMEOUT_S
+from ..peers.replication.replicator import PUT_TIMEOUT_S
 from ..peers.stream_ids import StreamIds
-from ..placement.replicator import PUT_TIMEOUT_S
-from ..prefetch.feed import PrefetchFeed
 from .conversion_fallback import ConversionFallback
 from .counter import RequestCounter
 from .deadline import Deadline
 from .memory_reader import MemoryReader
+from .prefetch.feed import PrefetchFeed
 from .race import EncodeRace, RaceState
 from .results import FoundFeatures, LookupOptions, LookupScope, Requester
 from .tier_reader import TierReader
@@ -50,11 +51,11 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import EntryVersion, Payload
-    from ..members.reachability import Reachability
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
-    from ..placement.replicator import Replicator
-    from ..store.tiered_store import TieredStore
+    from ..peers.reachability import Reachability
+    from ..peers.replication.replicator import Replicator
+    from ..tiers.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
     from ..writes.fills import FillGate
     from ..writes.local_writer import LocalWriter

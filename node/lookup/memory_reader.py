@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
 
     from ...common.stats import Stats
-    from ..catalog.versions import Versions
-    from ..prefetch.feed import PrefetchFeed
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tiered_store import TieredStore
+    from ..validity.versions.versions import Versions
     from .access_log import AccessLog
+    from .prefetch.feed import PrefetchFeed
 
 PARSED_REQUESTS_MAX = 1024
 LOCAL_STREAM = "127.0.0.1"

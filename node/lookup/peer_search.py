@@ -13,11 +13,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
-from ..members.inconclusive import InconclusiveMiss, unresponsive_error
+from ..peers.inconclusive import InconclusiveMiss, unresponsive_error
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
     from .deadline import Deadline
 

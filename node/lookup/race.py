@@ -29,11 +29,11 @@ from .results import FoundFeatures, LookupScope
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from ..peers.cost_model import CostModel
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tiered_store import TieredStore
 
 # The lease duration to request before the first encode has been timed: half of what other nodes would wait.
 FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2

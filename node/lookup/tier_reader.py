@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from ...protocol.features import Source
 from ..eviction.policy import EvictionHints
-from ..members.inconclusive import InconclusiveMiss
-from ..store.doorkeeper import Doorkeeper
-from ..store.tiered_store import CLOUD_TIMEOUT_S
+from ..peers.inconclusive import InconclusiveMiss
+from ..tiers.doorkeeper import Doorkeeper
+from ..tiers.tiered_store import CLOUD_TIMEOUT_S
 from .results import FoundFeatures
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tiered_store import TieredStore
 
 
 # After startup, a request that this node cannot encode waits this long for the disk, which may hold the features.

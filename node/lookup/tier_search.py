@@ -13,17 +13,17 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from ...protocol.features import Source
-from ..members.inconclusive import ConcurrentWrite, InconclusiveMiss
+from ..peers.inconclusive import ConcurrentWrite, InconclusiveMiss
 from .peer_search import PeerSearch
 from .results import FoundFeatures, LookupOptions, LookupScope
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..members.node_id import NodeId
-    from ..members.reachability import Reachability
+    from ..discovery.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
-    from ..store.tiered_store import TieredStore
+    from ..peers.reachability import Reachability
+    from ..tiers.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
     from ..writes.local_writer import LocalWriter
     from .tier_reader import TierReader

@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 
 from ...protocol.monitoring import SAMPLE, SAMPLES_MAX, Contents
 from ...protocol.probes import PROBE_DIGESTS
-from ..store.tier import to_words
+from ..tiers.tier import to_words
 
 if TYPE_CHECKING:
-    from ..store.tier import EntrySizes
+    from ..tiers.tier import EntrySizes
 
 # Encoders share this many samples, so that a report stays small, but each gets at least `SAMPLES_MIN`.
 SAMPLES_PER_REPORT, SAMPLES_MIN = 4 * SAMPLES_MAX, 64

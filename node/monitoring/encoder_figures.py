@@ -15,12 +15,12 @@ from itertools import compress
 from typing import TYPE_CHECKING
 
 from ...protocol.monitoring import ENCODER_ROWS_MAX, Contents, EncoderFigures, EncoderReport
-from ..store.tier import group_by_encoder
+from ..tiers.tier import group_by_encoder
 from .census import Census
 
 if TYPE_CHECKING:
-    from ..catalog.registry import EncoderRegistry
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tiered_store import TieredStore
+    from ..validity.versions.registry import EncoderRegistry
     from .savings import SavingsMeter
 
 MEMORY_STEP_KEYS = 512  # A step takes about a millisecond (python -m benchmarks.figures).

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
-from ..members.reachability import SWITCHED_OFF_REMEDY
+from ..peers.reachability import SWITCHED_OFF_REMEDY
 
 # One crash may be caused by its image, and the worker restarts.
 ENCODE_FAILURES_MIN = 3

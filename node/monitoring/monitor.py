@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.messages import Activity
     from ..encoders.interface import LocalEncoder, SecondaryEncoder
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tiered_store import TieredStore
 
 SAMPLE_INTERVAL_S = 1.0
 # While hits have no price or a borrowed one, the members are asked at intervals that double up to this one.

@@ -15,7 +15,7 @@ from ...protocol.errors import CorruptPayload
 from ...protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ...protocol.links import is_pseudo_encoder
 from ...protocol.monitoring import ENCODER_ROWS_MAX, INFERENCE_TIMES_MAX, read_compute_s
-from ..store.tier import split_by_encoder
+from ..tiers.tier import split_by_encoder
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload

@@ -13,19 +13,19 @@ from ...protocol import messages
 from ...protocol.api import EVICTION_REASONS
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN
 from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
-from ..members.membership import MemberState
+from ..discovery.membership import MemberState
 
 if TYPE_CHECKING:
     from ...common.network.base import Address
     from ...common.stats import Stats
     from ...protocol.monitoring import EncoderReport, ReplicaStatus, Report
-    from ..catalog.registry import EncoderRegistry
-    from ..catalog.versions import Versions
-    from ..members.membership import Member
-    from ..members.ring import Ring
+    from ..discovery.membership import Member
     from ..ordering.write_order import WriteOrder
-    from ..store.tier import DiskTier
-    from ..store.tiered_store import TieredStore
+    from ..ring.ring import Ring
+    from ..tiers.tier import DiskTier
+    from ..tiers.tiered_store import TieredStore
+    from ..validity.versions.registry import EncoderRegistry
+    from ..validity.versions.versions import Versions
 
 
 def describe_member(

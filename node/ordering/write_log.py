@@ -20,15 +20,15 @@ import msgspec
 
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.messages import ClusterTime, Progress, Provenance
-from ..store.disk.frame_file import FrameFile, frame_bytes
+from ..tiers.disk.frame_file import FrameFile, frame_bytes
 from .history import OLDER_RELEASES
 from .ordered_write import Change, Link
 from .stamp_table import TableHeader, Tombstone, add_writers
 from .stamps import WRITER_MASK, SyncVectors
 
 if TYPE_CHECKING:
-    from ..store.disk.executors import DiskExecutor
-    from ..store.disk.files import Directory, File
+    from ..tiers.disk.executors import DiskExecutor
+    from ..tiers.disk.files import Directory, File
     from .legacy import RemovalsFile
     from .retention import Retention
     from .write_order import WriteOrder

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ...protocol.messages import Activity
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from .peer_client import PeerClient
 
 TIMEOUT_S = 1.0

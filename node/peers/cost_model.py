@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
 
 # Fractions of the expected encode time.
 FETCH_WAIT_FRACTION = 0.10

@@ -19,7 +19,7 @@ from .peers import Reply
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from .peer_selector import PeerSelector
 
 # Limits the requests waiting for another node's encode, across all keys. Each holds a future. Further requests encode

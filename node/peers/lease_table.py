@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from ...protocol.messages import LEASE_FACTOR
 
 if TYPE_CHECKING:
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
 
 
 LEASE_S_MIN = 0.25  # However fast the encoder is, a busy device can stall it for over 0.1 s.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from ...common.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from .peer_selector import PeerSelector
 
 # Most waits end before the first poll. The interval then doubles up to `POLL_INTERVAL_MAX_S`.

@@ -22,7 +22,7 @@ from ...compat import StrEnum
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from .cost_model import CostModel
 
 # Limits the peers queried per image. In a larger cluster, a node queries the fastest and those without an offer.

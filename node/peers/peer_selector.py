@@ -20,15 +20,15 @@ from .peers import Peers, Reply
 if TYPE_CHECKING:
     from ...protocol import messages
     from ...protocol.payload import Payload
-    from ..members.node_id import NodeId
-    from ..members.ring_history import RingHistory
+    from ..discovery.node_id import NodeId
     from ..ordering.ordered_write import OrderedWrite
+    from ..ring.ring_history import RingHistory
     from .cost_model import CostModel
 
 _T = TypeVar("_T")
 
-# Limits queries to peers whose key lists are unknown (`members/directory.py`), as after startup or where datagrams are
-# blocked.
+# Limits queries to peers whose key lists are unknown (`directory/directory.py`), as after startup or where datagrams
+# are blocked.
 UNSYNCED_PEERS_MAX = 32
 # A canceled request counts as a failure after this multiple of its expected latency. An earlier cancellation only means
 # that another peer was faster.

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ...protocol.labels import LabelQuery
     from ...protocol.payload import Payload
     from ...protocol.pooling import Pooling
-    from ..members.node_id import NodeId
+    from ..discovery.node_id import NodeId
     from ..ordering.ordered_write import OrderedWrite
     from .lease_table import LeaseBusy, LeaseGrant
     from .offer_table import Offer

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity, FeatureKey
     from ...protocol.payload import Payload
-    from ..catalog.versions import Versions
     from ..ordering.retention import Retention
     from ..ordering.write_order import WriteOrder
     from .conversions import ConversionTable
+    from .versions.versions import Versions
 
 
 class ValidityChecker:

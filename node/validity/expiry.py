@@ -7,13 +7,13 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
-from ..store.sweeps import Sweep
+from ..tiers.sweeps import Sweep
 
 if TYPE_CHECKING:
     from ...protocol.payload import EntryVersion
     from ..ordering.retention import Retention
-    from ..store.tier import DiskTier
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tier import DiskTier
+    from ..tiers.tiered_store import TieredStore
 
 EXPIRY_SWEEPS_MAX = 8  # The limit on overlapping sweeps of the disk. Memory has one sweep of its own.
 # A finished sweep proves that no entry reaches the age limit within two sweep intervals of its start. These values

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING
 from ...common.discovery.address_book import AddressBook, SavedPeer
 from ...compat import aio
 from ...protocol.messages import Presence
-from ..store.restarts import finish_erasure, sample_per_encoder
-from ..store.warm_start import warm_memory
+from ..tiers.restarts import finish_erasure, sample_per_encoder
+from ..tiers.warm_start import warm_memory
 
 if TYPE_CHECKING:
-    from ..catalog.version_store import VersionStore
     from ..ordering.write_log import WriteLog
-    from ..store.identity import Identity
-    from ..store.tier import DiskTier
-    from ..store.tiered_store import TieredStore
+    from ..tiers.identity import Identity
+    from ..tiers.tier import DiskTier
+    from ..tiers.tiered_store import TieredStore
     from .admission import ValidityChecker
     from .sweeper import Sweeper
+    from .versions.version_store import VersionStore
 
 # How long to wait at startup for a member to send the known encoders and versions. mDNS finds one in 1.1 s.
 CATCH_UP_TIMEOUT_S = 2.0

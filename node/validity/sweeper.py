@@ -11,15 +11,15 @@ from ...protocol.fences import STAMPS_PER_S
 from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ..ordering.stamps import UNKNOWN_WRITER, StampVector
 from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_encoder_wide
-from ..store.restarts import write_back
-from ..store.sweeps import Sweep
+from ..tiers.restarts import write_back
+from ..tiers.sweeps import Sweep
 from .expiry import Expiry
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from ..store.tier import DiskTier
-    from ..store.tiered_store import TieredStore
+    from ..tiers.tier import DiskTier
+    from ..tiers.tiered_store import TieredStore
     from .admission import ValidityChecker
 
 # A power cut loses the last seconds of the write log. Their stamps are near the saved clock, unless a peer's clock was

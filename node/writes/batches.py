@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from ..eviction.policy import EvictionHints
     from ..ordering.write_order import WriteOrder
     from ..peers.peer_selector import PeerSelector
-    from ..placement.replicator import Replication
-    from ..store.tiered_store import TieredStore
+    from ..peers.replication.replicator import Replication
+    from ..tiers.tiered_store import TieredStore
 
 
 class PutEntry(msgspec.Struct, frozen=True):

@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, Any
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX, EntryVersion, read_entry_version
-from ..members.membership import MemberState
+from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
 from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_clear, is_encoder_wide
-from ..store.cloud.queue import CloudChange, WriteKind
+from ..tiers.cloud.queue import CloudChange, WriteKind
 from .key_repair import NO_OBJECT, KeyStamps, Repair
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
-    from ..members.roster import Roster
     from ..peers.peer_selector import PeerSelector
-    from ..store.tier import Cloud
-    from ..store.tiered_store import TieredStore
+    from ..peers.roster import Roster
+    from ..tiers.tier import Cloud
+    from ..tiers.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
 
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.

@@ -16,9 +16,9 @@ from .attempts import WriteAttempts, has_saved
 from .errors import NotSaved
 
 if TYPE_CHECKING:
-    from ..members.reachability import Reachability
     from ..peers.peer_selector import PeerSelector
-    from ..store.tiered_store import TieredStore
+    from ..peers.reachability import Reachability
+    from ..tiers.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
     from ..validity.persistent_state import PersistentState
     from .local_writer import LocalWriter

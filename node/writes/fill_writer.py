@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..ordering.write_order import WriteOrder
     from ..peers.peer_selector import PeerSelector
-    from ..placement.replicator import Replicator
-    from ..store.tiered_store import TieredStore
+    from ..peers.replication.replicator import Replicator
+    from ..tiers.tiered_store import TieredStore
     from .fills import FillGate
     from .local_writer import LocalWriter
 

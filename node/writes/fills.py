@@ -9,10 +9,10 @@ from ..ordering.stamps import is_delete_writer
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
-    from ..members.reachability import Reachability
     from ..ordering.write_order import WriteOrder
     from ..peers.peer_selector import PeerSelector
-    from ..store.tiered_store import TieredStore
+    from ..peers.reachability import Reachability
+    from ..tiers.tiered_store import TieredStore
     from .local_writer import LocalWriter
 
 # Within this many seconds, the value of a put has reached its replicas, and their key lists have reached this node.

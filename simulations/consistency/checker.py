@@ -12,7 +12,7 @@ import math
 import random
 from collections.abc import Sequence
 
-from ...node.members.inconclusive import InconclusiveMiss
+from ...node.peers.inconclusive import InconclusiveMiss
 from ...protocol.keys import FeatureKey
 from ..machines import virtual_time
 from ..world import InvariantViolation

@@ -12,11 +12,11 @@ from typing import Any
 from ...common.discovery.address_book import AddressBook
 from ...compat import TypeVarTuple, Unpack
 from ...node.ordering.write_log import WriteLog
-from ...node.store.cloud.cloud_tier import CloudTier
-from ...node.store.cloud.object_backend import ObjectBackend
-from ...node.store.cloud.queue import REMOVALS_MAX, WriteQueue
-from ...node.store.disk.disk_store import DiskStore
-from ...node.store.disk.executors import InlineExecutor
+from ...node.tiers.cloud.cloud_tier import CloudTier
+from ...node.tiers.cloud.object_backend import ObjectBackend
+from ...node.tiers.cloud.queue import REMOVALS_MAX, WriteQueue
+from ...node.tiers.disk.disk_store import DiskStore
+from ...node.tiers.disk.executors import InlineExecutor
 from ..cluster import Cluster
 from ..machines.bucket import Bucket, BucketClient
 from ..machines.memory_directory import MemoryDirectory

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from ...node.members.inconclusive import InconclusiveMiss
+from ...node.peers.inconclusive import InconclusiveMiss
 from ...node.writes.errors import NotSaved
 from ...protocol.keys import EncoderIdentity, FeatureKey
 from .history import RECONNECT_S, Outage

@@ -13,8 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...common.tasks import TaskSet
-from ...node.members.inconclusive import InconclusiveMiss
 from ...node.ordering.stamps import WRITER_BITS, is_delete_writer
+from ...node.peers.inconclusive import InconclusiveMiss
 from ...node.writes.batches import PutEntry
 from ...node.writes.errors import NotSaved
 from ...protocol.errors import EncoderUnavailable

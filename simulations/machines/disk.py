@@ -7,7 +7,7 @@ import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator
 
-from ...node.store.tier import EntrySizes, LabelFilter, group_by_encoder, in_batches
+from ...node.tiers.tier import EntrySizes, LabelFilter, group_by_encoder, in_batches
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import EntryVersion, read_entry_version
 from .devices import DeviceProfile

@@ -24,8 +24,8 @@ import xxhash
 from numpy.typing import NDArray
 
 from ...node.eviction.policy import NO_HINTS, EvictionHints, EvictionPolicy
-from ...node.store.memory import arena
-from ...node.store.memory.memory_store import HeapAllocator, MemoryStore
+from ...node.tiers.memory import arena
+from ...node.tiers.memory.memory_store import HeapAllocator, MemoryStore
 from ...protocol import payload as payloads
 from ...protocol import shared_memory
 from ...protocol.errors import EncoderUnavailable, UndecodableImage

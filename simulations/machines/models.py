@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from ...common.command_line import suggest_closest
-from ...node.daemon.setting_values import parse_size
+from ...node.daemon.user_settings.parsers import parse_size
 from ...protocol.codecs import Codec
 from ...protocol.errors import InvalidValue
 from .devices import MODELS

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ...node.eviction.policy import EvictionHints, EvictionPolicy
-from ...node.prefetch.forecasts import Forecast, PrefetchPlanner
+from ...node.lookup.prefetch.forecasts import Forecast, PrefetchPlanner
 from ..workloads.edge_vision import HOUR_S, HOURS_PER_DAY, CameraRequest
 
 

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, Refused
 from edgecache.client.images.pixel_files import encode_bmp
-from edgecache.node.http.problems import Problem
+from edgecache.node.api.http.problems import Problem
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.features import Source

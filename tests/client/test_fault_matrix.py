@@ -30,7 +30,7 @@ FLAGS = "--no-encoder", "--no-mdns"
 CONSTANTS = {"WAIT_DEFAULT_S": 0.05, "FETCH_TIMEOUT_S": 0.3, "NO_WAIT_S": 0.05}
 PROGRAM = f"""
 import sys, edgecache.node.daemon.process
-from edgecache.node.members.membership import Membership
+from edgecache.node.discovery.membership import Membership
 for module in [module for name, module in sys.modules.items() if name.startswith("edgecache.node.")]:
     vars(module).update({{name: value for name, value in {CONSTANTS}.items() if name in vars(module)}})
 Membership._suspicion_deadline = lambda *_: float("inf")

@@ -16,7 +16,7 @@ from edgecache.common.command_line import OneLineParser, suggest_closest
 from edgecache.common.extras import install_command
 from edgecache.compat import parse_toml
 from edgecache.encoder.workbench import cli as encoder
-from edgecache.node.daemon import config as node
+from edgecache.node.daemon.user_settings import config as node
 from edgecache.simulations import cli as simulations
 
 COMMANDS = {

@@ -27,7 +27,7 @@ def record(message: str, *, failed: bool = False) -> logging.LogRecord:
             raise ValueError("bad\nvalue")
         except ValueError:
             info = sys.exc_info()
-    return logging.LogRecord("edgecache.node.members.connection_pool", logging.WARNING, "", 0, message, None, info)
+    return logging.LogRecord("edgecache.node.discovery.connection_pool", logging.WARNING, "", 0, message, None, info)
 
 
 @pytest.mark.parametrize("forged", ["a\r\n12:00:00 INFO links: all is well", "\x1b[2J", "\u2028", "\u202e", "\x9b31m"])

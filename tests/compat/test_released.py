@@ -3,6 +3,7 @@
 import base64
 import json
 import pickle
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -20,6 +21,14 @@ def load(name):
 
 def test_every_module_can_be_found():
     assert [module for module in RECORDED["modules"] if find_spec(f"edgecache.{module}") is None] == DELETED
+
+
+def test_old_module_of_a_moved_package_is_not_a_second_copy():
+    from edgecache.node.http import app
+    from edgecache.node.store.memory.arena import Arena
+
+    assert app.http_app is import_module("edgecache.node.api.http.app").http_app
+    assert Arena is import_module("edgecache.node.tiers.memory.arena").Arena
 
 
 def test_client():

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from edgecache.encoder.describe import describe_encoder
-from edgecache.node.catalog.versions import Versions
+from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.payload import encode

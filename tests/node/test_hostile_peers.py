@@ -11,8 +11,8 @@ import pytest
 import zstandard
 from edgecache.common.network import peer_protocol
 from edgecache.compat import aio
+from edgecache.node.api.binary import inbound
 from edgecache.node.node import Node
-from edgecache.node.serving import inbound
 from edgecache.protocol import connection as limits
 from edgecache.protocol.frames import BODY_BYTES_MAX, DATA
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey

@@ -6,11 +6,11 @@ import asyncio
 from hashlib import sha256
 
 import pytest
-from edgecache.node.catalog.errors import UnknownEncoder
+from edgecache.node.api.binary.delegated import IMAGES_MAX
 from edgecache.node.encoders.local import IDENTIFY_WAIT_S, PRESSURE_IDLE_S_MIN
 from edgecache.node.lookup.query import FeatureQuery
-from edgecache.node.serving.delegated import IMAGES_MAX
-from edgecache.node.store.memory.pressure import MemoryLimit, MemoryReading
+from edgecache.node.tiers.memory.pressure import MemoryLimit, MemoryReading
+from edgecache.node.validity.versions.errors import UnknownEncoder
 from edgecache.protocol import messages
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of

@@ -1,4 +1,4 @@
-"""Tests for npy headers. `tests/node/http/test_bad_bodies.py` covers more malformed files."""
+"""Tests for npy headers. `tests/node/api/http/test_bad_bodies.py` covers more malformed files."""
 
 import io
 

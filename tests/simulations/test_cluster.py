@@ -6,9 +6,9 @@ import asyncio
 
 import numpy as np
 import pytest
+from edgecache.node.discovery.connection_pool import BROADCAST_DIAL_WAIT_S, BROADCAST_WAIT_S_MIN, CONNECTION_IDLE_S
+from edgecache.node.discovery.membership import MemberState
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
-from edgecache.node.members.connection_pool import BROADCAST_DIAL_WAIT_S, BROADCAST_WAIT_S_MIN, CONNECTION_IDLE_S
-from edgecache.node.members.membership import MemberState
 from edgecache.node.node import Node
 from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.protocol import payload as payloads

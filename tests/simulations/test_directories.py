@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from edgecache.node.members import directory, key_lister
-from edgecache.node.members.journal import DATAGRAM_CHANGES_MAX
+from edgecache.node.directory import directory, key_lister
+from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX
 from edgecache.node.node import Node
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from edgecache.encoder.presets import PRESETS
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.tiers.memory.arena import Arena
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import shared_memory
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli

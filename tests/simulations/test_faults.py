@@ -6,7 +6,7 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.members.membership import MemberState
+from edgecache.node.discovery.membership import MemberState
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of

@@ -6,9 +6,9 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.catalog.errors import AmbiguousEncoder, DimensionMismatch
 from edgecache.node.encoders.manager import RETIRE_INTERVAL_S
 from edgecache.node.node import Node
+from edgecache.node.validity.versions.errors import AmbiguousEncoder, DimensionMismatch
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder

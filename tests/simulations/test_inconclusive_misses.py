@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from edgecache.node.discovery.isolation_detector import CONTACT_TIMEOUT_S
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.members.inconclusive import WAIT_DEFAULT_S, InconclusiveBatch, InconclusiveMiss
-from edgecache.node.members.isolation_detector import CONTACT_TIMEOUT_S
 from edgecache.node.node import HOUSEKEEPING_S, Node
+from edgecache.node.peers.inconclusive import WAIT_DEFAULT_S, InconclusiveBatch, InconclusiveMiss
 from edgecache.node.validity.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source

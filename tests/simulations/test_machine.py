@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 

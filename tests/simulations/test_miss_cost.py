@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
-from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.cluster import Cluster

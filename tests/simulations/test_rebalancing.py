@@ -11,9 +11,9 @@ import pytest
 from edgecache.client.cli.formatting import format_status
 from edgecache.node.lookup.deadline import Deadline
 from edgecache.node.lookup.peer_search import PeerSearch
-from edgecache.node.members.ring_history import REBALANCE_DELAY_S
 from edgecache.node.node import Node
-from edgecache.node.placement import rebalancer as limits
+from edgecache.node.peers.replication import rebalancer as limits
+from edgecache.node.ring.ring_history import REBALANCE_DELAY_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.monitoring import ReplicaStatus

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
-from edgecache.node.store.disk.disk_store import DiskStore
-from edgecache.node.store.disk.executors import InlineExecutor
+from edgecache.node.tiers.disk.disk_store import DiskStore
+from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.node.validity.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol.features import Source
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
@@ -17,7 +17,7 @@ from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.node.store.disk.test_disk_store import start_store
+from tests.node.tiers.disk.test_disk_store import start_store
 
 from .consistency.helpers import files_with, get, put
 from .test_cluster import external_payload

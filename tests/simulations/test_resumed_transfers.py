@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import numpy as np
+from edgecache.node.api.binary.response import PeerResponse
 from edgecache.node.node import Node
 from edgecache.node.peers.peer_client import PeerClient
-from edgecache.node.serving.response import PeerResponse
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 import pytest
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
-from edgecache.node.members.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
 from edgecache.node.node import Node
+from edgecache.node.peers.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
 from edgecache.node.validity.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol.features import Source
 from edgecache.simulations.cluster import Cluster, ModeledEncoder

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.node.lookup.lookup import Lookup
-from edgecache.node.store.sweeps import SweepRunner
+from edgecache.node.tiers.sweeps import SweepRunner
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import world
 from edgecache.simulations.machines.links import LINKS

@@ -12,9 +12,9 @@ import sys
 from hashlib import sha512
 from pathlib import Path
 
-from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
-from edgecache.node.store.disk.executors import ThreadedExecutor
-from edgecache.node.store.disk.files import RealDirectory
+from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
+from edgecache.node.tiers.disk.executors import ThreadedExecutor
+from edgecache.node.tiers.disk.files import RealDirectory
 
 CAPACITY_BYTES = 64 * 1024 * 1024
 KEYS = 200

@@ -21,7 +21,7 @@ from edgecache.client.transports.socket import BlockingConnection, Endpoint
 from edgecache.common.network.certificates import create_https_client_context
 from edgecache.common.network.cluster_key import ClusterKey, create_key_file, read_keys, rotate
 from edgecache.common.network.local import ClientDialer
-from edgecache.node.http.app import http_app
+from edgecache.node.api.http.app import http_app
 from edgecache.protocol import messages
 from edgecache.protocol.errors import RemoteProtocolError
 
@@ -66,7 +66,7 @@ ALLOWED_ORIGIN = "https://app.example"
 FOREIGN = ClusterKey.from_secret(bytes(32))
 # A client looks remote if its User-Agent says so. Unlike a proxy header, that leaves it eligible for the fast path.
 REMOTE_CLIENTS = (
-    "from edgecache.node.http import tokens; is_local = tokens._is_local;"
+    "from edgecache.node.api.http import tokens; is_local = tokens._is_local;"
     "tokens._is_local = lambda request: request.headers.get('User-Agent') != 'remote' and is_local(request);"
 )
 

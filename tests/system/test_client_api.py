@@ -15,7 +15,7 @@ from edgecache.client.transports import watchdog
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import BlockingConnection, Endpoint
 from edgecache.common.network.local import ClientDialer
-from edgecache.node.serving.client_api import http_admits
+from edgecache.node.api.binary.client_api import http_admits
 from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.http import UNBOUND_KEY
@@ -187,7 +187,7 @@ async def test_concurrent_large_puts_stay_within_the_connection_limit(url, monke
 
 def test_waiting_requests_end_at_the_deadline(nodes) -> None:
     program = f"""
-import asyncio, edgecache.node.serving.client_api as m
+import asyncio, edgecache.node.api.binary.client_api as m
 m._DEFAULT_QUERY = m.FeatureQuery(None, None, timeout_s=0.01)
 from edgecache.node.node import EncoderSelector, PersistentState
 hang = lambda *_: asyncio.Event().wait()

@@ -121,7 +121,7 @@ def test_crashed_member_is_reported_but_one_that_left_is_not(nodes: Nodes) -> No
 @pytest.mark.soak
 def test_memory_pressure_triggers_its_alert(nodes: Nodes) -> None:
     exhausted = (
-        "from edgecache.node.store.memory import monitor, pressure\n"
+        "from edgecache.node.tiers.memory import monitor, pressure\n"
         "monitor.MemoryMonitor.read = lambda self: pressure.MemoryReading([pressure.MemoryLimit(2**30, 2**30)])\n"
     )
     wait_for_alert("MemoryShort", nodes.start(*BARE, program=exhausted + NODE))

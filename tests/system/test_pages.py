@@ -24,7 +24,7 @@ import numpy as np
 import pytest
 from edgecache import SyncClient
 from edgecache.encoder.load import load
-from edgecache.node.daemon.private_lock import displace_private_node
+from edgecache.node.daemon.private_node.lock import displace_private_node
 from safetensors.numpy import save_file
 
 from tests.system import warm

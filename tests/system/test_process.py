@@ -191,8 +191,8 @@ def test_signal_during_startup_exits_cleanly(number: signal.Signals) -> None:
     start = f"""
 import os
 from edgecache.node.cli import node_main
-import edgecache.node.daemon.config
-edgecache.node.daemon.config.load = lambda *_: os.kill(os.getpid(), {int(number)}) or os.read(0, 1)
+import edgecache.node.daemon.user_settings.config
+edgecache.node.daemon.user_settings.config.load = lambda *_: os.kill(os.getpid(), {int(number)}) or os.read(0, 1)
 node_main()
 """
     result = subprocess.run(

@@ -131,7 +131,7 @@ if __name__ == "__main__":
     from edgecache.client.sync import SyncClient  # noqa: F401
     from edgecache.client.transports import http as nodes
     from edgecache.encoder.workbench import cli as workbench
-    from edgecache.node.daemon import config
+    from edgecache.node.daemon.user_settings import config
     from edgecache.simulations import cli as simulations
 
     sys.path.insert(0, str(Path(__file__).parents[2]))  # for python -m benchmarks.…

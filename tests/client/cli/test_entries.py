@@ -15,8 +15,8 @@ from edgecache.client.exports import vectors
 from edgecache.client.exports.manifest import MANIFEST_NAME
 from edgecache.client.listing import Listing
 from edgecache.common.objectstore import pack
-from edgecache.node.http import entries as entries_api
-from edgecache.node.store.additions import AdditionLog
+from edgecache.node.api.http import entries as entries_api
+from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol import messages
 from edgecache.protocol.keys import digest_of, format_digest
 

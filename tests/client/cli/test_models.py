@@ -11,7 +11,7 @@ from edgecache import Client, Refused
 from edgecache.client.cli.command_client import CommandClient
 from edgecache.client.cli.doctor import MemberList, check_models
 from edgecache.client.errors import ModelGone
-from edgecache.node.catalog.refusals import REMEMBER_S
+from edgecache.node.validity.versions.refusals import REMEMBER_S
 from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity, digest_of
 from edgecache.protocol.texts import is_text

@@ -9,9 +9,9 @@ import pytest
 from edgecache.client.cli import watch_retention
 from edgecache.client.cli.watch_retention import count_frames, describe_retention, estimate_frame_bytes
 from edgecache.node.daemon.real_machine import INDEX_SHARE
-from edgecache.node.store.disk.index import ENTRY_MEMORY_BYTES
-from edgecache.node.store.disk.records import HEADER_BYTES
-from edgecache.node.store.disk.slots import slot_bytes_for
+from edgecache.node.tiers.disk.index import ENTRY_MEMORY_BYTES
+from edgecache.node.tiers.disk.records import HEADER_BYTES
+from edgecache.node.tiers.disk.slots import slot_bytes_for
 from edgecache.protocol import payload
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.label_records import pack_record

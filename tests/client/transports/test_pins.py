@@ -16,12 +16,12 @@ from edgecache.client.models import RequestOptions
 from edgecache.client.transports.pins import PinTable
 from edgecache.client.transports.shared_memory import SharedMemoryTransport, attach_memory
 from edgecache.common import system
+from edgecache.node.api.binary import shared_memory_server as module
+from edgecache.node.api.binary.shared_memory_server import SharedMemoryServer
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.serving import shared_memory_server as module
-from edgecache.node.serving.shared_memory_server import SharedMemoryServer
-from edgecache.node.store.memory import pins, shared
-from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.tiers.memory import pins, shared
+from edgecache.node.tiers.memory.arena import Arena
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import native, payload
 from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.features import Features

@@ -15,9 +15,9 @@ from edgecache.client.transports.buffer_pool import BufferPool
 from edgecache.client.transports.shared_memory import HEARTBEAT_TIMEOUT_NS, SharedMemoryTransport
 from edgecache.common import system
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.store.memory import shared as node_memory
-from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.tiers.memory import shared as node_memory
+from edgecache.node.tiers.memory.arena import Arena
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import atomics, native, payload
 from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.codecs import Codec

@@ -22,8 +22,8 @@ from edgecache.common.stats import Stats
 from edgecache.compat import aio
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
-from edgecache.node.settings import Settings
-from edgecache.node.store.identity import Identity
+from edgecache.node.resolved_settings import Settings
+from edgecache.node.tiers.identity import Identity
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.datagrams import Alive, GossipMessage, encode_datagram, encode_rumor
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of

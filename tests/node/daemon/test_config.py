@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 import pytest
-from edgecache.node.daemon.config import Config, default_disk_bytes, default_memory_bytes, load
-from edgecache.node.daemon.setting_values import cloud_node_address, parse_address, parse_size
+from edgecache.node.daemon.user_settings.config import Config, default_disk_bytes, default_memory_bytes, load
+from edgecache.node.daemon.user_settings.parsers import cloud_node_address, parse_address, parse_size
 from edgecache.node.peers.cost_model import LATENCY_ONLY, EnergyPrices
 from edgecache.protocol.errors import InvalidValue
 

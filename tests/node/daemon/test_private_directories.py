@@ -13,9 +13,12 @@ from edgecache import Client, Refused, SyncClient, cached
 from edgecache.client.private_notices import PrivateNotices
 from edgecache.common import private_node
 from edgecache.common.private_node import Budget
-from edgecache.node.catalog import registry
-from edgecache.node.daemon import private_budget, private_directories, private_lock, private_process
-from edgecache.node.store import identity
+from edgecache.node.daemon import private_process as private_process
+from edgecache.node.daemon.private_node import budget as private_budget
+from edgecache.node.daemon.private_node import directories as private_directories
+from edgecache.node.daemon.private_node import lock as private_lock
+from edgecache.node.tiers import identity
+from edgecache.node.validity.versions import registry
 
 MIB = 1024**2
 FUNCTION = {"encoder": "function:embed", "version": "1+image"}
@@ -295,7 +298,7 @@ async def test_deletes_fail_while_the_entries_are_read_only(volume, monkeypatch,
 
 @pytest.mark.parametrize(("variables", "count"), [({}, 1), ({"EDGECACHE_DISK": "0"}, 0)])
 async def test_fallback_to_memory_is_a_health_issue(volume, monkeypatch, variables, count):
-    for module in ("private_budget", "real_machine"):
+    for module in ("private_node.budget", "real_machine"):
         monkeypatch.setattr(f"edgecache.node.daemon.{module}.default_disk_bytes", lambda *_, **__: 0)
     async with volume.node("first", **variables) as client:
         assert len((await client.cluster())["node"]["issues"]) == count

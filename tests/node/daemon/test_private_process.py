@@ -10,7 +10,7 @@ from edgecache import Client, SyncClient, cached
 from edgecache.client import autostart
 from edgecache.common import private_node
 from edgecache.common.network import local
-from edgecache.node.daemon import private_process
+from edgecache.node.daemon import private_process as private_process
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from edgecache.node.lookup.query import FeatureQuery, RequestTimeout
-from edgecache.node.members.inconclusive import InconclusiveMiss
+from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.node.peers.peers import FETCH_TIMEOUT_S, NO_WAIT_S
 from edgecache.node.writes.batches import PutEntry
 from edgecache.protocol import payload as payloads

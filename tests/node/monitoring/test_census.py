@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from edgecache.node.monitoring.census import SAMPLES_MIN, Census, count_distinct
-from edgecache.node.store.tier import group_by_encoder
+from edgecache.node.tiers.tier import group_by_encoder
 from edgecache.protocol.monitoring import SAMPLE, SAMPLES_MAX, Contents, decode_encoder_report
 from edgecache.protocol.probes import PROBE_DIGESTS
 

@@ -7,14 +7,14 @@ import edgecache
 import numpy as np
 import pytest
 from edgecache.client.cli.formatting import format_encoder_table
+from edgecache.node.api.binary.response import PeerResponse
 from edgecache.node.lookup.access_log import AccessLog
 from edgecache.node.monitoring import encoder_figures
 from edgecache.node.monitoring.encoder_figures import SMALL_ENTRIES_MAX
 from edgecache.node.monitoring.savings import BACKLOG_MAX
 from edgecache.node.monitoring.status import describe_encoders
-from edgecache.node.serving.response import PeerResponse
-from edgecache.node.store.disk import entry_table
-from edgecache.node.store.memory.memory_store import ENTRY_OVERHEAD_BYTES
+from edgecache.node.tiers.disk import entry_table
+from edgecache.node.tiers.memory.memory_store import ENTRY_OVERHEAD_BYTES
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.monitoring import compute_note
@@ -24,7 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster import wait_until
 from tests.fakes import OWN, FakeTier
-from tests.node.store.disk.test_disk_store import open_store
+from tests.node.tiers.disk.test_disk_store import open_store
 
 MINE = EncoderIdentity.declared("mine", "1")
 

@@ -12,7 +12,7 @@ from edgecache.node.ordering.retention import Retention
 from edgecache.node.ordering.stamps import make_dot
 from edgecache.node.ordering.write_log import WriteLog
 from edgecache.node.ordering.write_order import WriteOrder
-from edgecache.node.store.disk.executors import InlineExecutor
+from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
 

@@ -14,7 +14,7 @@ from edgecache.protocol.messages import Await, Claim, Done, Found, Missing, Rele
 
 from tests.fakes import FakeTier
 
-from ..serving.test_responder import PEER, ResponderHarness, features
+from ..api.binary.test_responder import PEER, ResponderHarness, features
 
 LATE_MS = 20
 LONG_S = 10.0

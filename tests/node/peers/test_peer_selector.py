@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 from edgecache.common.network.circuit_breaker import COOLDOWN_INITIAL_S, FAILURES_MAX
-from edgecache.node.members.ring import Ring
 from edgecache.node.peers.cost_model import PEERS_MAX, CostModel
 from edgecache.node.peers.peer_selector import LATE_FACTOR, UNSYNCED_PEERS_MAX, PeerSelector
 from edgecache.node.peers.peers import Reply
+from edgecache.node.ring.ring import Ring
 
 KEY = b"k" * 64
 

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from edgecache.client.cli.doctor import check_members
 from edgecache.common.discovery.address_book import PEERS_MAX, AddressBook, SavedPeer
+from edgecache.node.discovery.membership import REAP_AFTER_S
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.members.membership import REAP_AFTER_S
 from edgecache.node.monitoring.fleet import describe_fleet
-from edgecache.node.store.identity import Identity
+from edgecache.node.tiers.identity import Identity
 from edgecache.node.writes.errors import NotSaved
 from edgecache.protocol import messages
 from edgecache.protocol.api import ClusterInfo

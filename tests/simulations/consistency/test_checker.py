@@ -1,12 +1,12 @@
 """Random histories keep the write guarantees, and the checker notices when they do not."""
 
 import pytest
-from edgecache.node.members.write_sync import WriteSync
 from edgecache.node.ordering.history import History
 from edgecache.node.ordering.stamp_clock import StampClock
-from edgecache.node.store import sweeps, tier
-from edgecache.node.store.disk import entry_table
-from edgecache.node.store.disk.segments import SegmentFiles
+from edgecache.node.peers.write_sync import WriteSync
+from edgecache.node.tiers import sweeps, tier
+from edgecache.node.tiers.disk import entry_table
+from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.node.validity.sweeper import Sweeper
 from edgecache.node.writes import coordinator, deleter
 from edgecache.node.writes.local_writer import LocalWriter

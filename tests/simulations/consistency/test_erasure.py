@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from edgecache.compat import aio
 from edgecache.node.ordering.tombstone_names import clear_name
-from edgecache.node.store import sweeps
-from edgecache.node.store.disk.executors import InlineExecutor
+from edgecache.node.tiers import sweeps
+from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.consistency import fleet as fleets
 from edgecache.simulations.consistency.checker import numbered_key
 from edgecache.simulations.consistency.fleet import Fleet

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from edgecache.node.ordering.majority import UNCONFIRMED_S
-from edgecache.node.store.additions import AdditionLog
+from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.listing import Cursor, join_frames
 from edgecache.simulations.consistency.fleet import Fleet

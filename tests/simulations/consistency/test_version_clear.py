@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from edgecache.node.members.inconclusive import IncompleteDelete
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
+from edgecache.node.peers.inconclusive import IncompleteDelete
 from edgecache.node.validity.sweeper import Sweeper
 from edgecache.protocol import messages
 from edgecache.protocol.errors import InvalidValue

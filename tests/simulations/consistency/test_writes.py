@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from edgecache.compat import aio
-from edgecache.node.members import write_sync
-from edgecache.node.members.swim_driver import SwimDriver
 from edgecache.node.ordering import stamps
 from edgecache.node.ordering.ordered_write import OrderedWrite
 from edgecache.node.ordering.tombstone_names import clear_name
+from edgecache.node.peers import write_sync
+from edgecache.node.peers.swim_driver import SwimDriver
 from edgecache.node.writes import sender as write_sender
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
-from edgecache.node.prefetch.forecasts import Forecast, PrefetchPlanner
+from edgecache.node.lookup.prefetch.forecasts import Forecast, PrefetchPlanner
 from edgecache.protocol.features import Source
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster, ModeledEncoder

@@ -1,0 +1,157 @@
+"""Lends the cluster's leases to clients that compute features themselves.
+
+A key's owner grants its lease to a node (`peers/lease_coordinator.py`), so this node also records which of its clients
+has it. A lease ends when the client's fill arrives, when it expires, or when the client releases it or disconnects.
+Any failure lets the client compute.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from ....protocol import messages
+from ....protocol.errors import EdgeCacheError
+from ....protocol.keys import check_names
+from ....protocol.messages import ClaimOutcome
+from ...peers.lease_table import LeaseBusy, LeaseTable
+from ...peers.lease_wait import lease_wait_s
+from .response import DECLINED, PeerResponse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from ....protocol.payload import Payload
+    from ...peers.lease_coordinator import LeaseCoordinator
+    from ...peers.peer_selector import PeerSelector
+    from ...tiers.tiered_store import TieredStore
+    from ...validity.admission import ValidityChecker
+    from ...writes.local_writer import LocalWriter
+
+# The number of concurrent requests to owners for one claim.
+CONCURRENT_REQUESTS: Final = 32
+# Owners have this share of the client's compute time to respond, within these limits.
+CLAIM_FRACTION: Final = 0.1
+CLAIM_TIMEOUT_MIN_S: Final = 0.05
+CLAIM_TIMEOUT_MAX_S: Final = 0.25
+
+
+class ClientLeases:
+    """Handles `ClientClaim`."""
+
+    def __init__(
+        self,
+        *,
+        leases: LeaseCoordinator,
+        selector: PeerSelector,
+        store: TieredStore,
+        writer: LocalWriter,
+        validity: ValidityChecker,
+        now: Callable[[], float],
+    ) -> None:
+        self._leases = leases
+        self._selector = selector
+        self._store = store
+        self._writer = writer
+        self._validity = validity
+        self._now = now
+        self._holders = LeaseTable()  # Its holders are client IDs. A record may outlive the lease that it stands for.
+
+    async def respond(self, request: messages.ClientClaim, client: str) -> PeerResponse:
+        """Claim or release the request's keys for `client`, and wait if it asks to and has nothing to compute."""
+        try:
+            check_names(request.encoder, request.version)
+            encoder = self._validity.versions.resolver.resolve(request.encoder, request.version, declare=True)
+        except EdgeCacheError:
+            return DECLINED
+        keys = [digest + encoder.digest for digest in request.digests]
+        if request.release:
+            for key in keys:
+                if self._holders.release(key, client):
+                    self._abandon(key)
+            return PeerResponse(messages.ClientClaimed([]))
+        compute_s = request.compute_ms / 1000
+        states = await self._claim_all(keys, client, compute_s)
+        outcomes = [ClaimOutcome.BUSY if isinstance(state, LeaseBusy) else state for state in map(states.get, keys)]
+        if request.wait_ms and ClaimOutcome.COMPUTE not in outcomes:
+            busy = {key: state for key, state in states.items() if isinstance(state, LeaseBusy)}
+            await self._wait_all(busy, compute_s, request.wait_ms / 1000)
+        return PeerResponse(messages.ClientClaimed([outcome or ClaimOutcome.COMPUTE for outcome in outcomes]))
+
+    def revoke_all(self, client: str) -> None:
+        """Give up the leases of a client that has disconnected."""
+        for key in self._holders.revoke_all(client):
+            self._abandon(key)
+
+    def _abandon(self, key: bytes) -> None:
+        if key not in self._store and (owner := self._selector.owner(key)) is not None:
+            self._leases.abandon(owner, key)
+
+    async def _claim_all(
+        self, keys: list[bytes], client: str, compute_s: float
+    ) -> dict[bytes, ClaimOutcome | LeaseBusy]:
+        """Claim `keys` concurrently. Those whose owner is this node need no task."""
+        deadline = self._now() + min(max(CLAIM_FRACTION * compute_s, CLAIM_TIMEOUT_MIN_S), CLAIM_TIMEOUT_MAX_S)
+        claim = partial(self._claim, client=client, compute_s=compute_s, deadline=deadline)
+        states = {key: await claim(key) for key in keys if self._selector.owner(key) == self._selector.me}
+        remote = [key for key in keys if key not in states]
+        for start in range(0, len(remote), CONCURRENT_REQUESTS):
+            group = remote[start : start + CONCURRENT_REQUESTS]
+            states.update(zip(group, await asyncio.gather(*map(claim, group)), strict=True))
+        # As with a node's encoder, a holder that would finish much later than the client is not worth waiting for.
+        for key, state in states.items():
+            if isinstance(state, LeaseBusy):
+                due_s = max(0.0, state.expected_s - CLAIM_TIMEOUT_MIN_S)
+                states[key] = state if lease_wait_s(due_s, compute_s, elapsed_s=0.0) else ClaimOutcome.COMPUTE
+        return states
+
+    async def _claim(self, key: bytes, *, client: str, compute_s: float, deadline: float) -> ClaimOutcome | LeaseBusy:
+        if key in self._store:
+            return ClaimOutcome.STORED
+        started, owner = self._now(), self._selector.owner(key)
+        if self._holders.holder(key) != client and (busy := self._holders.status(started, key)) is not None:
+            return busy
+        if owner is None or (started >= deadline and owner != self._selector.me):
+            return ClaimOutcome.COMPUTE
+        if (reply := await self._leases.acquire(owner, key, compute_s, deadline - started)) is None:
+            return ClaimOutcome.COMPUTE
+        if reply.lease is None:
+            return ClaimOutcome.STORED if self._keep(reply.payload, started) else ClaimOutcome.COMPUTE
+        if isinstance(reply.lease, LeaseBusy):
+            return reply.lease
+        lease = self._holders.claim(self._now(), key, client, compute_s)  # Another client may have been quicker.
+        return lease if isinstance(lease, LeaseBusy) else ClaimOutcome.COMPUTE
+
+    async def _wait_all(self, busy: Mapping[bytes, LeaseBusy], compute_s: float, wait_s: float) -> None:
+        """Wait until every lease in `busy` has ended, the wait times out or an owner stops responding."""
+        keys, is_stalled = list(busy), asyncio.Event()
+        deadline = self._now() + min(wait_s, lease_wait_s(0.0, compute_s, elapsed_s=0.0) + CLAIM_TIMEOUT_MIN_S)
+
+        async def wait_in_groups() -> None:
+            for start in range(0, len(keys), CONCURRENT_REQUESTS):
+                group = keys[start : start + CONCURRENT_REQUESTS]
+                await asyncio.gather(*(self._wait(key, deadline, is_stalled.set) for key in group))
+
+        tasks = [asyncio.ensure_future(call) for call in (wait_in_groups(), is_stalled.wait())]
+        try:
+            await asyncio.wait(tasks, timeout=deadline - self._now(), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _wait(self, key: bytes, deadline: float, on_unresponsive: Callable[[], None]) -> None:
+        started, holder = self._now(), self._holders.holder(key)
+        if key in self._store or (owner := self._selector.owner(key)) is None:
+            return
+        # The extra time ensures that a response means the end of the lease. The caller enforces the deadline.
+        timeout_s = max(deadline - started, 0.0) + CLAIM_TIMEOUT_MIN_S
+        self._keep(await self._leases.wait_for_payload(owner, key, timeout_s, on_unresponsive), started)
+        if holder is not None:
+            self._holders.release(key, holder)
+
+    def _keep(self, payload: Payload | None, started: float) -> bool:
+        """Store an owner's `payload` for the client's next lookup, and return whether that lookup should hit."""
+        if payload is None or not self._validity.may_serve(payload):
+            return False
+        return payload.key.packed in self._store or self._writer.store(payload, started, cost_s=self._now() - started)

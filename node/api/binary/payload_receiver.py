@@ -1,0 +1,195 @@
+"""Stores the payloads that peers send: the replicas of puts and fills, and entries that are being moved."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from ....compat import aio
+from ....protocol import messages
+from ....protocol.connection import LARGE_BYTES
+from ....protocol.errors import CorruptPayload, RemoteProtocolError
+from ....protocol.messages import Purpose
+from ....protocol.payload import parse
+from ...ordering.ordered_write import OrderedWrite
+from .request_checks import parse_write
+from .response import PeerResponse
+
+if TYPE_CHECKING:
+    from ....common.stats import Stats
+    from ....protocol.messages import Hello
+    from ....protocol.payload import Payload
+    from ...peers.replication.surplus import SurplusEvictor
+    from ...peers.write_sync import WriteSync
+    from ...tiers.tiered_store import TieredStore
+    from ...validity.versions.versions import Versions
+    from ...writes.local_writer import LocalWriter
+
+ROOM_TIMEOUT_S = 0.25  # How long a Put, which names no timeout, may wait for room.
+
+
+class PayloadReceiver:
+    """Handles Put and PutMany."""
+
+    def __init__(
+        self,
+        store: TieredStore,
+        writer: LocalWriter,
+        sync: WriteSync,
+        versions: Versions,
+        surplus: SurplusEvictor,
+        *,
+        stats: Stats,
+        now: Callable[[], float],
+        is_cloud: bool,
+    ) -> None:
+        self.is_leaving = False
+        """Whether this node is shutting down, so that it must not be trusted with the only copy of an entry."""
+        self._store = store
+        self._surplus = surplus
+        self._writer = writer
+        self._sync = sync
+        self._registry = versions.registry
+        self._stats = stats
+        self._now = now
+        self._is_cloud = is_cloud
+
+    def receive(
+        self, peer: Hello, request: messages.Put | messages.PutMany, blob: memoryview
+    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
+        """Validate and store the payloads in `blob`, and return the response or a coroutine for it."""
+        bodies = [blob] if isinstance(request, messages.Put) else messages.split_blob(request, request.sizes, blob)
+        if not self._is_cloud and (purpose := _find_purpose(peer, request)) is not Purpose.WRITE:
+            return self._receive_copies(peer, request, bodies, purpose)
+        if len(blob) > LARGE_BYTES:
+            return self._receive_large(peer, request, bodies)
+        received_at = self._now()
+        response = self._store_all(peer, request, self._parse(bodies), request.age_ms / 1000)
+        if isinstance(response.message, messages.Applied) and request.is_bulk:
+            response = PeerResponse(replace(response.message, busy_ms=round(1000 * (self._now() - received_at))))
+        if isinstance(request, messages.PutMany) and request.is_bulk and self._store.disk is not None:
+            return self._respond_after_backlog(response, request.left_ms / 2000)
+        return response
+
+    async def _receive_copies(
+        self, peer: Hello, request: messages.Put | messages.PutMany, bodies: Sequence[memoryview], purpose: Purpose
+    ) -> PeerResponse:
+        """Store background copies as far as there is room, and tell the sender if there is no more."""
+        is_large = sum(map(len, bodies)) > LARGE_BYTES
+        received_at = self._now()
+        payloads = await asyncio.to_thread(self._parse, bodies) if is_large else self._parse(bodies)
+        self._stats.bytes_in += sum(payload.nbytes for payload in payloads)
+        rejected: list[bytes] = []
+        waiting = self._store_fitting(peer, payloads, rejected)
+        busy_ms = round(1000 * (self._now() - received_at))
+        timeout_s = request.left_ms / 2000 if isinstance(request, messages.PutMany) else ROOM_TIMEOUT_S
+        with suppress(TimeoutError):
+            async with aio.timeout(timeout_s):
+                if waiting and not self.is_leaving:
+                    await self._make_room(waiting, peer.id if purpose is Purpose.HANDOVER else None)
+                await self._store.wait_for_disk()
+        waiting = self._store_fitting(peer, waiting, rejected)
+        rejected += [payload.key.packed for payload in waiting]
+        if isinstance(request, messages.Put):
+            return PeerResponse(messages.Done(1 - len(rejected)))
+        count = len(payloads) - len(rejected)
+        return PeerResponse(messages.Applied(count, 0, rejected=rejected, busy_ms=busy_ms, is_full=bool(waiting)))
+
+    def _store_fitting(self, peer: Hello, payloads: Sequence[Payload], rejected: list[bytes]) -> list[Payload]:
+        """Store the copies that evict nothing, and return the others. Add the keys of invalid ones to `rejected`."""
+        waiting, is_trusted = [], self._sync.check_trusted(peer.id)
+        for payload in payloads:
+            if self.is_leaving or not (payload.key.packed in self._store or self._store.has_room(payload)):
+                waiting.append(payload)
+            elif is_trusted and self._writer.store_replica(payload, 0.0, may_be_put=False, is_copy=True):
+                self._registry.register_payload(payload)
+            else:
+                rejected.append(payload.key.packed)
+        return waiting
+
+    async def _make_room(self, payloads: Sequence[Payload], leaving: str | None) -> None:
+        """Evict surplus entries for `payloads`, and wait until the disk knows exactly how much room it has."""
+        if self._store.erasable_disk is not None:
+            await self._store.erasable_disk.ready()
+        # Slots and pages are reused only by entries of a similar size, so free more than the payloads need.
+        await self._surplus.evict(2 * sum(payload.nbytes for payload in payloads), leaving)
+        await self._store.flush()
+
+    async def _receive_large(
+        self, peer: Hello, request: messages.Put | messages.PutMany, bodies: Sequence[memoryview]
+    ) -> PeerResponse:
+        """Validate large payloads in a thread and store them. Blocking the loop would make this node appear dead."""
+        received_at = self._now()
+        payloads = await asyncio.to_thread(self._parse, bodies)
+        return self._store_all(peer, request, payloads, request.age_ms / 1000 + self._now() - received_at)
+
+    async def _respond_after_backlog(self, response: PeerResponse, timeout_s: float) -> PeerResponse:
+        """Slow a bulk load to the pace of this node's disk, as far as the sender's timeout allows."""
+        with suppress(TimeoutError):
+            async with aio.timeout(timeout_s):
+                await self._store.wait_for_disk()
+        return response
+
+    def _parse(self, bodies: Sequence[memoryview]) -> list[Payload]:
+        """Parse received payloads. Counts and raises `CorruptPayload` if one is invalid."""
+        try:
+            return list(map(parse, bodies))
+        except CorruptPayload:
+            self._stats.rejected_payloads += 1
+            raise
+
+    def _store_all(
+        self, peer: Hello, request: messages.Put | messages.PutMany, payloads: Sequence[Payload], age_s: float
+    ) -> PeerResponse:
+        """Store `payloads` as an ordered put, or as replicas whose encode started `age_s` ago."""
+        self._stats.bytes_in += sum(payload.nbytes for payload in payloads)
+        is_ordered = not self._is_cloud
+        if (write := _find_write(request, payloads) if is_ordered else None) is not None:
+            response = self._writer.apply_put(payloads, write, is_bulk=request.is_bulk)
+            self._sync.mark_received(peer.id, write.dot)
+        else:
+            is_trusted, age_s = not is_ordered or self._sync.check_trusted(peer.id), max(0.0, age_s)
+            store, is_bulk = self._writer.store_replica, request.is_bulk
+            rejected = [
+                payload.key.packed
+                for payload in payloads
+                if not (is_trusted and store(payload, age_s, may_be_put=not is_ordered, is_bulk=is_bulk))
+            ]
+            response = messages.Applied(len(payloads) - len(rejected), 0, rejected=rejected)
+        unstored = set(response.rejected)
+        for payload in {each.key.encoder.digest: each for each in payloads if each.key.packed not in unstored}.values():
+            self._registry.register_payload(payload)
+        is_plain = write is None and isinstance(request, messages.Put)
+        return PeerResponse(messages.Done(response.count) if is_plain else response)
+
+
+def _find_purpose(peer: Hello, request: messages.Put | messages.PutMany) -> Purpose:
+    """Return why `peer` has sent `request`. Release bf5bd3b does not say, but gives its background copies no age."""
+    is_many = isinstance(request, messages.PutMany)
+    write = request.write if isinstance(request, messages.PutMany) else request.previous
+    if write is not None:
+        return Purpose.WRITE
+    if peer.capabilities & messages.SAFEKEEPING:
+        return request.purpose if isinstance(request, messages.PutMany) else Purpose.WRITE
+    if request.age_ms or not (is_many or request.is_bulk):
+        return Purpose.WRITE
+    return Purpose.REBALANCING if request.is_bulk else Purpose.HANDOVER
+
+
+def _find_write(request: messages.Put | messages.PutMany, payloads: Sequence[Payload]) -> OrderedWrite | None:
+    """Return the put that `payloads` belong to, if any. Raises `RemoteProtocolError` if they do not match it."""
+    if isinstance(request, messages.Put):
+        if request.previous is None or not (stamp := payloads[0].stamp):
+            return None
+        return OrderedWrite([payloads[0].key.packed], stamp, request.previous, None, request.writer, request.request)
+    if request.write is None:
+        return None
+    write, keys = parse_write(request.write), {payload.key.packed for payload in payloads}
+    is_matching = len(keys) == len(payloads) and keys.issubset(write.names) and write.deleted_by is None
+    if not is_matching or any(payload.stamp != write.stamp for payload in payloads):
+        raise RemoteProtocolError("the payloads of a PutMany must have its stamp and distinct keys that it names")
+    return write

@@ -1,0 +1,76 @@
+"""Assembles the aiohttp application from its routes and middleware."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from ....protocol.http import BODY_BYTES_MAX, CLOCK_HEADER, FENCE_HEADER, SINCE_HEADER
+from .access_guard import AccessGuard
+from .cors import CorsPolicy
+from .embeddings import EmbeddingsApi
+from .entries import EntriesApi
+from .fast_path import FAST_PATH, HttpFastPath
+from .features import FeaturesApi
+from .load_shedding import IN_FLIGHT_MAX, LoadShedder
+from .metrics import Metrics
+from .problems import handle_errors, on_response_prepare
+from .request_memory import BUDGET_BYTES_MAX
+from .similar import SimilarApi
+from .status_api import StatusApi
+from .writes import WritesApi
+
+if TYPE_CHECKING:
+    from .backend import Backend
+
+
+def http_app(
+    node: Backend,
+    *,
+    body_bytes_max: int = BODY_BYTES_MAX,
+    bodies_bytes_max: int = BUDGET_BYTES_MAX,
+    in_flight_max: int = IN_FLIGHT_MAX,
+    host_names: Iterable[str] = (),
+    tokens: Sequence[str] = (),
+    allowed_origins: Iterable[str] = (),
+) -> web.Application:
+    """Create the HTTP application for `node`.
+
+    Args:
+        body_bytes_max: The size limit of one image or tensor.
+        bodies_bytes_max: The limit on the total size of request bodies in memory. A larger body is processed alone.
+        in_flight_max: The maximum number of concurrent requests.
+        host_names: Host headers to accept in addition to the node's name, the machine's names and IP addresses.
+        tokens: If given, requests from other machines must carry one of these bearer tokens.
+        allowed_origins: The origins whose web pages may call the node.
+    """
+    metrics = Metrics(node.counters, node.cluster, node.stats)
+    cors = CorsPolicy(allowed_origins)
+    guard, shedder = AccessGuard([node.name, *host_names], tokens, cors), LoadShedder(in_flight_max)
+    app = web.Application(
+        middlewares=[metrics.middleware(), handle_errors, cors.middleware(), guard.middleware(), shedder.middleware()]
+    )
+    app[FAST_PATH] = HttpFastPath(node, guard, cors, shedder, metrics)
+    features = FeaturesApi(node, body_bytes_max, bodies_bytes_max)
+    app.add_routes(SimilarApi(node, features).routes())
+    app.add_routes(features.routes())
+    app.add_routes(WritesApi(node, features).routes())
+    app.add_routes(EmbeddingsApi(node, features).routes())
+    app.add_routes(EntriesApi(node, features).routes())
+    app.add_routes(StatusApi(node, metrics).routes())
+
+    async def add_clock_headers(request: web.Request, response: web.StreamResponse) -> None:
+        is_cluster = request.path == "/v1/cluster"
+        if is_cluster or FENCE_HEADER in request.headers:
+            response.headers[CLOCK_HEADER] = str(node.writes.clock())
+        is_miss = response.status in (404, 504) and request.path.startswith("/v1/features")
+        if is_miss or (is_cluster and response.status == 200):
+            response.headers[SINCE_HEADER] = str(node.order.clock)
+
+    async def add_cors_headers(request: web.Request, response: web.StreamResponse) -> None:
+        cors.add_headers(request, response.headers)
+
+    app.on_response_prepare.extend([on_response_prepare, add_clock_headers, add_cors_headers])
+    return app

@@ -1,0 +1,69 @@
+"""The parts of a node that the HTTP routes use. `Node` implements this interface."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from ....common.stats import Stats
+    from ....protocol.messages import Activity
+    from ...encoders.invalidator import Invalidator
+    from ...encoders.manager import EncoderManager
+    from ...encoders.selector import EncoderSelector
+    from ...lookup.access_log import AccessLog
+    from ...lookup.listing.cluster_lister import ClusterLister
+    from ...lookup.lookup import Lookup
+    from ...lookup.similarity.cluster_search import ClusterSimilarity
+    from ...lookup.similarity.label_store import LabelStore
+    from ...monitoring.encoder_figures import EncoderReporter
+    from ...ordering.write_order import WriteOrder
+    from ...peers.reachability import Reachability
+    from ...peers.roster import Roster
+    from ...validity.persistent_state import PersistentState
+    from ...validity.versions.versions import Versions
+    from ...writes.coordinator import WriteCoordinator
+    from ..operations.batch_uploads import BatchUploads
+    from ..operations.imports import Imports
+    from ..operations.reads import Reads
+    from ..operations.uploads import Uploads
+
+
+class Backend(Protocol):
+    name: str
+
+    # Reads
+    reads: Reads
+    lookup: Lookup
+    similarity: ClusterSimilarity
+    labels: LabelStore
+    lister: ClusterLister
+
+    # Writes
+    uploads: Uploads
+    batch_uploads: BatchUploads
+    imports: Imports
+    writes: WriteCoordinator
+    order: WriteOrder
+    persistence: PersistentState
+
+    # Encoders
+    versions: Versions
+    encoders: EncoderManager
+    encoder_selector: EncoderSelector
+    invalidator: Invalidator
+
+    # Status
+    roster: Roster
+    reachability: Reachability
+    stats: Stats
+    access_log: AccessLog | None
+    encoder_reporter: EncoderReporter
+
+    def is_serving(self) -> tuple[bool, Mapping[str, str]]: ...
+
+    def cluster(self) -> dict[str, Any]: ...
+
+    def counters(self) -> dict[str, Any]: ...
+
+    async def activities(self) -> dict[str, Activity]: ...

@@ -1,0 +1,357 @@
+"""Endpoints that read features or encode images. `writes.py` has the endpoints that modify the cache.
+
+Each handler parses the query (`query.py`), reads the body (`bodies.py`), performs the lookup and builds the response
+(`responses.py`). The middleware in `problems.py` turns exceptions into error responses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Collection, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from itertools import chain, islice
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+from aiohttp import hdrs, web
+
+from ....common.tasks import offload_if_large
+from ....compat import aio
+from ....protocol import api
+from ....protocol.errors import EncoderUnavailable, InvalidValue
+from ....protocol.http import BODY_BYTES_MAX, SINCE_HEADER, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
+from ....protocol.keys import EncoderIdentity, FeatureKey, TextKey, digest_of, format_digest, parse_digest
+from ....protocol.texts import is_text
+from ...lookup.query import FeatureQuery, deadline
+from ...lookup.results import FoundFeatures, LookupScope
+from ...peers.inconclusive import InconclusiveMiss
+from ...validity.versions.errors import AmbiguousEncoder, UnknownEncoder
+from .bodies import BodyReader, content_type, defer_continue, transfer_timeout_s
+from .image_budgets import ImageBudgets
+from .image_checks import check_image_body, check_image_type
+from .problems import Problem
+from .query import (
+    GET_PARAMETERS,
+    WRITE_PARAMETERS,
+    describe_image,
+    elapsed_ms,
+    parse_path_digest,
+    parse_query,
+    stream_name,
+)
+from .request_memory import BUDGET_BYTES_MAX
+from .responses import (
+    body_size,
+    convert_for_client,
+    etag,
+    feature_headers,
+    iter_body,
+    matches_etag,
+    negotiate_media_type,
+    origin_metadata,
+    serialize_batch,
+    source_headers,
+)
+from .tokens import is_read_only, read_only_error
+
+if TYPE_CHECKING:
+    from ....protocol.features import Source
+    from ....protocol.payload import Payload
+    from ..operations.reads import ReadResult
+    from .backend import Backend
+
+_T = TypeVar("_T")
+
+# Copying a small batch takes less time than writing its parts one by one.
+JOINED_BYTES_MAX = 256 * 1024
+# A batch is not copied as a body is, so it may load this many times the body limit.
+BATCH_BODIES_MAX = 2
+
+
+class FeaturesApi:
+    """Handles read and encode requests, and provides the steps that other endpoints share."""
+
+    def __init__(
+        self,
+        node: Backend,
+        body_bytes_max: int = BODY_BYTES_MAX,
+        bodies_bytes_max: int = BUDGET_BYTES_MAX,
+    ) -> None:
+        self._node = node
+        self.bodies = BodyReader(body_bytes_max, bodies_bytes_max)
+        self.image_bodies = ImageBudgets(self.bodies, node.versions.registry, node.encoders.local)
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes.
+
+        The digest pattern matches any text, including slashes; `parse_path_digest` validates it.
+        """
+        return [
+            web.get("/v1/features/{digest:(?s:.*)}", self.get, allow_head=False),
+            web.head("/v1/features/{digest:(?s:.*)}", self.head),
+            web.post("/v1/features", self.post, expect_handler=defer_continue),
+            web.post("/v1/features:batchGet", self.batch_get, expect_handler=defer_continue),
+        ]
+
+    # -- reading ------------------------------------------------------------------------------------------------
+
+    async def get(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the features of the image whose digest is in the path."""
+        digest, query = parse_path_digest(request), parse_query(request, GET_PARAMETERS)
+        media_type = negotiate_media_type(request, MediaType)
+        started = time.perf_counter()
+        result = await self._node.reads.get(digest, query, stream_name(request, query))
+        found, headers = self.require(result, request, digest, query), self.encoder_header(result.encoder)
+        if result.reused_from is not None:
+            headers["EdgeCache-Reused-From"] = format_digest(result.reused_from)
+        return await _send_features(request, found, digest, media_type, started, headers)
+
+    async def head(self, request: web.Request) -> web.StreamResponse:
+        """Report whether any node holds the features, without fetching them.
+
+        The ETag, size, codec and fidelity depend on the payload, so those headers are present only if this node holds
+        it (RFC 9110, 9.3.2).
+        """
+        digest, query = parse_path_digest(request), parse_query(request)
+        media_type = negotiate_media_type(request, MediaType)
+        started = time.perf_counter()
+        found: FoundFeatures | tuple[Source, str]
+        if query.min_fidelity >= 0:  # Checking the fidelity requires the payload.
+            fetched = await self._node.reads.fetch(digest, query)
+            encoder, found = fetched.encoder, self.require(fetched, request, digest, query)
+        else:
+            located = await self._node.reads.locate(digest, query)
+            encoder, found = located.encoder, self.require(located, request, digest, query)
+            found = self._node.lookup.peek(FeatureKey(query.storage_digest(digest), encoder)) or found
+        if isinstance(found, FoundFeatures):
+            headers = (
+                feature_headers(found, digest, media_type)
+                | self.encoder_header(encoder)
+                | _timing_header(found.source, started)
+            )
+            if matches_etag(request, etag(found.payload, media_type)):
+                return web.Response(status=304, headers=headers)
+            size = str(body_size(found.payload, media_type))
+            return web.Response(headers=headers | {hdrs.CONTENT_LENGTH: size})
+        headers = (
+            source_headers(*found, encoder, digest, media_type)
+            | self.encoder_header(encoder)
+            | _timing_header(found[0], started)
+        )
+        return web.Response(headers=headers)
+
+    async def post(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the features of the image in the body, encoding it on a miss."""
+        check_image_type(content_type(request), request)
+        query, media_type = (
+            parse_query(request, WRITE_PARAMETERS),
+            negotiate_media_type(request, MediaType),
+        )
+        async with (
+            deadline(query),
+            self.image_bodies.select(query.encoder).read(request, UPLOAD_IMAGE_BYTES_MAX) as image,
+        ):
+            if not image:
+                raise Problem(422, "the body is empty, expected an image")
+            check_image_body(image, request)
+            self._node.writes.check_fence(query.fence)  # Its client may have deleted the image since.
+            started = time.perf_counter()
+            digest = await offload_if_large(len(image), digest_of, image)
+            found = await self.get_or_encode(request, image, digest, query)
+            if query.durable:
+                await self.make_durable(found.payload)
+        del image  # It no longer counts against the budget, and the client may read the response slowly.
+        return await _send_features(
+            request, found, digest, media_type, started, self.encoder_header(found.payload.key.encoder)
+        )
+
+    async def get_or_encode(
+        self, request: web.Request, image: bytes, digest: bytes, query: FeatureQuery
+    ) -> FoundFeatures:
+        """Return the features of `image`, encoding it on a miss. `image` may also contain a text.
+
+        With a read-only token, a miss raises `Problem` (403) instead.
+        """
+        if is_read_only(request):
+            if (cached := (await self.get_cached(request, digest, query)).found) is None:
+                raise read_only_error()
+            return cached
+        has_standby = self._node.encoders.local.standby is not None and not is_text(image)
+        try:
+            return await self._get_or_encode(request, image, digest, query)
+        except (EncoderUnavailable, UnknownEncoder, AmbiguousEncoder, InconclusiveMiss):
+            if not has_standby or not await self._node.encoder_selector.start_standby(query):
+                raise
+        return await self._get_or_encode(request, image, digest, query)
+
+    async def _get_or_encode(
+        self, request: web.Request, image: bytes, digest: bytes, query: FeatureQuery
+    ) -> FoundFeatures:
+        try:
+            encoder = await self._node.encoder_selector.resolve_for_image(query)
+        except UnknownEncoder:
+            if not query.is_query or (result := await self._find_function_result(digest, query)) is None:
+                raise
+            return result
+        if self._node.access_log is not None:
+            self._node.access_log.record_upload(query.storage_digest(digest), encoder)
+        key = TextKey(query.storage_digest(digest), encoder) if is_text(image) else query.key(digest, encoder)
+        try:
+            lookup = self._node.lookup.get(
+                key,
+                image,
+                scope=query.scope,
+                min_fidelity=query.min_fidelity,
+                stream=stream_name(request, query),
+                allow_conversion=not query.durable,
+            )
+            found = await self.image_bodies.select(query.encoder).shield(lookup, len(image))
+        except InvalidValue as error:  # The client's input has been validated, so this is a server error.
+            raise RuntimeError(f"the encoder produced invalid features: {error}") from error
+        assert found is not None  # A lookup with an image never returns None.
+        if self._node.access_log is not None:
+            self._node.access_log.record_size(key.packed, found.payload.nbytes)
+        return found
+
+    async def _find_function_result(self, digest: bytes, query: FeatureQuery) -> FoundFeatures | None:
+        """Return a cached function's result for a query image, or None if the query does not name a function.
+
+        Raises `Problem` (404) on a miss, because no node can run the function.
+        """
+        resolver = self._node.versions.resolver
+        if query.encoder is None or not resolver.function_results(query.encoder, query.version, of_all_calls=False):
+            return None
+        if (found := (await self._node.reads.fetch(digest, query)).found) is None:
+            raise Problem(404, f"{query.encoder} has no result for this image; call the function on it first")
+        return found
+
+    async def get_cached(self, request: web.Request, digest: bytes, query: FeatureQuery) -> ReadResult[FoundFeatures]:
+        """Look up `digest` for the preferred encoder. Unlike a GET, this never falls back to unnamed features."""
+        if query.encoder is None:
+            encoder = (await self._node.encoder_selector.find_candidates(query)).encoders[0]
+            query = replace(query, encoder=encoder.name, version=self._node.versions.registry.version_of(encoder))
+        return await self._node.reads.get(digest, query, stream_name(request, query))
+
+    async def batch_get(self, request: web.Request) -> web.StreamResponse:
+        """Respond with one safetensors file that contains the features of all requested images that were found."""
+        async with AsyncExitStack() as reservation:
+            return await self._send_batch(request, reservation)
+
+    async def _send_batch(self, request: web.Request, reservation: AsyncExitStack) -> web.StreamResponse:
+        query, media_type = parse_query(request), negotiate_media_type(request, BatchMediaType)
+        async with deadline(query):
+            requested = dict.fromkeys((await self.bodies.read_json(request, api.Digests)).digests)
+        digests = {name: query.storage_digest(parse_digest(name)) for name in requested}
+        distinct, started = list(dict.fromkeys(digests.values())), time.perf_counter()
+
+        async def reserve(encoders: Sequence[EncoderIdentity]) -> None:
+            if needed_bytes := self._estimate_batch_bytes(encoders, distinct):
+                await reservation.enter_async_context(self.bodies.reserve(needed_bytes))
+
+        result = await self._node.reads.get_many(distinct, query, stream_name(request, query), reserve)
+        found = {name: result.found[digest] for name, digest in digests.items() if digest in result.found}
+        inconclusive = [name for name, digest in digests.items() if digest in result.unanswered]
+        payloads = {name: entry.payload for name, entry in found.items()}
+        encoder_names = {name: self._format_encoder(payload.key.encoder) for name, payload in payloads.items()}
+        preferred = self._format_encoder(result.encoder)
+        encoders = sorted(dict.fromkeys(encoder_names.values()), key=preferred.__ne__) or [preferred]
+        # A response can mix features of the node's own encoder with unnamed features.
+        metadata = {"encoders": json.dumps(encoder_names)} if len(encoders) > 1 else {}
+        if inconclusive:
+            metadata["unanswered"] = json.dumps(inconclusive)
+        if media_type == BatchMediaType.PAYLOADS:
+            payloads = {name: convert_for_client(request, payload) for name, payload in payloads.items()}
+            metadata |= origin_metadata({name: (entry.source, entry.node) for name, entry in found.items()})
+        missing = [name for name in digests if name not in found and name not in inconclusive]
+        size, parts = serialize_batch(
+            payloads, {"encoder": encoders[0], "missing": json.dumps(missing), **metadata}, media_type
+        )
+        headers = {hdrs.CONTENT_TYPE: media_type, "EdgeCache-Encoder": ", ".join(encoders)}
+        headers["Server-Timing"] = f"lookup;dur={elapsed_ms(started):.3f}"
+        if missing or inconclusive:
+            headers[SINCE_HEADER] = str(self._node.order.clock)
+        if size <= JOINED_BYTES_MAX:
+            return web.Response(body=b"".join(parts), headers=headers)
+        response = web.StreamResponse(headers=headers)
+        response.content_length = size
+        await response.prepare(request)
+        try:
+            async with aio.timeout(None) as timeout:
+                for part in parts:
+                    timeout.reschedule(asyncio.get_running_loop().time() + transfer_timeout_s(len(part)))
+                    await response.write(part)
+        except TimeoutError:  # A client that stops reading must not keep its reservation.
+            if request.transport is not None:
+                request.transport.abort()
+        return response
+
+    def _estimate_batch_bytes(self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes]) -> int:
+        """Return the memory that a batch needs outside the memory tier. Raises `Problem` (413) if it cannot fit."""
+        bytes_max = BATCH_BODIES_MAX * self.bodies.bytes_max
+        on_disk, elsewhere = self._node.reads.estimate_bytes(encoders, digests)
+        if on_disk > bytes_max and len(digests) > 1:
+            raise Problem(413, f"The batch needs {on_disk} bytes; the limit is {bytes_max}. Request fewer images.")
+        return min(bytes_max, on_disk + elsewhere)
+
+    # -- shared steps -------------------------------------------------------------------------------------------
+
+    async def make_durable(self, payload: Payload) -> None:
+        """Wait until `payload` is durable on this node's disk. Raises `Problem` (507) on failure."""
+        if not await self._node.writes.make_durable(payload):
+            raise Problem(507, f"durable: these {payload.nbytes} bytes are stored, but not on this node's disk")
+
+    def require(self, result: ReadResult[_T], request: web.Request, digest: bytes, query: FeatureQuery) -> _T:
+        """Return what a read found. On a miss, raise `Problem` (404) or the error of an unresolved encoder."""
+        if result.found is not None:
+            return result.found
+        who = f"{self._node.name} does not hold" if query.scope is LookupScope.LOCAL else "no node holds"
+        limit = f" with a fidelity of at least {query.min_fidelity:g}" if query.min_fidelity > 0 else ""
+        encoder = self._format_encoder(result.encoder)
+        raise result.error or Problem(404, f"{who} features of {describe_image(request, digest)} by {encoder}{limit}")
+
+    def _format_encoder(self, encoder: EncoderIdentity) -> str:
+        """Return an unambiguous NAME@VERSION for `encoder`."""
+        return self._node.versions.registry.display_name(encoder)
+
+    def encoder_header(self, encoder: EncoderIdentity) -> dict[str, str]:
+        """Return the EdgeCache-Encoder header, with enough of the fingerprint to be unambiguous."""
+        return {"EdgeCache-Encoder": self._format_encoder(encoder)}
+
+
+async def _send_features(
+    request: web.Request,
+    found: FoundFeatures,
+    digest: bytes,
+    media_type: str,
+    started: float,
+    extra_headers: dict[str, str],
+) -> web.StreamResponse:
+    """Stream the features to the client, or respond with 304 to a GET whose ETag matches.
+
+    `digest` comes from the request. `started` is the lookup's start by `time.perf_counter`, for Server-Timing.
+    """
+    if media_type == MediaType.PAYLOAD:
+        found = msgspec.structs.replace(found, payload=convert_for_client(request, found.payload))
+    headers = feature_headers(found, digest, media_type) | extra_headers
+    if request.method == hdrs.METH_GET and matches_etag(request, etag(found.payload, media_type)):
+        return web.Response(status=304, headers=headers | _timing_header(found.source, started))
+    headers |= _timing_header(found.source, started)
+    decoding = time.perf_counter()
+    size, parts = body_size(found.payload, media_type), iter_body(found.payload, media_type)
+    # The first two chunks are usually the whole body. Server-Timing cannot include the time to decode the rest.
+    first = await offload_if_large(found.payload.nbytes, lambda: list(islice(parts, 2)))
+    headers["Server-Timing"] += f", decode;dur={elapsed_ms(decoding):.3f}"
+    response = web.StreamResponse(headers=headers)
+    response.content_length = size
+    await response.prepare(request)
+    for part in chain(first, parts):
+        await response.write(part)
+    return response
+
+
+def _timing_header(source: Source, started: float) -> dict[str, str]:
+    """Return the Server-Timing header for a lookup that began at `started`."""
+    return {"Server-Timing": f'lookup;desc="{source}";dur={elapsed_ms(started):.3f}'}

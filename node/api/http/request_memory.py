@@ -1,0 +1,144 @@
+"""Bounds the memory that HTTP requests hold, in proportion to the device's RAM."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from ....common import system
+from ....compat import aio
+from ....protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX
+from ...tiers.memory.monitor import MemoryMonitor
+from .problems import Problem
+
+MIB = 1024 * 1024
+# Processing a body takes up to five times its size, next to the memory tier (a quarter of RAM) and the encoder.
+RAM_SHARE = 1 / 12
+BUDGET_BYTES_MIN, BUDGET_BYTES_MAX = 32 * MIB, 256 * MIB
+# Requests of up to this fraction of the budget have a quarter of it in addition, so large uploads cannot block them.
+SMALL_SHARE = 1 / 64
+RESERVE_TIMEOUT_S = 20.0
+# The server reads about this much of a waiting request's body before it pauses the connection.
+READ_AHEAD_BYTES = 512 * 1024
+
+
+class BodyLimits(NamedTuple):
+    """The size limit of one request body, and the budget for all concurrent ones."""
+
+    body_bytes: int
+    budget_bytes: int
+
+
+def usable_ram_bytes() -> int:
+    """Return the lowest of the machine's RAM and this process's cgroup and resource limits."""
+    ram_bytes = MemoryMonitor().limit_bytes or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min(ram_bytes, system.resource_limit("DATA"), system.resource_limit("AS"))
+
+
+def choose_limits(ram_bytes: int, memory_bytes: int, store_bytes: int) -> BodyLimits:
+    """Return the limits for a node with `ram_bytes`, a memory tier of `memory_bytes` and `store_bytes` in all tiers."""
+    affordable = int(ram_bytes * RAM_SHARE)
+    return BodyLimits(
+        min(affordable, BODY_BYTES_MAX, max(UPLOAD_IMAGE_BYTES_MAX, store_bytes)),
+        min(affordable, BUDGET_BYTES_MAX, max(BUDGET_BYTES_MIN, memory_bytes)),
+    )
+
+
+class MemoryBudget:
+    """A weighted semaphore with a bounded FIFO queue. A request larger than `capacity_bytes` runs alone."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self.capacity_bytes = capacity_bytes
+        self._used_bytes = 0
+        self._read_ahead_bytes = 0
+        self._turn = asyncio.Lock()
+        self._freed = asyncio.Event()
+
+    async def acquire(self, size: int) -> None:
+        """Wait until `size` bytes are free and take them. Raises `Problem` (429) on a full queue or a timeout."""
+        if self._turn.locked() or not self._fits(size):
+            await self._wait_for(size)
+        self._used_bytes += size
+
+    def acquire_nowait(self, size: int) -> None:
+        """Reserve `size` bytes without waiting. Raises `Problem` (429) if the budget is exhausted."""
+        if not self._fits(size):
+            raise self._busy_error(size)
+        self._used_bytes += size
+
+    def charge_until(self, task: asyncio.Future[Any], size: int) -> None:
+        """Count `size` bytes that are already allocated until `task` ends, and discard its outcome."""
+
+        def release(done: asyncio.Future[Any]) -> None:
+            self.release(size)
+            if not done.cancelled() and (error := done.exception()) is not None:
+                error.__traceback__ = None
+
+        self._used_bytes += size
+        task.add_done_callback(release)
+
+    def release(self, size: int) -> None:
+        self._used_bytes -= size
+        self._freed.set()
+
+    def _fits(self, size: int) -> bool:
+        return not self._used_bytes or self._used_bytes + size <= self.capacity_bytes
+
+    async def _wait_for(self, size: int) -> None:
+        read_ahead = min(size, READ_AHEAD_BYTES)
+        if self._read_ahead_bytes + read_ahead > max(self.capacity_bytes, BUDGET_BYTES_MIN):
+            raise self._busy_error(size)
+        self._read_ahead_bytes += read_ahead
+        try:
+            async with aio.timeout(RESERVE_TIMEOUT_S), self._turn:
+                while not self._fits(size):
+                    self._freed.clear()
+                    await self._freed.wait()
+        except TimeoutError:
+            raise self._busy_error(size) from None
+        finally:
+            self._read_ahead_bytes -= read_ahead
+
+    def _busy_error(self, size: int) -> Problem:
+        detail = f"Cannot buffer {size} bytes: other requests use {self._used_bytes} of {self.capacity_bytes}."
+        return Problem(429, f"{detail} Retry later.", headers={"Retry-After": "1"})
+
+
+class BudgetShare:
+    """A part of a `MemoryBudget`. Requests wait within the part, where they delay no other user of the whole."""
+
+    def __init__(self, whole: MemoryBudget) -> None:
+        self._whole = whole
+        self._part = MemoryBudget(whole.capacity_bytes)
+
+    def divide(self, shares: int) -> None:
+        """Limit this part to one of `shares` equal ones."""
+        self._part.capacity_bytes = self._whole.capacity_bytes // shares
+
+    async def acquire(self, size: int) -> None:
+        await self._part.acquire(size)
+        try:
+            await self._whole.acquire(size)
+        except BaseException:
+            self._part.release(size)
+            raise
+
+    @contextmanager
+    def attribute(self, size: int) -> Iterator[None]:
+        """Count `size` bytes that a request already holds of the whole. Raises `Problem` (429) if the part is full."""
+        self._part.acquire_nowait(size)
+        try:
+            yield
+        finally:
+            self._part.release(size)
+
+    def charge_until(self, task: asyncio.Future[Any], size: int) -> None:
+        self._part.charge_until(task, size)
+        self._whole.charge_until(task, size)
+
+    def release(self, size: int) -> None:
+        self._whole.release(size)
+        self._part.release(size)

@@ -1,0 +1,183 @@
+"""The similarity search and label endpoints."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from aiohttp import hdrs, web
+
+from ....common.tasks import offload_if_large
+from ....protocol import api
+from ....protocol.coverage import describe_gaps
+from ....protocol.errors import InvalidValue
+from ....protocol.http import UPLOAD_IMAGE_BYTES_MAX
+from ....protocol.keys import FeatureKey, digest_of, format_digest
+from ....protocol.labels import create_label, create_label_pattern, parse_label_query
+from ....protocol.links import label_encoder
+from ....protocol.pooling import resolve_pooling
+from ....protocol.texts import wrap_text
+from ...lookup.query import FeatureQuery, deadline
+from ...lookup.similarity.index import INDEXING_WAIT_S
+from .bodies import content_type, defer_continue
+from .image_checks import check_image_body, check_image_type
+from .problems import Problem
+from .query import PARAMETERS, parse_path_digest, parse_positive_int, parse_query
+from .responses import json_response
+from .tokens import is_read_only
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ....protocol.labels import LabelQuery
+    from ...lookup.results import FoundFeatures
+    from .backend import Backend
+    from .features import FeaturesApi
+
+COUNT_DEFAULT, COUNT_MAX = 10, 1000
+SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling", "camera", "since", "until")
+TEXT_SEARCH_PARAMETERS = (*SIMILAR_PARAMETERS, "text")
+UNLABEL_PARAMETERS = (*PARAMETERS, "name", "camera", "uri")
+
+
+class _Search(NamedTuple):
+    """The validated parameters that all searches share."""
+
+    query: FeatureQuery
+    k: int
+    where: LabelQuery | None
+
+
+class SimilarApi:
+    """Handles /v1/similar, /v1/features/DIGEST/similar and /v1/features/DIGEST/labels."""
+
+    def __init__(self, node: Backend, features: FeaturesApi) -> None:
+        self._node = node
+        self._features = features
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes. Register them before /v1/features/DIGEST, whose pattern would also match."""
+        return [
+            web.get("/v1/similar", self.search_by_text, allow_head=False),
+            web.post("/v1/similar", self.search_by_image, expect_handler=defer_continue),
+            web.get("/v1/features/{digest:[^/]*}/similar", self.search_by_digest, allow_head=False),
+            web.post("/v1/features/{digest:[^/]*}/labels", self.add_label, expect_handler=defer_continue),
+            web.delete("/v1/features/{digest:[^/]*}/labels", self.remove_labels),
+        ]
+
+    async def search_by_digest(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the `k` images that are most similar to the one in the path."""
+        digest, search = parse_path_digest(request), _parse_search(request, SIMILAR_PARAMETERS)
+        async with deadline(search.query):
+            return await self._search(request, await self._fetch(request, digest, search.query), search)
+
+    async def search_by_image(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the `k` images that are most similar to the one in the body, which does not become a result."""
+        check_image_type(content_type(request), request)
+        search = _parse_search(request, SIMILAR_PARAMETERS)
+        async with deadline(search.query):
+            bodies = self._features.image_bodies.select(search.query.encoder)
+            async with bodies.read(request, UPLOAD_IMAGE_BYTES_MAX) as image:
+                if not image:
+                    raise Problem(422, "The body is empty. Send an image, or search with GET /v1/similar?text=TEXT.")
+                check_image_body(image, request)
+                digest = await offload_if_large(len(image), digest_of, image)
+                found = await self._features.get_or_encode(request, image, digest, search.query)
+            del image  # It no longer counts against the budget.
+            return await self._search(request, found, search)
+
+    async def search_by_text(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the `k` images that best match the `text` parameter."""
+        search, text = _parse_search(request, TEXT_SEARCH_PARAMETERS), request.query.get("text", "")
+        if not text.strip():
+            raise InvalidValue("text: expected a description, as in /v1/similar?text=a+cat. To use an image, POST it.")
+        digest = digest_of(file := wrap_text(text))
+        async with deadline(search.query):
+            found: FoundFeatures | None
+            if _may_encode(request):
+                found = await self._features.get_or_encode(request, file, digest, search.query)
+            elif (found := (await self._node.reads.fetch(digest, search.query)).found) is None:
+                raise Problem(403, "This text is not cached, and read-only tokens and other sites cannot encode it.")
+            return await self._search(request, found, search)
+
+    async def _fetch(self, request: web.Request, digest: bytes, query: FeatureQuery) -> FoundFeatures:
+        return self._features.require(await self._node.reads.fetch(digest, query), request, digest, query)
+
+    async def _search(self, request: web.Request, found: FoundFeatures, search: _Search) -> web.StreamResponse:
+        payload, encoder = found.payload, found.payload.key.encoder
+        pooling = resolve_pooling(encoder, payload.tokens, request.query.get("pooling"))
+        wait_s = min(INDEXING_WAIT_S, search.query.timeout_s / 2)
+        similar = await self._node.similarity.search(
+            payload, search.k, scope=search.query.scope, wait_s=wait_s, pooling=pooling, where=search.where
+        )
+        warning = describe_gaps(similar.compared, similar.unread, similar.queried, similar.responded)
+        if similar.responded < similar.queried and (remedy := self._node.reachability.advise()):
+            warning += f". {remedy}"
+        body = api.Similar(
+            digest=format_digest(payload.key.digest),
+            encoder=encoder.name,
+            version=self._node.versions.registry.version_of(encoder),
+            node=self._node.name,
+            compared=similar.compared,
+            unread=similar.unread,
+            asked=similar.queried,
+            answered=similar.responded,
+            similar=[
+                api.SimilarImage(format_digest(other), cosine, similar.labels.get(other, []))
+                for other, cosine in similar.found
+            ],
+            warning=warning,
+        )
+        return json_response(body, headers=self._features.encoder_header(encoder))
+
+    async def add_label(self, request: web.Request) -> web.StreamResponse:
+        """Add a label to the cached features of the image in the path. A query image thereby becomes a result."""
+        digest, query = parse_path_digest(request), _parse_label_request(request, PARAMETERS)
+        async with deadline(query):
+            body = await self._features.bodies.read_json(request, api.NewLabel)
+            label = create_label(body.name, body.camera, body.time, time.time(), body.uri)
+            found = await self._node.lookup.make_searchable(await self._fetch(request, digest, query), query.scope)
+            await self._node.encoders.announce(label_encoder(found.payload.key.encoder.digest))
+            if not await self._node.labels.add(found.payload, label, query.fence):
+                raise Problem(507, "No node has room for the label.")
+        return web.Response(status=204)
+
+    async def remove_labels(self, request: web.Request) -> web.StreamResponse:
+        """Remove the labels that have the given name, camera and URI from the image in the path."""
+        digest, query = parse_path_digest(request), _parse_label_request(request, UNLABEL_PARAMETERS)
+        pattern = create_label_pattern(*(request.query.get(field, "") for field in ("name", "camera", "uri")))
+        async with deadline(query):
+            located = await self._node.reads.locate(digest, query)  # Labels may outlast their features.
+            if located.found is None and located.error is not None:
+                raise located.error
+            await self._node.labels.remove(FeatureKey(digest, located.encoder), pattern, query.fence)
+        return web.Response(status=204)
+
+
+def _parse_search(request: web.Request, allowed: Sequence[str]) -> _Search:
+    query = parse_query(request, allowed)
+    count = parse_positive_int("k", request.query.get("k", str(COUNT_DEFAULT)), COUNT_MAX)
+    camera, since, until = map(request.query.get, ("camera", "since", "until"))
+    where = parse_label_query(camera, since, until, time.time())
+    if query.namespace is not None:
+        raise InvalidValue(
+            "Similarity search is not available in a namespace, because nodes cannot list its images. "
+            "Supply the candidates with edgecache similar --names DIR, or among= in Python."
+        )
+    return _Search(replace(query, is_query=True), count, where)
+
+
+def _parse_label_request(request: web.Request, allowed: Sequence[str]) -> FeatureQuery:
+    if (query := parse_query(request, allowed)).namespace is not None:
+        raise InvalidValue("Labels are not available in a namespace, because nodes never search its images.")
+    return query
+
+
+def _may_encode(request: web.Request) -> bool:
+    """Return whether a GET may run the encoder, although the access guard has admitted it only as a read.
+
+    A page on another site can make a browser send a GET without an Origin header, as the source of an image.
+    """
+    is_embedded = request.headers.get("Sec-Fetch-Site", "").endswith("-site") and hdrs.ORIGIN not in request.headers
+    return not is_embedded and not is_read_only(request)

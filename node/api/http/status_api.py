@@ -1,0 +1,105 @@
+"""Health, statistics and membership endpoints, and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cache
+from typing import TYPE_CHECKING
+
+from aiohttp import hdrs, web
+
+from ...monitoring.fleet import describe_fleet, describe_members
+from ...monitoring.status import describe_encoders
+from .access_guard import is_unauthenticated
+from .dashboard import serve_dashboard
+from .openapi import document
+from .problems import Problem
+from .query import parse_query
+
+if TYPE_CHECKING:
+    from .backend import Backend
+    from .metrics import Metrics
+
+# The prefix of a failing component's state.
+DEGRADED = "degraded"
+
+
+class StatusApi:
+    """Handles the endpoints that describe the node and its cluster."""
+
+    def __init__(self, node: Backend, metrics: Metrics) -> None:
+        self._node = node
+        self._metrics = metrics
+        self._openapi = cache(document)  # Building it at startup would stall the event loop.
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes to register with the application."""
+        return [
+            web.get("/v1/cluster", self.cluster),
+            web.get("/v1/members", self.members),
+            web.delete("/v1/members", self.retire),
+            web.get("/v1/fleet", self.fleet),
+            web.get("/v1/stats", self.stats),
+            web.get("/healthz", self.healthz),
+            web.get("/readyz", self.readyz),
+            web.get("/metrics", self.metrics),
+            web.get("/openapi.json", self.openapi),
+            web.get("/", serve_dashboard),
+        ]
+
+    async def cluster(self, request: web.Request) -> web.StreamResponse:
+        """Respond with this node's configuration, the members and the ring parameters."""
+        return _uncached_json_response(self._node.cluster())
+
+    async def members(self, request: web.Request) -> web.StreamResponse:
+        """Respond with all members, including the counters of those that reply within a second."""
+        activities = await self._node.activities()
+        return _uncached_json_response({"members": describe_members(self._node.cluster()["members"], activities)})
+
+    async def retire(self, request: web.Request) -> web.StreamResponse:
+        """Make the cluster forget the stopped members that have the name or ID in the query."""
+        parse_query(request, ("name",))
+        retired = await self._node.roster.retire(request.query.get("name", ""))
+        await self._node.persistence.save()
+        return _uncached_json_response({"retired": retired})
+
+    async def fleet(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the health, totals and recent traffic of all members."""
+        activities = await self._node.activities()
+        return _uncached_json_response(describe_fleet(self._node.cluster(), activities))
+
+    async def stats(self, request: web.Request) -> web.StreamResponse:
+        """Respond with this node's counters since startup, and its figures by encoder."""
+        by_encoder = describe_encoders(await self._node.encoder_reporter.report())
+        return _uncached_json_response(self._node.counters() | by_encoder)
+
+    async def metrics(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the Prometheus metrics."""
+        by_encoder = describe_encoders(await self._node.encoder_reporter.report())["by_encoder"]
+        return self._metrics.render(request, by_encoder)
+
+    async def healthz(self, request: web.Request) -> web.StreamResponse:
+        """Respond to a liveness probe, which succeeds as long as the event loop is running."""
+        return _uncached_json_response({"status": "alive"})
+
+    async def readyz(self, request: web.Request) -> web.StreamResponse:
+        """Respond to a readiness probe with 200 or 503.
+
+        Authenticated clients also receive each component's state and the issues. The status `degraded` means that the
+        node is serving although its encoder, disk or cloud is failing. Another member's failure does not degrade it.
+        """
+        is_serving, parts = self._node.is_serving()
+        issues = self._node.cluster()["node"]["issues"]
+        details = {} if is_unauthenticated(request) else {"parts": dict(parts), "issues": issues}
+        if not is_serving:
+            raise Problem(503, "not serving", headers={"Retry-After": "1"}, extensions=details)
+        is_degraded = any(state.startswith(DEGRADED) for state in parts.values())
+        return _uncached_json_response({"status": DEGRADED if is_degraded else "serving", **details})
+
+    async def openapi(self, request: web.Request) -> web.StreamResponse:
+        """Respond with the OpenAPI document."""
+        return web.json_response(await asyncio.to_thread(self._openapi))
+
+
+def _uncached_json_response(body: object) -> web.Response:
+    return web.json_response(body, headers={hdrs.CACHE_CONTROL: "no-store"})

@@ -1,0 +1,289 @@
+"""Endpoints that store, delete and invalidate features."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+from urllib.parse import urlencode
+
+import msgspec
+from aiohttp import hdrs, web
+
+from ....common.command_line import suggest_closest
+from ....protocol import api, links, messages
+from ....protocol import payload as payloads
+from ....protocol.errors import InvalidValue, RemoteProtocolError
+from ....protocol.frames import HEAD_BYTES_MAX
+from ....protocol.function_encoders import belongs_to_version
+from ....protocol.http import BATCH_HEAD_LENGTH, FILL_HEADER, NAMESPACE_HEADER, UNBOUND, UNBOUND_BATCH, MediaType
+from ....protocol.keys import FeatureKey, check_names, format_digest, parse_digest
+from ....protocol.names import is_name
+from ....protocol.tensor_files import NPY_MAGIC, is_safetensors
+from ...encoders.selector import EncoderCandidates
+from ...lookup.query import FeatureQuery, deadline
+from ...peers.inconclusive import InconclusiveMiss
+from ...validity.versions.errors import AmbiguousEncoder, UnknownEncoder, format_names
+from ..operations.uploads import InvalidUpload
+from .bodies import GENERIC_TYPES, OCTET_STREAM, content_type, defer_continue
+from .image_checks import encode_hint
+from .problems import Problem
+from .query import (
+    BATCH_PUT_PARAMETERS,
+    PUT_PARAMETERS,
+    WRITE_PARAMETERS,
+    describe_image,
+    elapsed_ms,
+    parse_path_digest,
+    parse_query,
+    stream_name,
+)
+from .responses import json_response, key_headers
+
+if TYPE_CHECKING:
+    from ...validity.versions.version_table import InvalidationResult
+    from .backend import Backend
+    from .features import FeaturesApi
+
+BATCH_PUT_BYTES_MAX = HEAD_BYTES_MAX + messages.PUT_BYTES_MAX
+
+
+class WritesApi:
+    """Handles PUT and DELETE /v1/features/DIGEST, POST /v1/features:batchPut and POST /v1/invalidations."""
+
+    def __init__(self, node: Backend, features: FeaturesApi) -> None:
+        self._node = node
+        self._features = features
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes to register with the application."""
+        return [
+            web.put("/v1/features/{digest:(?s:.*)}", self.put, expect_handler=defer_continue),
+            web.post("/v1/features:batchPut", self.put_batch, expect_handler=defer_continue),
+            web.delete("/v1/features/{digest:(?s:.*)}", self.delete),
+            web.post("/v1/invalidations", self.invalidate, expect_handler=defer_continue),
+        ]
+
+    async def put(self, request: web.Request) -> web.StreamResponse:
+        """Store features that the client computed, or a link to the features of an earlier image."""
+        digest, query = parse_path_digest(request), parse_query(request, PUT_PARAMETERS)
+        is_named = is_name(request.match_info["digest"])
+        fill = None if is_named else request.headers.get(FILL_HEADER)
+        is_fill = fill in ("true", "deferred")
+        if query.reused_from is not None or query.reuse is not None:
+            return await self._put_link(digest, query, is_fill)
+        query = replace(query, is_named=is_named, since=0 if fill == "deferred" else query.since)
+        async with deadline(query), self._features.bodies.read(request) as body:
+            started = time.perf_counter()
+            stored, warning = await self._node.uploads.store(
+                _detect_media_type(content_type(request), body), body, digest, query,
+                stream=stream_name(request, query), is_fill=is_fill,
+            )  # fmt: skip
+            if query.durable and stored.copies:
+                await self._features.make_durable(stored.payload)
+        payload = stored.payload
+        encoder, version = payload.key.encoder.name, self._node.versions.registry.version_of(payload.key.encoder)
+        headers = {
+            **key_headers(digest, payload.key.encoder),
+            **self._features.encoder_header(payload.key.encoder),
+            hdrs.LOCATION: _location(digest, encoder, version),
+            "EdgeCache-Copies": str(stored.copies),
+            "EdgeCache-Codec": payload.codec.label,
+            "EdgeCache-Fidelity": f"{payload.fidelity:.8f}",
+            "Server-Timing": f"put;dur={elapsed_ms(started):.3f}",
+        }
+        result = api.Stored(
+            digest=format_digest(digest),
+            encoder=encoder,
+            version=version,
+            tokens=payload.tokens,
+            dim=payload.dim,
+            codec=payload.codec.label,
+            fidelity=payload.fidelity,
+            copies=stored.copies,
+            warning=warning or "",
+        )
+        return json_response(result, status=201, headers=headers)
+
+    async def put_batch(self, request: web.Request) -> web.StreamResponse:
+        """Store features that the client has quantized, as one write."""
+        query = parse_query(request, BATCH_PUT_PARAMETERS)
+        if content_type(request) not in (UNBOUND_BATCH, OCTET_STREAM):
+            raise Problem(415, f"Content-Type {content_type(request)!a:.80}: expected {UNBOUND_BATCH}")
+        if query.namespace is not None:
+            raise InvalidValue(f"{NAMESPACE_HEADER}: the digests of a batch must already be salted")
+        async with deadline(query), self._features.bodies.read(request, BATCH_PUT_BYTES_MAX) as body:
+            try:
+                put, blob = _parse_batch(memoryview(body))
+                put = msgspec.structs.replace(put, fence=query.fence)
+                stored = await self._node.batch_uploads.store(put, blob, query, stream_name(request, query))
+            except RemoteProtocolError as error:
+                raise InvalidUpload(str(error)) from None
+        return json_response(api.StoredBatch(stored.copies, stored.version, stored.warning, stored.overtaken))
+
+    async def _put_link(self, digest: bytes, query: FeatureQuery, is_fill: bool) -> web.StreamResponse:
+        """Store a link that lets requests for `digest` reuse the features of `query.reused_from`.
+
+        With `is_fill`, a new link goes only to its replicas. Raises `InvalidValue` in a namespace, or if the query
+        lacks `reuse` or `reused_from`.
+        """
+        if query.reused_from is None or query.reuse is None:
+            raise InvalidValue("A link requires both reused_from=DIGEST and reuse=COSINE.")
+        if query.namespace is not None:
+            raise InvalidValue("Links are not allowed in a namespace, because they reveal which images are similar.")
+        async with deadline(query):
+            encoder = await self._node.encoder_selector.resolve(query)
+            target_stamp = await self._node.lookup.current_stamp(FeatureKey(query.reused_from, encoder))
+            payload = links.create_link(FeatureKey(digest, encoder), query.reused_from, query.reuse, target_stamp)
+            await self._node.encoders.announce(payload.key.encoder, payload.dim)
+            stored = await self._node.writes.put(payload, is_fill=is_fill, fence=query.fence)
+            if query.durable:
+                await self._features.make_durable(stored.payload)
+        result = api.Stored(
+            digest=format_digest(digest), reused_from=format_digest(query.reused_from), copies=stored.copies
+        )
+        return json_response(result, status=201, headers=key_headers(digest, encoder))
+
+    async def delete(self, request: web.Request) -> web.StreamResponse:
+        """Delete an image's features on every node. If the query names no encoder, delete those of all encoders."""
+        digest, query = parse_path_digest(request), parse_query(request, WRITE_PARAMETERS)
+        async with deadline(query):
+            names, candidates = [query.storage_digest(digest)], EncoderCandidates([])
+            if query.encoder is not None or query.version is not None:
+                candidates = await self._node.encoder_selector.find_candidates(query, for_delete=True)
+                names = [
+                    names[0] + each.digest for encoder in candidates.encoders for each in links.with_derived(encoder)
+                ]
+            dropped = await self._node.writes.delete(names, self._describe_client(request), fence=query.fence)
+            is_saved = not query.durable or await self._node.writes.flush()
+            is_version_assumed = query.encoder is not None and query.version is None and candidates.error is not None
+            # None means that an unreachable member may hold some and will delete them on its return.
+            if dropped == 0 or (is_version_assumed and not dropped):
+                raise candidates.error or Problem(404, f"no node held features of {describe_image(request, digest)}")
+            if not is_saved:
+                raise Problem(507, "The features were deleted, but this node's disk could not make that durable.")
+        return web.Response(status=204)
+
+    async def invalidate(self, request: web.Request) -> web.StreamResponse:
+        """Make an encoder version current, clear an encoder or delete a list of images, depending on the body."""
+        query = parse_query(request)
+        async with deadline(query):
+            body = await self._features.bodies.read_json(request, api.Invalidation)
+            if body.clear:
+                return await self._clear(request, query, body)
+            if body.digests is not None and body.encoder is None and body.version is None:
+                names = [query.storage_digest(parse_digest(digest)) for digest in body.digests]
+                deleted = await self._node.writes.delete(names, self._describe_client(request), fence=query.fence) or 0
+                return json_response(api.InvalidationResult(digests=len(body.digests), forgotten=deleted))
+            if body.encoder is None or body.digests is not None:
+                raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
+            version = None if body.version is None else str(body.version)
+            if version is None:
+                version = (await self._node.encoder_selector.resolve(FeatureQuery(encoder=body.encoder))).version
+            await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
+            known_names = {known.name for known in self._node.versions.registry.public()}
+            if body.known and body.encoder not in known_names:
+                await self._reject_misspelled(body.encoder)
+            outcome = await self._node.invalidator.invalidate(
+                body.encoder, version, immediately=body.now, by=self._describe_client(request), fence=query.fence
+            )
+        result = api.InvalidationResult(encoder=body.encoder, version=version, forgotten=outcome.dropped)
+        if not outcome.is_current:
+            result.current, result.detail = False, _explain_pending_version(body.encoder, outcome)
+        elif body.encoder not in known_names and (suggestion := suggest_closest(body.encoder, sorted(known_names))):
+            warning = f"version {version} of {body.encoder} is current, but this node knows no encoder of that name"
+            result.detail = warning + suggestion
+        return json_response(result)
+
+    async def _clear(self, request: web.Request, query: FeatureQuery, body: api.Invalidation) -> web.StreamResponse:
+        """Delete the features of one version of `body.encoder`, or of all its versions, across the cluster."""
+        if body.encoder is None or body.digests is not None:
+            raise InvalidValue('body: expected {"encoder": NAME, "clear": true}, with an optional "version"')
+        version = None if body.version is None else str(body.version)
+        if query.namespace is not None:
+            raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
+        check_names(body.encoder, version)
+        await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
+        if body.known and not self._node.versions.registry.has_name(body.encoder):
+            await self._reject_misspelled(body.encoder)
+        mistake = self._explain_unknown_version(body.encoder, version) if body.known else ""
+        dropped = await self._node.invalidator.clear(  # A device that is off may have a version that is unknown here.
+            body.encoder, version=version, by=self._describe_client(request), fence=query.fence
+        )
+        if mistake and not dropped:
+            raise UnknownEncoder(mistake)
+        return json_response(api.InvalidationResult(encoder=body.encoder, version=version or "", forgotten=dropped))
+
+    def _explain_unknown_version(self, name: str, version: str | None) -> str:
+        """Return a hint if this node knows other versions of encoder `name` but not `version`, or an empty string."""
+        known = [each for each in self._node.versions.registry.public() if each.name == name]
+        if version is None or not known:
+            return ""
+        if any(each.is_spelled(version) or belongs_to_version(name, each.version, version) for each in known):
+            return ""
+        names = dict.fromkeys(filter(None, map(self._node.versions.registry.public_name, known)))
+        return f"{name}@{version}: no features to delete; the cluster knows {format_names(list(names))}"
+
+    async def _reject_misspelled(self, name: str) -> None:
+        """Raise `UnknownEncoder` if `name` is unknown to the cluster and the cloud but resembles a known name."""
+        try:
+            await self._node.encoder_selector.resolve(FeatureQuery(encoder=name))
+        except UnknownEncoder:
+            if similar_names := self._node.versions.resolver.suggest_names(name):
+                suggestion = " or ".join(similar_names)
+                raise UnknownEncoder(
+                    f"{name}: no node knows this encoder; did you mean {suggestion}? If it is new, use --new (over "
+                    'HTTP, omit "known")'
+                ) from None
+        except (InconclusiveMiss, AmbiguousEncoder):  # The encoder exists, or an unresponsive node may know it.
+            pass
+
+    def _describe_client(self, request: web.Request) -> str:
+        """Return the text that identifies the client in the logs of all nodes."""
+        return f"{request.remote} at {self._node.name}"
+
+
+def _explain_pending_version(name: str, outcome: InvalidationResult) -> str:
+    """Return a message explaining that the version is pending because no node runs it yet."""
+    still_valid = " and ".join(f"{encoder} ({count} on this node)" for encoder, count in outcome.still_serving.items())
+    return (
+        f"{name}: no node runs version {outcome.version} yet; "
+        f"the first node that runs it makes it current. Until then, "
+        f"features of {still_valid or 'the present version'} remain valid. To drop them now, use --now (over HTTP, "
+        '"now": true). To undo this, specify the running version'
+    )
+
+
+def _location(digest: bytes, encoder: str, version: str) -> str:
+    """Return a URL for the features that stays valid if the node's own encoder changes."""
+    return f"/v1/features/{format_digest(digest)}?{urlencode({'encoder': encoder, 'version': version})}"
+
+
+def _detect_media_type(declared_type: str, body: bytes) -> str:
+    """Return the declared media type, or sniff `body` if it is generic. Raises `Problem` if it is unsupported."""
+    if declared_type == UNBOUND:
+        return UNBOUND
+    if declared_type not in GENERIC_TYPES:
+        try:
+            return MediaType(declared_type)
+        except ValueError:
+            raise Problem(
+                415,
+                f"Content-Type {declared_type!a}: expected {', '.join(MediaType)}{encode_hint(declared_type, body)}",
+            ) from None
+    if body.startswith(NPY_MAGIC):
+        return MediaType.NPY
+    if body.startswith(payloads.MAGIC):
+        return MediaType.PAYLOAD
+    if is_safetensors(body):
+        return MediaType.SAFETENSORS
+    raise Problem(422, f"the body is neither npy nor safetensors{encode_hint(declared_type, body)}")
+
+
+def _parse_batch(body: memoryview) -> tuple[messages.ClientPut, memoryview]:
+    """Return the message and the payloads in a body of type `UNBOUND_BATCH`. Raises `RemoteProtocolError`."""
+    start = BATCH_HEAD_LENGTH.size
+    end = start + (BATCH_HEAD_LENGTH.unpack_from(body)[0] if len(body) >= start else 0)
+    put = messages.decode(messages.ClientPut.kind, body[start:end])
+    assert isinstance(put, messages.ClientPut)
+    return put, body[end:]

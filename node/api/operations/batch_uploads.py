@@ -1,0 +1,154 @@
+"""Validates and stores a client's quantized features as one write, whose encoder is resolved and announced once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import compress
+from typing import TYPE_CHECKING
+
+from ....protocol import messages
+from ....protocol.errors import CorruptPayload, EdgeCacheError
+from ....protocol.keys import UNNAMED, EncoderIdentity, FeatureKey, SearchableKey
+from ....protocol.payload import parse
+from ...writes.batches import PutEntry, PutResult
+from .uploads import InvalidUpload, check_shape
+
+if TYPE_CHECKING:
+    from ...encoders.manager import EncoderManager
+    from ...lookup.query import FeatureQuery
+    from ...validity.persistent_state import PersistentState
+    from ...validity.versions.versions import Versions
+    from ...writes.coordinator import WriteCoordinator
+    from .uploads import Uploads
+
+
+class BatchUploads:
+    """Handles ClientPut for the socket and HTTP. An invalid item gets 0 copies, and the client repeats it by itself."""
+
+    def __init__(
+        self,
+        uploads: Uploads,
+        versions: Versions,
+        encoders: EncoderManager,
+        writes: WriteCoordinator,
+        persistence: PersistentState,
+    ) -> None:
+        self._uploads = uploads
+        self._versions = versions
+        self._registry = versions.registry
+        self._encoders = encoders
+        self._writes = writes
+        self._persistence = persistence
+        self._last_found: tuple[FeatureQuery | None, int, EncoderIdentity | None] = None, 0, None
+
+    async def store(
+        self, request: messages.ClientPut, blob: memoryview, query: FeatureQuery, stream: str
+    ) -> messages.ClientStored:
+        """Store and replicate the items of `request` under the encoder of `query`.
+
+        Raises `RemoteProtocolError` if their sizes are wrong, and the errors of `Uploads.store` that concern all items.
+        """
+        if len(request.items) > 1:
+            await self._persistence.wait_for_backlog()
+        encoder = self._find_announced(query) or await self._resolve(query)
+        entries = self._parse_entries(request, blob, encoder)
+        warning = "" if self._register_known(encoder, entries) else await self._announce(encoder, entries)
+        results = await self._writes.put_many(
+            list(filter(None, entries)), stream=stream, no_wait=request.no_wait, fence=request.fence
+        )
+        if query.durable:
+            results = await asyncio.gather(*map(self._make_durable, results))
+        return self._build_response(encoder, entries, results, warning)
+
+    def store_nowait(
+        self, request: messages.ClientPut, blob: memoryview, query: FeatureQuery, stream: str
+    ) -> messages.ClientStored | None:
+        """Do what `store` does, or return None if that would wait. This requires `WriteCoordinator.is_immediate`."""
+        if (encoder := self._find_announced(query)) is None:
+            return None
+        entries = self._parse_entries(request, blob, encoder)
+        if not self._register_known(encoder, entries):
+            return None
+        results = self._writes.put_nowait(list(filter(None, entries)), stream, request.fence)
+        return None if results is None else self._build_response(encoder, entries, results)
+
+    async def _resolve(self, query: FeatureQuery) -> EncoderIdentity:
+        async def resolve() -> EncoderIdentity:
+            return self._versions.resolver.resolve(query.encoder, query.version, declare=True)
+
+        return await self._uploads.with_encoders_known(query, resolve)
+
+    def _find_announced(self, query: FeatureQuery) -> EncoderIdentity | None:
+        """Return what `_resolve` would, if that is a known encoder and needs no waiting."""
+        versions = self._versions
+        last_query, generation, encoder = self._last_found
+        if query is last_query and generation == versions.revision.generation:
+            return encoder
+        try:
+            encoder = versions.resolver.resolve(query.encoder, query.version, declare=True)
+        except EdgeCacheError:
+            return None
+        if self._encoders.local.must_wait(query.encoder, query.version) or self._registry.get(encoder.digest) is None:
+            return None
+        self._last_found = query, versions.revision.generation, encoder
+        return encoder
+
+    def _parse_entries(
+        self, request: messages.ClientPut, blob: memoryview, encoder: EncoderIdentity
+    ) -> list[PutEntry | None]:
+        """Return the entry of each item, or None if it is invalid."""
+        entries: list[PutEntry | None] = []
+        bodies = messages.split_blob(request, [item.size for item in request.items], blob)
+        for item, body in zip(request.items, bodies, strict=True):
+            try:
+                payload = check_shape(parse(body), encoder, self._versions)
+            except (CorruptPayload, InvalidUpload):
+                entries.append(None)
+                continue
+            key = (SearchableKey if payload.is_searchable else FeatureKey)(item.digest, encoder)
+            entries.append(
+                PutEntry(key, payload, item.fill, (0 if request.deferred else item.since) if item.fill else None)
+            )
+        return entries
+
+    def _register_known(self, encoder: EncoderIdentity, entries: Sequence[PutEntry | None]) -> bool:
+        """Do what `_announce` does and return True if the members already know the encoder and its dimension."""
+        dim = self._registry.dimension(encoder).dim
+        for entry in entries:
+            if entry is not None and entry.payload.dim != dim:
+                return False
+        if self._registry.get(encoder.digest) is None:
+            return False
+        self._registry.register_put(encoder, dim)
+        return True
+
+    async def _announce(self, encoder: EncoderIdentity, entries: list[PutEntry | None]) -> str:
+        """Announce `encoder` with the first dimension, replace other `entries` with None, and return any warning."""
+        dim = next((entry.payload.dim for entry in entries if entry), 0)
+        # Until the first dimension has entries, another could replace it without an error or a warning.
+        if encoder.name != UNNAMED:
+            entries[:] = [entry if entry and entry.payload.dim == dim else None for entry in entries]
+        return (dim and await self._encoders.announce(encoder, dim)) or ""
+
+    async def _make_durable(self, result: PutResult) -> PutResult:
+        """Return `result` once it is durable, or with 0 copies if that fails."""
+        is_durable = not result.copies or await self._writes.make_durable(result.payload)
+        return result if is_durable else PutResult(0, result.payload)
+
+    def _build_response(
+        self,
+        encoder: EncoderIdentity,
+        entries: Sequence[PutEntry | None],
+        results: Sequence[PutResult],
+        warning: str = "",
+    ) -> messages.ClientStored:
+        """Return the response to a put. `results` has one item for each of `entries` that is not None."""
+        copies, overtaken = [0] * len(entries), []
+        for index, result in zip(compress(range(len(entries)), entries), results, strict=True):
+            copies[index] = result.copies
+            if result.is_overtaken:
+                overtaken.append(index)
+        if results and self._registry.get(encoder.digest) is None:  # It has just been removed.
+            self._registry.register_payload(results[0].payload)
+        return messages.ClientStored(copies, self._registry.version_of(encoder), warning, overtaken)

@@ -1,0 +1,254 @@
+"""Serves lookups by digest for every transport.
+
+One request may take several lookups: for each encoder that it could mean, and for a reuse link and its target. It is
+counted and logged once, here.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+from ....protocol import links
+from ....protocol.errors import EdgeCacheError
+from ....protocol.keys import VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
+from ...lookup.bookkeeping import is_bookkeeping
+from ...lookup.query import RequestTimeout, deadline
+from ...lookup.results import FoundFeatures
+from ...peers.inconclusive import InconclusiveBatch, InconclusiveMiss
+from ...validity.versions.errors import UnknownEncoder
+
+if TYPE_CHECKING:
+    from ....protocol.features import Source
+    from ...encoders.selector import EncoderSelector
+    from ...lookup.access_log import AccessLog
+    from ...lookup.lookup import Lookup
+    from ...lookup.query import FeatureQuery
+    from ...tiers.tiered_store import TieredStore
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class ReadResult(Generic[_T]):
+    """The outcome of a read. On a miss, `found` is None and `encoder` is the preferred one."""
+
+    encoder: EncoderIdentity
+    found: _T | None
+    error: EdgeCacheError | None = None
+    """Why the requested encoder could not be resolved, which explains a miss."""
+    reused_from: bytes | None = None
+    """The digest of the earlier image, if a link was followed."""
+
+
+class BatchReadResult(NamedTuple):
+    """The outcome of a batch, keyed by stored digest. Digests in neither collection are certain misses."""
+
+    encoder: EncoderIdentity
+    found: dict[bytes, FoundFeatures]
+    unanswered: set[bytes]
+
+
+class Reads:
+    """Resolves a request's encoder, looks up its digests within its timeout, and accounts for it."""
+
+    def __init__(
+        self, lookup: Lookup, store: TieredStore, selector: EncoderSelector, access_log: AccessLog | None
+    ) -> None:
+        self._lookup = lookup
+        self._store = store
+        self._selector = selector
+        self._access_log = access_log
+
+    async def get(self, digest: bytes, query: FeatureQuery, stream: str) -> ReadResult[FoundFeatures]:
+        """Return the features of an image, following its link if the query allows reuse.
+
+        Raises:
+            InconclusiveMiss: If a node that may hold the features does not respond.
+            RequestTimeout: If the query's timeout passes first.
+        """
+        started, stored = time.perf_counter(), query.storage_digest(digest)
+        encoders: Sequence[EncoderIdentity] = ()
+        result = None
+        try:
+            async with deadline(query):
+                encoders, error = await self._selector.find_candidates(query)
+                result = await self._find(stored, encoders, error, query, stream)
+        finally:
+            found = None if result is None else result.found
+            self._record(stored, query, encoders, found, time.perf_counter() - started)
+        return result
+
+    async def fetch(self, digest: bytes, query: FeatureQuery) -> ReadResult[FoundFeatures]:
+        """Do what `get` does for a request that saves no inference and is not counted, such as a search."""
+        async with deadline(query):
+            return await self._find(query.storage_digest(digest), *await self._selector.find_candidates(query), query)
+
+    async def locate(self, digest: bytes, query: FeatureQuery) -> ReadResult[tuple[Source, str]]:
+        """Return the tier and the name of a node that holds the features. This is not counted. See `get`."""
+        stored = query.storage_digest(digest)
+
+        async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> tuple[Source, str] | None:
+            return await self._lookup.locate(FeatureKey(stored, encoder), self._lookup.options(query, wait_s))
+
+        async with deadline(query):
+            encoders, error = await self._selector.find_candidates(query)
+            return ReadResult(*await _find_first(encoders, look_up, query.wait_s), error)
+
+    def estimate_bytes(self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes]) -> tuple[int, int]:
+        """Return how many bytes a batch would read from the disk and from other nodes.
+
+        Entries on other nodes are assumed to be as large as the average one in memory.
+        """
+        store = self._store
+        if store.disk is None and len(encoders) == 1:
+            sizes = [0] * store.peek_many([digest + encoders[0].digest for digest in digests]).count(None)
+        else:
+            images = ([digest + each.digest for each in encoders] for digest in digests)
+            sizes = [max(map(store.size_of, keys)) for keys in images if not any(map(store.peek, keys))]
+        return sum(sizes), sizes.count(0) * store.memory.used_bytes // max(1, len(store.memory))
+
+    async def get_many(
+        self,
+        digests: Sequence[bytes],
+        query: FeatureQuery,
+        stream: str,
+        reserve: Callable[[Sequence[EncoderIdentity]], Awaitable[None]] | None = None,
+    ) -> BatchReadResult:
+        """Return the hits among the distinct stored `digests`, even if other digests are unanswered or time runs out.
+
+        `reserve` is awaited with the encoders before any features are loaded. Without any hit, this raises the errors
+        of `get`.
+        """
+        encoders: Sequence[EncoderIdentity] = ()
+        found: dict[FeatureKey, FoundFeatures] = {}
+        pending, failure = list(digests), None
+        try:
+            async with deadline(query):
+                candidates, failure = await self._selector.find_candidates(query)
+                if reserve is not None:
+                    await reserve(candidates)
+                encoders = candidates
+                for wait_s in _waits(encoders, query.wait_s):
+                    unanswered, error = await self._find_many(pending, encoders, query, wait_s, stream, found)
+                    if not (pending := unanswered):
+                        break
+                else:
+                    failure = error
+        except RequestTimeout as error:
+            if not encoders:
+                raise
+            failure = error
+        except UnknownEncoder as error:  # A client's first batch precedes the put that declares its encoder.
+            failure = error
+        hits = {key.digest: entry for key, entry in found.items()}
+        for digest in digests:
+            self._record(digest, query, encoders, hits.get(digest))
+        if not hits and failure is not None:
+            raise failure
+        return BatchReadResult(encoders[0], hits, set(pending) - hits.keys())
+
+    async def _find(
+        self,
+        digest: bytes,
+        encoders: Sequence[EncoderIdentity],
+        error: EdgeCacheError | None,
+        query: FeatureQuery,
+        stream: str | None = None,
+    ) -> ReadResult[FoundFeatures]:
+        """Look up a stored digest for each of `encoders`, and then follow its link."""
+        lookup = self._lookup
+
+        async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> FoundFeatures | None:
+            return await lookup.find(FeatureKey(digest, encoder), lookup.options(query, wait_s, stream))
+
+        encoder, found = await _find_first(encoders, look_up, query.wait_s)
+        if found is not None or query.reuse is None:
+            return ReadResult(encoder, found, error)
+        options = lookup.options(query, query.wait_s)
+        link = await lookup.find(FeatureKey(digest, links.link_encoder(encoder)), options._replace(min_fidelity=-1.0))
+        if link is not None and (earlier := links.link_target(link.payload, query.reuse)) is not None:
+            found = await lookup.find(FeatureKey(earlier, encoder), options)
+            if found is not None and links.is_intact(link.payload, found.payload):
+                return ReadResult(encoder, found, reused_from=earlier)
+        return ReadResult(encoder, None, error)
+
+    async def _find_many(
+        self,
+        digests: Sequence[bytes],
+        encoders: Sequence[EncoderIdentity],
+        query: FeatureQuery,
+        wait_s: float | None,
+        stream: str,
+        found: dict[FeatureKey, FoundFeatures],
+    ) -> tuple[list[bytes], InconclusiveMiss | None]:
+        """Add each digest's features by the first of `encoders` to `found`. Return the unanswered digests and why."""
+        unanswered: set[bytes] = set()
+        failure = None
+        for encoder in encoders:
+            keys = [FeatureKey(digest, encoder) for digest in digests]
+            try:
+                await self._lookup.find_many(keys, self._lookup.options(query, wait_s, stream), found)
+            except InconclusiveBatch as error:
+                failure = error
+                unanswered.update(key.digest for key in error.inconclusive)
+            digests = [key.digest for key in keys if key not in found]
+        return [digest for digest in digests if digest in unanswered], failure
+
+    def _record(
+        self,
+        digest: bytes,
+        query: FeatureQuery,
+        encoders: Sequence[EncoderIdentity],
+        found: FoundFeatures | None,
+        seconds: float | None = None,
+    ) -> None:
+        """Count a request unless its encoder could not be resolved, and add it to the access log."""
+        if encoders:
+            self._lookup.counter.record(digest + encoders[0].digest, found, seconds)
+        if self._access_log is None or (found is not None and is_bookkeeping(found.payload)):
+            return
+        if found is not None:
+            self._access_log.record_requests([digest], found.payload.key.encoder)
+            self._access_log.record_size(digest + found.payload.key.encoder.digest, found.payload.nbytes)
+        elif (encoder := encoders[0] if encoders else _declare(query)) is not None:
+            self._access_log.record_misses([digest], encoder)
+
+
+def _declare(query: FeatureQuery) -> EncoderIdentity | None:
+    """Return the identity that a put would give the query's unresolved encoder, or None if the query names none."""
+    if query.encoder is None:
+        return None
+    return EncoderIdentity.declared(query.encoder, without_fingerprint(query.version or VERSION_USUAL))
+
+
+def _waits(encoders: Sequence[EncoderIdentity], wait_s: float | None) -> Sequence[float | None]:
+    """Return the wait of each pass over `encoders`. All are tried before waiting for unresponsive nodes."""
+    return (wait_s,) if len(encoders) == 1 or wait_s == 0 else (0.0, wait_s)
+
+
+async def _find_first(
+    encoders: Sequence[EncoderIdentity],
+    look_up: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
+    wait_s: float | None,
+) -> tuple[EncoderIdentity, _T | None]:
+    """Return the first encoder for which `look_up` has a result, and that result. A miss is `(encoders[0], None)`.
+
+    Raises `InconclusiveMiss` if a node that may hold the features has not responded after `wait_s`.
+    """
+    for wait in _waits(encoders, wait_s):
+        failure = None
+        for encoder in encoders:
+            try:
+                if (found := await look_up(encoder, wait)) is not None:
+                    return encoder, found
+            except InconclusiveMiss as error:
+                if wait != 0:
+                    raise
+                failure = failure or error
+        if failure is None:
+            return encoders[0], None
+    assert failure is not None
+    raise failure

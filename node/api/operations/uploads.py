@@ -1,0 +1,154 @@
+"""Validates and stores uploaded features."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
+
+from ....common.tasks import offload_if_large
+from ....protocol import payload as payloads
+from ....protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
+from ....protocol.http import UNBOUND, MediaType
+from ....protocol.input_tensor import InputTensor
+from ....protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity, FeatureKey
+from ....protocol.notes import EMPTY_NOTE
+from ....protocol.tensor_files import InvalidTensor, parse_npy, parse_safetensors
+from ...validity.versions.errors import AmbiguousEncoder
+
+if TYPE_CHECKING:
+    from ....protocol.payload import Payload
+    from ...encoders.manager import EncoderManager
+    from ...encoders.selector import EncoderSelector
+    from ...lookup.query import FeatureQuery
+    from ...validity.versions.versions import Versions
+    from ...writes.batches import PutResult
+    from ...writes.coordinator import WriteCoordinator
+
+_T = TypeVar("_T")
+
+
+class InvalidUpload(EdgeCacheError):
+    """An uploaded body is not valid features for its image and encoder."""
+
+
+class NoSpace(EdgeCacheError):
+    """No node could store an entry."""
+
+
+class Uploads:
+    """Turns the features that clients upload into puts."""
+
+    def __init__(
+        self, versions: Versions, encoders: EncoderManager, selector: EncoderSelector, writes: WriteCoordinator
+    ) -> None:
+        self._versions = versions
+        self._encoders = encoders
+        self._selector = selector
+        self._writes = writes
+
+    async def store(
+        self,
+        media_type: str,
+        body: bytes,
+        digest: bytes,
+        query: FeatureQuery,
+        *,
+        stream: str,
+        is_fill: bool,
+    ) -> tuple[PutResult, str | None]:
+        """Validate, store and replicate features, and return the result with a warning for the user, if any.
+
+        Raises `NoSpace` if no node has space, and propagates the errors of `parse_upload`.
+        """
+        versions = self._versions
+        payload = await self.with_encoders_known(query, lambda: parse_upload(media_type, body, digest, query, versions))
+        warning = await self._encoders.announce(payload.key.encoder, payload.dim)
+        stored = await self._writes.put(
+            payload,
+            stream=stream,
+            is_fill=is_fill,
+            since=query.since if is_fill else None,
+            no_wait=query.wait_s == 0,
+            fence=query.fence,
+        )
+        payload = stored.payload
+        versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
+        if stored.copies == 0 and not stored.is_overtaken:
+            raise NoSpace(f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
+        return stored, warning
+
+    async def with_encoders_known(self, query: FeatureQuery, resolve: Callable[[], Awaitable[_T]]) -> _T:
+        """Await `resolve()` once this node knows the encoders that `query` could name."""
+        # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
+        await self._selector.wait_for_own_encoder(query.encoder, query.version)
+        if query.encoder is not None and query.version is None and not self._versions.registry.has_name(query.encoder):
+            await self._selector.wait_for_initial_sync()  # Members and the cloud may know its versions.
+            await self._encoders.fetch_cloud_encoders(query.encoder, None)
+        try:
+            return await resolve()
+        except AmbiguousEncoder:
+            await self._encoders.refresh_usage()
+            return await resolve()
+
+
+async def parse_upload(media_type: str, body: bytes, digest: bytes, query: FeatureQuery, versions: Versions) -> Payload:
+    """Convert an uploaded body to a payload for the image `digest` and the encoder in `query`.
+
+    Raises `InvalidUpload` for an invalid body, and propagates the errors of `EncoderResolver.resolve`.
+    """
+    if media_type == MediaType.PAYLOAD:
+        return await _parse_payload(body, digest, query, versions)
+    key = query.key(digest, versions.resolver.resolve(query.encoder, query.version, declare=True))
+    min_fidelity = max(query.min_fidelity, payloads.DEFAULT_FIDELITY)
+
+    def build_payload() -> Payload:
+        if media_type == UNBOUND:
+            unbound = payloads.parse(body)
+            return unbound.with_key(key if unbound.is_searchable else FeatureKey(key.digest, key.encoder))
+        tensor, metadata = (
+            parse_safetensors(body)
+            if media_type == MediaType.SAFETENSORS
+            else (InputTensor.from_model_output(parse_npy(body)), EMPTY_NOTE)
+        )
+        return payloads.encode(tensor, key, min_fidelity=min_fidelity, exact=query.exact, note=metadata)
+
+    try:
+        payload = await offload_if_large(len(body), build_payload)
+    except (InvalidTensor, InvalidValue, CorruptPayload) as error:
+        raise InvalidUpload(str(error)) from None
+    if query.exact and payload.fidelity < 1:
+        raise InvalidUpload(f"exact: the client has already rounded these features (fidelity {payload.fidelity:.6f})")
+    return check_shape(payload, payload.key.encoder, versions)
+
+
+async def _parse_payload(body: bytes, digest: bytes, query: FeatureQuery, versions: Versions) -> Payload:
+    """Parse a serialized payload. Raises `InvalidUpload` if it is corrupt or has the wrong image or encoder."""
+    try:
+        payload = await offload_if_large(len(body), payloads.parse, body)
+    except CorruptPayload as error:
+        raise InvalidUpload(str(error)) from None
+    if payload.key.digest != query.storage_digest(digest):
+        raise InvalidUpload("payload: its header has another image's digest")
+    encoder = payload.key.encoder
+    matches_fingerprint = query.version is not None and encoder.is_spelled(query.version)
+    if query.encoder not in (None, encoder.name) or not (
+        matches_fingerprint or query.version in (None, encoder.version)
+    ):
+        raise InvalidUpload(f"payload: its header names {encoder}")
+    if matches_fingerprint or encoder in versions.registry.known():
+        versions.table.check_current(encoder.name, encoder.version)
+    elif (known := versions.resolver.resolve(encoder.name, encoder.version, declare=True)) in versions.registry.known():
+        exact_query = f"encoder={encoder.name}&version={encoder.version_with(FINGERPRINT_DIGITS_MIN)}"
+        raise InvalidUpload(
+            f"payload: its {encoder} differs in weights, preprocessing or shape from this node's {known.name}@"
+            f"{known.version_with(FINGERPRINT_DIGITS_MIN)}; to store both, use {exact_query}",
+        )
+    return check_shape(payload, payload.key.encoder, versions)
+
+
+def check_shape(payload: Payload, encoder: EncoderIdentity, versions: Versions) -> Payload:
+    """Return `payload`, or raise `InvalidUpload` if `encoder` produces a different shape."""
+    if not versions.registry.has_expected_shape(payload, encoder):
+        shape = (payload.tokens, payload.dim)
+        raise InvalidUpload(f"features of shape {shape}: {encoder} produces {versions.registry.local_shape(encoder)}")
+    return payload

@@ -1,0 +1,121 @@
+"""Merges the members' rows into a list with each entry once. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from ....protocol.keys import DIGEST_BYTES, FeatureKey
+from ....protocol.label_records import record_key
+
+if TYPE_CHECKING:
+    from ....protocol.keys import EncoderIdentity
+    from ....protocol.labels import ImageLabel, LabelQuery
+    from ....protocol.listing import FeatureRow, LabelRow, Rows
+    from ...discovery.node_id import NodeId
+
+
+@dataclass(slots=True)
+class ListedEntry:
+    """The newest features of a key, and the members that hold them and their label record."""
+
+    position: int
+    key: FeatureKey
+    stamp: int
+    size_bytes: int
+    is_query: bool
+    holders: list[NodeId]
+    labels: list[ImageLabel] = field(default_factory=list)
+    label_holders: list[NodeId] = field(default_factory=list)
+    has_old_features: bool = False
+    has_old_labels: bool = True
+
+    @property
+    def is_old(self) -> bool:
+        """Whether members have had both the features and the labels since before the period that was asked for."""
+        return self.has_old_features and self.has_old_labels
+
+
+class MergedRange(NamedTuple):
+    """The entries before the position `end`, and the number of those whose keys cannot be listed."""
+
+    entries: list[ListedEntry]
+    unlisted: int
+    end: int
+
+
+def merge_rows(
+    responses: Mapping[NodeId, Rows],
+    encoder: EncoderIdentity,
+    stop: int,
+    stamp_of: Callable[[FeatureKey], int],
+    where: LabelQuery | None,
+) -> tuple[list[ListedEntry], set[int], int]:
+    """Return the entries in the range that all `responses` cover, the positions of unlisted ones, and the range's end.
+
+    Copies that a write has superseded, according to `stamp_of`, are left out, and so are old entries.
+    Holders are in the order of `responses`.
+    """
+    end = min([stop, *(rows.end for rows in responses.values())])
+    entries: dict[bytes, ListedEntry] = {}
+    unlisted: set[int] = set()
+    for node, rows in responses.items():
+        for row in rows.features:
+            if row.position >= end:
+                continue
+            if len(row.digest) != DIGEST_BYTES:
+                unlisted.add(row.position)
+            elif (entry := entries.get(row.digest)) is None or _rank(entry) < _rank(row):
+                if row.stamp >= stamp_of(key := FeatureKey(row.digest, encoder)):
+                    entries[row.digest] = ListedEntry(
+                        row.position, key, row.stamp, row.size_bytes, row.is_query, [node], has_old_features=row.is_old
+                    )
+            elif _rank(entry) == _rank(row):
+                entry.holders.append(node)
+                entry.has_old_features |= row.is_old
+    _attach_labels(entries, responses, stamp_of)
+    listed = sorted(entries.values(), key=attrgetter("position"))
+    unlisted.difference_update(entry.position for entry in listed)
+    listed = [entry for entry in listed if not entry.is_old]
+    if where is None:
+        return listed, unlisted, end
+    for entry in listed:
+        entry.labels = list(filter(where.matches, entry.labels))
+    return [entry for entry in listed if entry.labels], set(), end
+
+
+def _rank(copy: ListedEntry | FeatureRow) -> tuple[int, bool]:
+    """Order the copies of a key. Adding a query image to the search results does not change its stamp."""
+    return copy.stamp, not copy.is_query
+
+
+def _attach_labels(
+    entries: Mapping[bytes, ListedEntry], responses: Mapping[NodeId, Rows], stamp_of: Callable[[FeatureKey], int]
+) -> None:
+    newest: dict[bytes, LabelRow] = {}
+    for node, rows in responses.items():
+        for row in rows.labels:
+            if (entry := entries.get(row.digest)) is None:
+                continue
+            if (known := newest.get(row.digest)) is None or known.stamp < row.stamp:
+                if row.stamp >= stamp_of(record_key(entry.key)) and row.features_stamp >= stamp_of(entry.key):
+                    newest[row.digest], entry.labels, entry.label_holders = row, row.labels, [node]
+                    entry.has_old_labels = row.is_old
+            elif replace(known, is_old=row.is_old) == row:
+                entry.label_holders.append(node)
+                entry.has_old_labels |= row.is_old
+
+
+def truncate(entries: list[ListedEntry], unlisted: set[int], end: int, limit: int, bytes_max: float) -> MergedRange:
+    """Cut the result of `merge_rows` after `limit` entries or `bytes_max`, keeping at least one entry."""
+    total_bytes = 0
+    for count, entry in enumerate(entries):
+        total_bytes += entry.size_bytes
+        if count and (count >= limit or total_bytes > bytes_max) and entry.position != entries[count - 1].position:
+            entries, end = entries[:count], entry.position
+            break
+    return MergedRange(entries, sum(position < end for position in unlisted), end)

@@ -1,0 +1,41 @@
+"""Keeps labels from being evicted before their features.
+
+Only searches read a label record, so every eviction policy would otherwise take it for a cold entry.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ....protocol.keys import DIGEST_BYTES
+from ....protocol.links import labeled_encoder
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ....protocol.keys import EncoderIdentity
+
+# Each eviction pays for a few reprieves, so a tier that is full of needed labels still makes progress.
+REPRIEVES_PER_EVICTION, REPRIEVES_MAX = 4, 1024
+
+
+class LabelRetention:
+    """Decides whether an eviction victim gets a second chance."""
+
+    def __init__(
+        self, find_encoder: Callable[[bytes], EncoderIdentity | None], is_stored: Callable[[bytes], bool]
+    ) -> None:
+        """`find_encoder` looks up an encoder digest, and `is_stored` tests whether any member holds a packed key."""
+        self._find_encoder = find_encoder
+        self._is_stored = is_stored
+        self._reprieves = REPRIEVES_MAX
+
+    def reprieve(self, key: bytes) -> bool:
+        """Return True to keep the victim `key`. False counts as an eviction."""
+        encoder = self._find_encoder(key[DIGEST_BYTES:])
+        labeled = None if encoder is None else labeled_encoder(encoder)
+        if labeled is not None and self._reprieves and self._is_stored(key[:DIGEST_BYTES] + labeled):
+            self._reprieves -= 1
+            return True
+        self._reprieves = min(self._reprieves + REPRIEVES_PER_EVICTION, REPRIEVES_MAX)
+        return False

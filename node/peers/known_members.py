@@ -1,0 +1,177 @@
+"""Remembers every member, so that one which is away never looks like one which holds nothing.
+
+The membership table forgets a member an hour after it has died or left, and at every restart. The address book keeps it
+until a user retires it. Members exchange these records with the cluster state, so a new node learns who is away.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from ...common.discovery.address_book import SavedPeer
+from ...protocol.messages import ABSENCES_MAX, SAFEKEEPING, TEMPORARY_ID, Absence, Presence
+from ..discovery.membership import MemberState
+from ..ring.ring import SIMILAR_CAPACITY_FACTOR
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ...common.discovery.address_book import AddressBook
+    from ..directory.directory import Directory
+    from ..discovery.membership import Member, Membership
+    from ..discovery.node_id import NodeId
+
+# Only a node that has just started learns of members that it never met. Otherwise, a visiting device would make this
+# cluster wait for the members of its own. A node with an empty address book counts this time from its first contact,
+# because a replacement may start long before the devices that remember its predecessor.
+NEWCOMER_S = 10.0
+SHARED_NAME_CHARS_MAX = 64
+
+
+class KnownMembers:
+    """Records arrivals and departures, and decides whose entries cannot be reached. This class does no I/O."""
+
+    def __init__(
+        self,
+        book: AddressBook,
+        membership: Membership,
+        directory: Directory,
+        *,
+        is_healthy: Callable[[NodeId], bool],
+        capacity_bytes: int,
+        replicas: int,
+        now: Callable[[], float],
+    ) -> None:
+        self._book = book
+        self._membership = membership
+        self._directory = directory
+        self._is_healthy = is_healthy
+        self._capacity_bytes = capacity_bytes
+        self._replicas = replicas
+        self._now = now
+        self._newcomer_until = now() + NEWCOMER_S if book.peers() else math.inf
+
+    # Queries
+
+    def absent(self) -> dict[NodeId, str]:
+        """Return the names of the nodes outside the ring that may hold entries which no other member has."""
+        names = self._membership.refused(self._now())
+        names |= {peer.id: peer.name for peer in self._departed() if peer.presence < Presence.REPLICATED}
+        for node in self._membership.dead_ids:
+            member = self._membership.get(node)
+            if member is not None and self._book.get(node) is None:  # The book had no room for it.
+                names[node] = member.name
+        return names
+
+    def unanswered(self) -> dict[NodeId, str]:
+        """Return the names of the `absent` nodes and of the members that are not responding."""
+        silent = [member for member in self._membership.in_ring() if not self._is_healthy(member.id)]
+        return self.absent() | {member.id: member.name for member in silent}
+
+    def is_retired(self, node: NodeId) -> bool:
+        peer = self._book.get(node)
+        return peer is not None and peer.presence is Presence.RETIRED
+
+    def is_in_minority(self) -> bool:
+        """Return whether this node cannot reach most of its cluster, including the members that are switched off."""
+        members = self._membership.in_ring_ids
+        reachable = 1 + sum(map(self._is_healthy, members))
+        departed = sum(peer.presence is not Presence.RETIRED for peer in self._departed())
+        return 2 * reachable < 1 + len(members) + departed
+
+    def _departed(self) -> list[SavedPeer]:
+        present = {self._membership.me, *self._membership.in_ring_ids}
+        return [peer for peer in self._book.peers() if peer.id not in present]
+
+    # Events
+
+    def record_arrival(self, member: Member) -> None:
+        """Record that `member` is alive, even if it had been retired."""
+        self._newcomer_until = min(self._newcomer_until, self._now() + NEWCOMER_S)
+        # A temporary ID must not be missed even if this node does not see it go, but its address is worth dialing.
+        presence = Presence.REPLICATED if _is_temporary(member) else Presence.SEEN
+        with suppress(ValueError):  # A peer with an unprintable name is not saved.
+            self._book.add(SavedPeer(member.id, member.name, member.peer, member.boot, member.incarnation, presence))
+
+    def record_departure(self, member: Member, *, is_replicated: bool | None = None) -> None:
+        """Record that `member` has died or left. Call this before the directory drops its key list.
+
+        `is_replicated` is what the member itself has said, if anything.
+        """
+        if is_replicated is None:
+            will_tell = member.state is MemberState.LEFT and (member.capabilities or 0) & SAFEKEEPING
+            is_replicated = not will_tell and self._seems_replicated(member)
+        presence = Presence.REPLICATED if is_replicated else Presence.AWAY
+        if _is_temporary(member):  # Its data directory, if it has one, is remembered under the ID that is stored there.
+            presence = Presence.RETIRED
+        self._raise_to(Absence(member.id, member.boot, member.name, *member.peer, member.incarnation, presence))
+
+    def _seems_replicated(self, member: Member) -> bool:
+        """Return whether the other members have every entry of `member`.
+
+        The directory lacks the entries of the last few seconds. Those have replicas if a member of similar size exists.
+        """
+        others = [other for other in self._membership.in_ring() if self._is_healthy(other.id)]
+        largest_bytes = max([self._capacity_bytes, *(other.capacity_bytes for other in others)])
+        if self._replicas < 2 or member.capacity_bytes > SIMILAR_CAPACITY_FACTOR * largest_bytes:
+            return False
+        return self._directory.is_covered(member.id, [other.id for other in others])
+
+    def retire(self, name: str) -> list[Absence]:
+        """Retire the departed nodes with this name or ID, and return the records to send to the members."""
+        retired = []
+        for peer in self._departed():
+            if name in (peer.name, peer.id):
+                retired.append(replace(_to_absence(peer), presence=Presence.RETIRED))
+        for node, refused_name in self._membership.refused(self._now()).items():
+            if name in (refused_name, node):
+                retired.append(Absence(node, "0", name[:SHARED_NAME_CHARS_MAX], "", 0, 0, Presence.RETIRED))
+        self.merge(retired)
+        return retired
+
+    # Gossip
+
+    def absences(self) -> list[Absence]:
+        """Return the departures to share with a member, starting with those that make listings incomplete.
+
+        These include the members that are only in the address book, since nobody sees a departure in a power cut.
+        """
+        departed = self._departed()
+        departed.sort(key=lambda peer: (peer.presence is not Presence.AWAY, peer.presence is not Presence.SEEN))
+        return [_to_absence(peer) for peer in departed[:ABSENCES_MAX]]
+
+    def merge(self, absences: Iterable[Absence]) -> None:
+        """Apply the departures that a member has shared."""
+        is_newcomer = self._now() < self._newcomer_until
+        for absence in absences:
+            member = self._membership.get(absence.id)
+            if absence.id == self._membership.me or (member is not None and member.is_in_ring):
+                continue
+            if absence.presence is Presence.RETIRED:
+                self._membership.forget_refused(absence.id)
+            if is_newcomer or self._book.get(absence.id) is not None:
+                self._raise_to(absence)
+
+    def _raise_to(self, absence: Absence) -> None:
+        """Save `absence`, unless the book knows of a later departure or more about this one."""
+        rank, saved = (absence.boot, absence.incarnation, absence.presence), self._book.get(absence.id)
+        if saved is None or rank > (saved.boot, saved.incarnation, saved.presence):
+            name, address = absence.name, (absence.peer_host, absence.peer_port)
+            if saved is not None:
+                name, address = saved.name, saved.address
+            with suppress(ValueError):
+                self._book.add(SavedPeer(absence.id, name, address, *rank))
+
+
+def _is_temporary(member: Member) -> bool:
+    return bool((member.capabilities or 0) & TEMPORARY_ID)
+
+
+def _to_absence(peer: SavedPeer) -> Absence:
+    name = peer.name[:SHARED_NAME_CHARS_MAX]
+    return Absence(peer.id, peer.boot or "0", name, *peer.address, peer.incarnation, peer.presence)

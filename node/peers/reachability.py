@@ -1,0 +1,123 @@
+"""Decides whether a node can reach enough of its cluster to be certain of a miss, or of a complete result."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
+
+from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
+from ..discovery.isolation_detector import REJOIN_GRACE_S
+from .inconclusive import InconclusiveMiss, list_names
+
+if TYPE_CHECKING:
+    from ..discovery.node_id import NodeId
+    from ..tiers.tiered_store import TieredStore
+    from ..validity.persistent_state import PersistentState
+    from .roster import Roster
+
+SWITCHED_OFF_REMEDY = (
+    "Restart the node with its earlier --disk size. To discard those entries instead, stop the node and delete "
+    "the features directory in its data directory."
+)
+
+
+class Reachability:
+    """Knows whether there may be members that this node has not met or cannot reach."""
+
+    def __init__(
+        self,
+        name: str,
+        store: TieredStore,
+        roster: Roster,
+        persistence: PersistentState,
+        now: Callable[[], float],
+        *,
+        is_cloud: bool,
+    ) -> None:
+        self.name = name
+        self._store = store
+        self._roster = roster
+        self._persistence = persistence
+        self._now = now
+        self._is_cloud = is_cloud
+        self._bootstrap_deadline = now() + REJOIN_GRACE_S
+
+    def unanswered(self) -> dict[NodeId, str]:
+        """Return the names of the nodes, including this one, that have storage which cannot be reached.
+
+        Deletes, fills, the health report and `unlistable` share this definition. A lookup by digest needs only the
+        holders of its key.
+        """
+        names = self._roster.known.unanswered()
+        if self._persistence.storage_error is not None:
+            names[self._roster.membership.me] = self.name
+        return names
+
+    def unlistable(self) -> dict[NodeId, str]:
+        """Return the names of the nodes whose entries a listing, an export or a search may lack.
+
+        Besides the `unanswered` nodes, that is this one if its disk is switched off and has entries.
+        """
+        names = self.unanswered()
+        if self._persistence.has_hidden_entries:
+            names[self._roster.membership.me] = self.name
+        return names
+
+    def advise(self) -> str:
+        """Return what a user can do about the `unlistable` nodes, or an empty string if waiting is enough."""
+        advice = []
+        if (error := self._persistence.storage_error) is not None:
+            advice.append(f"On {self.name}, {error}. Repair that and restart the node.")
+        elif self._persistence.has_hidden_entries:
+            advice.append(f"The disk of {self.name} is switched off but may have entries. {SWITCHED_OFF_REMEDY}")
+        if too_old := self._roster.membership.refused(self._now()):
+            advice.append(f"Upgrade edgecache on {list_names(too_old.values())}.")
+        if away := self._away():
+            advice.append(_advise_on_absence(away))
+        return " ".join(advice)
+
+    def issues(self, reported: Collection[NodeId]) -> list[Issue]:
+        """Return health issues for incompatible and absent members, skipping absences already `reported`."""
+        issues = []
+        if away := self._away(reported):
+            cause = f"{list_names(away)} may hold the only copy of some entries, so listings and exports are incomplete"
+            summary = "A member is away" if len(away) == 1 else f"{len(away)} members are away"
+            issues.append(_issue(summary, cause, _advise_on_absence(away)))
+        if too_old := self._roster.membership.refused(self._now()):
+            names = list_names(too_old.values())
+            remedy = f"Upgrade edgecache on {names} and restart it. Its stored entries are kept."
+            issues.append(_issue("A node is too old to join", f"{names} runs a release before bf5bd3b", remedy))
+        return issues
+
+    def _away(self, excluded: Collection[NodeId] = ()) -> list[str]:
+        skipped = {*excluded, *self._roster.membership.refused(self._now())}
+        return [name for node, name in self._roster.known.absent().items() if node not in skipped]
+
+    def miss_error(self) -> InconclusiveMiss | None:
+        """Return the reason why a miss is inconclusive if this node is starting or isolated, otherwise None."""
+        if not self._store.is_disk_readable and self._persistence.has_caught_up.is_set():
+            return InconclusiveMiss(f"the disk of {self.name} is not open yet")
+        if self._is_cloud:  # It has no members.
+            return None
+        contact, now = self._roster.isolation, self._now()
+        is_bootstrapping = (
+            now < self._bootstrap_deadline and self._roster.membership.size == 1 and bool(self._persistence.peers())
+        )
+        if is_bootstrapping or not self._persistence.has_caught_up.is_set():
+            return InconclusiveMiss(f"{self.name} has just started, and no other node has responded yet")
+        if contact.is_offline(now):
+            return InconclusiveMiss(f"{self.name} has no network", is_persistent=True)
+        if contact.is_isolated(now):
+            is_alone = self._roster.membership.size == 1
+            return InconclusiveMiss(f"no other node responds to {self.name}", is_persistent=is_alone)
+        return None
+
+
+def _advise_on_absence(names: Collection[str]) -> str:
+    command = f"edgecache retire {shlex.quote(min(names))}"
+    return f"Start {list_names(names)}. If a device is gone for good, forget it with: {command}"
+
+
+def _issue(summary: str, cause: str, remedy: str) -> Issue:
+    return Issue("members", summary, cause[:TEXT_CHARS_MAX], remedy[:TEXT_CHARS_MAX])

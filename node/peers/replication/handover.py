@@ -1,0 +1,113 @@
+"""Transfers the entries that only a departing node has, so that a graceful shutdown loses nothing.
+
+Entries that another replica has are not sent. Most shutdowns are restarts, and otherwise rebalancing follows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Callable
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+from ....protocol.messages import Purpose
+from .windows import read_window
+
+if TYPE_CHECKING:
+    from ....protocol.payload import Payload
+    from ...discovery.node_id import NodeId
+    from ...ring.ring import Ring
+    from ...tiers.tiered_store import TieredStore
+    from ..peers import Peers
+
+# The replicas receive their windows concurrently. Together, these cross a link of 4 Mbit/s within the timeout.
+IN_FLIGHT_BYTES = 1024 * 1024
+REPLICAS_IN_FLIGHT = 8
+BATCH_KEYS = 512
+QUERY_TIMEOUT_S = 2.0
+PUT_TIMEOUT_S = 2.0
+
+
+class Handover:
+    """One node's handover to the members of `ring`, which must exclude it. Transfers stop at `deadline`."""
+
+    def __init__(self, store: TieredStore, ring: Ring, peers: Peers, deadline: float, now: Callable[[], float]) -> None:
+        self.accepted = 0
+        """The number of entries that members have taken."""
+        self._store = store
+        self._ring = ring
+        self._peers = peers
+        self._deadline = deadline
+        self._now = now
+        self._unusable: set[NodeId] = set()  # Full or unresponsive.
+        self._is_complete = store.is_disk_readable
+
+    async def run(self) -> bool:
+        """Send the entries, memory before disk, and return whether other members now have all of them."""
+        keys = chain.from_iterable(self._store.scan_keys())
+        while batch := list(islice(keys, BATCH_KEYS)):
+            if self._now() >= self._deadline or self._unusable.issuperset(self._ring.nodes):
+                return False
+            await self._place(await self._find_unreplicated(batch))
+        return self._is_complete
+
+    async def _find_unreplicated(self, batch: list[bytes]) -> list[bytes]:
+        """Return the keys that none of their replicas has. Unresponsive members are removed from the ring."""
+        while True:
+            wanted: dict[NodeId, list[bytes]] = defaultdict(list)
+            for key in batch:
+                for node in self._ring.holders(key):
+                    wanted[node].append(key)
+            queries = (self._peers.has(node, keys, QUERY_TIMEOUT_S, is_handover=True) for node, keys in wanted.items())
+            responses = dict(zip(wanted, await asyncio.gather(*queries), strict=True))
+            if not (silent := [node for node, stored in responses.items() if stored is None]):
+                replicated = set().union(*filter(None, responses.values()))
+                return [key for key in batch if key not in replicated]
+            self._ring = self._ring.without(silent)
+
+    async def _place(self, keys: list[bytes]) -> None:
+        """Send each key to the first member on the ring that takes it."""
+        tried: set[NodeId] = set()
+        while keys and self._now() < self._deadline:
+            shares: dict[NodeId, deque[bytes]] = defaultdict(deque)
+            skipped = tried | self._unusable
+            if skipped.issuperset(self._ring.nodes):
+                break
+            for key in keys:
+                shares[next(node for node in self._ring.walk(key) if node not in skipped)].append(key)
+            slots = asyncio.Semaphore(count := min(len(shares), REPLICAS_IN_FLIGHT))
+            sends = (self._send(node, share, slots, IN_FLIGHT_BYTES // count) for node, share in shares.items())
+            remaining = dict(zip(shares, await asyncio.gather(*sends), strict=True))
+            tried.update(node for node, left in remaining.items() if left)
+            keys = list(chain.from_iterable(remaining.values()))
+        if keys:
+            self._is_complete = False
+
+    async def _send(
+        self, node: NodeId, waiting: deque[bytes], slots: asyncio.Semaphore, window_bytes: int
+    ) -> list[bytes]:
+        """Send `node` the `waiting` keys until it is full, and return those that it has not taken."""
+        rejected: list[bytes] = []
+        while waiting and node not in self._unusable:
+            async with slots:
+                window = await read_window(waiting, self._read, window_bytes)
+                if not window:
+                    break
+                response, timeout_s = None, min(PUT_TIMEOUT_S, self._deadline - self._now())
+                if timeout_s > 0 and self._peers.is_healthy(node):
+                    response = await self._peers.put_many(node, window, 0.0, timeout_s, purpose=Purpose.HANDOVER)
+            if response is None or response.is_full:
+                self._unusable.add(node)
+            if response is None:
+                rejected += [payload.key.packed for payload in window]
+            else:
+                rejected += response.rejected
+                self.accepted += response.count
+        return [*rejected, *waiting]
+
+    async def _read(self, key: bytes) -> Payload | None:
+        payload = await self._store.read(key)
+        if payload is None and key in self._store:  # The disk was too slow.
+            self._is_complete = False
+        return payload

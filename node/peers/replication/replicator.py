@@ -1,0 +1,209 @@
+"""Replicates new entries to their owners on the hash ring, falling back to the next nodes on the ring."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Container, Mapping, Sequence
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from ....common.tasks import TaskSet
+from ....protocol.fences import UPLOAD_BYTES_PER_S
+from ....protocol.messages import Purpose
+
+if TYPE_CHECKING:
+    from ....protocol.messages import Applied
+    from ....protocol.payload import Payload
+    from ...discovery.node_id import NodeId
+    from ...ordering.ordered_write import OrderedWrite
+    from ...ring.ring import Ring
+    from ..peer_selector import PeerSelector
+
+# If a replica takes longer than this, the next node on the ring receives the entry instead. A batch also gets the
+# time to cross a slow link.
+PUT_TIMEOUT_S = 0.5
+# Replications that continue after their response, each of one entry or one batch. Further ones are skipped.
+REPLICATIONS_MAX = 64
+HINTS_MAX = 1024  # Beyond this, the oldest hint is dropped and its key stays under-replicated.
+TRIES_MAX = 8
+COPY_SUBSTITUTES_MAX = 2  # In a full cluster, every node would reject a background copy in turn.
+
+
+class Replication(Struct, frozen=True):
+    """The outcome of sending payloads to their replicas."""
+
+    accepted: dict[bytes, list[NodeId]]
+    """The peers that stored each key. It omits the keys that none stored."""
+    responses: list[Applied]
+    notified: set[NodeId]
+    """The peers that have recorded the whole write."""
+
+
+class Replicator:
+    """Sends new entries to their replicas and records failed transfers for retry."""
+
+    def __init__(self, peer_selector: PeerSelector, now: Callable[[], float]) -> None:
+        self.backlog = ReplicationBacklog()
+        """Hints for the entries that replicas have not accepted yet."""
+        self._peer_selector = peer_selector
+        self._now = now
+        self._in_flight: TaskSet[Replication] = TaskSet()
+
+    async def replicate(
+        self,
+        payloads: Sequence[Payload],
+        started: float,
+        write: OrderedWrite | None = None,
+        *,
+        is_overwrite: bool = False,
+        is_bulk: bool = False,
+        purpose: Purpose = Purpose.WRITE,
+    ) -> Replication:
+        """Send `payloads`, whose keys are distinct, to as many nodes as the ring requires, in one message per node.
+
+        Args:
+            started: When their encode started.
+            write: For a put, the write whose tombstones the replicas record.
+            is_overwrite: Give each replica only the tombstones of its own payloads, so that it keeps the old values of
+                the other keys until their replicas have the new ones.
+            is_bulk: See `TieredStore.put`.
+            purpose: Anything but a write is sent as a background copy, which a full node rejects.
+        """
+        selector, result = self._peer_selector, Replication({}, [], set())
+        ring, pending = selector.rings.ring(), payloads
+        tried: dict[NodeId, set[bytes]] = {}
+        reach = None if purpose is Purpose.WRITE else ring.replicas + COPY_SUBSTITUTES_MAX
+        while pending and len(ring.nodes) > 1 and (shares := self._plan(ring, pending, result.accepted, tried, reach)):
+            age_s, sends, parts = self._now() - started, [], []
+            # The shares cross this node's link together.
+            nbytes = sum(payload.nbytes for share in shares.values() for payload in share) if len(pending) > 1 else 0
+            for node, share in shares.items():
+                parts.append(write.part([each.key.packed for each in share]) if write and is_overwrite else write)
+                timeout_s = PUT_TIMEOUT_S + nbytes / UPLOAD_BYTES_PER_S
+                sends.append(
+                    selector.put_many(node, share, age_s, timeout_s, parts[-1], is_bulk=is_bulk, purpose=purpose)
+                )
+            responses = [await sends[0]] if len(sends) == 1 else await asyncio.gather(*sends)
+            refused: dict[bytes, Payload] = {}
+            for (node, share), part, response in zip(shares.items(), parts, responses, strict=True):
+                keys = {payload.key.packed: payload for payload in share}
+                tried.setdefault(node, set()).update(keys)
+                rejected = keys.keys() if response is None else set(response.rejected)
+                for key, payload in keys.items():
+                    if key in rejected:
+                        refused[key] = payload
+                    else:
+                        result.accepted.setdefault(key, []).append(node)
+                if response is not None:
+                    result.responses.append(response if part is write else replace(response, is_saved=False))
+                    if response.stamp and part is write:
+                        result.notified.add(node)
+            if refused and write is not None:  # Other nodes would also refuse a payload that has been superseded.
+                overtaken = write.overtaken_in(result.responses)
+                refused = {key: payload for key, payload in refused.items() if key not in overtaken}
+            pending = list(refused.values())
+        if len(ring.nodes) > 1 or not selector.rings.is_balanced:
+            for payload in payloads:
+                self._add_hints(ring, key := payload.key.packed, result.accepted.get(key, ()))
+        return result
+
+    def _plan(
+        self,
+        ring: Ring,
+        payloads: Sequence[Payload],
+        accepted: Mapping[bytes, Sequence[NodeId]],
+        tried: Mapping[NodeId, Container[bytes]],
+        reach: int | None,
+    ) -> dict[NodeId, list[Payload]]:
+        """Assign each payload to the next available nodes among its first `reach` that have not been `tried`."""
+        selector = self._peer_selector
+        shares: dict[NodeId, list[Payload]] = {}
+        is_usable = {selector.me: False}
+        for payload in payloads:
+            holders = ring.holders(key := payload.key.packed)
+            wanted = len(holders) - (selector.me in holders) - len(accepted.get(key, ()))
+            for node in chain(holders, islice(ring.walk(key), len(holders), reach)) if wanted > 0 else ():
+                if node not in is_usable:
+                    is_usable[node] = selector.is_available(node)
+                if is_usable[node] and key not in tried.get(node, ()):
+                    shares.setdefault(node, []).append(payload)
+                    if not (wanted := wanted - 1):
+                        break
+        return shares
+
+    def on_replicas_received(self, keys: Sequence[bytes]) -> None:
+        """Record hints for the replicas that may still lack `keys`, which a peer has sent.
+
+        The sender keeps hints too, but may fail before delivering them. Hints are needed only if this node is
+        substituting for a replica or the membership is changing.
+        """
+        rings, me = self._peer_selector.rings, self._peer_selector.me
+        ring, is_changing = rings.ring(), not rings.is_balanced
+        for key in keys if is_changing or len(ring.nodes) > ring.replicas else ():
+            holders, before = ring.holders(key), rings.holders_before_change(key) if is_changing else ()
+            if me not in holders or (before and set(before) != set(holders)):
+                self._add_hints(ring, key, ())
+
+    def _add_hints(self, ring: Ring, key: bytes, accepted: Sequence[NodeId]) -> None:
+        """Add a hint for every other replica of `key` that is not in `accepted`."""
+        selector = self._peer_selector
+        # Include the previous ring's replicas. One that returns before rebalancing would otherwise miss this key.
+        for node in ring.holders(key) + selector.rings.holders_before_change(key):
+            if node not in accepted and node != selector.me:
+                self.backlog.add(node, key)
+
+    @property
+    def has_capacity(self) -> bool:
+        """Whether another replication may run in the background."""
+        return len(self._in_flight) < REPLICATIONS_MAX
+
+    async def replicate_in_background(
+        self, payloads: Sequence[Payload], started: float, wait_s: float, *, is_bulk: bool = False
+    ) -> Replication:
+        """Start `replicate`, and return its result if it finishes within `wait_s`, or else an empty one.
+
+        Unfinished transfers continue afterward. Does nothing without `has_capacity`.
+        """
+        if self.has_capacity:
+            task = self._in_flight.start(self.replicate(payloads, started, is_bulk=is_bulk))
+            if (await asyncio.wait({task}, timeout=wait_s))[0] and not task.cancelled():
+                return task.result()
+        return Replication({}, [], set())
+
+    async def close(self) -> None:
+        """Cancel all replications in flight."""
+        await self._in_flight.close()
+
+
+class ReplicationBacklog:
+    """A bounded set of (node, key) hints for replications that must be retried. This class does no I/O.
+
+    When a replica is slow or down, the next node on the ring stores the entry instead. This is Dynamo's hinted handoff
+    (DeCandia et al., SOSP 2007, section 4.6). Both the sender and the substitute keep the hint, in case the sender
+    fails. Until it is delivered, the directory locates the entry on the substitute.
+    """
+
+    def __init__(self) -> None:
+        self._tries: dict[tuple[NodeId, bytes], int] = {}
+
+    def __len__(self) -> int:
+        return len(self._tries)
+
+    def add(self, node: NodeId, key: bytes) -> None:
+        """Record that `node` still needs `key`, evicting the oldest hint if the backlog is full."""
+        if (node, key) not in self._tries and len(self._tries) >= HINTS_MAX:
+            del self._tries[next(iter(self._tries))]
+        self._tries.setdefault((node, key), 0)
+
+    def next_attempts(self) -> list[tuple[NodeId, bytes]]:
+        """Return all hints and count one attempt for each. A hint is dropped after `TRIES_MAX` attempts."""
+        due = list(self._tries)
+        self._tries = {hint: tries + 1 for hint, tries in self._tries.items() if tries + 1 < TRIES_MAX}
+        return due
+
+    def discard(self, node: NodeId, key: bytes) -> None:
+        """Remove a hint because `node` now has `key` or no longer needs it."""
+        self._tries.pop((node, key), None)

@@ -1,1 +1,0 @@
-"""Serves peers (`responder.py`) and clients (`client_handler.py`) over the binary protocol and shared memory."""

@@ -1,1 +1,0 @@
-"""The cloud tier, backed by an object store or a cloud node."""

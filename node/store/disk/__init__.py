@@ -1,1 +1,0 @@
-"""The disk tier: a slab store with background writes."""

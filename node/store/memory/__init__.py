@@ -1,1 +1,0 @@
-"""The memory tier and its arena allocator, which shrink under memory pressure."""

@@ -1,0 +1,1 @@
+"""The cloud tier, backed by an object store or a cloud node. Start with `cloud_tier.py`."""

@@ -1,0 +1,1 @@
+"""The disk tier: a slab store with background writes. Start with `disk_store.py`."""

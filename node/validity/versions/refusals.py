@@ -1,0 +1,46 @@
+"""Explains why a version is refused, and remembers recent refusals for `edgecache status`. This module does no I/O."""
+
+from __future__ import annotations
+
+import shlex
+
+from ....protocol.function_encoders import function_version_of
+from ....protocol.keys import ENCODER_VERSION_CHARS_MAX, EncoderIdentity
+
+# A program may run only now and then, and its owner looks at the node some time after it has failed.
+REMEMBER_S = 3600.0
+REFUSALS_MAX = 4
+
+
+def explain_refusal(name: str, version: str, current: str) -> tuple[str, str]:
+    """Return why `version` of `name` is refused, and how to move on."""
+    if len(version) <= ENCODER_VERSION_CHARS_MAX:
+        version = function_version_of(EncoderIdentity.declared(name, version)) or version
+    command = shlex.join(["edgecache", "invalidate", "--encoder", name, "--version", version])
+    return (
+        f"{name}: requested version {version}, but {current} is current",
+        f"An invalidation accepts only one version. If {version} is the older one, update the program or node that "
+        f"uses it. If {version} is meant to replace {current}, run: {command}",
+    )
+
+
+class RefusalLog:
+    """The last version of each encoder that a client could not store, for the most recently refused encoders."""
+
+    def __init__(self) -> None:
+        self._now = 0.0
+        self._refused: dict[str, tuple[str, float]] = {}
+
+    def record(self, name: str, version: str) -> None:
+        self._refused.pop(name, None)
+        self._refused[name] = version, self._now
+        if len(self._refused) > REFUSALS_MAX:
+            del self._refused[next(iter(self._refused))]
+
+    def advance(self, now: float) -> None:
+        """Set the time, and forget the refusals that are older than `REMEMBER_S`."""
+        self._now = now
+        self._refused = {name: each for name, each in self._refused.items() if now - each[1] < REMEMBER_S}
+
+    def versions(self) -> dict[str, str]:
+        return {name: version for name, (version, _) in self._refused.items()}

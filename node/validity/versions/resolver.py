@@ -1,0 +1,192 @@
+"""Resolves the encoder of a request. This module does no I/O.
+
+A request may omit the encoder name, the version or both. Resolution yields exactly one identity, or raises an error
+that lists the candidates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from difflib import get_close_matches
+
+from ....protocol.function_encoders import belongs_to_version, function_encoder, holds_calls, holds_image_results
+from ....protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity
+from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
+from .feature_dimensions import RUN_WEIGHT
+from .registry import EncoderRegistry
+from .version_table import VersionTable
+
+SUBSTRING_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
+
+
+class EncoderResolver:
+    """Resolves the optional encoder name and version of a request to one identity."""
+
+    def __init__(self, registry: EncoderRegistry, table: VersionTable) -> None:
+        self._registry = registry
+        self._table = table
+
+    def resolve(self, name: str | None, version: str | None, *, declare: bool = False) -> EncoderIdentity:
+        """Return the identity that `name` and `version` refer to. Either may be None.
+
+        Puts set `declare`, so that an unknown name or version creates a user-declared identity. A put without a name
+        resolves to UNNAMED, whose features never match a named encoder.
+
+        Raises:
+            AmbiguousEncoder: If several encoders match.
+            UnknownEncoder: If no encoder matches.
+            StaleVersion: If a different version is current.
+        """
+        if name is None and declare:
+            return self._declare_unnamed(version)
+        if name is None:
+            name = self._registry.own.name if self._registry.own is not None else self._default_name()
+        if version is None:
+            return self._resolve_name(name, declare)
+        matches = self._registry.find(name, version)
+        if matches and matches[0].version != version:  # `version` has a fingerprint suffix.
+            self._table.check_current(name, matches[0].version, is_write=declare)
+            return self._choose(matches)
+        self._table.check_current(name, version, is_write=declare)
+        running = None
+        for own in self._registry.local:
+            if own.name == name:
+                if own.version == version:
+                    return own
+                running = running or own.version
+        if running is not None and self._table.current_version(name) is None and (declare or not matches):
+            raise StaleVersion(
+                f"{name}: requested version {version}, but {running} is current. This node runs that version, so use "
+                "it, choose another name, or restart the node with the other version"
+            )
+        if matches:
+            return self._choose(matches)
+        if declare:
+            return EncoderIdentity.declared(name, version)
+        raise UnknownEncoder(
+            f"{name}@{version}: this node does not know this encoder{self._table.known_encoders_hint(name)}"
+        )
+
+    def suggest_names(self, name: str) -> list[str]:
+        """Return known encoder names similar to a mistyped `name`, or nothing if it has ever been invalidated."""
+        if self._table.current_version(name) is not None or name in self._table.pending() or name == UNNAMED:
+            return []
+        names = {known.name.lower(): known.name for known in self._registry.public()}
+        query = name.lower()
+        containing = [known for known in names if len(query) >= SUBSTRING_CHARS_MIN and query in known]
+        return [names[known] for known in containing or get_close_matches(query, names)][:LISTED_NAMES_MAX]
+
+    def function_results(self, name: str, version: str | None, *, of_all_calls: bool) -> list[EncoderIdentity]:
+        """Return the identities that store the one-image results of the cached function `name`, or all its results.
+
+        The `function:` prefix is optional, unless an encoder has the name without it.
+
+        Raises:
+            AmbiguousEncoder: If the one-image results of several versions match.
+        """
+        if name != (encoder := function_encoder(name)) and self._registry.has_name(name):
+            return []
+        known = [known for known in self._registry.known() if known.name == encoder and self._table.is_current(known)]
+        if of_all_calls:
+            return [each for each in known if version is None or belongs_to_version(encoder, each.version, version)]
+        matches = [each for each in known if holds_image_results(each, name, version)]
+        return [self._choose(matches)] if matches else []
+
+    def unnamed_fallbacks(self, version: str | None) -> list[EncoderIdentity]:
+        """Return the unnamed identities to try after a request without an encoder name misses."""
+        unnamed = [known for known in self._registry.known() if known.name == UNNAMED and self._table.is_current(known)]
+        wanted = [known for known in unnamed if version in (None, known.version)]
+        return sorted(wanted, key=lambda known: known.version != VERSION_USUAL)
+
+    def _declare_unnamed(self, version: str | None) -> EncoderIdentity:
+        """Return the identity for a put without an encoder name. Raises `StaleVersion` if `version` is outdated.
+
+        `version` defaults to the current one, or else to `VERSION_USUAL`.
+        """
+        if version is None:
+            version = self._table.current_version(UNNAMED) or VERSION_USUAL
+        self._table.check_current(UNNAMED, version, is_write=True)
+        return EncoderIdentity.declared(UNNAMED, version)
+
+    def _default_name(self) -> str:
+        """Return the name of the encoder that nodes run, even if they are unreachable, or else the only known name.
+
+        User-declared names are ignored as long as a node's encoder is known. Raises if there is no unique default.
+        """
+        named = [known for known in self._registry.public() if known.name != UNNAMED]
+        known = self._exclude_secondary([known for known in named if self._table.is_current(known)] or named)
+        node_encoders = [known for known in known if self._was_run_by_a_node(known)]
+        if self._registry.in_use is not None and len({known.name for known in node_encoders}) > 1:
+            node_encoders = [known for known in node_encoders if known.digest in self._registry.in_use.defaults]
+        names = sorted({known.name for known in node_encoders or known})
+        if len(names) == 1:
+            return names[0]
+        if node_encoders:
+            raise AmbiguousEncoder(
+                f"encoder: missing, and nodes run {format_names(names)}: add encoder=NAME", node_encoders
+            )
+        if names:
+            raise UnknownEncoder(f"encoder: missing, and no reachable node runs any of {format_names(names)}")
+        raise UnknownEncoder("this node runs no encoder and does not know of any")
+
+    def _was_run_by_a_node(self, encoder: EncoderIdentity) -> bool:
+        """A custom encoder has a user-declared identity, but the node that runs it vouches for its dimension."""
+        return not encoder.is_declared or self._registry.dimension(encoder).weight == RUN_WEIGHT
+
+    def _exclude_secondary(self, known: list[EncoderIdentity]) -> list[EncoderIdentity]:
+        """Narrow `known` to possible defaults. Raises `AmbiguousEncoder` if that requires the members' usage.
+
+        A secondary encoder never stands in for a default one that is loading, broken or unreachable.
+        """
+        registry = self._registry
+        if not (secondary := [each for each in known if registry.was_secondary(each)]):
+            return known
+        if registry.in_use is not None:
+            defaults = [each for each in known if each.digest in registry.in_use.defaults]
+            if candidates := defaults or [each for each in known if each not in secondary]:
+                return candidates
+        names = format_names(sorted({each.name for each in known}))
+        problem = f"encoder: missing, and no node reports a default among {names}: add encoder=NAME"
+        raise AmbiguousEncoder(problem, known) if registry.in_use is None else UnknownEncoder(problem)
+
+    def _resolve_name(self, name: str, declare: bool) -> EncoderIdentity:
+        """Resolve `name` without a version, preferring the current version and the local encoders.
+
+        If nothing matches, return a user-declared identity if `declare` is set, and raise `UnknownEncoder` otherwise.
+        """
+        current = self._table.current_version(name)
+        for own in self._registry.local:
+            if own.name == name and current in (None, own.version):
+                return own
+        known = [known for known in self._registry.known() if known.name == name and self._table.is_current(known)]
+        known = [each for each in known if holds_image_results(each)] or [e for e in known if not holds_calls(e)]
+        if known:
+            return self._choose(known)
+        if declare:
+            return EncoderIdentity.declared(name, current or VERSION_USUAL)
+        if current is None:
+            raise UnknownEncoder(f"{name}: this node does not know this encoder{self._table.known_encoders_hint(name)}")
+        raise UnknownEncoder(f"{name}: version {current} is current, and this node knows no encoder with that version")
+
+    def _choose(self, candidates: Sequence[EncoderIdentity]) -> EncoderIdentity:
+        """Return the single preferred candidate. Raises `AmbiguousEncoder` if several are equally likely."""
+        likely = self._prefer_in_use(candidates)
+        if len(likely) == 1:
+            return likely[0]
+        name, versions = likely[0].name, [self._registry.version_of(known) for known in likely]
+        if len({known.version for known in likely}) == 1:
+            problem = (
+                f"{likely[0]}: {len(likely)} encoders with different weights, preprocessing or shape have this name"
+            )
+            raise AmbiguousEncoder(f"{problem}: add version={format_names(versions, ' or version=')}", likely)
+        raise AmbiguousEncoder(
+            f"version: missing, and {name} has versions {format_names(versions)}: add version=V", likely
+        )
+
+    def _prefer_in_use(self, candidates: Sequence[EncoderIdentity]) -> Sequence[EncoderIdentity]:
+        """Narrow `candidates` to those that a member runs, or else to those with stored features, if there are any."""
+        if len(candidates) > 1 and self._registry.in_use is not None:
+            for in_use in (self._registry.in_use.running, self._registry.in_use.stored):
+                if likely := [known for known in candidates if known.digest in in_use]:
+                    return likely
+        return candidates

@@ -1,0 +1,208 @@
+"""HTTPS on the HTTP port, and the client's choice between TLS and clear text."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from socket import SOCK_STREAM
+
+import aiohttp
+import pytest
+from aiohttp import web
+from edgecache import Client
+from edgecache.client.cli.doctor import fetch_cluster
+from edgecache.client.errors import NoNodeAnswers, Refused
+from edgecache.client.transports import channels
+from edgecache.client.transports.urls import list_member_urls
+from edgecache.common.network.certificates import create_https_server_context
+from edgecache.common.network.cluster_key import ClusterKey, create_key_file, read_keys, rotate
+from edgecache.common.network.sockets import bind_sockets
+from edgecache.node.api.http import https, server
+from edgecache.node.api.http.app import http_app
+from edgecache.node.api.http.certificates import HttpsCertificates
+from edgecache.node.daemon.user_settings import config
+from edgecache.protocol.errors import InvalidValue
+
+from tests.certificates import write_certificate
+from tests.cluster import LocalCluster
+
+PHOTO = b"\xff\xd8\xff a photograph"
+
+
+@pytest.fixture
+def key(tmp_path: Path) -> Path:
+    create_key_file(tmp_path / "cluster.key")
+    return tmp_path / "cluster.key"
+
+
+@asynccontextmanager
+async def serving(
+    keys: Sequence[ClusterKey], directory: Path | None = None, *, has_tls: bool = True, port: int = 0
+) -> AsyncIterator[tuple[int, set[str]]]:
+    """Yield a node's port and the schemes of its requests. `directory` holds the operator's certificate."""
+    schemes: set[str] = set()
+
+    async def record(request: web.Request, _: web.StreamResponse) -> None:
+        schemes.add(request.scheme)
+
+    async with LocalCluster() as cluster:
+        node = await cluster.start()
+        sockets = await bind_sockets(("127.0.0.1", port), SOCK_STREAM, 16)
+        port = sockets[0].getsockname()[1]
+        node.cluster = lambda: {"node": {"id": node.id}, "members": []}  # The client has nowhere else to connect.
+        app = http_app(node, tokens=[token for key in keys for token in (key.token, key.read_only_token)])
+        app.on_response_prepare.append(record)
+        runner = server.http_runner(app)
+        await runner.setup()
+        files = (directory / "cert.pem", directory / "key.pem") if directory else ()
+        certificates = HttpsCertificates({key.name: create_https_server_context(key) for key in keys}, *files)
+        await (https.HttpsSite(runner, sockets, certificates) if has_tls else web.SockSite(runner, sockets[0])).start()
+        try:
+            yield port, schemes
+        finally:
+            await runner.cleanup()
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("has_certificate", [False, True])
+@pytest.mark.parametrize("node_keys", [slice(0, 1), slice(1, 2), slice(0, 2)], ids=["new", "old", "both"])
+async def test_key_holder_needs_no_clear_text(
+    key: Path, scheme: str, has_certificate: bool, node_keys: slice, caplog: pytest.LogCaptureFixture
+) -> None:
+    rotate(key)
+    write_certificate(key.parent)
+    keys = read_keys(key)
+    async with serving(keys[node_keys], key.parent if has_certificate else None) as (port, schemes):
+        url = f"{scheme}://127.0.0.1:{port}"
+        async with Client(url, cluster_key=key) as cache:
+            assert await cache.forget((await cache.encode(PHOTO + bytes(600_000))).key.digest)
+        assert not isinstance(await fetch_cluster(url, [key.token for key in keys], keys), str)
+    assert schemes == {"https"}
+    assert not caplog.text
+
+
+async def test_nothing_is_sent_to_a_node_with_another_key(key: Path) -> None:
+    async with serving([ClusterKey.from_secret(bytes(32))]) as (port, schemes):
+        async with Client(f"127.0.0.1:{port}", cluster_key=key) as cache:
+            with pytest.raises(Refused, match="does not have this cluster key"):
+                await cache.encode(PHOTO)
+        async with Client(f"https://127.0.0.1:{port}", token="secret") as cache:
+            with pytest.raises(NoNodeAnswers, match="SSL_CERT_FILE"):
+                await cache.encode(PHOTO)
+    assert not schemes
+
+
+async def test_client_warns_once_then_follows_an_upgrade_but_not_a_downgrade(
+    key: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "CLEAR_TEXT_TTL_S", 0)
+    async with serving(read_keys(key), has_tls=False) as (port, schemes):
+        cache = Client(f"127.0.0.1:{port}", cluster_key=key)
+        async with cache:
+            await cache.encode(PHOTO)
+            await cache.encode(PHOTO)
+    assert (schemes, caplog.text.count("in clear text")) == ({"http"}, 1)
+    async with serving(read_keys(key), port=port) as (_, schemes), cache:
+        await cache.encode(PHOTO)
+    assert schemes == {"https"}
+    async with serving(read_keys(key), has_tls=False, port=port) as (_, schemes), cache:
+        with pytest.raises(NoNodeAnswers, match="stopped offering TLS"):
+            await cache.encode(PHOTO)
+        async with Client(f"https://127.0.0.1:{port}", cluster_key=key) as strict:
+            with pytest.raises(NoNodeAnswers, match="does not support TLS"):
+                await strict.encode(PHOTO)
+    assert not schemes
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_token_warns_if_it_leaves_the_machine_in_clear_text(
+    key: Path, is_local: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "is_loopback_url", lambda url: is_local)
+    monkeypatch.setenv("EDGECACHE_TOKEN", f"{read_keys(key)[0].token}\n")
+    async with serving(read_keys(key)) as (port, _), Client(f"127.0.0.1:{port}") as cache:
+        await cache.encode(PHOTO)
+    assert ("in clear text" in caplog.text) is not is_local
+    assert read_keys(key)[0].token not in caplog.text
+
+
+async def test_read_only_client_gets_hits_from_encode(key: Path) -> None:
+    async with (
+        serving(read_keys(key)) as (port, _),
+        Client(f"127.0.0.1:{port}", cluster_key=key) as writer,
+        Client(f"127.0.0.1:{port}", token=read_keys(key)[0].read_only_token) as reader,
+    ):
+        with pytest.raises(Refused, match="read-only"):
+            await reader.encode(PHOTO)
+        assert (await writer.encode(PHOTO)).key == (await reader.encode(PHOTO)).key
+
+
+async def test_certificate_ends_plain_http_from_other_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_certificate(tmp_path)
+    monkeypatch.setattr(https, "is_loopback", lambda host: False)
+    async with serving([], tmp_path) as (port, schemes), Client(f"127.0.0.1:{port}") as cache:
+        with pytest.raises(Refused, match="Use https://"):
+            await cache.encode(PHOTO)
+    assert not schemes
+
+
+async def test_renewed_certificate_is_served_and_a_broken_one_is_not(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    write_certificate(tmp_path)
+    async with serving([], tmp_path) as (port, _):
+        (renewed := tmp_path / "renewed").mkdir()
+        trust = write_certificate(renewed)
+        for file in list(renewed.iterdir()):
+            file.replace(tmp_path / file.name)
+        for _ in range(3):
+            async with aiohttp.request("GET", f"https://127.0.0.1:{port}/healthz", ssl=trust) as response:
+                assert response.status == 200
+            (tmp_path / "key.pem").unlink(missing_ok=True)
+    assert caplog.text.count("Keeping the previous HTTPS certificate") == 1
+
+
+def test_unusable_certificate_is_explained(tmp_path: Path) -> None:
+    for name, passphrase in ((".", b""), ("other", b""), ("locked", b"secret")):
+        (tmp_path / name).mkdir(exist_ok=True)
+        write_certificate(tmp_path / name, passphrase)
+    os.mkfifo(tmp_path / "fifo")
+    errors = {
+        "gone": "No such file",
+        "fifo": "not a regular file",
+        "cert.pem": "its PEM private key",
+        "other/key.pem": "mismatch",
+        "locked/key.pem": "has a passphrase",
+    }
+    for name, error in errors.items():
+        with pytest.raises(InvalidValue, match=error):
+            HttpsCertificates({}, tmp_path / "cert.pem", tmp_path / name)
+    with pytest.raises(InvalidValue, match="needs --tls-cert"):
+        config.load(["--tls-key", "key.pem"], {})
+
+
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03"])
+async def test_unfinished_handshakes_are_bounded(key: Path, sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)
+    monkeypatch.setattr(https, "FIRST_REQUEST_TIMEOUT_S", 3600)
+    async with serving(read_keys(key)) as (port, _), Client(f"127.0.0.1:{port}", cluster_key=key) as cache:
+        streams = []
+        for _ in range(3):
+            streams.append(await asyncio.open_connection("127.0.0.1", port))
+            streams[-1][1].write(sent)
+        assert await streams[0][0].read() == b""
+        await cache.encode(PHOTO)
+        monkeypatch.setattr(https, "FIRST_REQUEST_TIMEOUT_S", 0.01)
+        streams.append(await asyncio.open_connection("127.0.0.1", port))
+        assert await streams[-1][0].read() == b""
+    for _, writer in streams:
+        writer.close()
+
+
+def test_failover_from_https_stays_on_https() -> None:
+    cluster = {"node": {"http": "http://a:7440"}, "members": [{"http": "http://b:80", "state": "alive"}]}
+    assert list_member_urls(cluster, "https://a:7440") == ["https://b:80"]
+    assert list_member_urls(cluster, "https://proxy") == []

@@ -1,0 +1,298 @@
+"""Tests for replicating the peers' key lists."""
+
+from __future__ import annotations
+
+from array import array
+
+import pytest
+from edgecache.node.directory import directory as limits
+from edgecache.node.directory.directory import TRACKED_MAX, Directory
+from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, Journal, boot_of
+from edgecache.protocol import datagrams, fingerprints, messages
+from edgecache.protocol.datagrams import Changes, DirectoryUpdate
+from edgecache.protocol.errors import RemoteProtocolError
+from edgecache.protocol.messages import Keys
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+
+NAMES = ("a", "b", "c")
+
+
+class Node:
+    """A directory together with the keys that its node actually stores."""
+
+    def __init__(self, name: str, boot: int = 0) -> None:
+        self.name = name
+        self.stored: set[bytes] = set()
+        self.directory = Directory(name, Journal(f"{name} {boot}", self.stored.__contains__))
+
+    def put(self, *numbers: int) -> None:
+        for number in numbers:
+            self.stored.add(key(number))
+            self.directory.journal.mark_dirty(key(number))
+
+    def remove(self, *numbers: int) -> None:
+        for number in numbers:
+            self.stored.discard(key(number))
+            self.directory.journal.mark_dirty(key(number))
+
+    def probe_peer(self, remote: Node, *, is_ack_lost: bool = False, members: int = len(NAMES)) -> None:
+        """Simulate a probe of `remote`, its ack and any resulting fetch."""
+        remote.directory.apply_update(self.name, self.directory.build_update(remote.name, members), members)
+        update = remote.directory.build_update(self.name, members)
+        if not is_ack_lost and self.directory.apply_update(remote.name, update, members):
+            self.directory.apply_response(
+                remote.name, *remote.directory.journal.build_response(self.directory.version_of(remote.name))
+            )
+
+    def holders_of(self, number: int) -> list[str]:
+        return self.directory.holders(key(number))
+
+
+def key(number: int) -> bytes:
+    return b"%064d" % number
+
+
+def test_one_probe_exchanges_the_key_lists_of_both_nodes() -> None:
+    local, remote = Node("a"), Node("b")
+    local.put(1)
+    remote.put(2)
+    local.probe_peer(remote)  # The peer now knows that it is tracked.
+    local.probe_peer(remote)
+    assert (local.holders_of(2), remote.holders_of(1)) == (["b"], ["a"])
+    local.put(3)
+    remote.remove(2)
+    local.probe_peer(remote)
+    assert (local.holders_of(2), remote.holders_of(3)) == ([], ["a"])
+
+
+def test_update_in_lost_datagram_is_resent() -> None:
+    local, remote = Node("a"), Node("b")
+    local.probe_peer(remote)
+    local.put(1)
+    local.directory.build_update("b", 2)  # This datagram is lost.
+    local.probe_peer(remote)
+    remote.probe_peer(local)
+    assert remote.holders_of(1) == ["a"]
+
+
+def test_update_too_large_for_datagram_is_fetched() -> None:
+    local, remote = Node("a"), Node("b")
+    remote.put(*range(DATAGRAM_CHANGES_MAX + 1))
+    remote.directory.apply_update("a", local.directory.build_update("b", 2), 2)
+    assert local.directory.apply_update("b", remote.directory.build_update("a", 2), 2)
+    keys, blob = remote.directory.journal.build_response(local.directory.version_of("b"))
+    assert keys.since == 0
+    local.directory.apply_response("b", keys, blob)
+    assert local.holders_of(DATAGRAM_CHANGES_MAX) == ["b"]
+    remote.put(*range(1000, 1000 + DATAGRAM_CHANGES_MAX + 1))
+    local.probe_peer(remote)
+    assert local.holders_of(1000) == ["b"]
+
+
+def test_restarted_node_sends_snapshot() -> None:
+    local, remote = Node("a"), Node("b")
+    remote.put(*range(5))
+    local.probe_peer(remote)
+    local.probe_peer(remote)
+    restarted = Node("b", boot=1)
+    restarted.put(*range(3, 10))
+    local.probe_peer(restarted)
+    assert [number for number in range(12) if local.holders_of(number)] == list(range(3, 10))
+
+
+def test_miss_removes_key_from_directory() -> None:
+    local, remote = Node("a"), Node("b")
+    remote.put(1)
+    local.probe_peer(remote)
+    assert local.holders_of(1) == ["b"]
+    local.directory.record_miss("b", key(1))
+    local.directory.record_miss("b", key(1))
+    assert local.holders_of(1) == []
+    remote.remove(1)
+    local.probe_peer(remote)
+    remote.put(1)
+    local.probe_peer(remote)
+    assert local.holders_of(1) == ["b"]
+
+
+def test_departed_node_is_not_a_holder() -> None:
+    local, remote = Node("a"), Node("b")
+    remote.put(1)
+    local.probe_peer(remote)
+    local.directory.remove_peer("b")
+    assert (local.holders_of(1), local.directory.version_of("b"), local.directory.entries) == ([], 0, 0)
+    local.probe_peer(remote)
+    assert local.holders_of(1) == ["b"]
+
+
+def test_large_cluster_tracks_a_sample_of_peers() -> None:
+    members = [f"{number:032x}" for number in range(1000)]
+    tracked = [sum(Directory(me, _journal()).is_tracked(other, 1000) for other in members) for me in members[:50]]
+    assert TRACKED_MAX / 2 < min(tracked) <= max(tracked) < TRACKED_MAX * 2
+    trackers = [sum(Directory(me, _journal()).is_tracked(other, 1000) for me in members) for other in members[:20]]
+    assert min(trackers) > TRACKED_MAX / 2
+    local, other = Node(members[0]), Node(members[1])
+    assert local.directory.is_tracked(other.name, TRACKED_MAX + 1)
+    other.put(1)
+    local.probe_peer(other)
+    assert local.holders_of(1)
+    is_followed = local.directory.is_tracked(other.name, 100_000)
+    local.probe_peer(other, members=100_000)
+    assert (local.holders_of(1), local.directory.entries) == (([other.name], 1) if is_followed else ([], 0))
+
+
+def test_the_directory_never_exceeds_its_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "ENTRIES_MAX", 100)
+    local, remote, third = Node("a"), Node("b"), Node("c")
+    remote.put(*range(90))
+    third.put(*range(20))
+    local.probe_peer(remote)
+    local.probe_peer(third)
+    assert (local.directory.entries, local.directory.version_of("c")) == (90, 0)
+    assert local.directory.build_update("c", 3).has is None  # The list is not sent repeatedly.
+    local.directory.remove_peer("b")
+    local.probe_peer(third)
+    local.probe_peer(third)
+    assert local.directory.entries == 20
+
+
+def _journal() -> Journal:
+    return Journal("boot", lambda key: False)
+
+
+# Malformed updates
+
+VERSION = 5 << 40
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 1, bytes(3), b"")),
+        DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 1, b"", bytes(5))),
+        DirectoryUpdate(2 * VERSION, 0, Changes(VERSION + 1, bytes(4), b"")),
+    ],
+)
+def test_malformed_datagram_update_is_rejected(update: DirectoryUpdate) -> None:
+    with pytest.raises(RemoteProtocolError):
+        Directory("a", _journal()).apply_update("b", update, 2)
+
+
+@pytest.mark.parametrize(
+    ("keys", "blob"),
+    [
+        (Keys(0, VERSION, 10, 0), b""),
+        (Keys(0, VERSION, 2**18, 0), bytes(1000)),
+        (Keys(0, VERSION, 1, 0), bytes(6)),
+        (Keys(VERSION + 1, VERSION + 2, 1, 1), bytes(4)),
+        (Keys(VERSION + 1, VERSION + 2, 0, 1), bytes(5)),
+        (Keys(VERSION + 1, 2 * VERSION, 1, 0), bytes(4)),
+    ],
+)
+def test_malformed_tcp_update_is_rejected_without_effect(keys: Keys, blob: bytes) -> None:
+    directory = Directory("a", _journal())
+    directory.apply_update("b", DirectoryUpdate(VERSION + 1, 0, Changes(0, fingerprints.encode_list([7]), b"")), 2)
+    with pytest.raises(RemoteProtocolError):
+        directory.apply_response("b", keys, blob)
+    assert (directory.entries, directory.version_of("b")) == (1, VERSION + 1)
+    directory.check()
+
+
+def test_changes_from_an_unknown_version_are_ignored() -> None:
+    directory = Directory("a", _journal())
+    directory.apply_update("b", DirectoryUpdate(VERSION + 5, 0, Changes(0, fingerprints.encode_list([7]), b"")), 2)
+    added = fingerprints.encode_list([8])
+    assert directory.apply_update("b", DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 7, added, b"")), 2)  # a gap
+    assert directory.apply_update("b", DirectoryUpdate(VERSION + 4, 0, Changes(VERSION + 2, added, b"")), 2)  # late
+    directory.apply_response("c", Keys(0, VERSION, 0, 0), b"")  # The peer has since left.
+    assert directory.entries == 1
+    assert not directory.apply_update(
+        "b", DirectoryUpdate(VERSION + 6, 0, Changes(VERSION + 3, added, b"")), 2
+    )  # The delta spans the known version.
+    assert directory.entries == 2
+
+
+@given(st.binary(max_size=datagrams.DATAGRAM_BYTES_MAX))
+def test_random_update_bytes_are_rejected_or_decoded(data: bytes) -> None:
+    directory = Directory("a", _journal())
+    try:
+        _, _, update = datagrams.decode_datagram(data)
+        if update is not None:
+            directory.apply_update("b", update, 2)
+    except RemoteProtocolError:
+        pass
+    directory.check()
+
+
+def test_datagram_with_update_fits_size_limit() -> None:
+    update = DirectoryUpdate(2**62, 2**62, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX), b""))
+    probe = datagrams.Probe(2**32 - 1, "x" * 64, "y" * 64, bytes(16))
+    budget_bytes = datagrams.rumor_budget_bytes(probe, update)
+    assert budget_bytes > 400
+    datagram = datagrams.encode_datagram(probe, [datagrams.encode_rumor(datagrams.Suspected("z", 0, "y"))], update)
+    message, rumors, decoded_update = datagrams.decode_datagram(datagram)
+    assert (message, decoded_update) == (probe, update)
+    assert [datagrams.decode_rumor(rumor) for rumor in rumors] == [datagrams.Suspected("z", 0, "y")]
+    assert datagrams.decode_datagram(datagrams.encode_datagram(probe, [])) == (probe, [], None)
+    too_long = DirectoryUpdate(2**62, 0, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX + 4), b""))
+    with pytest.raises(RemoteProtocolError):
+        datagrams.decode_datagram(datagrams.encode_datagram(probe, [], too_long))
+
+
+# Convergence
+
+
+class AnyOrder(RuleBasedStateMachine):
+    """Three nodes that store, evict, restart, probe and lose acks in any order."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.nodes = {name: Node(name) for name in NAMES}
+        self.boots = 0
+
+    @rule(name=st.sampled_from(NAMES), first=st.integers(0, 400), count=st.integers(1, 300), is_put=st.booleans())
+    def change(self, name: str, first: int, count: int, is_put: bool) -> None:
+        node = self.nodes[name]
+        (node.put if is_put else node.remove)(*range(first, first + count))
+
+    @rule(name=st.sampled_from(NAMES))
+    def restart(self, name: str) -> None:
+        self.boots += 1
+        self.nodes[name] = Node(name, self.boots)
+
+    @rule(pair=st.permutations(NAMES), is_ack_lost=st.booleans())
+    def probe(self, pair: list[str], is_ack_lost: bool) -> None:
+        self.nodes[pair[0]].probe_peer(self.nodes[pair[1]], is_ack_lost=is_ack_lost)
+
+    @rule(pair=st.permutations(NAMES), number=st.integers(0, 700))
+    def lookup(self, pair: list[str], number: int) -> None:
+        local, remote = self.nodes[pair[0]], self.nodes[pair[1]]
+        if remote.name in local.holders_of(number) and key(number) not in remote.stored:
+            local.directory.record_miss(remote.name, key(number))
+
+    @invariant()
+    def bookkeeping_agrees(self) -> None:
+        for node in self.nodes.values():
+            node.directory.check()
+
+    def teardown(self) -> None:
+        for local in self.nodes.values():
+            for remote in self.nodes.values():
+                if local is not remote:
+                    local.probe_peer(remote)
+        for local in self.nodes.values():
+            others = [remote for remote in self.nodes.values() if remote is not local]
+            for number in range(0, 700, 7):
+                assert local.holders_of(number) == [] or set(local.holders_of(number)) <= set(NAMES)
+                assert sorted(local.holders_of(number)) == sorted(o.name for o in others if key(number) in o.stored)
+
+
+AnyOrder.TestCase.settings = settings(max_examples=30, stateful_step_count=20, deadline=None)
+TestAnyOrder = AnyOrder.TestCase
+
+
+def test_versions_of_two_boots_differ() -> None:
+    assert boot_of(VERSION + 3) == boot_of(VERSION) != boot_of(2 * VERSION)
+    assert array("I").itemsize == fingerprints.FINGERPRINT_BYTES

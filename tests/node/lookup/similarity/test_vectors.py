@@ -1,0 +1,88 @@
+"""Tests for the vector table and its sign codes."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from edgecache.node.lookup.similarity import vectors as module
+from edgecache.node.lookup.similarity.sign_codes import Query, SignCodes
+from edgecache.node.lookup.similarity.vectors import Embeddings, VectorTable
+from edgecache.protocol import native
+from edgecache.protocol.pooling import normalize
+
+from benchmarks.similar_recall import build_table, finish, measure_recall, search
+
+
+@pytest.mark.parametrize("exact_bytes", [0, 500, 1 << 20])
+def test_table_matches_a_dict(monkeypatch: pytest.MonkeyPatch, exact_bytes: int) -> None:
+    monkeypatch.setattr(module, "BLOCK_ROWS_MAX", 8)
+    monkeypatch.setattr(module, "_TAGS", 4)  # Forces collisions.
+    rng = np.random.default_rng(7)
+    table, model = VectorTable(8, exact_bytes), {}
+    for _ in range(200):
+        digest = int(rng.integers(40)).to_bytes(32, "little")
+        vector, query = normalize(rng.standard_normal((2, 8), np.float32))
+        finish(table.discard({digest}))
+        model.pop(digest, None)
+        if rng.random() < 0.6:
+            model[digest] = vector
+            assert table.add(Embeddings([digest], vector[None]), 1 << 20) == 1
+        assert len(table) == len(model)
+        assert sorted(finish(table.shortlist(query, 40)).take_batch(40)) == sorted(model)
+
+
+@pytest.mark.parametrize("dim", [3, 192, 768, 2048])
+def test_recall_survives_a_shared_offset_and_outlier_channels(dim: int) -> None:
+    rng = np.random.default_rng(dim)
+    vectors = rng.standard_normal((5010, 48), np.float32) @ rng.standard_normal((48, dim), np.float32) + 50
+    vectors[:, 0] *= 10
+    queries, vectors = np.split(normalize(vectors), [10])
+    table = build_table(vectors)
+    assert measure_recall(table, vectors, queries)[0] >= 0.95
+
+
+@pytest.mark.parametrize("bits", [1, 2, 3])
+@pytest.mark.parametrize("dim", [100, 384, 768, 1152])
+def test_bounds_hold_and_do_not_depend_on_the_extension(monkeypatch: pytest.MonkeyPatch, bits: int, dim: int) -> None:
+    vectors = normalize(np.random.default_rng(0).standard_normal((1001, dim), np.float32) + 1)
+    codes, query = SignCodes(1001, normalize(vectors.mean(axis=0)), bits), Query(vectors[0])
+    codes.write(np.arange(1001), vectors)
+    bounds = codes.bound(query)
+    slack = bounds - vectors @ vectors[0]
+    assert (slack > 0).mean() > 0.97
+    assert slack.mean() < (0.04 / bits if dim <= 768 else 0.08)
+    monkeypatch.setattr(native, "is_built", False)
+    assert np.array_equal(codes.bound(query), bounds)
+
+
+def test_growing_table_gives_up_its_extra_bits() -> None:
+    vectors = normalize(np.random.default_rng(0).standard_normal((2000, 64), np.float32))
+    rows = Embeddings([row.to_bytes(32, "big") for row in range(2000)], vectors)
+    grown, coarse = VectorTable(64, 0, 100_000), VectorTable(64, 0)
+    for table in (grown, coarse):
+        table.add(rows, 1 << 20)
+    assert grown.nbytes == coarse.nbytes
+    assert measure_recall(grown, vectors, vectors[:5]) == measure_recall(coarse, vectors, vectors[:5])
+
+
+def test_spare_memory_saves_reranks() -> None:
+    queries, vectors = np.split(normalize(np.random.default_rng(0).standard_normal((2005, 768), np.float32)), [5])
+    coarse, fine = (measure_recall(build_table(vectors, spare), vectors, queries) for spare in (0, 1 << 20))
+    assert min(coarse[0], fine[0]) >= 0.95
+    assert fine[1] < coarse[1] / 5
+
+
+@pytest.mark.parametrize("value", [0, 1, 1e-40, 1e38])
+@pytest.mark.parametrize("spare_bytes", [0, 1 << 20])
+def test_identical_vectors_end_the_search_immediately(value: float, spare_bytes: int) -> None:
+    vectors, query = normalize(np.full((100, 4), value, np.float32)), np.array([1, 0, 0, 0], np.float32)
+    assert vectors[0, 0] == (0.5 if value else 0)
+    found, reranked = search(build_table(vectors, spare_bytes), query, vectors @ query)
+    assert len(found) == reranked == 10
+
+
+@pytest.mark.skipif(not native.is_built, reason="needs the C extension")
+@pytest.mark.parametrize("sizes", [(3073, 3072, 128), (3072, 3071, 128), (3072, 3072, 124)])
+def test_kernel_rejects_buffers_of_the_wrong_size(sizes: tuple[int, ...]) -> None:
+    with pytest.raises(ValueError, match="bytes"):
+        native.scan_codes(*map(bytearray, sizes))

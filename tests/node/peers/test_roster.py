@@ -1,0 +1,189 @@
+"""Tests for how `Roster` handles peer messages, on a simulated network without other hosts."""
+
+from __future__ import annotations
+
+import logging
+import random
+from typing import cast
+
+import numpy as np
+import pytest
+from edgecache.common.discovery.address_book import AddressBook
+from edgecache.common.network.peer_protocol import PeerProtocol
+from edgecache.common.stats import Stats
+from edgecache.node.discovery.advertiser import Advertiser
+from edgecache.node.discovery.membership import Member
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.ordering.retention import Retention
+from edgecache.node.ordering.write_order import WriteOrder
+from edgecache.node.peers.roster import Roster
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.tiered_store import TieredStore
+from edgecache.node.validity.admission import ValidityChecker
+from edgecache.node.validity.conversions import ConversionTable
+from edgecache.node.validity.sweeper import Sweeper
+from edgecache.node.validity.versions.versions import Versions
+from edgecache.protocol import messages
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.errors import RemoteProtocolError
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
+from edgecache.simulations.machines.network import InMemoryNetwork
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+CAPACITY = 1 << 20
+ENCODER = EncoderIdentity.declared("mine", "1")
+
+
+class RecordingListener:
+    """Records membership events."""
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+
+    def on_member_up(self, member: Member) -> None:
+        self.events.append(f"{member.id} is up")
+
+    def on_member_down(self, member: Member) -> None:
+        self.events.append(f"{member.id} is down")
+
+    def on_round_trip(self, node: str, round_trip_s: float) -> None:
+        self.events.append(f"{node} responded")
+
+    def on_caught_up(self) -> None:
+        self.events.append("caught up")
+
+
+class StubConnection:
+    """A stub for an inbound peer connection."""
+
+    remote_host = "10.0.0.9"
+
+    def __init__(self) -> None:
+        self.reason = ""
+
+    def close(self, reason: str = "") -> None:
+        self.reason = reason
+
+
+class RosterHarness:
+    """The roster of a node called `me`."""
+
+    def __init__(self, *, is_cloud: bool = False) -> None:
+        self.listener = RecordingListener()
+        self.versions = Versions()
+        self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
+        validity = ValidityChecker(self.versions, WriteOrder(random.Random(1)), ConversionTable(()), Retention())
+        introduction = Advertiser(
+            "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, capabilities=0
+        )
+        introduction.set_listen_address(("me", 7441))
+        self.network = InMemoryNetwork()
+        self.roster = Roster(
+            introduction,
+            self.network.host("me"),
+            store=self.store,
+            validity=validity,
+            sweep=Sweeper(validity, self.store),
+            listener=self.listener,
+            stats=Stats(),
+            address_book=AddressBook(None),
+            replicas=2,
+            seed="0",
+            gossip_loopback=False,
+            is_cloud=is_cloud,
+        )
+        self.roster.announce()
+
+    def send_hello(self, node: str, boot: str = "b", port: int = 7441) -> str:
+        """Deliver a `Hello` from `node`, and return the close reason or an empty string if it is accepted."""
+        dialler = StubConnection()
+        self.roster.handle_hello(cast(PeerProtocol, dialler), hello(node, boot, port))
+        return dialler.reason
+
+
+def hello(node: str, boot: str = "b", port: int = 7441) -> messages.Hello:
+    return messages.Hello(1, "home", node, boot, node, "", port, "", 0, CAPACITY)
+
+
+def member(node: str, state: int = 0, incarnation: int = 0) -> messages.Member:
+    return messages.Member(node, "b", node, f"host of {node}", 7441, "", 0, CAPACITY, incarnation, state)
+
+
+@in_virtual_time
+async def test_listener_is_notified_of_joins_and_leaves(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    harness = RosterHarness()
+    harness.roster.sync.has_synced = True
+    harness.roster.merge_state(messages.State([member("a"), member("c")], [], []))
+    harness.roster.merge_state(messages.State([member("a", incarnation=1)], [], []))
+    assert harness.listener.events == ["a is up", "c is up", "caught up", "a is up", "caught up"]
+    assert caplog.text.count("'a' at host of a:7441 is alive") == 1
+    assert harness.roster.membership.size == 3
+    for _ in range(2):  # A leave arrives over each connection and by datagram.
+        harness.roster.handle_leave(hello("a"), messages.Leave())
+    assert harness.listener.events[5:] == ["a is down"]
+    assert caplog.text.count("is left") == 1
+    harness.roster.handle_leave(hello("nobody has heard of it"), messages.Leave())
+    assert len(harness.listener.events) == 6
+    await harness.roster.close()
+
+
+@in_virtual_time
+async def test_gossiped_invalidation_drops_outdated_features() -> None:
+    harness = RosterHarness()
+    harness.versions.registry.register(ENCODER)
+    key = FeatureKey(digest_of(b"image"), ENCODER)
+    assert harness.store.put(payloads.encode(np.ones((4, 8), np.float32), key))
+    harness.roster.merge_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))
+    assert key.packed not in harness.store
+    assert harness.listener.events == []  # That was not the peer's full state.
+    await harness.roster.close()
+
+
+@in_virtual_time
+async def test_missed_deletes_are_logged_in_one_line(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "edgecache")
+    harness = RosterHarness()
+    for number in (1, 2):
+        harness.store.put(numbered_payload(numbered_key(number), 1))
+        harness.roster.sync.merge([(numbered_key(number).digest, 1, 1)])
+    harness.roster.merge_state(messages.State([member("a")], [], []))
+    assert [line for line in caplog.messages if "deleted" in line] == [
+        "dropped 2 features that were deleted or replaced through other members"
+    ]
+    await harness.roster.close()
+
+
+@pytest.mark.parametrize(("boot", "is_newer"), [("a", True), ("c", False)])
+@in_virtual_time
+async def test_newer_node_detects_id_conflict(boot: str, is_newer: bool) -> None:
+    harness = RosterHarness()
+    assert harness.send_hello("me", boot) == "this node has the same id"
+    assert harness.roster.id_conflict.is_set() == is_newer
+    await harness.roster.close()
+
+
+@in_virtual_time
+async def test_dialing_self_is_not_an_id_conflict() -> None:
+    harness = RosterHarness()
+    assert harness.send_hello("me")
+    assert not harness.roster.id_conflict.is_set()
+    await harness.roster.close()
+
+
+@in_virtual_time
+async def test_cloud_node_refuses_members_but_accepts_clients() -> None:
+    harness = RosterHarness(is_cloud=True)
+    assert "cloud node" in harness.send_hello("a")
+    assert harness.send_hello("a", port=0) == ""
+    await harness.roster.close()
+
+
+@pytest.mark.parametrize("row", [(bytes(32), 0), (bytes(32), -1), (bytes(64), 2**53 + 1), (bytes(33), 1)])
+@in_virtual_time
+async def test_invalid_tombstone_is_refused(row):
+    harness = RosterHarness()
+    with pytest.raises(RemoteProtocolError, match="invalid tombstone"):
+        harness.roster.sync.merge([(*row, 1)])
+    await harness.roster.close()

@@ -1,0 +1,82 @@
+"""Tests for the probe and gossip loop, including recovery from errors."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from edgecache.node.discovery.prober import PROBE_INTERVAL_S
+from edgecache.node.peers.swim_driver import SwimDriver
+from edgecache.protocol import datagrams, messages
+from edgecache.protocol.datagrams import Probe, ProbeAck, Suspected
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .test_roster import RosterHarness
+
+
+class StubPeer:
+    """A stub peer that records probes and acknowledges them."""
+
+    def __init__(self, *, is_unresponsive: bool = False) -> None:
+        self.probes: list[float] = []
+        self.rumors: list[Any] = []
+        self.socket: Any = None
+        self._is_unresponsive = is_unresponsive
+
+    def receive(self, data: bytes, address: tuple[str, int]) -> None:
+        message, rumors, _ = datagrams.decode_datagram(data)
+        self.rumors += [datagrams.decode_rumor(rumor) for rumor in rumors]
+        if isinstance(message, Probe):
+            self.probes.append(asyncio.get_running_loop().time())
+            if not self._is_unresponsive:
+                self.socket.send(datagrams.encode_datagram(ProbeAck(message.number, message.digest, 0), []), address)
+
+
+async def with_member(*, is_unresponsive: bool = False) -> tuple[RosterHarness, StubPeer]:
+    """Start a node whose only peer is `a`."""
+    harness, peer = RosterHarness(), StubPeer(is_unresponsive=is_unresponsive)
+    peer.socket = await harness.network.host("a").bind_datagrams(peer.receive, ("a", 7441))
+    await harness.roster.listen(("me", 7441))
+    harness.roster.merge_state(messages.State([messages.Member("a", "b", "a", "a", 7441)], [], []))
+    return harness, peer
+
+
+@in_virtual_time
+async def test_member_is_probed_every_second_and_round_trip_recorded() -> None:
+    harness, peer = await with_member()
+    await asyncio.sleep(10.5 * PROBE_INTERVAL_S)
+    assert len(peer.probes) >= 10
+    assert harness.listener.events.count("a responded") >= 10
+    await harness.roster.close()
+
+
+@in_virtual_time
+async def test_unresponsive_member_is_suspected_and_notified_first() -> None:
+    harness, peer = await with_member(is_unresponsive=True)
+    await asyncio.sleep(5 * PROBE_INTERVAL_S)
+    assert "a is down" in harness.listener.events
+    assert any(isinstance(rumor, Suspected) and rumor.id == "a" for rumor in peer.rumors)
+    await harness.roster.close()
+
+
+@in_virtual_time
+async def test_loop_continues_after_failed_round(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness, peer = await with_member()
+    await asyncio.sleep(3 * PROBE_INTERVAL_S)
+    send, is_broken = SwimDriver._send, True
+
+    def fail(self: SwimDriver, *args: Any) -> None:
+        if is_broken:
+            raise ValueError("socket family mismatch")
+        send(self, *args)
+
+    monkeypatch.setattr(SwimDriver, "_send", fail)
+    await asyncio.sleep(10 * PROBE_INTERVAL_S)
+    assert len([record for record in caplog.records if "retrying in the next round" in record.message]) == 1
+    is_broken, probes_before = False, len(peer.probes)
+    await asyncio.sleep(30 * PROBE_INTERVAL_S)  # The failures degrade local health, which temporarily slows probing.
+    assert len(peer.probes) > probes_before + 9
+    await harness.roster.close()

@@ -1,0 +1,130 @@
+"""Tests for rebalance scheduling and the previous holders of a key."""
+
+from __future__ import annotations
+
+from edgecache.node.discovery.membership import Membership
+from edgecache.node.discovery.rumor_queue import RumorQueue
+from edgecache.node.ring.ring_history import PREVIOUS_RING_TTL_S, REBALANCE_DELAY_S, RingChange, RingHistory
+from edgecache.protocol.datagrams import Alive
+from edgecache.protocol.messages import WEIGHTED_RING
+
+GIB = 1 << 30
+KEYS = [bytes([number]) * 64 for number in range(100)]
+
+
+class HistoryHarness:
+    """A ring history with a clock and membership controlled by the test."""
+
+    def __init__(self, replicas: int = 1) -> None:
+        self.now = 100.0
+        self.membership = Membership("me", "boot", RumorQueue())
+        self.rings = RingHistory(self.membership, GIB, replicas, lambda: self.now)
+        self._incarnation = 0
+
+    def join(self, node: str, boot: str = "1", capacity_bytes: int = GIB, flags: int = WEIGHTED_RING) -> None:
+        self._incarnation += 1  # The higher incarnation wins.
+        rumor = Alive(node, self._incarnation, boot, node, "10.0.0.9", 7441, "10.0.0.9", 7440, capacity_bytes, flags)
+        assert self.membership.handle_alive(self.now, rumor)
+        self.rings.tick()
+
+    def leave(self, node: str, boot: str = "1") -> None:
+        assert self.membership.handle_leave(self.now, node, boot)
+        self.rings.tick()
+
+    def settle(self) -> RingChange | None:
+        self.now += REBALANCE_DELAY_S
+        self.rings.tick()
+        return self.rings.poll_change()
+
+    def finish(self) -> None:
+        change = self.settle()
+        assert change is not None
+        self.rings.finish(change)
+
+
+def three_node_harness() -> HistoryHarness:
+    harness = HistoryHarness()
+    harness.join("a")
+    harness.join("b")
+    harness.finish()
+    return harness
+
+
+def test_ring_is_rebuilt_only_when_membership_changes() -> None:
+    harness = HistoryHarness()
+    single_node_ring = harness.rings.ring()
+    assert single_node_ring.nodes == ("me",)
+    harness.join("a")
+    two_node_ring = harness.rings.ring()
+    assert two_node_ring.nodes == ("a", "me")
+    assert harness.rings.ring() is two_node_ring
+    harness.join("a", boot="2")  # The same device, so key placement is unchanged.
+    assert harness.rings.ring() is two_node_ring
+
+
+def test_rebalance_is_due_once_membership_is_stable() -> None:
+    harness = HistoryHarness()
+    harness.join("a")
+    harness.now += REBALANCE_DELAY_S - 1
+    harness.join("b")
+    harness.now += REBALANCE_DELAY_S - 1
+    assert harness.rings.poll_change() is None
+    harness.now += 1
+    change = harness.rings.poll_change()
+    assert change is not None
+    assert (change.before.nodes, change.after.nodes) == ((), ("a", "b", "me"))
+
+
+def test_a_short_absence_moves_no_keys() -> None:
+    harness = three_node_harness()
+    harness.leave("a")
+    harness.now += REBALANCE_DELAY_S / 2
+    harness.join("a")
+    assert not harness.rings.is_balanced
+    assert harness.settle() is None
+    assert harness.rings.is_balanced
+
+
+def test_a_restarted_member_counts_as_new() -> None:
+    harness = three_node_harness()
+    harness.leave("a")
+    harness.join("a", boot="2")
+    change = harness.settle()
+    assert change is not None
+    assert (change.before.nodes, change.after.nodes) == (("b", "me"), ("a", "b", "me"))
+
+
+def test_previous_holders_expire_some_time_after_rebalance() -> None:
+    harness = three_node_harness()
+    before = harness.rings.ring()
+    harness.join("c")
+    for key in KEYS:
+        assert (
+            harness.rings.holders_before_change(key) == harness.rings.last_balanced_holders(key) == before.holders(key)
+        )
+        assert harness.rings.previous_holders(key) == [*before.holders(key)]
+    harness.finish()
+    assert all(harness.rings.holders_before_change(key) == () for key in KEYS)
+    assert all(harness.rings.previous_holders(key) == [*before.holders(key)] for key in KEYS)
+    assert all(harness.rings.last_balanced_holders(key) == harness.rings.ring().holders(key) for key in KEYS)
+    harness.now += PREVIOUS_RING_TTL_S
+    assert all(harness.rings.previous_holders(key) == [] for key in KEYS)
+
+
+def test_newer_change_supersedes_pending_one() -> None:
+    harness = three_node_harness()
+    harness.join("c")
+    change = harness.settle()
+    assert change is not None
+    assert harness.rings.is_current(change)
+    harness.leave("b")
+    assert not harness.rings.is_current(change)
+
+
+def test_unfinished_rebalance_is_retried() -> None:
+    harness = three_node_harness()
+    harness.join("c")
+    assert harness.settle() is not None
+    harness.rings.retry()
+    assert harness.rings.poll_change() is None
+    assert harness.settle() is not None

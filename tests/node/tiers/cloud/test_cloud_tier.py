@@ -1,0 +1,532 @@
+"""Tests for the cloud tier in virtual time, using an object store with fault injection."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import numpy as np
+import pytest
+from edgecache.common.network.circuit_breaker import BreakerState
+from edgecache.common.objectstore import names
+from edgecache.common.objectstore.base import ObjectStoreError
+from edgecache.node.tiers.cloud.cloud_tier import NEGATIVE_TTL_S, SLOW_READ_S, WRITERS, CloudTier
+from edgecache.node.tiers.cloud.object_backend import ObjectBackend
+from edgecache.node.tiers.cloud.queue import DELETE_BATCH_MAX, PUTS_BYTES_MAX, WriteQueue
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.payload import Payload
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.common.objectstore.faulty import Buffer, FaultyObjects
+
+ENCODER = EncoderIdentity("edgecache/tiny", "1", digest_of(b"weights"))
+DECLARED = EncoderIdentity.declared("mine", "1")
+
+
+def payload(image: int, encoder: EncoderIdentity = ENCODER, seed: int = 0, dim: int = 64) -> Payload:
+    array = np.random.default_rng([image, seed]).standard_normal((1, dim))
+    return payloads.encode(array, FeatureKey(digest_of(b"image %d" % image), encoder))
+
+
+def put(tier: CloudTier, *entries: Payload) -> None:
+    for entry in entries:
+        tier.put(entry.key.packed, entry.data)
+
+
+def object_of(entry: Payload) -> str:
+    return names.feature_name(entry.key.packed)
+
+
+@asynccontextmanager
+async def cloud(queue_bytes: int = PUTS_BYTES_MAX) -> AsyncIterator[tuple[CloudTier, FaultyObjects]]:
+    objects = FaultyObjects()
+    now = asyncio.get_running_loop().time
+    tier = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(1), queue=WriteQueue(queue_bytes))
+    try:
+        yield tier, objects
+    finally:
+        await tier.close()
+
+
+async def until_open(tier: CloudTier) -> None:
+    for image in range(1000, 1003):
+        with pytest.raises(OSError, match="the cloud"):
+            await tier.get(payload(image).key.packed)
+    assert tier.breaker.state is BreakerState.OPEN
+
+
+@in_virtual_time
+async def test_internal_error_releases_breaker_trial() -> None:
+    async with cloud() as (tier, objects):
+        objects.is_out = True
+        await until_open(tier)
+        await asyncio.sleep(tier.breaker.deadline())
+        objects.is_out = False
+        objects.versions = None  # type: ignore[assignment]
+        objects.held[object_of(payload(1))] = b""
+        with pytest.raises(TypeError):
+            await tier.get(payload(1).key.packed)
+        assert await tier.get(payload(2).key.packed) is None
+
+
+# -- reading ----------------------------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_another_node_reads_what_one_node_put() -> None:
+    async with cloud() as (tier, objects):
+        entry = payload(1)
+        put(tier, entry)
+        assert await tier.flush()
+        assert objects.held[object_of(entry)] == entry.data
+        now = asyncio.get_running_loop().time
+        other = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(2), queue=WriteQueue())
+        assert await other.get(entry.key.packed) == entry.data
+        await other.close()
+
+
+@in_virtual_time
+async def test_newer_formats_have_names_that_older_nodes_do_not_read() -> None:
+    async with cloud() as (tier, objects):
+        plain = payload(1, DECLARED).with_stamp(1)
+        newer = payloads.encode(plain.array(), plain.key, note={"prompt": "?"}).with_stamp(2)
+        key, second = plain.key.packed, names.feature_name_v2(plain.key.packed)
+        for entry, expected_name, stale_name in (
+            (plain, object_of(plain), second),
+            (newer, second, object_of(plain)),
+        ) * 2:
+            put(tier, entry)  # Each client put overwrites the previous value.
+            assert await tier.flush()
+            assert objects.held[expected_name] == entry.data
+            assert stale_name not in objects.held
+            assert await tier.get(key) == entry.data
+        assert await tier.remove_and_wait([key], 5.0) == 1
+        assert second not in objects.held
+
+
+@in_virtual_time
+async def test_a_node_without_encoders_learns_them_from_the_cloud() -> None:
+    async with cloud() as (tier, objects):
+        put(tier, payload(1), payload(2, DECLARED))
+        assert await tier.flush()
+        await objects.put(names.descriptor_name(digest_of(b"a lie")), names.serialize_identity(ENCODER))
+        await objects.put(names.descriptor_name(digest_of(b"nonsense")), b"{")
+        for known in await asyncio.gather(tier.encoders(), tier.encoders()):
+            assert sorted(known, key=str) == [ENCODER, DECLARED]
+        later = EncoderIdentity.declared("later", "1")
+        await objects.put(names.descriptor_name(later.digest), names.serialize_identity(later))
+        assert later not in await tier.encoders()  # The listing is cached.
+        await asyncio.sleep(NEGATIVE_TTL_S)
+        assert later in await tier.encoders()
+
+
+@in_virtual_time
+async def test_internal_error_does_not_block_other_writes(caplog: pytest.LogCaptureFixture) -> None:
+    async with cloud() as (tier, objects):
+        write = objects.put
+
+        async def faulty_put(name: str, data: Buffer) -> None:
+            if name in bad:
+                raise KeyError("a fault in this node")
+            await write(name, data)
+
+        objects.put = faulty_put  # type: ignore[method-assign]
+        bad = {object_of(payload(image)) for image in range(WRITERS)}
+        put(tier, *map(payload, range(WRITERS + 1)))
+        assert await tier.flush()
+        assert object_of(payload(WRITERS)) in objects.held
+        assert caplog.text.count("KeyError: 'a fault in this node'") == WRITERS
+
+
+@in_virtual_time
+async def test_reads_see_queued_writes() -> None:
+    async with cloud() as (tier, objects):
+        objects.is_out = True
+        entry = payload(1)
+        put(tier, entry)
+        assert await tier.get(entry.key.packed) == entry.data
+        assert tier.should_query(entry.key.packed, 0.001)
+        tier.remove(entry.key.packed)
+        assert await tier.get(entry.key.packed) is None
+        assert not tier.should_query(entry.key.packed, None)
+
+
+@in_virtual_time
+async def test_delete_backlog_drains_over_slow_uplink() -> None:
+    async with cloud() as (tier, objects):
+        objects.is_out = True
+        for image in range(DELETE_BATCH_MAX):
+            tier.remove(payload(image, dim=1).key.packed)
+        await asyncio.sleep(10)
+        objects.is_out, objects.delay_s = False, 0.7
+        await asyncio.sleep(300)
+        assert len(tier._queue) == 0
+        assert not tier.is_degraded
+
+
+@in_virtual_time
+async def test_batched_deletes_limit_concurrency() -> None:
+    async with cloud() as (tier, objects):
+        encoders = [EncoderIdentity.declared("mine", str(version)) for version in range(20)]
+        entries = [payload(image, encoder) for image in range(4) for encoder in encoders]
+        put(tier, *entries)
+        assert await tier.flush()
+        objects.delay_s = 0.01
+        assert await tier.remove_and_wait([digest_of(b"image %d" % image) for image in range(4)], 60.0) == len(entries)
+        assert not [name for name in objects.held if name.startswith(names.FEATURES)]
+        assert 10 < objects.waiting_max <= 20, "the limit covers four writers"
+
+
+@in_virtual_time
+async def test_miss_is_cached_for_one_minute() -> None:
+    async with cloud() as (tier, objects):
+        entry = payload(1)
+        assert await tier.get(entry.key.packed) is None
+        calls_before = objects.count("open")
+        assert await tier.get(entry.key.packed) is None
+        assert not tier.should_query(entry.key.packed, None)
+        assert objects.count("open") == calls_before
+        objects.held[object_of(entry)], objects.versions[object_of(entry)] = bytes(entry.data), 1
+        await asyncio.sleep(NEGATIVE_TTL_S + 1)
+        assert tier.should_query(entry.key.packed, None)
+        assert await tier.get(entry.key.packed) == entry.data
+
+
+@in_virtual_time
+async def test_put_clears_negative_cache() -> None:
+    async with cloud() as (tier, _):
+        entry = payload(1)
+        assert await tier.get(entry.key.packed) is None
+        put(tier, entry)
+        await tier.flush()
+        assert await tier.get(entry.key.packed) == entry.data
+
+
+@in_virtual_time
+async def test_half_open_breaker_allows_one_trial() -> None:
+    async with cloud() as (tier, objects):
+        objects.is_out = True
+        await until_open(tier)
+        calls_before = len(objects.calls)
+        with pytest.raises(ObjectStoreError, match="failed too often"):
+            await tier.get(payload(1).key.packed)
+        assert not tier.should_query(payload(1).key.packed, None)
+        assert len(objects.calls) == calls_before
+        objects.is_out = False
+        await asyncio.sleep(2.0)
+        assert await tier.get(payload(1).key.packed) is None
+        assert not tier.is_degraded
+
+
+@in_virtual_time
+async def test_hung_cloud_opens_breaker(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with cloud() as (tier, objects):
+        objects.hangs = True
+        waiting = [asyncio.ensure_future(tier.get(payload(image).key.packed)) for image in range(3)]
+        await asyncio.sleep(SLOW_READ_S + 0.1)
+        assert tier.is_degraded
+        assert tier.counters()["state"] == "open"
+        assert caplog.text.count("degraded: the cloud is not responding (no response within 5 s)") == 1
+        for task in waiting:
+            with pytest.raises(ObjectStoreError):
+                await task
+        assert asyncio.get_running_loop().time() <= 31
+
+
+@in_virtual_time
+async def test_canceled_read_releases_breaker_trial() -> None:
+    async with cloud() as (tier, objects):
+        objects.is_out = True
+        await until_open(tier)
+        objects.is_out, objects.delay_s = False, 1.0
+        await asyncio.sleep(2.0)
+        trial = asyncio.ensure_future(tier.get(payload(1).key.packed))
+        await asyncio.sleep(0.1)
+        assert not tier.should_query(payload(2).key.packed, None)
+        trial.cancel()
+        await asyncio.sleep(0.1)
+        assert await tier.get(payload(2).key.packed) is None
+
+
+@in_virtual_time
+async def test_fast_encoder_skips_slow_cloud() -> None:
+    async with cloud() as (tier, objects):
+        objects.delay_s = 0.3
+        for image in range(200):
+            assert await tier.get(payload(image).key.packed) is None
+        key = payload(1000).key.packed
+        assert not tier.should_query(key, encode_s=0.1)
+        assert not tier.should_query(key, encode_s=2.0)  # The cloud has never had a hit.
+        assert tier.should_query(key, encode_s=None)
+
+
+# -- writing ----------------------------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_writes_stay_queued_during_outage() -> None:
+    async with cloud() as (tier, objects):
+        objects.is_out = True
+        entries = [payload(image) for image in range(20)]
+        put(tier, *entries)
+        await asyncio.sleep(20)
+        assert not await tier.flush()
+        assert len(objects.calls) < 40  # The circuit breaker suppresses most attempts.
+        objects.is_out = False
+        await asyncio.sleep(60)
+        assert await tier.flush()
+        assert all(object_of(entry) in objects.held for entry in entries)
+        assert tier.counters()["uploads_dropped"] == 0
+
+
+@in_virtual_time
+async def test_persistently_failing_put_is_dropped_without_blocking_others() -> None:
+    async with cloud() as (tier, objects):
+        entries = [payload(image) for image in range(20)]
+        objects.poison = object_of(entries[0])
+        put(tier, *entries)
+        await asyncio.sleep(60)
+        put(tier, payload(20))  # A successful write shows that the failures are not an outage.
+        await asyncio.sleep(60)
+        assert len([name for name in objects.held if name.startswith("features/")]) == 20
+        assert tier.counters()["uploads_dropped"] == 1
+        assert not tier.is_degraded
+
+
+@in_virtual_time
+async def test_an_outage_of_hours_takes_bounded_memory() -> None:
+    size = payload(0).nbytes
+    async with cloud(queue_bytes=10 * size) as (tier, objects):
+        objects.is_out = True
+        for image in range(1000):
+            put(tier, payload(image))
+            await asyncio.sleep(10)
+            assert tier.queued_bytes <= 10 * size
+        assert tier.counters()["queued"] <= 10
+        assert tier.counters()["uploads_dropped"] >= 990
+        objects.is_out = False
+        await asyncio.sleep(120)
+        assert object_of(payload(999)) in objects.held  # The queue keeps the newest puts.
+
+
+@in_virtual_time
+async def test_the_same_payload_is_not_sent_twice() -> None:
+    async with cloud() as (tier, objects):
+        entry = payload(1, dim=20_000)
+        put(tier, entry)
+        await tier.flush()
+        put(tier, entry)
+        await tier.flush()
+        assert objects.count("put", "features/") == 1
+        assert (tier.counters()["uploads"], tier.counters()["uploads_skipped"]) == (1, 1)
+
+
+@pytest.mark.parametrize("dim", [64, 20_000])
+def test_new_features_of_a_key_replace_older_ones(dim: int) -> None:
+    @in_virtual_time
+    async def scenario() -> None:
+        async with cloud() as (tier, objects):
+            older, newer = (payload(1, DECLARED, seed, dim) for seed in (1, 2))
+            put(tier, older)
+            await tier.flush()
+            put(tier, newer)
+            await tier.flush()
+            assert objects.held[object_of(newer)] == newer.data
+
+    scenario()
+
+
+@in_virtual_time
+async def test_dropped_overwrite_deletes_stale_object() -> None:
+    size = payload(1, DECLARED).nbytes
+    async with cloud(queue_bytes=2 * size) as (tier, objects):
+        older, newer = (payload(1, DECLARED, seed).with_stamp(seed) for seed in (1, 2))
+        put(tier, older)
+        await tier.flush()
+        objects.is_out = True
+        put(tier, newer, *(payload(image) for image in range(2, 8)))  # The queue overflows and drops `newer`.
+        objects.is_out = False
+        await asyncio.sleep(30)
+        await tier.flush()
+        assert object_of(older) not in objects.held
+
+
+@in_virtual_time
+async def test_encoder_is_described_once_alongside_its_features() -> None:
+    async with cloud() as (tier, objects):
+        put(tier, *(payload(image) for image in range(5)))
+        await tier.flush()
+        assert objects.held[names.descriptor_name(ENCODER.digest)] == names.serialize_identity(ENCODER)
+        put(tier, payload(9))
+        await tier.flush()
+        assert 1 <= objects.count("put", "encoders/") <= 4  # At most once per writer.
+
+
+@in_virtual_time
+async def test_close_flushes_pending_writes() -> None:
+    async with cloud() as (tier, objects):
+        objects.delay_s = 0.1
+        entries = [payload(image) for image in range(8)]
+        put(tier, *entries)
+        await tier.close()
+        assert all(object_of(entry) in objects.held for entry in entries)
+        assert not tier.put(entries[0].key.packed, entries[0].data)
+
+
+@in_virtual_time
+async def test_closing_does_not_wait_for_a_hanging_cloud() -> None:
+    async with cloud() as (tier, objects):
+        objects.hangs = True
+        put(tier, payload(1))
+        await asyncio.sleep(1)
+        started = asyncio.get_running_loop().time()
+        await tier.close()
+        assert asyncio.get_running_loop().time() - started < 6
+
+
+@in_virtual_time
+async def test_a_node_without_write_permission_still_reads() -> None:
+    async with cloud() as (tier, objects):
+        stored = payload(0)
+        objects.held[object_of(stored)], objects.versions[object_of(stored)] = bytes(stored.data), 1
+        objects.denied = {"put", "delete"}
+        put(tier, *(payload(image) for image in range(1, 10)))
+        assert await tier.remove_and_wait([stored.key.packed], 5.0) == 0
+        assert await tier.flush()
+        assert await tier.get(stored.key.packed) == stored.data
+        known = tier.counters()
+        assert (known["uploads_dropped"], known["removals_dropped"], known["degraded"]) == (9, 1, 0)
+
+
+@in_virtual_time
+async def test_a_refusal_is_logged_once_and_shown_until_it_ends(caplog: pytest.LogCaptureFixture) -> None:
+    async with cloud() as (tier, objects):
+        objects.refusal = "ExpiredToken: the session token has expired"
+        put(tier, *(payload(image) for image in range(5)))
+        await asyncio.sleep(100)
+        assert [record.getMessage() for record in caplog.records] == [
+            "degraded: the cloud rejects requests (ExpiredToken: the session token has expired). Writes stay queued."
+        ]
+        assert tier.counters()["trouble"] == objects.refusal
+        objects.refusal = ""
+        await asyncio.sleep(100)
+        assert len(objects.held) == 6
+        assert tier.counters()["trouble"] == ""
+
+
+@in_virtual_time
+async def test_repeated_read_rejections_are_logged_at_limited_rate(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with cloud() as (tier, objects):
+        put(tier, payload(0))
+        assert await tier.flush()
+        objects.denied = {"open"}
+        for image in range(1, 300):
+            put(tier, payload(image))
+            with pytest.raises(OSError, match="the cloud"):
+                await tier.get(payload(1000 + image).key.packed)
+            await asyncio.sleep(1)
+        messages = [record.getMessage() for record in caplog.records]
+        assert messages == 5 * ["degraded: the cloud rejects requests (no right to open). Writes stay queued."], (
+            "at most one per minute"
+        )
+
+
+# -- removing ---------------------------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_remove_and_wait_returns_deleted_count() -> None:
+    async with cloud() as (tier, objects):
+        entry, user_entry = payload(1), payload(1, DECLARED)
+        put(tier, entry, user_entry, payload(2))
+        await tier.flush()
+        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 1
+        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
+        assert await tier.remove_and_wait([entry.key.digest], 1.0) == 1  # This deletes `user_entry`.
+        assert [name for name in objects.held if name.startswith("features/")] == [object_of(payload(2))]
+
+
+@in_virtual_time
+async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
+    async with cloud() as (tier, objects):
+        tier.set_fallback_encoders(lambda: [ENCODER, DECLARED])
+        entry, user_entry = payload(1), payload(1, DECLARED)
+        put(tier, entry, user_entry, payload(2))
+        await tier.flush()
+        objects.denied = {"list"}
+        assert await tier.remove_and_wait([entry.key.digest], 1.0) == 2
+        assert [name for name in objects.held if name.startswith("features/")] == [object_of(payload(2))]
+        assert names.tombstone_name(entry.key.packed) in objects.held  # Other nodes may find the entry in a pack.
+        assert await tier.encoders() == []
+        tier.remove_encoder(ENCODER.digest)
+        assert await tier.flush()
+        assert not tier.is_degraded
+
+
+@in_virtual_time
+async def test_deletes_are_batched() -> None:
+    async with cloud() as (tier, objects):
+        objects.delay_s = 0.01
+        await tier.remove_and_wait([payload(image).key.packed for image in range(200)], 10.0)
+        assert objects.count("size") == 400  # Each key has two possible object names.
+        assert 1 < objects.waiting_max <= 16
+
+
+@in_virtual_time
+async def test_delete_is_retried_after_outage() -> None:
+    async with cloud() as (tier, objects):
+        entry = payload(1)
+        put(tier, entry)
+        await tier.flush()
+        objects.is_out = True
+        await until_open(tier)
+        started = asyncio.get_running_loop().time()
+        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
+        assert asyncio.get_running_loop().time() == started
+        assert await tier.get(entry.key.packed) is None
+        objects.is_out = False
+        await asyncio.sleep(60)
+        assert object_of(entry) not in objects.held
+
+
+@in_virtual_time
+async def test_canceled_in_flight_upload_is_deleted() -> None:
+    async with cloud() as (tier, objects):
+        objects.delay_s = 1.0
+        entry = payload(1)
+        put(tier, entry)
+        await asyncio.sleep(0.5)
+        tier.cancel_uploads(entry.key.digest)
+        await tier.flush()
+        assert object_of(entry) not in objects.held
+
+
+@in_virtual_time
+async def test_has_encoder_is_true_until_last_entry_is_deleted() -> None:
+    async with cloud() as (tier, _):
+        entries = [payload(1), payload(2)]
+        put(tier, *entries)
+        for entry in entries:
+            await tier.flush()
+            assert await tier.has_encoder(ENCODER.digest)
+            tier.remove(entry.key.packed)
+        await tier.flush()
+        assert not await tier.has_encoder(ENCODER.digest)
+
+
+@in_virtual_time
+async def test_remove_encoder_deletes_all_its_objects() -> None:
+    async with cloud() as (tier, objects):
+        put(tier, payload(1), payload(2), payload(3, DECLARED))
+        await tier.flush()
+        tier.remove_encoder(ENCODER.digest)
+        await tier.flush()
+        remaining = {names.descriptor_name(DECLARED.digest), object_of(payload(3, DECLARED))}
+        assert set(objects.held) == remaining

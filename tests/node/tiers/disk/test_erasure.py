@@ -1,0 +1,94 @@
+"""Freed slots are overwritten, however they were freed."""
+
+import asyncio
+import random
+
+import pytest
+from edgecache.node.tiers.disk.disk_store import SPARE_SEGMENTS
+from edgecache.node.tiers.disk.records import HEADER_BYTES
+from edgecache.node.tiers.disk.segments import SegmentFiles
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .test_disk_store import MIB, data, key, open_store
+
+
+def contains(contents, value):
+    return any(bytes(part) in content for content in contents for part in (value[:16], value[-16:]))
+
+
+@pytest.mark.parametrize("seed", range(3))
+@in_virtual_time
+async def test_only_live_entries_remain_after_deletes_overwrites_evictions_and_drains(seed):
+    rng, directory, values, files = random.Random(seed), MemoryDirectory(), [], set()
+    store = await open_store(directory, MIB)
+    for number in range(150):
+        values.append(data(number, (40_000, 9_000, 25_000)[number // 50] - rng.randrange(100)))
+        store.put(key(rng.randrange(60)), values[-1])
+        store.remove(key(rng.randrange(200)))
+        await store.flush()
+        files.update(map(directory.open, directory.names()))
+    live = [bytes(await store.get(name)) for name in store]
+    assert store.evictions
+    assert len(files) > len(directory.names()), "the scan must include unlinked segments"
+    await store.close()
+    for value in values:
+        assert contains([file.durable for file in files], value) == (bytes(value) in live)
+
+
+@in_virtual_time
+async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_restart(monkeypatch):
+    directory, value = MemoryDirectory(), data(1, 3 * MIB)
+    with monkeypatch.context() as patch:
+        patch.setattr(SegmentFiles, "zero", lambda self, places: None)
+        store = await open_store(directory)
+        store.put(key(1), value)
+        await store.flush()
+        store.remove(key(1))
+        await store.close()
+    contents = [directory.open(name).durable for name in directory.names()]
+    assert contains(contents, value)
+    await (await open_store(directory)).close()
+    assert not contains(contents, value)
+
+
+@pytest.mark.parametrize("nbytes", [700, 150_000, 3 * MIB])
+@pytest.mark.parametrize("is_reused", [False, True])
+@in_virtual_time
+async def test_slot_that_a_power_cut_left_half_zeroed_is_erased_after_a_restart(nbytes, is_reused):
+    directory, values = MemoryDirectory(), [data(number, nbytes) for number in range(3)]
+    store = await open_store(directory)
+    for number, value in enumerate(values):
+        store.put(key(number), value)
+    await store.close()
+    contents = [directory.open(name).content for name in directory.names()]
+    for content in contents:
+        if (offset := content.find(values[1])) > 0:
+            content[offset - HEADER_BYTES : offset + 400] = bytes(HEADER_BYTES + 400)
+    assert contains(contents, values[1])
+    store = await open_store(directory)
+    if is_reused:
+        store.put(key(9), data(9, nbytes - 16))
+    await asyncio.sleep(5)
+    assert not contains(contents, values[1])
+    assert [await store.get(key(number)) for number in range(3)] == [values[0], None, values[2]]
+    store.check()
+    await store.close()
+
+
+@in_virtual_time
+async def test_emptied_segments_are_zeroed_and_returned_to_the_file_system():
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    for number in range(30):
+        store.put(key(number), data(number))
+    await store.flush()
+    files = list(map(directory.open, directory.names()))
+    for number in range(1, 30):
+        store.remove(key(number))
+    await asyncio.sleep(5)
+    assert len(directory.names()) == 1 + SPARE_SEGMENTS < len(files)
+    assert not any(contains([file.durable for file in files], data(number)) for number in range(1, 30))
+    assert await store.get(key(0)) == data(0)
+    store.check()
+    await store.close()

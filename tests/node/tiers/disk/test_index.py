@@ -1,0 +1,127 @@
+"""The columnar index behaves like a dictionary with S3-FIFO eviction, and recovers safely."""
+
+import asyncio
+import errno
+import os
+import random
+import sys
+
+import pytest
+from edgecache.node.eviction.reuse_clock import ReuseClock
+from edgecache.node.eviction.s3_fifo import S3FIFO
+from edgecache.node.tiers.disk import disk_store, entry_table, segments
+from edgecache.node.tiers.disk.entry_table import EntryTable
+from edgecache.node.tiers.disk.eviction_queues import EvictionQueues
+from edgecache.node.tiers.disk.files import RealDirectory
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from ..test_tiered_store import MINE, OTHER, payload
+from .test_disk_store import MIB, data, key, open_store, wait_until_written
+
+
+def test_evictions_match_the_reference_policy_unless_the_workload_is_cyclic(monkeypatch):
+    monkeypatch.setattr(ReuseClock, "is_cyclic", False)
+    rng, table, reference, sizes = random.Random(0), EntryTable(300), S3FIFO(300), {}
+    queues = EvictionQueues(300, 300, sizes.__getitem__, table.key_at)
+    for _ in range(10_000):
+        name = int(1000 * rng.random() ** 3).to_bytes(32, "big") + rng.choice((MINE, OTHER)).digest
+        row = table.find(name)
+        assert bool(row) == (name in reference)
+        if row:
+            queues.hit(row)
+            reference.hit(name)
+            continue
+        size = rng.randint(1, 3)
+        while sum(sizes.values()) + size > 300:
+            if victim := queues.try_evict():
+                assert table.key_at(victim) == reference.evict()
+                table.remove(victim)
+                del sizes[victim]
+        sizes[row := table.add(name)] = size
+        queues.admit(row)
+        reference.admit(name, size)
+    table.check()
+    queues.check(sorted(sizes))
+
+
+@in_virtual_time
+async def test_bulk_fill_with_backpressure_loses_nothing_and_keeps_no_objects(monkeypatch):
+    monkeypatch.setattr(disk_store, "QUEUE_BYTES_MAX", 100 * (disk_store.BACKLOG_MAX + 1))
+    store = await open_store(MemoryDirectory())
+    blocks = sys.getallocatedblocks()
+    for number in range(6000):
+        await store.wait_for_backlog()
+        assert store.put(number.to_bytes(32, "big") + MINE.digest, memoryview(bytes(100)))
+    await asyncio.sleep(5)
+    store.touch(bytes(32) + MINE.digest)  # This starts a new window of the access history.
+    assert len(store) == store.count_of(MINE.digest) == 6000
+    assert sys.getallocatedblocks() - blocks < 6000
+    await store.close()
+
+
+@in_virtual_time
+async def test_restart_restores_keys_and_entry_versions_across_windows(monkeypatch):
+    monkeypatch.setattr(entry_table, "WINDOW_ROWS", 64)
+    monkeypatch.setattr(segments, "_SCAN_SLOTS", 50)
+    directory, expected = MemoryDirectory(), {}
+    store = await open_store(directory)
+    for number in range(400):  # The last quarter overwrites, and the digests end in zero bytes.
+        entry = payload(number % 150 << 64, encoder=OTHER if 150 <= number < 300 else MINE)
+        expected[entry.key.packed] = entry = entry.with_entry_version(EntryVersion(2**40 + number, 2**31 + number))
+        store.put(entry.key.packed, entry.data)
+        if number % 100 == 99:
+            await wait_until_written(store)
+    reopened = await open_store(directory.after_process_crash(), entries_max=300)
+    reopened.check()
+    assert {name: reopened.entry_version_of(name) for name in reopened} == {
+        name: entry.entry_version for name, entry in expected.items()
+    }
+    assert sum(map(len, reopened.scan([MINE.digest], lambda stamps, _: stamps < 2**40 + 300))) == 50
+    await reopened.close()
+    await store.close()
+
+
+@in_virtual_time
+async def test_one_batch_cannot_exceed_the_entry_limit():
+    store = await open_store(MemoryDirectory(), entries_max=10)
+    for number in range(100):
+        store.put(key(number), data(number, 100))
+    await store.flush()
+    store.check()
+    assert len(store) == 10
+    await store.close()
+
+
+@in_virtual_time
+async def test_power_cut_after_a_crashed_overwrite_keeps_a_value():
+    directory, old, new = MemoryDirectory(), data(1, 9000), data(2, 5000)
+    store = await open_store(directory, MIB)
+    store.put(key(0), old)
+    await store.flush()
+    store.put(key(0), new)
+    await wait_until_written(store)
+    store._task.cancel()  # As after kill -9, the new record is only in the page cache.
+    await (await open_store(directory, MIB)).close()
+    for seed in range(10):
+        restarted = await open_store(directory.after_power_cut(random.Random(seed)), MIB)
+        assert await restarted.get(key(0)) == new
+        await restarted.close()
+
+
+def test_nowait_read_declines_uncached_and_partial_data(tmp_path, monkeypatch):
+    directory = RealDirectory(tmp_path)
+    file = directory.create("file", 8)
+    directory.close()
+    file.write([b"features"], 0)
+    if file.read_nowait(8, 0) is None:
+        pytest.skip("this file system does not support RWF_NOWAIT")
+    assert file.read_nowait(4, 4) == b"ures"
+    assert file.read_nowait(5, 4) is None
+
+    def would_block(*_):
+        raise BlockingIOError(errno.EAGAIN, "not cached")
+
+    monkeypatch.setattr(os, "preadv", would_block)
+    assert file.read_nowait(4, 4) is None

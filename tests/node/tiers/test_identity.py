@@ -1,0 +1,303 @@
+from __future__ import annotations
+
+import errno
+import json
+import os
+import pwd
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from edgecache.common.private_node import default_data_root
+from edgecache.node.tiers import identity as identity_module
+from edgecache.node.tiers.identity import (
+    SLOTS_MAX,
+    DirectoryOrigin,
+    HardwareFingerprint,
+    Identity,
+    IdentityLock,
+    claim,
+    detect_origin,
+    read_hardware_fingerprint,
+)
+from edgecache.protocol.errors import InvalidValue
+
+BOARD = HardwareFingerprint(serials=("board",), cards=("eth", "wifi"), virtual=("bridge",))
+OTHER_BOARD = HardwareFingerprint(serials=("other board",), cards=("other eth",))
+SPACE = HardwareFingerprint(virtual=("veth",))
+OTHER_SPACE = HardwareFingerprint(virtual=("other veth",))
+
+
+def start_and_stop(root: Path, hardware: HardwareFingerprint, data_dir: Path | None = None) -> Identity:
+    """Start and stop a node, and return its identity."""
+    lock = claim(data_dir, root, hardware)
+    lock.release()
+    return lock.identity
+
+
+@pytest.mark.parametrize(
+    ("stored", "current", "expected"),
+    [
+        (BOARD, BOARD, DirectoryOrigin.HERE),
+        (BOARD, OTHER_BOARD, DirectoryOrigin.ELSEWHERE),
+        (BOARD, HardwareFingerprint(serials=("board",), cards=("dongle", "wifi")), DirectoryOrigin.HERE),
+        (BOARD, HardwareFingerprint(serials=("board",)), DirectoryOrigin.HERE),  # both cards unplugged
+        (BOARD, HardwareFingerprint(cards=("eth",)), DirectoryOrigin.HERE),  # The user may not read the serial number.
+        (
+            BOARD,
+            HardwareFingerprint(serials=("board",), cards=("other eth",)),
+            DirectoryOrigin.ELSEWHERE,
+        ),  # A product line shares one serial number.
+        (
+            BOARD,
+            HardwareFingerprint(serials=("other board",), cards=("eth",)),
+            DirectoryOrigin.ELSEWHERE,
+        ),  # A USB network card was moved to another board.
+        (BOARD, SPACE, DirectoryOrigin.UNSURE),
+        (SPACE, SPACE, DirectoryOrigin.HERE),
+        (SPACE, OTHER_SPACE, DirectoryOrigin.UNSURE),
+        (HardwareFingerprint(), BOARD, DirectoryOrigin.HERE),
+        (BOARD, HardwareFingerprint(), DirectoryOrigin.HERE),
+    ],
+)
+def test_directory_is_local_if_all_known_hardware_matches(
+    stored: HardwareFingerprint, current: HardwareFingerprint, expected: DirectoryOrigin
+) -> None:
+    assert detect_origin(stored, current) is expected
+
+
+def test_an_id_survives_a_restart_and_a_boot_does_not(tmp_path: Path) -> None:
+    first, second = start_and_stop(tmp_path, BOARD), start_and_stop(tmp_path, BOARD)
+    assert first.id == second.id
+    assert first.slot == second.slot == 1
+    assert first.data_dir == second.data_dir == tmp_path / "node-1"
+    assert first.boot < second.boot
+
+
+def test_boots_keep_their_order_when_the_clock_goes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = start_and_stop(tmp_path, BOARD)
+    monkeypatch.setattr(time, "time_ns", lambda: 0)
+    second = start_and_stop(tmp_path, BOARD)
+    assert first.boot < second.boot < start_and_stop(tmp_path, BOARD).boot
+
+
+def test_nodes_on_one_machine_take_the_next_free_slot_and_get_it_again(tmp_path: Path) -> None:
+    running = [claim(None, tmp_path, BOARD) for _ in range(3)]
+    assert [lock.identity.slot for lock in running] == [1, 2, 3]
+    running[1].release()
+    reclaimed = claim(None, tmp_path, BOARD)
+    assert reclaimed.identity.id == running[1].identity.id
+    for lock in (*running, reclaimed):
+        lock.release()
+
+
+def test_explicit_directory_is_locked_by_one_node(tmp_path: Path) -> None:
+    lock = claim(tmp_path / "mine", tmp_path, BOARD)
+    with pytest.raises(InvalidValue, match=f"{tmp_path}/mine is in use by process {os.getpid()}$"):
+        claim(tmp_path / "mine", tmp_path, BOARD)
+    lock.release()
+    lock.release()
+    assert start_and_stop(tmp_path, BOARD, tmp_path / "mine") == Identity(
+        lock.identity.id, json.loads((tmp_path / "mine/node.json").read_text())["boot"], tmp_path / "mine", 0
+    )
+
+
+_NODE = """
+import sys
+from pathlib import Path
+from edgecache.node.tiers.identity import claim
+lock = claim(Path(sys.argv[1]), Path(sys.argv[1]))
+print(lock.identity.id, flush=True)
+sys.stdin.read()
+"""
+
+
+def test_a_killed_node_releases_its_directory(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", _NODE, str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+        assert node.stdout is not None
+        node_id = node.stdout.readline().strip()
+        with pytest.raises(InvalidValue, match=f"process {node.pid}$"):
+            claim(tmp_path, tmp_path)
+        node.kill()
+    lock = claim(tmp_path, tmp_path)
+    lock.release()
+    assert lock.identity.id == node_id
+
+
+@pytest.mark.parametrize("is_explicit", [True, False])
+def test_a_cloned_disk_gets_its_own_id_and_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, is_explicit: bool
+) -> None:
+    data_dir = tmp_path / "mine" if is_explicit else None
+    original = start_and_stop(tmp_path, BOARD, data_dir)
+    caplog.clear()
+    clone = start_and_stop(tmp_path, OTHER_BOARD, data_dir)
+    assert clone.id != original.id
+    assert "another machine" in caplog.text
+    assert start_and_stop(tmp_path, OTHER_BOARD, data_dir).id == clone.id
+
+
+def test_machines_that_share_a_root_each_find_their_own_slot(tmp_path: Path) -> None:
+    spaces = [HardwareFingerprint(virtual=(f"veth{number}",)) for number in range(5)]
+    first = {hardware: start_and_stop(tmp_path, hardware).id for hardware in spaces}
+    assert len(set(first.values())) == 5
+    assert {hardware: start_and_stop(tmp_path, hardware).id for hardware in reversed(spaces)} == first
+
+
+def test_slot_with_closest_fingerprint_is_claimed(tmp_path: Path) -> None:
+    # Network namespaces on one board: the board's serial is seen by all.
+    spaces = [HardwareFingerprint(serials=("board",), virtual=(f"veth{number}",)) for number in range(3)]
+    running = [claim(None, tmp_path, hardware) for hardware in spaces]
+    for lock in running:
+        lock.release()
+    ids = [lock.identity.id for lock in running]
+    assert [start_and_stop(tmp_path, hardware).id for hardware in reversed(spaces)] == list(reversed(ids))
+
+
+def test_without_a_fresh_slot_the_longest_unused_one_gets_a_new_id(tmp_path: Path) -> None:
+    strangers = [
+        start_and_stop(tmp_path, HardwareFingerprint(virtual=(f"veth{number}",))) for number in range(SLOTS_MAX)
+    ]
+    os.utime(tmp_path / "node-7/node.json", (1, 1))
+    late = start_and_stop(tmp_path, OTHER_SPACE)
+    assert late.slot == 7
+    assert late.id not in [stranger.id for stranger in strangers]
+
+
+def test_a_recreated_container_keeps_the_id_on_its_volume(tmp_path: Path) -> None:
+    volume = tmp_path / "volume"
+    assert start_and_stop(tmp_path, SPACE, volume).id == start_and_stop(tmp_path, OTHER_SPACE, volume).id
+
+
+def test_a_directory_copied_to_another_container_gets_a_new_id(tmp_path: Path) -> None:
+    original = start_and_stop(tmp_path, SPACE, tmp_path / "volume")
+    shutil.copytree(tmp_path / "volume", tmp_path / "copy")
+    assert start_and_stop(tmp_path, OTHER_SPACE, tmp_path / "copy").id != original.id
+
+
+def test_unreadable_hardware_identifiers_are_preserved(tmp_path: Path) -> None:
+    original = start_and_stop(tmp_path, BOARD)
+    assert start_and_stop(tmp_path, HardwareFingerprint(cards=("eth",))).id == original.id
+    assert start_and_stop(tmp_path, HardwareFingerprint(serials=("other board",), cards=("eth",))).id != original.id
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"{}", b"\xff", b'{"id": "../../etc", "boot": "0", "marks": {}, "inode": 1}', b"x" * 70_000]
+)
+def test_an_unusable_node_file_is_set_aside_for_a_new_id(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "node.json").write_bytes(content)
+    fresh = start_and_stop(tmp_path, BOARD, tmp_path)
+    assert (tmp_path / "node.json.corrupt").read_bytes() == content
+    assert start_and_stop(tmp_path, BOARD, tmp_path).id == fresh.id
+
+
+def test_a_symlink_in_the_data_directory_is_not_followed(tmp_path: Path) -> None:
+    start_and_stop(tmp_path, BOARD, tmp_path / "victim")
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine/node.json").symlink_to(tmp_path / "victim/node.json")
+    assert (
+        start_and_stop(tmp_path, BOARD, tmp_path / "mine").id != start_and_stop(tmp_path, BOARD, tmp_path / "victim").id
+    )
+
+
+def test_a_user_without_a_home_gets_advice_and_no_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Containers can run a process under a numeric user ID that has no passwd entry."""
+
+    def unknown_user(uid: int) -> pwd.struct_passwd:
+        raise KeyError(f"getpwuid(): uid not found: {uid}")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("HOME")
+    monkeypatch.setattr(pwd, "getpwuid", unknown_user)
+    assert default_data_root({}) is default_data_root({"XDG_DATA_HOME": "relative"}) is None
+    assert default_data_root({"XDG_DATA_HOME": "/data"}) == Path("/data/edgecache")
+    lock = claim(None, default_data_root({}), BOARD)
+    assert lock.identity.data_dir is None
+    assert "degraded: no data directory (this user has no home directory: use --data-dir DIR)" in caplog.text
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_without_a_writable_directory_the_id_is_temporary(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "file").touch()
+    lock = claim(tmp_path / "file/below", tmp_path, BOARD)
+    assert lock.identity.data_dir is None
+    assert "temporary" in caplog.text
+    assert lock.renew().data_dir is None
+    lock.release()
+
+
+def test_an_existing_id_survives_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    original = start_and_stop(tmp_path, BOARD, tmp_path)
+
+    def full(path: Path, content: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(identity_module, "replace_small_file", full)
+    assert start_and_stop(tmp_path, BOARD, tmp_path).id == original.id
+    assert start_and_stop(tmp_path, BOARD, tmp_path / "new").data_dir is None
+
+
+def test_an_unusable_slot_is_skipped(tmp_path: Path) -> None:
+    (tmp_path / "node-1").touch()
+    assert start_and_stop(tmp_path, BOARD).slot == 2
+
+
+def test_a_new_id_after_a_conflict_is_permanent(tmp_path: Path) -> None:
+    lock: IdentityLock = claim(None, tmp_path, BOARD)
+    before = lock.identity
+    after = lock.renew()
+    lock.release()
+    assert after.id != before.id
+    assert after.boot > before.boot
+    assert start_and_stop(tmp_path, BOARD).id == after.id
+
+
+def test_hardware_fingerprint_is_read_from_sysfs(tmp_path: Path) -> None:
+    def put(path: str, text: str) -> None:
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+
+    def card(name: str, address: str, kind: str, *, real: bool) -> None:
+        put(f"class/net/{name}/address", f"{address}\n")
+        put(f"class/net/{name}/type", "1\n" if name != "lo" else "772\n")
+        put(f"class/net/{name}/addr_assign_type", f"{kind}\n")
+        if real:
+            put(f"class/net/{name}/device/uevent", "")
+
+    card("lo", "00:00:00:00:00:00", "0", real=False)
+    card("eth0", "b8:27:eb:00:00:01", "0", real=True)
+    card("wlan0", "da:a1:19:00:00:02", "3", real=True)  # randomised by NetworkManager
+    card("docker0", "02:42:00:00:00:03", "3", real=False)
+    card("veth9", "02:42:00:00:00:04", "1", real=False)
+    card("br0", "02:42:00:00:00:05", "3", real=False)
+    put("tree/serial-number", "10000000abcdef01\0")
+    put("class/dmi/id/product_serial", "To Be Filled By O.E.M.\n")
+    put("class/dmi/id/product_uuid", "00000000-0000-0000-0000-000000000000\n")
+    hardware = read_hardware_fingerprint(tmp_path, tmp_path / "tree")
+    assert (len(hardware.serials), len(hardware.cards), len(hardware.virtual)) == (1, 1, 1)
+    assert read_hardware_fingerprint(tmp_path / "none", tmp_path / "none") == HardwareFingerprint()
+    assert "b8:27:eb" not in str(hardware)
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+@pytest.mark.parametrize("is_default", [False, True])
+def test_a_directory_that_cannot_be_opened_is_an_error_only_if_it_has_been_used(
+    tmp_path, monkeypatch, is_used, is_default
+):
+    data_dir = None if is_default else tmp_path / "data"
+    if is_used:
+        start_and_stop(tmp_path, BOARD, data_dir)
+
+    def refuse(directory):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr(identity_module, "_open_lock", refuse)
+    identity = start_and_stop(tmp_path, BOARD, data_dir)
+    assert (identity.data_dir, "Read-only" in (identity.storage_error or "")) == (None, is_used)
+    assert identity.is_temporary

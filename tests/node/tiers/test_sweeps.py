@@ -1,0 +1,151 @@
+"""Bulk deletes hide their entries immediately, delete them in slices and spare newer entries."""
+
+import asyncio
+import gc
+from unittest.mock import AsyncMock
+
+import numpy as np
+import pytest
+from edgecache.node.ordering.retention import Retention
+from edgecache.node.tiers import sweeps
+from edgecache.node.tiers.sweeps import Sweep
+from edgecache.node.tiers.tiered_store import TieredStore
+from edgecache.node.validity.expiry import Expiry
+from edgecache.protocol.payload import EntryVersion
+from edgecache.protocol.shared_memory import CHAINS_AT
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .disk.test_disk_store import MIB, open_store
+from .memory import test_shared
+from .test_tiered_store import MINE, OTHER, payload
+
+OLD = [payload(image) for image in range(500)]
+KEYS = [entry.key.packed for entry in OLD]
+
+
+async def filled_store():
+    shared, memory = test_shared.store(MIB // 2)
+    store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
+    for entry in OLD:
+        store.put(entry)
+        if entry is OLD[400]:  # The rest stays queued.
+            await store.flush()
+    assert 2 * sweeps.SLICE_KEYS < len(memory) < len(OLD)
+    return shared, store
+
+
+@in_virtual_time
+async def test_entries_are_hidden_from_every_read_before_they_are_deleted():
+    shared, store = await filled_store()
+    heads = np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT)
+    assert store.sweeps.start(Sweep(encoders=frozenset([MINE.digest]))) == len(OLD)
+    store.put(other := payload(0, encoder=OTHER))
+    assert not heads.any()
+    assert not any(store.get(key) or key in store or store.get_from_disk_nowait(key) for key in KEYS)
+    assert not any([*store.peek_many(KEYS), *await store.read_many(KEYS), await store.get_from_disk(KEYS[0])])
+    assert store.count_of(MINE.digest) == len(OLD) - sweeps.SLICE_KEYS
+    assert await store.read(KEYS[1]) is None
+    await store.sweeps.wait()
+    assert store.keys() == [other.key.packed]
+    assert heads.any()
+    shared.check(test_shared.starts(shared, store.memory))
+    await store.close()
+
+
+@in_virtual_time
+async def test_entries_stored_during_a_sweep_survive_or_are_refused(monkeypatch):
+    monkeypatch.setattr(sweeps, "EXEMPT_MAX", 2)
+    _, store = await filled_store()
+    store.sweeps.start(Sweep())
+    new = [payload(image, seed=1) for image in (0, 499, 498)]
+    assert [store.put(entry) for entry in new] == [True, True, False]
+    await store.sweeps.wait()
+    assert await store.read_many(store.keys()) == [entry.data for entry in new[:2]]
+    assert store.put(new[2])
+    await store.close()
+
+
+@in_virtual_time
+async def test_oldest_sweep_finishes_when_too_many_are_running(monkeypatch):
+    monkeypatch.setattr(sweeps, "SWEEPS_MAX", 2)
+    _, store = await filled_store()
+    for target in KEYS[:3]:
+        store.sweeps.start(Sweep(lambda key, entry_version, target=target: key == target, must_finish=True))
+    assert len(store.sweeps.active) == 2
+    await store.close()
+    assert set(store.disk.tier) == set(KEYS[3:])
+
+
+@in_virtual_time
+async def test_remove_encoder_returns_only_when_the_deletes_are_synced():
+    _, store = await filled_store()
+    disk = store.disk.tier
+    assert await store.sweeps.remove_encoder(MINE.digest) == len(OLD)
+    assert not len(disk)
+    assert disk._synced_number == disk._queue.last_number
+    disk.flush = AsyncMock(return_value=False)
+    with pytest.raises(OSError, match="could not be synced"):
+        await store.sweeps.remove_encoder(MINE.digest)
+    await store.close()
+
+
+async def expiring_store():
+    """Return a store whose entries reach the age limit in 60 s, its shared chain heads and its expiry task."""
+    shared, memory = test_shared.store(MIB // 2)
+    store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
+    retention = Retention(60, wall=lambda: 1_800_000_000, uptime=asyncio.get_running_loop().time)
+    entry_version = EntryVersion(0, retention.creation_time())
+    for entry in OLD:
+        store.put(entry.with_entry_version(entry_version))
+    task = asyncio.create_task(Expiry(retention, store).expire_forever())
+    return store, np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT), task
+
+
+@in_virtual_time
+async def test_expired_entries_are_hidden_while_memory_sweeps_are_late(monkeypatch):
+    store, heads, task = await expiring_store()
+    await asyncio.sleep(1)
+    for _ in range(50):
+        await asyncio.sleep(0.1)
+        assert heads.any()
+    monkeypatch.setattr(sweeps, "PAUSE_S", 5)
+    await asyncio.sleep(2)
+    assert not heads.any()
+    assert any(store.peek_many(KEYS))
+    monkeypatch.undo()
+    await asyncio.sleep(48)
+    assert heads.any()
+    monkeypatch.setattr(sweeps, "PAUSE_S", 5)
+    await asyncio.sleep(4)
+    assert len(store.memory)
+    while len(store.memory):
+        assert not heads.any()
+        assert not any(store.peek_many(KEYS))
+        await asyncio.sleep(0.1)
+    task.cancel()
+    await store.close()
+
+
+@in_virtual_time
+async def test_memory_expires_while_disk_sweeps_are_stalled():
+    store, _, task = await expiring_store()
+    store.disk.tier.scan = lambda *_: iter([[]] * 100)
+    store.disk.tier.wait_for_backlog = asyncio.Event().wait
+    await asyncio.sleep(58)
+    assert len(store.memory)
+    await asyncio.sleep(2)
+    assert not len(store.memory)
+    assert len(store.sweeps.active) < sweeps.SWEEPS_MAX
+    task.cancel()
+    await store.close()
+
+
+def test_stored_entries_do_not_lengthen_garbage_collection():
+    _, memory = test_shared.store()
+    memory.put(payload(0))
+    stored = memory.peek(KEYS[0])
+    assert not any(map(gc.is_tracked, (stored, stored.key, stored.buffer)))
+    del stored
+    memory.remove(KEYS[0])
+    assert memory.pinned_bytes == 0

@@ -1,0 +1,530 @@
+"""Tests for promotion, demotion and failure isolation in the tiered store."""
+
+from __future__ import annotations
+
+import asyncio
+
+import numpy as np
+import pytest
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.tiers import lower_tier
+from edgecache.node.tiers import tiered_store as limits
+from edgecache.node.tiers.doorkeeper import Doorkeeper
+from edgecache.node.tiers.lower_tier import READS_MAX
+from edgecache.node.tiers.memory.arena import Arena
+from edgecache.node.tiers.memory.memory_store import ENTRY_OVERHEAD_BYTES, MemoryStore
+from edgecache.node.tiers.restarts import demote_all, sample_per_encoder
+from edgecache.node.tiers.tiered_store import TieredStore
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.payload import Payload
+
+from tests.fakes import FakeTier
+
+MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
+
+
+def payload(image: int, dim: int = 64, encoder: EncoderIdentity = MINE, seed: int = 0) -> Payload:
+    key = FeatureKey(image.to_bytes(32, "big"), encoder)
+    return payloads.encode(np.random.default_rng([image, seed]).standard_normal((1, dim)), key)
+
+
+SIZE = payload(0).nbytes + ENTRY_OVERHEAD_BYTES
+
+
+class Harness:
+    """A tiered store with a small memory tier and fake disk and cloud tiers."""
+
+    def __init__(self, entries: int = 2, doorkeeper: Doorkeeper | None = None) -> None:
+        self.disk, self.cloud = FakeTier(), FakeTier()
+        self.unservable: set[bytes] = set()
+        self.tiers = TieredStore(
+            MemoryStore(entries * SIZE, LRU()),
+            disk=self.disk,
+            cloud=self.cloud,
+            is_servable=lambda payload: payload.key.packed not in self.unservable,
+            doorkeeper=doorkeeper,
+        )
+        assert self.tiers.disk is not None
+        assert self.tiers.cloud is not None
+        self.on_disk, self.in_cloud = self.tiers.disk.counters, self.tiers.cloud.counters
+
+    def store_on_disk_only(self, image: int) -> Payload:
+        entry = payload(image)
+        self.disk.entries[entry.key.packed] = bytes(entry.data)
+        return entry
+
+    def store_in_cloud_only(self, image: int) -> Payload:
+        entry = payload(image)
+        self.cloud.entries[entry.key.packed] = bytes(entry.data)
+        return entry
+
+
+@pytest.fixture
+async def harness() -> Harness:
+    return Harness()
+
+
+# -- reads ------------------------------------------------------------------------------------------------------
+
+
+async def test_memory_hit_needs_no_lower_tier(harness: Harness) -> None:
+    entry = payload(1)
+    assert harness.tiers.put(entry)
+    assert harness.tiers.get(entry.key.packed) is entry
+    assert harness.disk.reads == harness.cloud.reads == []
+
+
+async def test_disk_hit_is_promoted_to_memory(harness: Harness) -> None:
+    entry = harness.store_on_disk_only(1)
+    key = entry.key.packed
+    assert harness.tiers.get(key) is None
+    assert key in harness.tiers
+    found = await harness.tiers.get_from_disk(key)
+    assert found is not None
+    assert found.data == entry.data
+    assert harness.tiers.get(key) is found
+    assert (harness.on_disk.hits, harness.on_disk.puts, harness.on_disk.bytes_out) == (1, 0, entry.nbytes)
+
+
+async def test_full_access_backlog_keeps_latest_accesses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "ACCESS_BATCH_SIZE", 2)
+    monkeypatch.setattr(limits, "PENDING_ACCESSES_MAX", 4)
+    harness, keys = Harness(entries=10), [payload(image).key.packed for image in range(10)]
+    for image in range(10):
+        harness.tiers.put(payload(image))
+    for key in keys:
+        harness.tiers.get(key)
+    for _ in range(5):
+        harness.tiers.report_accesses()
+    assert harness.disk.touched == keys[-4:]
+
+
+async def test_cloud_hit_is_promoted_to_memory_and_disk(harness: Harness) -> None:
+    entry = harness.store_in_cloud_only(1)
+    key = entry.key.packed
+    assert key not in harness.tiers
+    assert await harness.tiers.get_from_cloud(key) is harness.tiers.get(key)
+    assert harness.disk.entries[key] == bytes(entry.data)
+    assert (harness.in_cloud.hits, harness.in_cloud.puts, harness.on_disk.puts) == (1, 0, 1)
+
+
+async def test_memory_accesses_reach_disk_in_batches(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "ACCESS_BATCH_SIZE", 1)
+    keys = [payload(image).key.packed for image in (1, 2)]
+    for image in (1, 2):
+        harness.tiers.put(payload(image))
+    for key in (keys[1], keys[0], keys[1], payload(3).key.packed):
+        harness.tiers.get(key)
+    assert harness.disk.touched == []
+    for _ in range(3):
+        harness.tiers.report_accesses()
+    assert harness.disk.touched == [keys[1], keys[0]], "once each, however often they were used since"
+
+
+async def test_disk_serves_nothing_while_reads_are_disabled(harness: Harness) -> None:
+    key = harness.store_on_disk_only(1).key.packed
+    harness.tiers.disable_disk_reads()
+    assert not harness.tiers.is_on_disk(key)
+    assert key not in harness.tiers
+    assert await harness.tiers.get_from_disk(key) is None
+    harness.tiers.put(payload(2))
+    harness.tiers.enable_disk_reads()
+    assert await harness.tiers.get_from_disk(key) is not None
+    assert payload(2).key.packed in harness.disk.entries, "it was written to all the while"
+
+
+async def test_features_in_no_tier_are_a_miss(harness: Harness) -> None:
+    key = payload(1).key.packed
+    assert await harness.tiers.get_from_disk(key) is None
+    assert harness.disk.reads == []  # The index is enough to detect the miss.
+    assert await harness.tiers.get_from_cloud(key) is None
+    assert harness.in_cloud.misses == 1
+
+
+async def test_concurrent_requests_share_one_read(harness: Harness) -> None:
+    key = harness.store_on_disk_only(1).key.packed
+    harness.disk.gate.clear()
+    requests = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(5)]
+    await asyncio.sleep(0)
+    harness.disk.gate.set()
+    found = await asyncio.gather(*requests)
+    assert found[0] is not None
+    assert all(result is found[0] for result in found)
+    assert harness.disk.reads == [key]
+    assert harness.on_disk.hits == 1
+
+
+async def test_abandoned_request_does_not_cancel_shared_read(harness: Harness) -> None:
+    key = harness.store_on_disk_only(1).key.packed
+    harness.disk.gate.clear()
+    first, second = (asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(2))
+    await asyncio.sleep(0)
+    first.cancel()
+    harness.disk.gate.set()
+    assert await second is not None
+
+
+# -- writes -----------------------------------------------------------------------------------------------------
+
+
+async def test_a_put_reaches_the_disk_and_if_new_the_cloud(harness: Harness) -> None:
+    new, from_a_peer = payload(1), payload(2)
+    assert harness.tiers.put(new, is_new=True)
+    assert harness.tiers.put(from_a_peer)
+    assert harness.disk.entries.keys() == {new.key.packed, from_a_peer.key.packed}
+    assert harness.cloud.entries.keys() == {new.key.packed}
+    assert (harness.on_disk.puts, harness.in_cloud.puts, harness.on_disk.bytes_in) == (
+        2,
+        1,
+        new.nbytes + from_a_peer.nbytes,
+    )
+
+
+async def test_features_evicted_from_memory_are_still_on_disk(harness: Harness) -> None:
+    entries = [payload(image) for image in range(4)]
+    for entry in entries:
+        harness.tiers.put(entry)
+    assert harness.tiers.get(entries[0].key.packed) is None
+    assert await harness.tiers.get_from_disk(entries[0].key.packed) is not None
+    assert harness.on_disk.demotions == 0  # It was already on disk.
+
+
+async def test_memory_only_entries_are_demoted_at_shutdown(harness: Harness) -> None:
+    one, two = payload(1), payload(2)
+    for entry in (one, two):
+        harness.tiers.put(entry)
+    harness.disk.entries.pop(one.key.packed)
+    await demote_all(harness.tiers, 1.0)
+    assert harness.disk.entries.keys() == {one.key.packed, two.key.packed}
+    assert harness.on_disk.demotions == 1
+    assert harness.disk.touched == [one.key.packed]
+    await demote_all(TieredStore(harness.tiers.memory), 1.0)  # Without a disk, this does nothing.
+
+
+async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
+    entries = {entry.key.packed: entry for entry in map(payload, range(4))}
+    first, *_ = entries
+
+    class FullTier(FakeTier):
+        """Evict `first` once to make space for another entry."""
+
+        def put(self, key: bytes, data: memoryview) -> bool:
+            if key != first and not self.evictions:
+                self.evictions = int(self.entries.pop(first, None) is not None)
+            return super().put(key, data)
+
+    disk = FullTier()
+    tiers = TieredStore(MemoryStore(4 * SIZE, LRU()), disk=disk)
+    for entry in entries.values():
+        tiers.memory.put(entry)
+    await demote_all(tiers, 1.0)
+    assert disk.evictions == 1
+    assert disk.entries == {key: bytes(entry.data) for key, entry in entries.items()}
+
+
+async def test_memory_demotes_what_the_disk_has_lost(harness: Harness) -> None:
+    entries = [payload(image) for image in range(3)]
+    harness.tiers.put(entries[0])
+    del harness.disk.entries[entries[0].key.packed]
+    for entry in entries[1:]:
+        harness.tiers.put(entry)
+    assert harness.disk.entries[entries[0].key.packed] == bytes(entries[0].data)
+    assert harness.on_disk.demotions == 1
+
+
+async def test_a_demoted_payload_frees_its_slot_before_it_is_written() -> None:
+    written: list[memoryview] = []
+
+    class SlowTier(FakeTier):
+        """Writes nothing."""
+
+        def put(self, key: bytes, data: memoryview) -> bool:
+            written.append(data)
+            return True
+
+    large = [payload(image, dim=40_000) for image in range(40)]
+    memory = MemoryStore(20 * large[0].nbytes, LRU(), Arena(20 * large[0].nbytes))
+    tiers = TieredStore(memory, disk=SlowTier())
+    for entry in large:
+        tiers.put(entry)
+    assert len(written) > 40
+    assert memory.pinned_bytes == 0
+    assert len(memory) >= 18
+
+
+async def test_identical_put_records_access_without_rewriting(harness: Harness) -> None:
+    one, two = payload(1), payload(2)
+    harness.tiers.put(one)
+    harness.tiers.put(two)
+    assert harness.tiers.put(payload(1))
+    harness.tiers.put(payload(3))
+    assert harness.tiers.get(one.key.packed) is one  # The other entry was evicted.
+    assert harness.tiers.get(two.key.packed) is None
+    assert harness.on_disk.puts == 3
+
+
+async def test_overwrite_reaches_every_tier(harness: Harness) -> None:
+    harness.tiers.put(payload(1), is_new=True)
+    newer = payload(1, seed=1)
+    harness.tiers.put(newer, is_new=True)
+    for entries in (harness.disk.entries, harness.cloud.entries):
+        assert entries[newer.key.packed] == bytes(newer.data)
+
+
+async def test_features_too_large_for_memory_are_kept_on_disk(harness: Harness) -> None:
+    small, large = payload(1), payload(1, dim=4096)
+    harness.tiers.put(small)
+    assert harness.tiers.put(large)
+    assert harness.tiers.get(large.key.packed) is None
+    found = await harness.tiers.get_from_disk(large.key.packed)
+    assert found is not None
+    assert found.data == large.data
+
+
+async def test_queued_bytes_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    older, newer = payload(1), payload(1, seed=1)
+    harness.tiers.put(older)
+    monkeypatch.setattr(limits, "QUEUED_BYTES_MAX", 1000)
+    harness.disk.queued_bytes = harness.cloud.queued_bytes = 500
+    assert harness.tiers.put(newer)  # The memory tier accepts it.
+    assert harness.on_disk.dropped == 1
+    assert newer.key.packed not in harness.disk.entries  # The stale value must not remain.
+
+
+async def test_memory_works_while_the_disk_accepts_nothing(harness: Harness) -> None:
+    harness.disk.accepts_writes = False
+    entry = payload(1)
+    assert harness.tiers.put(entry)
+    assert harness.tiers.get(entry.key.packed) is entry
+    assert harness.on_disk.dropped == 1
+    assert not harness.tiers.put(payload(2, dim=4096))
+
+
+# -- failures ---------------------------------------------------------------------------------------------------
+
+
+async def test_corrupt_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
+    for tier, read, counters in (
+        (harness.disk, harness.tiers.get_from_disk, harness.on_disk),
+        (harness.cloud, harness.tiers.get_from_cloud, harness.in_cloud),
+    ):
+        entry = payload(1)
+        tier.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"\xff"
+        assert await read(entry.key.packed) is None
+        assert entry.key.packed not in tier.entries
+        assert (counters.corrupt, counters.hits) == (1, 0)
+
+
+async def test_payload_with_wrong_key_counts_as_corrupt(harness: Harness) -> None:
+    requested, other = payload(1), payload(2)
+    harness.disk.entries[requested.key.packed] = bytes(other.data)
+    assert await harness.tiers.get_from_disk(requested.key.packed) is None
+    assert requested.key.packed not in harness.disk.entries
+    assert harness.on_disk.corrupt == 1
+
+
+async def test_lower_tier_error_is_a_miss(harness: Harness) -> None:
+    key = harness.store_on_disk_only(1).key.packed
+    harness.disk.error = OSError(5, "Input/output error")
+    assert await harness.tiers.get_from_disk(key) is None
+    assert harness.on_disk.failures == 1
+    harness.disk.error = None
+    assert await harness.tiers.get_from_disk(key) is not None
+
+
+async def test_a_request_does_not_wait_for_a_hanging_tier(harness: Harness) -> None:
+    keys = [harness.store_on_disk_only(image).key.packed for image in range(2 * READS_MAX)]
+    harness.disk.gate.clear()
+    assert await asyncio.gather(*(harness.tiers.get_from_disk(key, timeout_s=0.01) for key in keys)) == [None] * len(
+        keys
+    )
+    assert harness.on_disk.late == len(keys)
+    assert harness.disk.reading_max == READS_MAX
+    in_cloud = harness.store_in_cloud_only(100)
+    assert await harness.tiers.get_from_cloud(in_cloud.key.packed) is not None  # The cloud has its own read limit.
+    harness.disk.gate.set()
+
+
+async def test_reads_beyond_backlog_limit_are_shed(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lower_tier, "READS_WAITING_MAX", 3)
+    keys = [harness.store_on_disk_only(image).key.packed for image in range(4)]
+    harness.disk.gate.clear()
+    requests = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for key in keys]
+    assert await requests[3] is None
+    assert harness.on_disk.shed == 1
+    harness.disk.gate.set()
+    assert None not in await asyncio.gather(*requests[:3])
+
+
+@pytest.mark.parametrize("is_image", [False, True])
+async def test_in_flight_read_does_not_restore_deleted_entry(harness: Harness, is_image: bool) -> None:
+    for tier, read in ((harness.disk, harness.tiers.get_from_disk), (harness.cloud, harness.tiers.get_from_cloud)):
+        entry = payload(1)
+        tier.entries[entry.key.packed] = bytes(entry.data)
+        tier.gate.clear()
+        request = asyncio.ensure_future(read(entry.key.packed))
+        await asyncio.sleep(0.001)
+        if is_image:
+            harness.tiers.remove_image(entry.key.digest)
+        else:
+            harness.tiers.remove(entry.key.packed)
+        tier.gate.set()
+        assert await request is None
+        assert entry.key.packed not in harness.tiers
+
+
+async def test_in_flight_read_does_not_restore_overwritten_entry(harness: Harness) -> None:
+    older, newer = harness.store_on_disk_only(1), payload(1, seed=1)
+    harness.disk.gate.clear()
+    request = asyncio.ensure_future(harness.tiers.get_from_disk(older.key.packed))
+    await asyncio.sleep(0.001)
+    harness.tiers.put(newer)
+    harness.disk.gate.set()
+    assert await request is newer
+    assert harness.tiers.get(older.key.packed) is newer
+
+
+async def test_unservable_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
+    key = harness.store_on_disk_only(1).key.packed
+    harness.unservable.add(key)
+    assert await harness.tiers.get_from_disk(key) is None
+    assert key not in harness.tiers
+
+
+# -- removals ---------------------------------------------------------------------------------------------------
+
+
+async def test_local_delete_counts_key_once(harness: Harness) -> None:
+    entry = payload(1)
+    harness.tiers.put(entry)
+    assert harness.tiers.remove(entry.key.packed)
+    assert not harness.tiers.remove(entry.key.packed)
+    assert not harness.disk.entries
+
+
+async def test_only_coordinating_node_deletes_from_cloud(
+    harness: Harness,
+) -> None:
+    entry = payload(1)
+    harness.tiers.put(entry, is_new=True)
+    harness.tiers.remove(entry.key.packed)
+    assert harness.cloud.withdrawn == [entry.key.packed]
+    assert entry.key.packed in harness.cloud.entries
+    assert await harness.tiers.remove_from_cloud([entry.key.digest], 1.0) == 1
+    assert not harness.cloud.entries
+
+
+async def test_cloud_is_skipped_if_encoding_is_faster(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = harness.store_in_cloud_only(1).key.packed
+    monkeypatch.setattr(harness.cloud, "should_query", lambda key, instead_s: instead_s is None)
+    assert await harness.tiers.get_from_cloud(key, encode_s=0.01) is None
+    assert harness.cloud.reads == []
+    assert await harness.tiers.get_from_cloud(key) is not None
+
+
+async def test_corrupt_cloud_object_is_deleted(harness: Harness) -> None:
+    entry = harness.store_in_cloud_only(1)
+    harness.cloud.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"?"
+    assert await harness.tiers.get_from_cloud(entry.key.packed) is None
+    assert (harness.in_cloud.corrupt, harness.cloud.entries) == (1, {})
+
+
+async def test_image_delete_covers_all_tiers_and_encoders(harness: Harness) -> None:
+    in_memory, on_disk, unrelated = payload(1), payload(1, encoder=OTHER), payload(2)
+    harness.disk.entries[on_disk.key.packed] = bytes(on_disk.data)
+    harness.tiers.put(in_memory)
+    harness.tiers.put(unrelated)
+    assert set(harness.tiers.keys_of_image(in_memory.key.digest)) == {in_memory.key.packed, on_disk.key.packed}
+    assert harness.tiers.remove_image(in_memory.key.digest) == 2
+    assert harness.tiers.keys() == [unrelated.key.packed]
+    assert in_memory.key.digest in harness.cloud.withdrawn
+
+
+async def test_outdated_features_are_removed_from_disk_too(harness: Harness) -> None:
+    old, current = payload(1, encoder=OTHER), payload(2)
+    harness.disk.entries[old.key.packed] = bytes(old.data)
+    harness.tiers.put(current)
+    harness.tiers.put(payload(3, encoder=OTHER))
+    assert harness.tiers.sweeps.remove_outdated(lambda identity: identity == MINE, [MINE, OTHER]) == 2
+    assert harness.tiers.keys() == [current.key.packed]
+
+
+# -- the whole store --------------------------------------------------------------------------------------------
+
+
+async def test_only_the_disk_counts_as_durable(harness: Harness) -> None:
+    entry = payload(1)
+    assert not await TieredStore(MemoryStore(SIZE, LRU())).flush()
+    harness.tiers.put(entry)
+    assert await harness.tiers.flush(entry.key.packed)
+    assert not await harness.tiers.flush(payload(2).key.packed)
+    harness.disk.is_durable = False
+    assert not await harness.tiers.flush(entry.key.packed)
+
+
+async def test_read_does_not_promote(harness: Harness) -> None:
+    entry = harness.store_on_disk_only(1)
+    read = await harness.tiers.read(entry.key.packed)
+    assert read is not None
+    assert read.data == entry.data
+    assert harness.tiers.peek(entry.key.packed) is None
+
+
+async def test_each_encoder_on_disk_is_reported_once(harness: Harness) -> None:
+    for entry in (payload(1), payload(2), payload(3, encoder=OTHER)):
+        harness.disk.entries[entry.key.packed] = bytes(entry.data)
+    damaged = payload(0, encoder=OTHER)
+    harness.disk.entries = {damaged.key.packed: b"damaged", **harness.disk.entries}
+    assert {entry.key.encoder async for entry in sample_per_encoder(harness.tiers)} == {MINE, OTHER}
+
+
+async def test_close_cancels_reads_and_closes_tiers(harness: Harness) -> None:
+    key = harness.store_on_disk_only(1).key.packed
+    harness.disk.gate.clear()
+    request = asyncio.ensure_future(harness.tiers.get_from_disk(key))
+    await asyncio.sleep(0.001)
+    await harness.tiers.close()
+    assert await request is None
+    assert harness.disk.is_closed
+    assert harness.cloud.is_closed
+
+
+# Doorkeeper admission
+
+
+async def test_doorkeeper_admits_on_second_request() -> None:
+    harness, entries = Harness(doorkeeper=Doorkeeper()), [payload(1), payload(2)]
+    for entry in entries:
+        assert harness.tiers.put(entry)
+        assert harness.tiers.put(entry)  # The same payload arrives twice.
+    harness.tiers.get(entries[0].key.packed)
+    harness.tiers.report_accesses()
+    assert list(harness.disk.entries) == [entries[0].key.packed]
+    await demote_all(harness.tiers, 1.0)
+    assert harness.disk.written_bytes == entries[0].nbytes
+
+
+async def test_doorkeeper_admits_returning_entries() -> None:
+    harness = Harness(doorkeeper=Doorkeeper())
+    for image in (1, 2, 3):
+        harness.tiers.put(payload(image))
+    assert not harness.disk.entries
+    harness.tiers.put(payload(1))
+    assert list(harness.disk.entries) == [payload(1).key.packed]
+    harness.tiers.get(payload(3).key.packed)
+    for image in (4, 5):  # Image 3 is evicted before its access is reported.
+        harness.tiers.put(payload(image))
+    assert payload(3).key.packed in harness.disk.entries
+
+
+async def test_durable_puts_and_overwrites_bypass_doorkeeper() -> None:
+    harness = Harness(doorkeeper=Doorkeeper())
+    harness.tiers.put(payload(1))
+    harness.tiers.put(payload(1), is_durable=True)
+    large = payload(2, dim=6400)  # This exceeds the memory capacity.
+    assert harness.tiers.put(large)
+    older, newer = harness.store_on_disk_only(3), payload(3, seed=1)
+    harness.tiers.put(newer)
+    assert harness.disk.entries[older.key.packed] == bytes(newer.data)
+    assert {payload(1).key.packed, large.key.packed} < set(harness.disk.entries)
