@@ -1,0 +1,72 @@
+"""Has another member encode an image. The receiver needs the capability IMAGES."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from .base import DurationMs, Message, Name, Trait
+
+
+class GetEstimate(Message, frozen=True, array_like=True):
+    """Asks how soon the receiver could run `encoder`. Response: EncodeEstimate, or Missing if it does not run it."""
+
+    kind = 50
+    traits = Trait.REQUEST
+
+    encoder: Annotated[bytes, Meta(min_length=32, max_length=32)]
+
+
+class EncodeEstimate(Message, frozen=True, array_like=True):
+    """The expected queueing time (`wait_ms`) and inference time (`encode_ms`, 0 if unknown).
+
+    `room_bytes` is the largest image that the node accepts now. It is 0 if its queue for other members is full.
+    """
+
+    kind = 51
+    traits = Trait.RESPONSE
+
+    wait_ms: DurationMs
+    encode_ms: DurationMs
+    room_bytes: Annotated[int, Meta(ge=0)]
+
+
+class Encode(Message, frozen=True, array_like=True):
+    """Asks the receiver to encode the image in the blob and store it as `key`. Response: Encoded or NotEncoded.
+
+    `digest` is the image's SHA-256. It differs from the digest in `key` for a namespaced image (`namespaces.py`).
+    """
+
+    kind = 52
+    traits = Trait.REQUEST | Trait.BLOB
+
+    key: Annotated[bytes, Meta(min_length=64, max_length=64)]
+    digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    left_ms: DurationMs
+    min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
+    is_leased: bool = False
+    """Whether the sender holds the lease for `key` and delegates it to the receiver."""
+    is_query: bool = False
+    """Whether the image is a search query, which must not become a search result."""
+
+
+class Encoded(Message, frozen=True, array_like=True):
+    """Carries the payload as its blob. `node` computed it if `is_new`, and otherwise had it cached."""
+
+    kind = 53
+    traits = Trait.RESPONSE | Trait.BLOB
+
+    node: Name
+    is_new: bool
+
+
+class NotEncoded(Message, frozen=True, array_like=True):
+    """An encoding error (`encode_errors.py`). A `retry_ms` of 0 means that this image should not be retried."""
+
+    kind = 54
+    traits = Trait.RESPONSE
+
+    why: Annotated[int, Meta(ge=0, le=255)]
+    reason: str
+    retry_ms: DurationMs = 0

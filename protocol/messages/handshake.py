@@ -1,0 +1,87 @@
+"""Opens and controls a connection: the protocol version, capabilities, refusal and cancellation."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from ..compression import BANDWIDTH_MAX
+from .base import Host, Id, Message, Name, Port, Trait, Version
+
+PROTOCOL_VERSION: Final = 1
+
+# Capability flags in Hello.capabilities.
+ZSTD: Final = 1  # Reads compressed frames (`compression.py`).
+ABORT: Final = 2  # Lets the peer abort a partially sent response after a Cancel.
+DELTA: Final = 4  # Can respond with a delta from a payload that the requester has (`delta.py`).
+PAYLOAD_2: Final = 8  # Reads payload format version 2, which also allows larger payloads (`payload.py`).
+IMAGES: Final = 16  # Supports remote encoding (GetEstimate, Encode).
+CLIENT_GETS: Final = 32  # Serves clients (ClientGet, ClientBatchGet).
+ACTIVITY: Final = 64  # Reports its counters (GetActivity).
+SIMILARITY: Final = 128  # Supports similarity search (FindSimilar).
+ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Put.previous).
+CLIENT_CALLS: Final = 512  # Serves clients from all tiers and accepts their puts (ClientLookup, ClientPut).
+POOLING: Final = 4096  # Honors FindSimilar.pooling.
+DEFERRED_FILLS: Final = 8192  # Honors ClientPut.deferred.
+LABELS: Final = 65536  # Honors FindSimilar.where.
+FINE_STAMPS: Final = 131072  # Keeps writer IDs apart from stamps, and honors ClientPut.fence and PutItem.since.
+BATCHES: Final = 262144  # Accepts PutMany, and a ClientPut of `PUT_ITEMS_MAX` items.
+WEIGHTED_RING: Final = 524288  # Weights the hash ring by capacity once every member has this flag.
+LISTING: Final = 1048576  # Lists its entries (ListEntries), and honors BatchGet.is_scan.
+CLIENT_LEASES: Final = 4194304  # Lends leases to clients (ClientClaim).
+QUERIES: Final = 134217728  # Honors Encode.is_query, and never replaces an entry with that of a query image.
+ENCODER_TOMBSTONES: Final = 268435456  # Drops the entries that an `EVERY_IMAGE` tombstone covers, without a Drop.
+SAFEKEEPING: Final = 536870912  # Honors PutMany.purpose, and sends Leave.is_replicated.
+TEMPORARY_ID: Final = 1073741824  # Has no data directory, so it never starts again under this ID.
+
+# A node refuses a member without these flags, which release bf5bd3b has. Message kinds 20, 35 and 36 are retired.
+MEMBER_CAPABILITIES: Final = PAYLOAD_2 | ORDERED | FINE_STAMPS | BATCHES | WEIGHTED_RING | LISTING
+
+
+class Hello(Message, frozen=True, array_like=True):
+    """The first message from each side. An empty host means the address of this connection."""
+
+    kind = 1
+
+    protocol: int
+    cluster: Name
+    id: Id
+    boot: Id
+    name: Name
+    peer_host: Host
+    peer_port: Port
+    http_host: Host
+    http_port: Port
+    capacity_bytes: Annotated[int, Meta(ge=0)]
+    capabilities: Annotated[int, Meta(ge=0)] = 0
+    """The sender's capability flags, such as ZSTD. Unknown bits must be ignored."""
+    own_host: Host = ""
+    """An alternative address for an empty `peer_host`, in case the connection comes through a gateway."""
+    your_host: Host = ""
+    """The address that the dialer connected to, which a listener behind a published port cannot see."""
+    your_port: Port = 0
+    version: Version = ""
+
+
+class Refused(Message, frozen=True, array_like=True):
+    """Gives the reason for closing the connection or, as a response, for rejecting a request."""
+
+    kind = 2
+    traits = Trait.RESPONSE
+
+    reason: str
+
+
+class Cancel(Message, frozen=True, array_like=True):
+    """Cancels the request on this stream."""
+
+    kind = 3
+
+
+class Pace(Message, frozen=True, array_like=True):
+    """Reports the measured bandwidth so that the peer can decide whether to compress. Requires ZSTD."""
+
+    kind = 4
+
+    bytes_per_s: Annotated[int, Meta(ge=1, le=BANDWIDTH_MAX)]

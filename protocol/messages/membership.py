@@ -1,0 +1,141 @@
+"""Exchanges the cluster's members, encoders and current versions over TCP. `datagrams.py` has the UDP messages."""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from .base import Host, Id, Message, Name, Port, Stamp, Trait, Version
+
+MEMBERS_MAX = 1024
+ENCODERS_MAX = 64
+ABSENCES_MAX = 32  # Per State.
+INCARNATION_MAX = 2**53
+
+
+class Ping(Message, frozen=True, array_like=True):
+    """A liveness check. `digest` is a hash of the sender's State. Response: Ack."""
+
+    kind = 30
+    traits = Trait.REQUEST | Trait.TO_CLOUD_NODE
+
+    digest: bytes
+    used_bytes: int
+
+
+class Ack(Message, frozen=True, array_like=True):
+    """The response to Ping. If the digests differ, the receiver requests the State."""
+
+    kind = 31
+    traits = Trait.RESPONSE
+
+    digest: bytes
+    used_bytes: int
+
+
+class Member(msgspec.Struct, frozen=True, array_like=True):
+    """The sender's view of a member's address and state at an incarnation (`node/discovery/membership.py`)."""
+
+    id: Id
+    boot: Id
+    name: Name
+    peer_host: Host
+    peer_port: Port
+    http_host: Host = ""
+    http_port: Port = 0
+    capacity_bytes: Annotated[int, Meta(ge=0)] = 0
+    incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)] = 0
+    state: Annotated[int, Meta(ge=0, le=3)] = 0
+    capabilities: Annotated[int, Meta(ge=0)] | None = None  # None if unknown.
+    version: Version = ""
+
+
+class DimensionRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """An encoder's feature dimension, if known. The greater record wins; see `feature_dimensions.py` in the node."""
+
+    ends: Annotated[int, Meta(ge=0, le=2**53)] = 0
+    weight: Annotated[int, Meta(ge=0, le=63)] = 0
+    dim: Annotated[int, Meta(ge=0, le=65_536)] = 0
+
+
+class Encoder(msgspec.Struct, frozen=True, array_like=True):
+    """The wire form of a `keys.EncoderIdentity`, with the encoder's feature dimension."""
+
+    name: str
+    version: str
+    fingerprint: bytes
+    length: DimensionRecord = DimensionRecord()
+    is_secondary: bool = False
+    """Whether some node has run it besides its default encoder."""
+
+
+class CurrentVersion(msgspec.Struct, frozen=True, array_like=True):
+    """The latest invalidation of an encoder's older versions. `by` names the requester in logs."""
+
+    encoder: str
+    version: str
+    counter: int
+    by: Name = ""
+
+
+class Presence(enum.IntEnum):
+    """What is known about a member that may not be running. Of two reports about one departure, the greater wins."""
+
+    SEEN = 0
+    """It was alive when the node last heard of it."""
+    AWAY = 1
+    """It died or left, and may hold the only copy of some entries."""
+    REPLICATED = 2
+    """It died or left, and other members had all of its entries."""
+    RETIRED = 3
+    """A user has said that it will not return."""
+
+
+class Absence(msgspec.Struct, frozen=True, array_like=True):
+    """A member that has departed (`node/peers/known_members.py`)."""
+
+    id: Id
+    boot: Id
+    name: Name
+    peer_host: Host
+    peer_port: Port
+    incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)]
+    presence: Presence
+
+
+class GetState(Message, frozen=True, array_like=True):
+    """Requests the receiver's view of the cluster. Response: State."""
+
+    kind = 32
+    traits = Trait.REQUEST | Trait.TO_CLOUD_NODE
+
+
+class State(Message, frozen=True, array_like=True):
+    """The members, encoders and current versions known to the sender. Also pushed as a request (response: Done).
+
+    `coming` lists pending versions, which become current once a node runs them. Older nodes neither send nor read it.
+    """
+
+    kind = 33
+    traits = Trait.REQUEST | Trait.RESPONSE
+
+    members: list[Member]
+    encoders: list[Encoder]
+    current: list[CurrentVersion]
+    coming: list[CurrentVersion] = []
+    request: Stamp = 0
+    """The ID of the client's request, if this message announces an invalidation."""
+    absences: Annotated[list[Absence], Meta(max_length=ABSENCES_MAX)] = []
+
+
+class Leave(Message, frozen=True, array_like=True):
+    """Announces a graceful departure, which removes the sender from the ring immediately. Response: Done."""
+
+    kind = 34
+    traits = Trait.REQUEST
+
+    is_replicated: bool = False
+    """Whether other members hold all of the sender's entries."""
