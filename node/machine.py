@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from .encoders.interface import LocalEncoder, SecondaryEncoder
     from .lookup.access_log import AccessLog
     from .ordering.write_log import WriteLog
+    from .tiers.cloud.cloud_tier import CloudTier
     from .tiers.memory.memory_store import MemoryStore
     from .tiers.memory.pressure import MemoryReading
     from .tiers.memory.shared import SharedMemory
-    from .tiers.tier import Cloud, DiskTier
+    from .tiers.tier import DiskTier
 
 
 def _hour_of_the_day() -> int:
@@ -76,7 +77,7 @@ class Machine:
     disk: DiskTier | None = None
     disk_error: str | None = None
     """The reason why `disk` is None even though a disk tier was requested."""
-    cloud: Cloud | None = None
+    cloud: CloudTier | None = None
 
     conversions: Sequence[Conversion] = ()
     """Maps from features of older encoders to those of newer ones."""

@@ -18,9 +18,10 @@ from ..node.node import Node
 from ..node.ordering.write_log import WriteLog
 from ..node.peers.offer_table import DelegationPolicy
 from ..node.resolved_settings import Settings
+from ..node.tiers.cloud.cloud_tier import CloudTier
 from ..node.tiers.identity import Identity
 from ..node.tiers.memory.memory_store import MemoryStore
-from ..node.tiers.tier import Cloud, DiskTier
+from ..node.tiers.tier import DiskTier
 from ..protocol import payload as payloads
 from ..protocol.conversion import Conversion
 from ..protocol.fingerprints import fingerprint
@@ -59,7 +60,7 @@ class Cluster:
         memory_bytes: int = 64 * 1024 * 1024,
         spares_disk: bool = False,
         disk: Callable[[int], DiskTier | None] = lambda index: None,
-        cloud: Callable[[int], Cloud | None] = lambda index: None,
+        cloud: Callable[[int], CloudTier | None] = lambda index: None,
         encoder: Callable[[int], SimulatedEncoder | None] = lambda index: ModeledEncoder(),
         link: Callable[[int], Link] = lambda index: LINKS["lan"],
         memory: Callable[[int], MemoryStore | None] = lambda index: None,

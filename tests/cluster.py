@@ -27,9 +27,10 @@ from edgecache.node.lookup.access_log import AccessLog
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
 from edgecache.node.resolved_settings import Settings
+from edgecache.node.tiers.cloud.cloud_tier import CloudTier
 from edgecache.node.tiers.identity import Identity
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.tiers.tier import Cloud, DiskTier
+from edgecache.node.tiers.tier import DiskTier
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.datagrams import Gone
 from edgecache.simulations.machines import datagrams, transport
@@ -87,7 +88,7 @@ class LocalCluster:
         secondary: Sequence[Any] = (),
         pressure: Callable[[], Any] | None = None,
         disk: DiskTier | None = None,
-        cloud: Cloud | None = None,
+        cloud: CloudTier | None = None,
         memory_bytes: int = 1 << 20,
         policy: EvictionPolicy[bytes] | None = None,
         conversions: Sequence[Conversion] = (),

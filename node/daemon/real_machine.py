@@ -44,8 +44,7 @@ if TYPE_CHECKING:
     from ...common.network.base import Network
     from ...protocol.conversion import Conversion
     from ..lookup.access_log import AccessLog
-    from ..tiers.cloud.cloud_tier import CloudBackend
-    from ..tiers.tier import Cloud
+    from ..tiers.cloud.cloud_tier import CloudBackend, CloudTier
 
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"
@@ -163,7 +162,7 @@ def _create_network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Netw
     return TlsNetwork(create_tls_contexts(keys, node), [key.datagrams for key in keys], stats)
 
 
-async def _create_cloud(config: Config, settings: Settings, identity: Identity, network: Network) -> Cloud | None:
+async def _create_cloud(config: Config, settings: Settings, identity: Identity, network: Network) -> CloudTier | None:
     """Create the cloud tier, or return None if none is configured."""
     if config.cloud is None:
         return None

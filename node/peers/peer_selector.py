@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ...common.network.circuit_breaker import CircuitBreaker
 from ...protocol.messages import Purpose
 from .cost_model import PEERS_MAX
-from .peers import Peers, Reply
+from .peers import Reply
 
 if TYPE_CHECKING:
     from ...protocol import messages
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ..ordering.ordered_write import OrderedWrite
     from ..ring.ring_history import RingHistory
     from .cost_model import CostModel
+    from .peer_client import PeerClient
 
 _T = TypeVar("_T")
 
@@ -42,7 +43,7 @@ class PeerSelector:
         self,
         me: NodeId,
         *,
-        peers: Peers,
+        peers: PeerClient,
         rings: RingHistory,
         costs: CostModel,
         rng: random.Random,

@@ -1,10 +1,10 @@
-"""Interfaces for the disk and cloud tiers."""
+"""The interface that the disk and cloud tiers share, and the rest of the disk tier's."""
 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,9 +12,7 @@ from numpy.typing import NDArray
 from ...protocol.keys import DIGEST_BYTES
 
 if TYPE_CHECKING:
-    from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import EntryVersion
-    from .cloud.queue import CloudChange
 
 Bytes = bytes | bytearray | memoryview
 LabelFilter: TypeAlias = Callable[[NDArray[np.uint64], NDArray[np.uint32]], NDArray[np.bool_]]
@@ -118,80 +116,6 @@ class Tier(Protocol):
 
     async def close(self) -> None:
         """Flush pending writes and close the tier. This is idempotent."""
-
-
-class Cloud(Tier, Protocol):
-    """A shared tier, in which one node's puts and deletes affect all nodes."""
-
-    denials: int
-    """The number of changes that failed for a reason that an immediate retry would not fix."""
-    on_written: Callable[[CloudChange], None]
-    """Called with each queued change once it is complete."""
-    on_uploads_canceled: Callable[[bytes], None]
-    """Called with the name passed to `cancel_uploads`."""
-
-    @property
-    def is_available(self) -> bool:
-        """Whether the circuit breaker would let a request through."""
-
-    def is_queued(self, name: bytes) -> bool:
-        """Return whether a change to a key or an image is waiting or in flight."""
-
-    def mark_missing(self, key: bytes) -> None:
-        """Treat `key` as absent for a while, because its object may not be served."""
-
-    async def get(self, key: bytes, *, is_fresh: bool = False) -> Bytes | None:
-        """Return the data for `key`, or None on a miss. `is_fresh` bypasses the negative cache."""
-
-    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
-        """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
-
-    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> None:
-        """Delete an encoder digest's objects whose labels satisfy `is_obsolete`. Raises `OSError` on failure."""
-
-    def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
-        """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
-
-    @property
-    def is_degraded(self) -> bool:
-        """Whether recent failures have tripped the circuit breaker."""
-
-    def should_query(self, key: bytes, encode_s: float | None) -> bool:
-        """Return whether looking up `key` is worthwhile.
-
-        `encode_s` is the time needed to encode the image instead, or None if there is no image.
-        """
-
-    def is_known_missing(self, key: bytes) -> bool:
-        """Return whether `key` is in the negative cache or has a pending delete."""
-
-    @property
-    def miss_latency_s(self) -> float:
-        """The expected latency of a miss."""
-
-    async def has(self, key: bytes) -> bool:
-        """Return whether `key` exists. Raises `OSError` if the cloud is unavailable."""
-
-    async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
-        """Return the encoders listed in the cloud, cached unless `is_fresh`. Raises `OSError` on failure."""
-
-    async def has_encoder(self, encoder: bytes) -> bool:
-        """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
-
-    def cancel_uploads(self, name: bytes) -> None:
-        """Cancel pending uploads for a key, an image digest or, if `name` is empty, all keys. Stored objects remain."""
-
-    async def remove_and_wait(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
-        """Delete packed keys and image digests, and return the number of entries deleted within `timeout_s`.
-
-        Unfinished deletes continue in the background. `stamp` identifies the client's delete to `on_written`.
-        """
-
-    def remove_encoder(self, encoder: bytes) -> None:
-        """Delete all features for an encoder digest in the background."""
-
-    def counters(self) -> Mapping[str, Any]:
-        """Return the counters reported by GET /v1/stats."""
 
 
 class DiskTier(Tier, Protocol):

@@ -34,9 +34,10 @@ from .tier import in_batches
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import EntryVersion, Payload
+    from .cloud.cloud_tier import CloudTier
     from .doorkeeper import Doorkeeper
     from .memory.memory_store import MemoryStore
-    from .tier import Cloud, DiskTier, Tier
+    from .tier import DiskTier, Tier
 
 # The limit on buffered writes across the lower tiers (`lower_tier.py` limits reads). Further demotions are dropped, so
 # that entries arriving faster than they can be written do not delay all other writes.
@@ -97,7 +98,7 @@ class TieredStore:
         memory: MemoryStore,
         *,
         disk: DiskTier | None = None,
-        cloud: Cloud | None = None,
+        cloud: CloudTier | None = None,
         is_servable: Callable[[Payload], bool] = lambda payload: True,
         is_servable_from_cloud: Callable[[Payload], bool] | None = None,
         hour: Callable[[], int] | None = None,
@@ -589,7 +590,7 @@ class TieredStore:
     async def remove_from_cloud(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         """Delete packed keys and image digests from the cloud, and return the number deleted within `timeout_s`.
 
-        Unfinished deletes continue in the background. `stamp` identifies the client's delete to `Cloud.on_written`.
+        Unfinished deletes continue in the background. `stamp` identifies the client's delete to `CloudTier.on_written`.
         """
         return await self._cloud.remove_and_wait(names, timeout_s, stamp) if self._cloud is not None else 0
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..peers.peer_selector import PeerSelector
     from ..peers.roster import Roster
-    from ..tiers.tier import Cloud
+    from ..tiers.cloud.cloud_tier import CloudTier
     from ..tiers.tiered_store import TieredStore
     from ..validity.admission import ValidityChecker
 
@@ -47,7 +47,7 @@ class CloudRepair:
 
     def __init__(
         self,
-        cloud: Cloud,
+        cloud: CloudTier,
         store: TieredStore,
         validity: ValidityChecker,
         peer_selector: PeerSelector,

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ...discovery.node_id import NodeId
     from ...ring.ring import Ring
     from ...tiers.tiered_store import TieredStore
-    from ..peers import Peers
+    from ..peer_client import PeerClient
 
 # The replicas receive their windows concurrently. Together, these cross a link of 4 Mbit/s within the timeout.
 IN_FLIGHT_BYTES = 1024 * 1024
@@ -32,7 +32,9 @@ PUT_TIMEOUT_S = 2.0
 class Handover:
     """One node's handover to the members of `ring`, which must exclude it. Transfers stop at `deadline`."""
 
-    def __init__(self, store: TieredStore, ring: Ring, peers: Peers, deadline: float, now: Callable[[], float]) -> None:
+    def __init__(
+        self, store: TieredStore, ring: Ring, peers: PeerClient, deadline: float, now: Callable[[], float]
+    ) -> None:
         self.accepted = 0
         """The number of entries that members have taken."""
         self._store = store

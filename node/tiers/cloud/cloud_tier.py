@@ -110,9 +110,12 @@ class CloudTier:
         self.removals = 0
         self.write_failures = 0
         self.denials = 0
+        """The number of changes that failed for a reason that an immediate retry would not fix."""
         self.breaker = CircuitBreaker(rng)
         self.on_written: Callable[[CloudChange], None] = lambda write: None
+        """Called with each queued change once it is complete."""
         self.on_uploads_canceled: Callable[[bytes], None] = lambda name: None
+        """Called with the name passed to `cancel_uploads`."""
         self.last_error = ""
         """The error from the last request, or an empty string if it succeeded."""
         self.upload_error = ""
