@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -141,18 +141,17 @@ def _parse_cloud_url(value: object) -> str:
     return url
 
 
-def _parse_delegate(value: object) -> DelegationPolicy:
-    if not isinstance(value, str) or value not in tuple(DelegationPolicy):
-        raise InvalidValue(
-            f"{value!a}: expected {', '.join(DelegationPolicy)}{suggest_closest(value, DelegationPolicy)}"
-        )
-    return DelegationPolicy(value)
-
-
-def _parse_choice(choices: tuple[str, ...], value: object) -> str:
-    if value not in choices:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(choices)}{suggest_closest(value, choices)}")
+def _parse_choice(choices: Iterable[str], value: object) -> str:
+    """Return `value` if it is one of `choices`."""
+    names = tuple(choices)
+    if value not in names:
+        expected = " or ".join(names) if len(names) == 2 else f"one of {', '.join(names)}"
+        raise InvalidValue(f"{value!a}: expected {expected}{suggest_closest(value, names)}")
     return str(value)
+
+
+def _parse_delegate(value: object) -> DelegationPolicy:
+    return DelegationPolicy(_parse_choice(DelegationPolicy, value))
 
 
 def _parse_bool(value: object) -> bool:
@@ -182,18 +181,6 @@ def _parse_disk_size(value: object) -> int:
     if size != 0 and size < DISK_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {DISK_BYTES_MIN} bytes, or 0 for no disk")
     return size
-
-
-def _parse_disk_admit(value: object) -> str:
-    if value not in ADMISSIONS:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(ADMISSIONS)}{suggest_closest(value, ADMISSIONS)}")
-    return str(value)
-
-
-def _parse_eviction(value: object) -> str:
-    if not isinstance(value, str) or value not in POLICIES:
-        raise InvalidValue(f"{value!a}: expected one of {', '.join(POLICIES)}{suggest_closest(value, POLICIES)}")
-    return value
 
 
 def _parse_list(value: object, expected: str, split: Callable[[str], list[str]]) -> list[str]:
@@ -305,12 +292,6 @@ def _parse_energy(value: object) -> EnergyPrices:
     return EnergyPrices(per_joule, per_byte, per_encode)
 
 
-def _parse_log_format(value: object) -> str:
-    if value not in LOG_FORMATS:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(LOG_FORMATS)}{suggest_closest(value, LOG_FORMATS)}")
-    return str(value)
-
-
 def _parse_access_log_path(value: object) -> Path:
     """Parse a path that must end in `.csv`."""
     path = _parse_path(value)
@@ -360,10 +341,10 @@ PARSERS: dict[str, Callable[[object], Any]] = {
     "data_dir": _parse_path,
     "memory": _parse_memory_size,
     "disk": _parse_disk_size,
-    "disk_admit": _parse_disk_admit,
+    "disk_admit": partial(_parse_choice, ADMISSIONS),
     "max_age": _parse_duration,
     "strict_width": _parse_bool,
-    "eviction": _parse_eviction,
+    "eviction": partial(_parse_choice, POLICIES),
     "encoder": _parse_encoders,
     "device": partial(_parse_choice, DEVICES),
     "encoder_threads": partial(_parse_count, ENCODER_THREADS_MAX),
@@ -386,5 +367,5 @@ PARSERS: dict[str, Callable[[object], Any]] = {
     "share_with": _parse_group,
     "no_shared_memory": _parse_bool,
     "access_log": _parse_access_log_path,
-    "log_format": _parse_log_format,
+    "log_format": partial(_parse_choice, LOG_FORMATS),
 }
