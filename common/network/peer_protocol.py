@@ -64,7 +64,6 @@ class PeerProtocol(asyncio.BufferedProtocol):
         response, or an empty sequence to fall back to normal dispatch.
         """
         self._fast_path = fast_path
-        self.fast_path_bytes_max = FAST_PATH_BYTES_MAX
         self._loop = asyncio.get_running_loop()
         self.connection: Connection
         """Set once connected."""
@@ -154,7 +153,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Process `nbytes` newly received bytes, trying the fast path first."""
         now = self._loop.time()
-        fast_path = self._fast_path if nbytes <= self.fast_path_bytes_max and self._may_write else None
+        fast_path = self._fast_path if nbytes <= FAST_PATH_BYTES_MAX and self._may_write else None
         if fast_path is not None and (request := self.connection.peek_if_idle(now, nbytes)) is not None:
             response = fast_path(self, request)
             for part in response:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ....common.network.peer_protocol import FAST_PATH_BYTES_MAX, PENDING_BYTES_MAX, PeerProtocol
+from ....common.network.peer_protocol import PENDING_BYTES_MAX, PeerProtocol
 from ....common.tasks import TaskSet
 from ....protocol import messages
 from ....protocol.connection import HandshakeCompleted, RequestReceived
@@ -32,7 +32,6 @@ from ....protocol.frames import (
     PLAIN,
     SHORT_BYTES_MAX,
     FrameWriter,
-    split_whole_message,
 )
 from ....protocol.keys import DIGEST_BYTES, EncoderIdentity, FeatureKey
 from ...lookup.bookkeeping import is_bookkeeping
@@ -59,8 +58,7 @@ IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
 DRAIN_TIMEOUT_S = 5.0
 _FOUND = messages.Found()
 _FOUND_HEAD = messages.encode(_FOUND)
-FAST_PUT_BYTES_MAX = 8 * 1024  # Once a connection has put features, frames up to this size try the fast path.
-KIND_AT, STREAM_AT, STREAM_END = 4, 8, 12  # The positions of the message kind and the stream ID in a frame.
+STREAM_AT, STREAM_END = 8, 12  # The position of the stream ID in a frame.
 DIGEST_AT = HEADER_BYTES + 3  # The digest is the first field of a lookup request.
 DIGEST_END = DIGEST_AT + DIGEST_BYTES
 
@@ -112,7 +110,6 @@ class ClientHandler:
             response = None if must_wait else self.respond(host, request, is_admitted)
         elif isinstance(request, messages.ClientPut) and is_admitted and self._api and self._api.is_immediate():
             response = self._api.put_nowait(request, event.blob, host)
-            protocol.fast_path_bytes_max = FAST_PUT_BYTES_MAX
         if response is None and is_admitted and self._api is not None and self._has_capacity(len(event.blob)):
             if isinstance(request, messages.ClientPut):
                 work = partial(self._api.put, request, event.blob, host)
@@ -157,11 +154,8 @@ class ClientHandler:
     def try_fast_path(self, protocol: PeerProtocol, frame: bytes) -> Sequence[Buffer]:
         """Return the raw response to `frame`, or an empty sequence to fall back to regular parsing.
 
-        This fast path applies to a single lookup that need not wait and whose options match an earlier request,
-        and to a small put on a lone node.
+        This fast path applies to a single lookup that need not wait and whose options match an earlier request.
         """
-        if len(frame) > FAST_PATH_BYTES_MAX:
-            return self._try_fast_put(protocol, frame) if frame[KIND_AT] == messages.ClientPut.kind else ()
         parsed, client = self._memory.get_parsed(_frame_template(frame)), protocol.connection.peer
         stream = int.from_bytes(frame[STREAM_AT:STREAM_END], "little")
         if parsed is None or not stream or client is None:
@@ -182,21 +176,6 @@ class ClientHandler:
         if response is self._missing:
             return (self._missing_frame[:STREAM_AT] + frame[STREAM_AT:STREAM_END] + self._missing_frame[STREAM_END:],)
         return _serialize(stream, *response, messages.encode(response.message))
-
-    def _try_fast_put(self, protocol: PeerProtocol, frame: bytes) -> Sequence[Buffer]:
-        """Return the raw response to a put, or an empty sequence if `handle` must respond."""
-        if self._api is None or not self._api.is_immediate() or not (whole := split_whole_message(memoryview(frame))):
-            return ()
-        (kind, stream, head, blob), client = whole, protocol.connection.peer
-        if not stream or client is None or not self._is_admitted(protocol):
-            return ()
-        try:
-            request = messages.decode(kind, head)
-        except RemoteProtocolError:
-            return ()
-        assert isinstance(request, messages.ClientPut)
-        response = self._api.put_nowait(request, blob, protocol.remote[0] if protocol.remote[1] else LOCAL_STREAM)
-        return () if response is None else _serialize(stream, *response, messages.encode(response.message))
 
     def _read_memory(self, host: str, key: bytes, request: messages.ClientGet) -> PeerResponse | None:
         """Return a memory hit, or None."""
