@@ -53,13 +53,12 @@ class BatchUploads:
             await self._persistence.wait_for_backlog()
         encoder = self._find_announced(query) or await self._resolve(query)
         entries = self._parse_entries(request, blob, encoder)
-        warning = "" if self._register_known(encoder, entries) else await self._announce(encoder, entries)
-        results = await self._writes.put_many(
-            list(filter(None, entries)), stream=stream, no_wait=request.no_wait, fence=request.fence
+        results, warning = await self._uploads.store_entries(
+            encoder, list(filter(None, entries)), stream=stream, no_wait=request.no_wait, fence=request.fence
         )
         if query.durable:
             results = await asyncio.gather(*map(self._make_durable, results))
-        return self._build_response(encoder, entries, results, warning)
+        return self._build_response(encoder, entries, results, warning or "")
 
     def store_nowait(
         self, request: messages.ClientPut, blob: memoryview, query: FeatureQuery, stream: str
@@ -68,9 +67,8 @@ class BatchUploads:
         if (encoder := self._find_announced(query)) is None:
             return None
         entries = self._parse_entries(request, blob, encoder)
-        if not self._register_known(encoder, entries):
-            return None
-        results = self._writes.put_nowait(list(filter(None, entries)), stream, request.fence)
+        valid = list(filter(None, entries))
+        results = self._uploads.store_entries_nowait(encoder, valid, stream=stream, fence=request.fence)
         return None if results is None else self._build_response(encoder, entries, results)
 
     async def _resolve(self, query: FeatureQuery) -> EncoderIdentity:
@@ -110,26 +108,7 @@ class BatchUploads:
             entries.append(
                 PutEntry(key, payload, item.fill, (0 if request.deferred else item.since) if item.fill else None)
             )
-        return entries
-
-    def _register_known(self, encoder: EncoderIdentity, entries: Sequence[PutEntry | None]) -> bool:
-        """Do what `_announce` does and return True if the members already know the encoder and its dimension."""
-        dim = self._registry.dimension(encoder).dim
-        for entry in entries:
-            if entry is not None and entry.payload.dim != dim:
-                return False
-        if self._registry.get(encoder.digest) is None:
-            return False
-        self._registry.register_put(encoder, dim)
-        return True
-
-    async def _announce(self, encoder: EncoderIdentity, entries: list[PutEntry | None]) -> str:
-        """Announce `encoder` with the first dimension, replace other `entries` with None, and return any warning."""
-        dim = next((entry.payload.dim for entry in entries if entry), 0)
-        # Until the first dimension has entries, another could replace it without an error or a warning.
-        if encoder.name != UNNAMED:
-            entries[:] = [entry if entry and entry.payload.dim == dim else None for entry in entries]
-        return (dim and await self._encoders.announce(encoder, dim)) or ""
+        return entries if encoder.name == UNNAMED else _keep_first_dimension(entries)
 
     async def _make_durable(self, result: PutResult) -> PutResult:
         """Return `result` once it is durable, or with 0 copies if that fails."""
@@ -149,6 +128,15 @@ class BatchUploads:
             copies[index] = result.copies
             if result.is_overtaken:
                 overtaken.append(index)
-        if results and self._registry.get(encoder.digest) is None:  # It has just been removed.
-            self._registry.register_payload(results[0].payload)
         return messages.ClientStored(copies, self._registry.version_of(encoder), warning, overtaken)
+
+
+def _keep_first_dimension(entries: list[PutEntry | None]) -> list[PutEntry | None]:
+    """Replace the entries whose dimension differs from the first one's with None, so that they are sent again singly.
+
+    Until an encoder's first dimension has stored entries, another could replace it without an error or a warning.
+    """
+    if len(entries) == 1:
+        return entries
+    dim = next((entry.payload.dim for entry in entries if entry), 0)
+    return [entry if entry and entry.payload.dim == dim else None for entry in entries]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from ....common.tasks import offload_if_large
@@ -14,8 +14,10 @@ from ....protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity, FeatureKe
 from ....protocol.notes import EMPTY_NOTE
 from ....protocol.tensor_files import InvalidTensor, parse_npy, parse_safetensors
 from ...validity.versions.errors import AmbiguousEncoder
+from ...writes.batches import PutEntry
 
 if TYPE_CHECKING:
+    from ....protocol.fences import Fence
     from ....protocol.payload import Payload
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
@@ -62,20 +64,45 @@ class Uploads:
         """
         versions = self._versions
         payload = await self.with_encoders_known(query, lambda: parse_upload(media_type, body, digest, query, versions))
-        warning = await self._encoders.announce(payload.key.encoder, payload.dim)
-        stored = await self._writes.put(
-            payload,
-            stream=stream,
-            is_fill=is_fill,
-            since=query.since if is_fill else None,
-            no_wait=query.wait_s == 0,
-            fence=query.fence,
+        entry = PutEntry(payload.key, payload, is_fill, query.since if is_fill else None)
+        (stored,), warning = await self.store_entries(
+            payload.key.encoder, [entry], stream=stream, no_wait=query.wait_s == 0, fence=query.fence
         )
-        payload = stored.payload
-        versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
         if stored.copies == 0 and not stored.is_overtaken:
-            raise NoSpace(f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
+            raise NoSpace(f"No node has space for {stored.payload.nbytes} bytes. Increase --memory or --disk.")
         return stored, warning
+
+    async def store_entries(
+        self, encoder: EncoderIdentity, entries: Sequence[PutEntry], *, stream: str, no_wait: bool, fence: Fence | None
+    ) -> tuple[list[PutResult], str | None]:
+        """Announce `encoder` if it is new, and store `entries` as one write. Return their results and any warning."""
+        warning = None
+        if entries and not self._register_if_known(encoder, entries):
+            warning = await self._encoders.announce(encoder, entries[0].payload.dim)
+        results = await self._writes.put_many(entries, stream=stream, no_wait=no_wait, fence=fence)
+        if results:  # The encoder may have been removed from the registry meanwhile.
+            self._versions.registry.register_payload(results[0].payload)
+        return results, warning
+
+    def store_entries_nowait(
+        self, encoder: EncoderIdentity, entries: Sequence[PutEntry], *, stream: str, fence: Fence | None
+    ) -> list[PutResult] | None:
+        """Do what `store_entries` does, or return None if that would wait. See `WriteCoordinator.put_nowait`."""
+        if not self._register_if_known(encoder, entries):
+            return None
+        return self._writes.put_nowait(entries, stream, fence)
+
+    def _register_if_known(self, encoder: EncoderIdentity, entries: Sequence[PutEntry]) -> bool:
+        """Record the put and return True if the members already know the encoder and its dimension."""
+        registry = self._versions.registry
+        dim = registry.dimension(encoder).dim
+        if registry.get(encoder.digest) is None:
+            return False
+        for entry in entries:
+            if entry.payload.dim != dim:
+                return False
+        registry.register_put(encoder, dim)
+        return True
 
     async def with_encoders_known(self, query: FeatureQuery, resolve: Callable[[], Awaitable[_T]]) -> _T:
         """Await `resolve()` once this node knows the encoders that `query` could name."""
