@@ -86,6 +86,8 @@ MOVED_MODULES = {
     "node.flags": "node.daemon.user_settings.flags",
     "node.identity": "node.tiers.identity",
     "node.inconclusive": "node.peers.inconclusive",
+    "node.lookup.deadline": "node.peers.deadline",
+    "node.lookup.peer_search": "node.peers.peer_search",
     "node.members": "node.discovery",
     "node.members.advertiser": "node.discovery.advertiser",
     "node.members.bootstrapper": "node.discovery.bootstrapper",

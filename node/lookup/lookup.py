@@ -33,13 +33,13 @@ from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
 from ...protocol.keys import SearchableKey
+from ..peers.deadline import Deadline
 from ..peers.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveBatch, InconclusiveMiss
 from ..peers.peers import FETCH_TIMEOUT_S
 from ..peers.replication.replicator import PUT_TIMEOUT_S
 from ..peers.stream_ids import StreamIds
 from .conversion_fallback import ConversionFallback
 from .counter import RequestCounter
-from .deadline import Deadline
 from .memory_reader import MemoryReader
 from .prefetch.feed import PrefetchFeed
 from .race import EncodeRace, RaceState

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
-    from .deadline import Deadline
+    from ..peers.deadline import Deadline
 
 
 class LookupScope(StrEnum):

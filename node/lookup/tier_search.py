@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from ...protocol.features import Source
 from ..peers.inconclusive import ConcurrentWrite, InconclusiveMiss
-from .peer_search import PeerSearch
+from ..peers.peer_search import PeerSearch
 from .results import FoundFeatures, LookupOptions, LookupScope
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 from edgecache.client.cli.formatting import format_status
-from edgecache.node.lookup.deadline import Deadline
-from edgecache.node.lookup.peer_search import PeerSearch
 from edgecache.node.node import Node
+from edgecache.node.peers.deadline import Deadline
+from edgecache.node.peers.peer_search import PeerSearch
 from edgecache.node.peers.replication import rebalancer as limits
 from edgecache.node.ring.ring_history import REBALANCE_DELAY_S
 from edgecache.protocol import payload as payloads

@@ -16,8 +16,8 @@ from ....protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtoc
 from ....protocol.features import Source
 from ....protocol.keys import DIGEST_BYTES, FeatureKey, QueryKey, SearchableKey, TextKey, digest_of
 from ....protocol.texts import is_text
-from ...lookup.deadline import Deadline
 from ...lookup.results import LookupOptions, Requester
+from ...peers.deadline import Deadline
 
 if TYPE_CHECKING:
     from ....common.stats import Stats

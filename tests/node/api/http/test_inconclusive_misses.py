@@ -39,7 +39,7 @@ def stored(digest: str, encoder: EncoderIdentity) -> payloads.Payload:
 
 @pytest.fixture(autouse=True)
 def _short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgecache.node.lookup.deadline.WAIT_DEFAULT_S", 0.05)
+    monkeypatch.setattr("edgecache.node.peers.deadline.WAIT_DEFAULT_S", 0.05)
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ async def test_delete_succeeds_despite_an_unresponsive_member(
 async def test_a_request_does_not_wait_for_a_cloud_that_is_down(
     cluster, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgecache.node.lookup.deadline.WAIT_DEFAULT_S", 30.0)
+    monkeypatch.setattr("edgecache.node.peers.deadline.WAIT_DEFAULT_S", 30.0)
     cloud = FakeTier()
     cloud.error = OSError("no route")
     cloud.is_degraded = True
@@ -168,7 +168,7 @@ async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: LocalNo
 async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, node: LocalNode
 ) -> None:
-    monkeypatch.setattr("edgecache.node.lookup.deadline.WAIT_DEFAULT_S", 30.0)
+    monkeypatch.setattr("edgecache.node.peers.deadline.WAIT_DEFAULT_S", 30.0)
     async with aio.timeout(10.0):
         encoded = await cache.encode(b"an image", encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
         assert encoded.node == ""

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ..peers.inconclusive import WAIT_DEFAULT_S, ConcurrentWrite, InconclusiveMiss
-from ..peers.peers import FETCH_TIMEOUT_S, NO_WAIT_S
+from .inconclusive import WAIT_DEFAULT_S, ConcurrentWrite, InconclusiveMiss
+from .peers import FETCH_TIMEOUT_S, NO_WAIT_S
 
 _T = TypeVar("_T")
 

@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
-from ..peers.inconclusive import InconclusiveMiss, unresponsive_error
+from .inconclusive import InconclusiveMiss, unresponsive_error
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..discovery.node_id import NodeId
-    from ..peers.peer_selector import PeerSelector
     from .deadline import Deadline
+    from .peer_selector import PeerSelector
 
 
 class PeerSearch:
