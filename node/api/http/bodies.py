@@ -50,13 +50,17 @@ class BodyReader:
         self.bytes_max = bytes_max
         self._small_bytes_max = int(total_bytes_max * SMALL_SHARE)
         self._whole = MemoryBudget(total_bytes_max // 4), MemoryBudget(total_bytes_max)
-        self._small, self._large = map(BudgetShare, self._whole)
+        self.reset_share()
 
     def create_share(self) -> BodyReader:
         """Return a reader with the same budget, of which `divide` can limit its part."""
         share = copy.copy(self)
-        share._small, share._large = map(BudgetShare, self._whole)
+        share.reset_share()
         return share
+
+    def reset_share(self) -> None:
+        """Start with an unused share of the whole budget."""
+        self._small, self._large = map(BudgetShare, self._whole)
 
     def divide(self, shares: int) -> None:
         """Limit this reader to one of `shares` equal parts of the budget."""

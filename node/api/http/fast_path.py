@@ -6,6 +6,7 @@ raw header bytes, excluding the digest. Anything unusual falls back to aiohttp.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from email.utils import formatdate
@@ -279,7 +280,8 @@ FAST_PATH = web.AppKey("hits", HttpFastPath)
 
 def _parse_headers(connection: web.RequestHandler, head: bytes) -> web.Request | None:
     """Parse a request line and headers with aiohttp. Return None if they are malformed or switch protocols."""
-    parser = HttpRequestParser(connection, connection._loop, len(head))
+    loop = asyncio.get_running_loop()
+    parser = HttpRequestParser(connection, loop, len(head))
     try:
         messages, is_upgraded, _ = parser.feed_data(head)
     except HttpProcessingError:
@@ -287,4 +289,4 @@ def _parse_headers(connection: web.RequestHandler, head: bytes) -> web.Request |
     if len(messages) != 1 or is_upgraded:
         return None
     unused: Any = None  # No response is written through this request, so it needs no writer or task.
-    return web.Request(*messages[0], connection, unused, unused, connection._loop)
+    return web.Request(*messages[0], connection, unused, unused, loop)
