@@ -13,12 +13,13 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
+from .deadline import Deadline
 from .inconclusive import InconclusiveMiss, unresponsive_error
+from .peers import FETCH_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..discovery.node_id import NodeId
-    from .deadline import Deadline
     from .peer_selector import PeerSelector
 
 
@@ -40,7 +41,9 @@ class PeerSearch:
         nodes = [node for node in self._selector.possible_holders(key) if (node, key) not in self._misses]
         return unresponsive_error(list(map(self._selector.peers.name, nodes))) if nodes else None
 
-    async def fetch(self, accept: Callable[[NodeId, Sequence[Payload]], Iterable[bytes]]) -> None:
+    async def fetch(
+        self, accept: Callable[[NodeId, Sequence[Payload]], Iterable[bytes]], *, probes_unsynced: bool = True
+    ) -> None:
         """Pass the payloads in each response to `accept`, which returns the keys that need no further search.
 
         If this is canceled, `accept` still receives the payloads that have arrived in full.
@@ -53,7 +56,8 @@ class PeerSearch:
         try:
             await self._fetch_by_rank(self._rank_each(selector.holders))
             await self._fetch_by_rank(self._rank_each(selector.extra_holders))
-            await self._fetch_from_unsynced()
+            if probes_unsynced:
+                await self._fetch_from_unsynced()
             await self._wait()
         finally:
             self._in_flight.cancel()
@@ -160,3 +164,23 @@ class PeerSearch:
             )
             for task in done:
                 task.result()
+
+
+async def fetch_in_background(
+    selector: PeerSelector, key: bytes, accept: Callable[[Payload], bool], now: Callable[[], float]
+) -> Payload | None:
+    """Return the first payload of `key` that `accept` takes, for work that does not need a certain miss.
+
+    Only responsive peers that own or list the key are queried.
+    """
+    found: list[Payload] = []
+
+    def on_response(_: NodeId, payloads: Sequence[Payload]) -> list[bytes]:
+        if not accept(payloads[0]):
+            return []
+        found.append(payloads[0])
+        return [key]
+
+    deadline = Deadline(now, wait_s=0, timeout_s=FETCH_TIMEOUT_S)
+    await PeerSearch(selector, [key], deadline, now).fetch(on_response, probes_unsynced=False)
+    return found[0] if found else None

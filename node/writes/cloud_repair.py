@@ -19,6 +19,7 @@ from ...protocol.payload import STAMP_MAX, EntryVersion, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
 from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_clear, is_encoder_wide
+from ..peers.peer_search import fetch_in_background
 from ..tiers.cloud.queue import CloudChange, WriteKind
 from .key_repair import NO_OBJECT, KeyStamps, Repair
 
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
-FETCH_TIMEOUT_S = 2.0
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
 EXPIRIES_PER_AGE = 8  # Each pass costs one small request per object.
 EXPIRY_S_MAX = 24 * 3600.0
@@ -181,15 +181,10 @@ class CloudRepair:
         return 2 * (states.count(MemberState.ALIVE) + 1) > len(states) + 1
 
     async def _fetch_current(self, key: bytes) -> Payload | None:
-        """Fetch `key` locally or from a replica. Return None unless it is valid."""
-        selector, payload = self._peer_selector, await self._store.read(key)
-        for node in selector.holders(key):
-            if (
-                payload is None
-                and selector.is_available(node)
-                and (reply := await selector.get(node, key, FETCH_TIMEOUT_S))
-            ):
-                payload = reply.payload
+        """Fetch `key` locally or from a peer. Return None unless it is valid."""
+        payload = await self._store.read(key)
+        if payload is None:
+            payload = await fetch_in_background(self._peer_selector, key, self._validity.may_serve, self._now)
         return payload if payload and self._validity.may_serve(payload) else None
 
     def _on_written(self, write: CloudChange) -> None:

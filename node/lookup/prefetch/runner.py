@@ -8,11 +8,12 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from ....common.tasks import TaskSet
-from ...peers.peers import FETCH_TIMEOUT_S
+from ...peers.peer_search import fetch_in_background
 from ...tiers.tiered_store import CLOUD_TIMEOUT_S
 from .forecasts import PrefetchPlanner
 
 if TYPE_CHECKING:
+    from ....protocol.payload import Payload
     from ...peers.peer_selector import PeerSelector
     from ...tiers.tiered_store import TieredStore
     from ...writes.local_writer import LocalWriter
@@ -66,16 +67,13 @@ class PrefetchRunner:
         This does not count as a request or a hit. Only the key's replicas and peers that list it are queried.
         """
         started = self._now()
+
+        def store(payload: Payload) -> bool:
+            return self._writer.store(payload, started, cost_s=self._now() - started)
+
         payload = await self._store.get_from_disk(key)
-        selector = self._selector
-        for node in filter(
-            selector.is_available, [*selector.holders(key), *selector.extra_holders(key)] if payload is None else ()
-        ):
-            reply = await selector.get(node, key, FETCH_TIMEOUT_S)
-            payload = reply.payload if reply is not None else None
-            if payload is not None and self._writer.store(payload, started, cost_s=self._now() - started):
-                break
-            payload = None
+        if payload is None:
+            payload = await fetch_in_background(self._selector, key, store, self._now)
         if payload is None:
             payload = await self._store.get_from_cloud(key, CLOUD_TIMEOUT_S)
         return payload.nbytes if payload is not None else 0
