@@ -1,5 +1,8 @@
 """Image encoders: models, image decoding, batching and the worker process that runs inference.
 
+Start with `load.py`, which turns the value of `--encoder` into a model. contributing/architecture.md explains how to
+add one.
+
 Importing this package opts the process and its children out of ONNX Runtime and OpenVINO telemetry, unless the user has
 set the variables below. Both libraries read them on import, and a custom encoder may import either library itself.
 """

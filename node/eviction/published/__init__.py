@@ -1,1 +1,1 @@
-"""Policies from the literature, used as baselines and selectable with `--eviction`."""
+"""Policies from the literature, used as baselines and selectable with `--eviction`. Start with `fifo.py`."""
