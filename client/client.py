@@ -807,4 +807,4 @@ class Client:
 
     async def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
         """Return the `stats` of the node at each of `urls`, keyed by URL. Nodes that do not respond are omitted."""
-        return await self._http.get_from_each(urls, "/v1/stats", responses.parse_stats)
+        return await self._http.queries.get_from_each(urls, "/v1/stats", responses.parse_stats)

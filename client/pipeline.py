@@ -58,7 +58,8 @@ class RequestPipeline:
     @property
     def honors_fences(self) -> bool:
         """Whether the node drops a fill that a later write has overtaken. Older releases let it replace that write."""
-        return self._http.clock.is_set if (transport := self._http.socket) is None else transport.honors_fences
+        transport = self._http.current_node.socket
+        return self._http.clock.is_set if transport is None else transport.honors_fences
 
     async def run(self, request: Request[_T], *, strict: bool = False) -> _T:
         """Run `request` on the event loop and return its result. Large payloads are decoded in a worker thread.
@@ -83,14 +84,14 @@ class RequestPipeline:
 
     def _socket_for(self, request: Request[Any]) -> SocketTransport | None:
         """Return the socket transport, unless `request` needs HTTP to name its default encoder to the node."""
-        transport = self._http.socket
+        transport = self._http.current_node.socket
         if transport is None or transport.resolves_default or not request.means_default:
             return transport
         return None
 
     async def _send(self, request: Request[Any], transport: SocketTransport | None) -> None:
         if transport is not None:
-            self._http.refresh_if_due()
+            self._http.current_node.refresh_if_due()
             try:
                 for message, blob, handle in request.socket_exchanges(transport):
                     response = await transport.send(message, blob)
@@ -121,7 +122,7 @@ class RequestPipeline:
                     return request.result
             expires_at = _expiry(request)
             if transport is not None:
-                self._http.refresh_if_due()
+                self._http.current_node.refresh_if_due()
                 try:
                     for message, blob, handle in request.socket_exchanges(transport):
                         if handle(transport, transport.send_blocking(message, blob, expires_at)):

@@ -39,7 +39,7 @@ class PrivateNotices:
     def __init__(self, http: HttpTransport) -> None:
         self.has_stored = False
         self._http = http
-        self._has_configured_node = bool(http.urls)
+        self._has_configured_node = bool(http.nodes.urls)
         self._url = ""
         self._has_reported_move = False
         self._reported: set[str] = set()
@@ -50,8 +50,8 @@ class PrivateNotices:
 
     def record_node(self) -> None:
         """Note which node has responded, and say so if that leaves the private node's entries unused."""
-        url = next(iter(self._http.urls), "")
-        if url == self._url or self._has_configured_node or not self._http.starts_private_node:
+        url = next(iter(self._http.nodes.urls), "")
+        if url == self._url or self._has_configured_node or not self._http.discovery.starts_private_node:
             return
         self._url = url
         if url != private_node.URL and not self._has_reported_move and autostart.has_entries():
@@ -114,7 +114,7 @@ class PrivateNotices:
 
     @property
     def _is_private(self) -> bool:
-        return self._http.urls[:1] == (private_node.URL,)
+        return self._http.nodes.urls[:1] == (private_node.URL,)
 
     def _report_full(self, capacity_bytes: int, variable: str, next_step: str = "") -> None:
         suggested_gib = math.ceil(4 * max(capacity_bytes, 2 * self._largest_bytes) / 1024**3)

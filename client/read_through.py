@@ -81,7 +81,7 @@ class ReadThroughCache:
         self._http = http
         self._probes: TaskSet[None] = TaskSet()
         self._autostart = autostart.Autostart()
-        self._is_pinned_to_private_node = http.urls == (private_node.URL,)
+        self._is_pinned_to_private_node = http.nodes.urls == (private_node.URL,)
         self._has_prepared_private_node = False
         self._has_evicted = False
         self._missed_at: dict[tuple[bytes, str | None], int] = {}  # The stamp of each miss, by digest and encoder.
@@ -103,7 +103,7 @@ class ReadThroughCache:
 
     async def find_in_memory(self, digest: bytes, options: RequestOptions, executor: Executor) -> Features | None:
         """Return a hit in shared memory. A single lookup tries this first, to skip the setup of `find`."""
-        if (transport := self._http.socket) is None or (memory := transport.memory) is None:
+        if (transport := self._http.current_node.socket) is None or (memory := transport.memory) is None:
             return None
         return await executor.compute(memory.estimate_bytes(options), memory.get, digest, options)
 
@@ -168,8 +168,8 @@ class ReadThroughCache:
     @property
     def has_failed_to_start_node(self) -> bool:
         """Whether the user has been told why the private node that this client needs does not start."""
-        needs_private_node = self._http.urls in ((), (private_node.URL,))
-        return needs_private_node and (self._autostart.has_warned or self._http.autostart.has_warned)
+        needs_private_node = self._http.nodes.urls in ((), (private_node.URL,))
+        return needs_private_node and (self._autostart.has_warned or self._http.discovery.autostart.has_warned)
 
     async def probe(self) -> bool:
         """Return whether a node is responding. Only the first probe is awaited in full; later ones continue alone."""
@@ -192,7 +192,7 @@ class ReadThroughCache:
         try:
             self.notices.record_start(await self._http.request("GET", "/v1/stats", responses.parse_stats))
             self.notices.record_node()
-            await self._http.wait_for_socket(FETCH_TIMEOUT_MIN_S)  # The first call needs it for its lease.
+            await self._http.current_node.wait_for_socket(FETCH_TIMEOUT_MIN_S)  # The first call needs it for its lease.
             self.is_responsive = True
         except EdgeCacheError as error:
             self.is_responsive, self.failure = False, error
@@ -202,8 +202,8 @@ class ReadThroughCache:
 
         Without a URL, the transport's search starts the node if it finds no other.
         """
-        urls = self._http.urls
-        if not self._http.starts_private_node or urls not in ((), (private_node.URL,)):
+        urls = self._http.nodes.urls
+        if not self._http.discovery.starts_private_node or urls not in ((), (private_node.URL,)):
             return
         is_first, self._has_prepared_private_node = not self._has_prepared_private_node, True
         is_stopped = self._is_pinned_to_private_node and not autostart.is_serving()
@@ -211,7 +211,7 @@ class ReadThroughCache:
             await self._autostart.start()
 
     def _get_live_memory(self) -> SharedMemoryTransport | None:
-        memory = None if (transport := self._http.socket) is None else transport.memory
+        memory = None if (transport := self._http.current_node.socket) is None else transport.memory
         return memory if memory is not None and memory.is_alive else None
 
     def _find_pending(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:

@@ -56,7 +56,7 @@ class CommandClient(Client):
             fleet = await self.fleet()
             if has_unidentified_models(fleet) or any(kept.matches(model) for model in list_running_models(fleet)):
                 return None
-            is_own_node = self._http.default_encoder.follows(self._http.urls[0])
+            is_own_node = self._http.default_encoder.follows(self._http.nodes.urls[0])
             defaults = [fleet["node"].get("encoder")] if is_own_node else []
             if not has_absent_members(fleet):
                 defaults += [member.get("encoder") for member in fleet["members"]]

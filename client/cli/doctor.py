@@ -141,7 +141,7 @@ async def _get_json(
     try:
         http = HttpTransport(url, HTTP_TIMEOUT_S, tokens, keys)
         try:
-            response = await http.get_once(http.urls[0], path)
+            response = await http.get_once(http.nodes.urls[0], path)
         finally:
             await http.close()
         if response.status == 401:

@@ -152,7 +152,7 @@ class ModelCache:
 
     def may_hide_entries(self) -> bool:
         """Return whether the node is a private one that may later serve entries which it lacks now."""
-        return self._client._client._http.urls[:1] == (private_node.URL,) and autostart.may_hide_entries()
+        return self._client._client._http.nodes.urls[:1] == (private_node.URL,) and autostart.may_hide_entries()
 
     def clear(self, encoder: str, version: str) -> None:
         """Delete the entries of one version of `encoder`. Raises the errors of `SyncClient.clear`."""
@@ -169,7 +169,7 @@ class ModelCache:
         client, loop, writes = self._client._client, self._client._loop, self._client._writes
 
         def send(request: ClaimRequest) -> None:
-            if cache.is_responsive is not False and client._http.socket is not None:
+            if cache.is_responsive is not False and client._http.current_node.socket is not None:
                 client._pipeline.run_blocking(request, executor.run_on_loop)
 
         async def send_after_fills(request: ClaimRequest) -> None:
@@ -226,7 +226,7 @@ class ModelCache:
     def _connect(self) -> tuple[ReadThroughCache, InlineExecutor]:
         """Return this process's read-through cache and its executor. Raises `RuntimeError` if the client is closed."""
         client = self._client._get_client(flush=False)
-        client._http.starts_private_node |= self._autostart  # A forked child has a new transport.
+        client._http.discovery.starts_private_node |= self._autostart  # A forked child has a new transport.
         return client._read_through, InlineExecutor(self._client._run_on_loop)
 
     def _record_failed_put(self, error: Exception) -> None:

@@ -1,40 +1,39 @@
-"""The HTTP transport, with node discovery, membership refresh and failover. `http_sender.py` sends each request."""
+"""The HTTP transport, which tries one node after another until a request succeeds.
+
+`node_selector.py` decides their order, and `http_sender.py` sends each attempt. `discovery.py` finds the first node,
+and `current_node.py` learns the others from it.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import math
-import os
 import random
-import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from errno import ECONNREFUSED
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
-import msgspec
 from yarl import URL
 
-from ...common import private_node
-from ...common.network.cluster_key import READ_ONLY_PREFIX
 from ...common.tasks import TaskSet
 from ...compat import aio
-from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
+from ...protocol.errors import CorruptPayload, InvalidValue
 from ...protocol.fences import UPLOAD_BYTES_PER_S, WriteClock
 from ...protocol.http import DEFAULT_ENCODER_HEADER, DELEGATE_HEADER, FENCE_HEADER, SINCE_HEADER
-from .. import autostart, environment
+from .. import environment
 from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NoNodeAnswers, Refused
+from .current_node import CurrentNode
 from .default_encoder import DefaultEncoder, EncoderName
+from .discovery import NodeDiscovery
 from .http_sender import HttpResponse as HttpResponse
 from .http_sender import HttpSender, describe_connection_error
-from .recovery import RecoveryProbe, can_resolve
-from .socket import Endpoint, SocketTransport
-from .urls import has_prefix, list_member_urls, normalize_url, parse_membership
+from .node_queries import CLUSTER_BYTES_MAX, NodeQueries
+from .node_selector import NodeSelector
+from .urls import has_prefix, normalize_url
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
@@ -44,23 +43,6 @@ CONNECT_TIMEOUT_S = 1.0
 # waiting for the cloud, its encoder or a slow link. A node that fails to respond within CONNECT_TIMEOUT_S is hung.
 HEALTH_CHECK_INTERVAL_S = 2.0
 _HEALTH_CHECK_INTERVAL_MIN_S = 0.02
-# A timeout that fires this late means that the client process itself was stalled.
-_STALLED_S = 0.05
-# For this long, a hung node is only a last resort, so that later calls do not wait for it too.
-COOLDOWN_S = 10.0
-PROBE_TIMEOUT_S = 3.0
-# A client leaves a working node only after its own has answered this many probes in a row. Meanwhile, its own node
-# catches up on the writes that it missed.
-PROBES_BEFORE_RETURN = 2
-# If the socket still cannot be opened after this many, a firewall may block it. Each refresh then tries again.
-ANSWERED_PROBES_MAX = 4
-MDNS_TIMEOUT_S = 3.0
-# A new user's first call waits for this search. Queries are sent after 0.1 s and 1.1 s.
-AUTOSTART_MDNS_TIMEOUT_S = 1.5
-# The minimum interval between mDNS searches.
-MDNS_INTERVAL_S = 30.0
-REFRESH_INTERVAL_S = 30.0
-NODES_MAX = 64
 FENCES_MAX = 5  # Attempts at one write on one node. Each gets more time than the last.
 REPORTED_DOWN_NODES_MAX = 8
 # The limits are separate so that quick requests never wait behind encodes. Excess requests queue in the client, because
@@ -68,21 +50,10 @@ REPORTED_DOWN_NODES_MAX = 8
 QUICK_REQUESTS_MAX = 32
 SLOW_REQUESTS_MAX = 32
 
-CLUSTER_BYTES_MAX = 4 * 1024 * 1024
-_HEALTH_BYTES_MAX = 4096
 # A timeout error mentions the time spent queued in the client if it is at least this long.
 REPORTED_QUEUE_TIME_MIN_S = 0.1
 
 _T = TypeVar("_T")
-
-_log = logging.getLogger(__name__)
-
-# A child that is forked while another thread imports a module can never use that module, so forks wait for this lock.
-_import_lock = threading.Lock()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_import_lock.acquire, after_in_parent=_import_lock.release, after_in_child=_import_lock.release
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,11 +83,7 @@ class _Declined(Exception):
 
 
 class HttpTransport:
-    """Sends HTTP requests to the current node, and fails over to the other known nodes.
-
-    The client's own node is the configured one, or else the one on this machine. After a failure, it is probed in the
-    background until it is the current node again. This class also opens and replaces the socket transport.
-    """
+    """Sends HTTP requests to the current node, and fails over to the other known nodes."""
 
     def __init__(
         self, url: str | None, timeout_s: float, tokens: Sequence[str] = (), keys: Sequence[ClusterKey] = ()
@@ -125,60 +92,50 @@ class HttpTransport:
 
         The bearer `tokens` are tried in turn. The cluster `keys` verify nodes and encrypt both transports.
         """
-        self.clock = WriteClock(random.Random())
-        self._clockless_url = ""  # The last node that was asked for its clock. Older releases do not report it.
-        self._keys = keys
         if url is None and tokens:
             url = DEFAULT_URL  # Skip mDNS, because anyone who responded would receive the token.
-        self._configured_url = None if url is None else normalize_url(url)
-        self._own_url = self._configured_url or DEFAULT_URL
-        self.default_encoder = DefaultEncoder(self._own_url, is_configured=url is not None)
-        self.has_credentials = bool(tokens)
-        self._own_responded_at = -math.inf
-        self._recovery = RecoveryProbe(self._probe_own_node)
-        self._answered_probes = 0
+        self.nodes = NodeSelector(None if url is None else normalize_url(url), DEFAULT_URL, CONNECT_TIMEOUT_S)
+        self.clock = WriteClock(random.Random())
         self._sender = HttpSender(tokens, keys, self.clock, CONNECT_TIMEOUT_S)
-        self.is_read_only = any(token.startswith(READ_ONLY_PREFIX) for token in tokens)
+        self.is_read_only = self._sender.is_read_only
         try:
             self.timeout_s = float(timeout_s)
         except (TypeError, ValueError):
             raise InvalidValue(f"timeout_s {timeout_s!a:.80}: expected a number of seconds") from None
-        self._urls: list[str] = [] if self._configured_url is None else [self._configured_url]
-        self._down_until: dict[str, float] = {}
-        self._excluded: list[str] = []  # One item for each put that is failing over.
-        self._next_refresh_at = 0.0
-        self._next_mdns_at = 0.0
-        self._needs_discovery = self._configured_url is None
-        self._discovery_lock = asyncio.Lock()
-        self._searched_at = 0.0
+        self._background: TaskSet[None] = TaskSet()
+        self.queries = NodeQueries(self._sender, self.nodes)
+        self.current_node = CurrentNode(
+            self.nodes,
+            self._sender,
+            self.queries,
+            DefaultEncoder(self.nodes.own_url, is_configured=url is not None),
+            self._background,
+            clock=self.clock,
+            keys=keys,
+            timeout_s=self.timeout_s,
+        )
+        self.discovery = NodeDiscovery(self.nodes, self.queries, self.current_node, self._background, self.timeout_s)
+        self._clockless_url = ""  # The last node that was asked for its clock. Older releases do not report it.
         self._quick_slots = asyncio.Semaphore(QUICK_REQUESTS_MAX)
         self._slow_slots = asyncio.Semaphore(SLOW_REQUESTS_MAX)
-        self.starts_private_node = False
-        """Whether a search that finds no node starts the private one."""
-        self.autostart = autostart.Autostart()
-        self._has_reported_unusable = False
-        self.socket: SocketTransport | None = None
-        """The socket transport to the current node, if one is open."""
-        self._open_task: asyncio.Task[None] | None = None
-        self._refreshes: TaskSet[None] = TaskSet()
 
     @property
-    def urls(self) -> tuple[str, ...]:
-        """The URLs of the known nodes, in the order in which they are tried."""
-        return tuple(self._urls)
+    def default_encoder(self) -> DefaultEncoder:
+        """The encoder that a request without one means, whichever node serves it."""
+        return self.current_node.default_encoder
 
     def inherit(self, parent: HttpTransport) -> None:
         """Adopt the nodes and the default encoder of the `parent` process, so that a forked child can fail over."""
-        self._urls = list(dict.fromkeys([*self._urls, *parent.urls]))[:NODES_MAX]
-        self.default_encoder = parent.default_encoder
+        self.nodes.add_fallbacks(parent.nodes.urls)
+        self.current_node.default_encoder = parent.default_encoder
 
     async def close(self) -> None:
         """Close all connections; a later request opens new ones."""
-        self._close_socket(cancel=True)
+        self.current_node.close_socket(cancel=True)
         sessions = self._sender.detach_sessions()
-        self._refreshes.cancel()
-        await self._recovery.close()
-        await self._refreshes.close()
+        self._background.cancel()
+        await self.current_node.stop_recovery()
+        await self._background.close()
         for session in sessions:
             await session.close()
 
@@ -244,19 +201,15 @@ class HttpTransport:
         refusal: Refused | None = None
         unauthorized: dict[str, Refused] = {}
         failures: list[str] = []
-        if self._configured_url is None and self._urls[:1] == [private_node.URL]:
-            self._needs_discovery |= not autostart.is_serving()  # It has exited, or a regular node has taken over.
-        if self._needs_discovery:
-            await self._discover(deadline)
+        await self.discovery.search_if_needed(deadline)
         started_at = loop.time()
-        urls = self._available_urls(started_at)
-        skipped = [url for url in self._urls if url not in urls]
-        last_resort = self._choose_last_resort(skipped)
+        urls, skipped, last_resort = self.nodes.choose(started_at)
         for url in urls + last_resort:
             sent_at = loop.time()
             if url in last_resort and sent_at < deadline:
                 skipped.remove(url)
-                if not await self._check_health(url, deadline - sent_at):  # This is quicker than a request that hangs.
+                # A health check is quicker than a request that hangs.
+                if not await self.queries.check_health(url, deadline - sent_at):
                     failures.append(f"{url} has not responded since a recent timeout")
                     break
             if loop.time() >= deadline:
@@ -271,8 +224,7 @@ class HttpTransport:
                     unauthorized[url] = declined.refusal
                 elif refusal is None:  # The first node's reason is the most useful.
                     refusal = declined.refusal
-                if url == self._own_url:
-                    self._own_responded_at = loop.time()
+                self.nodes.record_refusal(url, loop.time())
                 continue
             except aio.TIMEOUT_ERRORS:
                 failures.append(f"{url} did not respond within {loop.time() - sent_at:.1f} s")
@@ -281,7 +233,7 @@ class HttpTransport:
                 is_refused = isinstance(error, aiohttp.ClientConnectorError) and error.os_error.errno == ECONNREFUSED
                 failures.append(f"{url}: {describe_connection_error(error)}{self._suggest(url) if is_refused else ''}")
                 continue
-            await self._record_success(url, started_at, deadline)
+            await self.current_node.record_success(url, started_at, deadline)
             return result
         if unauthorized and refusal is None and not failures:
             raise next(iter(unauthorized.values()))
@@ -289,15 +241,15 @@ class HttpTransport:
         failures += [f"{url} was skipped after a recent timeout" for url in skipped[:REPORTED_DOWN_NODES_MAX]]
         if refusal is not None:  # An unreachable node may have been able to serve it, so list the failures too.
             raise Refused(refusal.status, "; ".join([refusal.detail, *failures]), refusal.retry_after_s)
-        self._needs_discovery = self._configured_url is None  # The next call runs discovery again.
-        if len(self._urls) > 1:  # Every call tries a lone node anyway.
-            self._start_recovery()
+        self.nodes.record_outage()
+        if len(self.nodes.urls) > 1:  # Every call tries a lone node anyway.
+            self.current_node.start_recovery()
         raise NoNodeAnswers("; ".join(failures) or f"{', '.join(urls)}: no response within {self.timeout_s:g} s")
 
     def _suggest(self, url: str) -> str:
         """Return the remedy for a refused connection to `url`."""
         remedy = "; start a node there with edgecache-node"
-        if url == DEFAULT_URL and self.has_credentials and len(self._urls) == 1:
+        if url == self.nodes.local_url and self._sender.has_credentials and len(self.nodes.urls) == 1:
             remedy += f", or set {environment.URL} to another device, because a key or token turns off discovery"
         return remedy
 
@@ -325,7 +277,7 @@ class HttpTransport:
         send = self._send_write if request.write_id else self._send_watched
         response = await send(url, request, deadline)
         is_unavailable = response.status in (429, 503) and response.headers.get(DELEGATE_HEADER) != "never"
-        if is_unavailable or (response.status == 401 and url != self._own_url):
+        if is_unavailable or (response.status == 401 and url != self.nodes.own_url):
             raise _Declined(response)
         return parse(replace(response, node_url=url))
 
@@ -387,7 +339,7 @@ class HttpTransport:
                 done, _ = await asyncio.wait({task}, timeout=interval_s)
                 if done:
                     break
-                if not await self._check_health(url, deadline - loop.time()) and not task.done():
+                if not await self.queries.check_health(url, deadline - loop.time()) and not task.done():
                     raise TimeoutError
             return await task
         finally:
@@ -401,271 +353,9 @@ class HttpTransport:
         await self._check_prefix(url, response, self.timeout_s)
         return response
 
-    async def get_from_each(
-        self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]
-    ) -> dict[str, _T]:
-        """GET `path` from all `urls` concurrently and return the parsed responses by URL, omitting nodes that fail."""
-        slots = asyncio.Semaphore(QUICK_REQUESTS_MAX)  # Discovery calls this while requests hold the shared slots.
-
-        async def fetch(url: str) -> _T:
-            target = URL(f"{url}{path}", encoded=True)
-            async with slots:
-                return parse(await self._sender.send("GET", target, {}, None, CONNECT_TIMEOUT_S, CLUSTER_BYTES_MAX))
-
-        results = await asyncio.gather(*map(fetch, urls), return_exceptions=True)
-        for result in results:
-            if isinstance(result, BaseException) and not isinstance(
-                result, (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, EdgeCacheError)
-            ):
-                raise result
-        return {url: result for url, result in zip(urls, results, strict=True) if not isinstance(result, BaseException)}
-
-    def _available_urls(self, now: float) -> list[str]:
-        """Return the URLs of the known nodes that are not currently marked as down."""
-        return [url for url in self._urls if self._down_until.get(url, now) <= now and url not in self._excluded]
-
-    def _choose_last_resort(self, skipped: Sequence[str]) -> list[str]:
-        """Return at most one of the `skipped` nodes, to be tried if all others fail. It may have recovered."""
-        candidates = [url for url in skipped if url not in self._excluded]
-        return [self._own_url] if self._own_url in candidates else candidates[:1]
-
-    async def _record_success(self, url: str, started_at: float, deadline: float) -> None:
-        """Make `url` the current node and, when a refresh is due, update the member list and the socket transport."""
-        if url == private_node.URL and url not in self._urls:  # A search has found a cluster since the request began.
-            return
-        self._needs_discovery = False
-        self._down_until.pop(url, None)
-        if self._urls[:1] != [url]:
-            if self._urls[:1] == [self._own_url] and self._own_responded_at >= started_at:
-                return  # The client's own node merely declined this request, or has recovered in the meantime.
-            self._urls = [url, *(other for other in self._urls if other != url)]
-            self._next_refresh_at = 0.0
-            self._answered_probes = 0
-        if url != self._own_url:
-            self._start_recovery()
-        now = asyncio.get_running_loop().time()
-        if self.socket is not None and self.socket.is_broken:
-            self._close_socket()
-            self._next_refresh_at = 0.0
-        if now < self._next_refresh_at or now >= deadline:
-            return
-        self._next_refresh_at = now + REFRESH_INTERVAL_S
-        await self._refresh(url, min(CONNECT_TIMEOUT_S, deadline - now))
-
-    def refresh_if_due(self) -> None:
-        """Update the member list in the background, since socket requests do not. Any thread may call this."""
-        if (loop := self._sender.loop) is not None and (now := loop.time()) >= self._next_refresh_at:
-            self._next_refresh_at = now + REFRESH_INTERVAL_S
-            with suppress(RuntimeError):  # The loop has closed.
-                loop.call_soon_threadsafe(self._start_refresh)
-
-    def _start_refresh(self) -> None:
-        if self.socket is not None:
-            self._refreshes.start(self._refresh(self._urls[0], CONNECT_TIMEOUT_S))
-
     @contextmanager
     def excluding(self, url: str) -> Iterator[None]:
         """Mark the node at `url` as hung, and send it no request within this block, even if it recovers."""
-        self._mark_hung(url, min(CONNECT_TIMEOUT_S, self.timeout_s / 2))
-        self._excluded.append(url)
-        try:
+        self.nodes.record_hang(url, asyncio.get_running_loop().time(), min(CONNECT_TIMEOUT_S, self.timeout_s / 2))
+        with self.nodes.excluding(url):
             yield
-        finally:
-            self._excluded.remove(url)
-
-    def _mark_hung(self, url: str, waited_s: float) -> None:
-        """Start the cooldown of the node at `url`. A shorter wait is weaker evidence, and shortens it in proportion."""
-        self._down_until[url] = asyncio.get_running_loop().time() + COOLDOWN_S * waited_s / CONNECT_TIMEOUT_S
-
-    async def _refresh(self, url: str, timeout_s: float) -> None:
-        """Update the member list and the socket transport from the current node, which is at `url`."""
-        cluster = None
-        try:
-            cluster = await self._fetch_cluster(url, timeout_s)
-        finally:
-            if cluster is None:  # The call's time budget may also have canceled the refresh.
-                self._start_recovery()
-        if cluster is not None and self._urls[0] == url:
-            self._connect_to(url, cluster)
-
-    async def _fetch_cluster(self, url: str, timeout_s: float) -> Any:
-        """Return the /v1/cluster body of the node at `url`, or None if the request fails."""
-        try:
-            response = await self._sender.send("GET", URL(f"{url}/v1/cluster"), {}, None, timeout_s, CLUSTER_BYTES_MAX)
-            return response.json() if response.status == 200 else None
-        except (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, CorruptPayload):
-            return None
-
-    def _connect_to(self, url: str, cluster: Any) -> None:
-        """Make `url` the current node, adopt its members, and open the socket transport unless it already works."""
-        with suppress(msgspec.ValidationError):
-            self.default_encoder.record_node(url, parse_membership(cluster).node)
-        endpoint = Endpoint.from_cluster(url, cluster, has_key=bool(self._keys))
-        if self.socket is None or self.socket.is_broken or self.socket.endpoint != endpoint:
-            self._close_socket()
-            if endpoint is not None and not self.is_read_only:  # The Unix socket would ignore the token's scope.
-                transport = SocketTransport(endpoint, self._keys, self.timeout_s, url, self._start_recovery, self.clock)
-                transport.resolves_default = self.default_encoder.is_resolved_by(url)
-                self._open_task = asyncio.ensure_future(self._open_socket(transport))
-        configured = [] if self._configured_url is None else [self._configured_url]
-        members = list_member_urls(cluster, url, has_credentials=self.has_credentials)
-        self._urls = list(dict.fromkeys([url, *members, *configured]))[:NODES_MAX]
-
-    def _start_recovery(self) -> None:
-        """Probe the client's own node in the background, unless the client has been closed."""
-        if self._sender.is_open:
-            self._recovery.schedule()
-
-    async def _probe_own_node(self) -> bool:
-        """Return to the client's own node if it responds, and return whether nothing is left to recover."""
-        url, cluster = self._own_url, None
-        with suppress(RuntimeError):  # No thread can be started, as during interpreter shutdown.
-            if await can_resolve(URL(url).raw_host or ""):
-                cluster = await self._fetch_cluster(url, PROBE_TIMEOUT_S)
-        if not isinstance(cluster, dict) or "node" not in cluster:
-            self._answered_probes = 0
-            return False
-        self._answered_probes += 1
-        if self._urls[:1] != [url] and self._answered_probes < PROBES_BEFORE_RETURN:
-            return False
-        self._own_responded_at = asyncio.get_running_loop().time()
-        self._next_refresh_at = self._own_responded_at + REFRESH_INTERVAL_S
-        self._needs_discovery = False
-        self._down_until.pop(url, None)
-        self._connect_to(url, cluster)
-        if self._open_task is not None:
-            await asyncio.wait([self._open_task])
-        return self._urls[0] == url
-
-    async def _open_socket(self, transport: SocketTransport) -> None:
-        """Open `transport` and, if that succeeds, start using it and attach shared memory.
-
-        This runs in the background.
-        """
-        if await transport.open():
-            self.socket = transport
-            if transport.url == self._own_url:
-                self._answered_probes = 0
-            await transport.attach()
-        elif self._answered_probes < ANSWERED_PROBES_MAX:
-            self._start_recovery()
-
-    async def wait_for_socket(self, timeout_s: float) -> None:
-        """Wait for the socket transport if it is being opened."""
-        if self._open_task is not None:
-            await asyncio.wait([self._open_task], timeout=timeout_s)
-
-    def _close_socket(self, *, cancel: bool = False) -> None:
-        """Close the socket transport and cancel any attempt to open one."""
-        if self._open_task is not None:
-            self._open_task.cancel()
-        transport, self.socket, self._open_task = self.socket, None, None
-        if transport is not None:
-            transport.close(cancel=cancel)
-
-    async def _discover(self, deadline: float) -> None:
-        """Run a single-flight search for nodes.
-
-        Raises `NoNodeAnswers` if it times out or no node is known afterward.
-        """
-        started_at = asyncio.get_running_loop().time()
-        try:
-            async with aio.timeout_at(deadline), self._discovery_lock:
-                # Reuse the result of a search that finished while this call waited for the lock.
-                if self._needs_discovery and self._searched_at <= started_at:
-                    await self._search_nodes(deadline)
-                    self._searched_at = asyncio.get_running_loop().time()
-        except aio.TIMEOUT_ERRORS:
-            raise NoNodeAnswers(f"no node found within {self.timeout_s:g} s") from None
-        if not self._urls:
-            raise NoNodeAnswers(
-                f"no node responds at {DEFAULT_URL}, and none was found by mDNS; start edgecache-node, or pass a URL"
-            )
-
-    async def _search_nodes(self, deadline: float) -> None:
-        """Add the node on this machine to the known nodes, or else those that mDNS finds, or else the private node.
-
-        A user who has been working with the private node does not wait for mDNS. If that node has to be restarted, the
-        search runs in the background.
-        """
-        loop = asyncio.get_running_loop()
-        knows_cluster = self._knows_cluster()  # An outage must not split the cache.
-        may_start = self.starts_private_node and environment.allows_autostart() and not knows_cluster
-        found: list[str] = []
-        if await self._check_health(DEFAULT_URL, deadline - loop.time()):
-            found = [DEFAULT_URL]
-        elif may_start and autostart.is_expected():
-            if not autostart.is_serving():
-                if loop.time() >= self._next_mdns_at:
-                    self._refreshes.start(self._search_in_background())
-                await self.autostart.start()
-                may_start = False
-        elif loop.time() >= self._next_mdns_at:
-            timeout_s = min(AUTOSTART_MDNS_TIMEOUT_S if may_start else MDNS_TIMEOUT_S, max(deadline - loop.time(), 0.0))
-            found = await self._browse(timeout_s)
-            if knows_cluster or may_start or autostart.is_serving():  # Otherwise, a node's refusal is the best error.
-                found = await self._select_usable(found, warns=not knows_cluster)
-            if may_start:
-                autostart.record_search(has_found_cluster=bool(found))
-        if not found and not knows_cluster:
-            if may_start and not autostart.is_serving():
-                await self.autostart.start()
-            if autostart.is_serving() and not self._knows_cluster():
-                found = [private_node.URL]
-        self._urls = list(dict.fromkeys([*found, *self._urls]))[:NODES_MAX]
-
-    def _knows_cluster(self) -> bool:
-        return any(url != private_node.URL for url in self._urls)
-
-    async def _browse(self, timeout_s: float) -> list[str]:
-        """Return the URLs of the nodes that mDNS finds within `timeout_s`."""
-        # zeroconf takes 60 ms to import, and most clients never need it.
-        with _import_lock:
-            from ...common.discovery.mdns import find_nodes
-
-        self._next_mdns_at = asyncio.get_running_loop().time() + MDNS_INTERVAL_S
-        with suppress(OSError):  # This machine may have no network at all.
-            return [url for _, url in await find_nodes(timeout_s)][:NODES_MAX]
-        return []
-
-    async def _search_in_background(self) -> None:
-        """Leave the private node if mDNS finds a cluster after all."""
-        found = await self._select_usable(await self._browse(AUTOSTART_MDNS_TIMEOUT_S), warns=True)
-        autostart.record_search(has_found_cluster=bool(found))
-        if found and not self._knows_cluster():
-            self._urls = found
-            self._close_socket()
-            self._next_refresh_at = 0.0
-
-    async def _select_usable(self, urls: Sequence[str], *, warns: bool) -> list[str]:
-        """Return the discovered nodes that serve this client. With `warns`, say once why none does."""
-        statuses = await self.get_from_each(urls, "/v1/cluster", lambda response: response.status)
-        usable = [url for url in urls if statuses.get(url) == 200]
-        if warns and urls and not usable and not self._has_reported_unusable:
-            self._has_reported_unusable = True
-            if secured := [url for url in urls if statuses.get(url) == 401]:
-                _log.warning(
-                    "Not using the edgecache node at %s, because it requires a cluster key. To share its results, "
-                    "set %s=%s and %s=FILE.", secured[0], environment.URL, secured[0], environment.CLUSTER_KEY,
-                )  # fmt: skip
-            else:
-                _log.warning(
-                    "Not using the edgecache node at %s, because it does not serve this device. "
-                    "Run edgecache doctor to see why.", urls[0],
-                )  # fmt: skip
-        return usable
-
-    async def _check_health(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool:
-        """Return whether a live node responds to /healthz at `url`. A timeout temporarily marks the node as down."""
-        loop, timeout_s = asyncio.get_running_loop(), min(CONNECT_TIMEOUT_S, timeout_s)
-        deadline = loop.time() + timeout_s
-        try:
-            response = await self._sender.send("GET", URL(f"{url}/healthz"), {}, None, timeout_s, _HEALTH_BYTES_MAX)
-            return bool(response.json()["status"] == "alive")
-        except aio.TIMEOUT_ERRORS:
-            if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
-                return await self._check_health(url, timeout_s, is_retry=True)
-            self._mark_hung(url, timeout_s)
-            return False
-        except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
-            return False

@@ -1,4 +1,4 @@
-"""Sends one HTTP request to one node, with the client's credentials. `http.py` chooses the node."""
+"""Sends one HTTP request to one node, with the client's credentials. `node_selector.py` chooses the node."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ import aiohttp
 from yarl import URL
 
 from ...common import private_node
+from ...common.network.cluster_key import READ_ONLY_PREFIX
 from ...protocol.errors import CorruptPayload, InvalidValue
 from ...protocol.fences import WriteClock, parse_stamp
 from ...protocol.http import CLOCK_HEADER, PROBLEM_TYPE, SINCE_HEADER
@@ -91,7 +92,9 @@ class HttpSender:
         self._authorizations = [_build_authorization(token) for token in tokens] or [{}]
         self._channels = ChannelSelector(keys, has_token=bool(tokens))
         self._clock = clock
-        self._connect_timeout_s = connect_timeout_s
+        self.has_credentials = bool(tokens)
+        self.is_read_only = any(token.startswith(READ_ONLY_PREFIX) for token in tokens)
+        self.connect_timeout_s = connect_timeout_s
         self._session: aiohttp.ClientSession | None = None
         self._private_session: aiohttp.ClientSession | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -175,7 +178,7 @@ class HttpSender:
         bytes_max: int,
     ) -> HttpResponse:
         """Make one HTTP request and buffer the response. Raises `CorruptPayload` if the body exceeds `bytes_max`."""
-        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(self._connect_timeout_s, timeout_s))
+        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(self.connect_timeout_s, timeout_s))
         data = io.BytesIO(body) if body is not None and len(body) > _UNCHUNKED_BYTES_MAX else body
         async with session.request(
             method,

@@ -151,7 +151,7 @@ async def client(request, site, transport):
     client = request.param(site.url, **ENCODER)
     await resolve(client.stats())
     inner = client._client if isinstance(client, SyncClient) else client
-    while not inner._http._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
+    while not inner._http.current_node._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
         await asyncio.sleep(0.002)
     yield client
     await resolve(client.close())

@@ -20,7 +20,7 @@ def cache(url, request, monkeypatch):
     limit_transports(monkeypatch, request.param)
     with SyncClient(url, **ENCODER) as client:
         client.put(os.urandom(32), VALUES)
-        until(lambda: request.param == "http" or client._client._http.socket, "the socket is open")
+        until(lambda: request.param == "http" or client._client._http.current_node.socket, "the socket is open")
         yield client
 
 

@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, NoNodeAnswers, SyncClient
 from edgecache.client import execution
-from edgecache.client.transports import http, recovery, watchdog
+from edgecache.client.transports import http, node_selector, recovery, watchdog
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
 from edgecache.protocol.keys import digest_of
@@ -37,7 +37,7 @@ needs_shared_memory = pytest.mark.skipif(sys.platform != "linux", reason="shared
 @pytest.fixture(autouse=True)
 def quick_probes(monkeypatch):
     monkeypatch.setattr(recovery, "PROBE_INTERVAL_S", 0.01)
-    monkeypatch.setattr(http, "COOLDOWN_S", 3600.0)
+    monkeypatch.setattr(node_selector, "COOLDOWN_S", 3600.0)
 
 
 async def eventually(condition, what):
@@ -117,10 +117,11 @@ async def test_idle_client_returns_despite_a_penalty_and_stops_probing(pair, tra
     await eventually(lambda: own.paths, "a probe is in flight")
     assert await work(transport) == peer.url
     own.is_running.set()
-    await eventually(lambda: transport.urls[0] == own.url, "the client returns")
+    await eventually(lambda: transport.nodes.urls[0] == own.url, "the client returns")
     assert own.paths[:2] == ["/v1/cluster"] * 2
     assert await work(transport) == own.url
-    await eventually(lambda: transport._recovery._timer is None and not transport._recovery._tasks, "probing stops")
+    probe = transport.current_node._recovery
+    await eventually(lambda: probe._timer is None and not probe._tasks, "probing stops")
 
 
 async def test_late_response_from_a_peer_does_not_undo_the_return(pair, transport):
@@ -131,15 +132,15 @@ async def test_late_response_from_a_peer_does_not_undo_the_return(pair, transpor
     late = asyncio.ensure_future(work(transport))
     await eventually(lambda: peer.paths.count("/work") == 2, "the peer has the request")
     own.status = 200
-    await eventually(lambda: transport.urls[0] == own.url, "the client returns")
+    await eventually(lambda: transport.nodes.urls[0] == own.url, "the client returns")
     peer.is_running.set()
-    assert (await late, transport.urls[0]) == (peer.url, own.url)
+    assert (await late, transport.nodes.urls[0]) == (peer.url, own.url)
 
 
 async def test_declined_request_does_not_move_the_client(pair, transport):
     own, peer = pair
     own.status = 503
-    assert (await work(transport), transport.urls[0]) == (peer.url, own.url)
+    assert (await work(transport), transport.nodes.urls[0]) == (peer.url, own.url)
 
 
 async def test_penalized_node_is_used_when_no_other_responds(pair, transport):
@@ -161,7 +162,7 @@ async def test_client_that_found_a_peer_moves_to_the_node_on_its_device(pair, mo
     transport = HttpTransport(None, 30.0)
     assert await work(transport) == peer.url
     own.status = 200
-    await eventually(lambda: transport.urls[0] == own.url, "the client moves")
+    await eventually(lambda: transport.nodes.urls[0] == own.url, "the client moves")
     await transport.close()
 
 
@@ -170,15 +171,16 @@ async def test_close_ends_the_probe_in_flight(pair, transport):
     own.is_running.clear()
     penalize(transport, own)
     await work(transport)
-    await eventually(lambda: transport._recovery._tasks, "a probe is in flight")
+    await eventually(lambda: transport.current_node._recovery._tasks, "a probe is in flight")
     await transport.close()
-    assert (transport._recovery._timer, len(transport._recovery._tasks), transport._sender.is_open) == (None, 0, False)
+    probe = transport.current_node._recovery
+    assert (probe._timer, len(probe._tasks), transport._sender.is_open) == (None, 0, False)
 
 
 async def test_scheduled_probe_does_not_keep_a_client_alive():
     transport = HttpTransport("http://127.0.0.1:1", 1.0)
-    transport._recovery.schedule()
-    reference = weakref.ref(transport)
+    transport.current_node._recovery.schedule()
+    reference = weakref.ref(transport.current_node)
     del transport
     gc.collect()
     assert reference() is None
@@ -194,7 +196,7 @@ async def test_name_is_resolved_on_a_thread_that_does_not_delay_exit(monkeypatch
     monkeypatch.setattr("socket.getaddrinfo", fail)
     for url in ("http://camera.invalid", "http://127.0.0.1:1"):
         transport = HttpTransport(url, 1.0)
-        assert not await transport._probe_own_node()
+        assert not await transport.current_node._probe_own_node()
         await transport.close()
     assert lookups == [("camera.invalid", True)]
 
@@ -207,7 +209,7 @@ def nodes(tmp_path):
 
 
 def has_memory_of(client, name):
-    socket = getattr(client, "_client", client)._http.socket
+    socket = getattr(client, "_client", client)._http.current_node.socket
     return socket is not None and socket.memory is not None and socket.endpoint.node.name == name
 
 
@@ -266,8 +268,8 @@ async def test_failed_socket_is_retried_a_few_times(nodes, monkeypatch):
     monkeypatch.setattr(SocketTransport, "open", refuse)
     async with Client(nodes.start(*FLAGS).url) as client:
         await client.stats()
-        probe = client._http._recovery
-        await eventually(lambda: len(attempts) > http.ANSWERED_PROBES_MAX and not probe._tasks, "it gives up")
+        probe = client._http.current_node._recovery
+        await eventually(lambda: len(attempts) > node_selector.ANSWERED_PROBES_MAX and not probe._tasks, "it gives up")
         assert probe._timer is None
 
 
@@ -276,7 +278,7 @@ async def test_loops_of_hits_yield_to_other_tasks(nodes, monkeypatch):
     monkeypatch.setattr(execution, "TIME_SLICE_S", 0.0)
     async with Client(nodes.start(*FLAGS).url, **ENCODER) as client:
         await client.put(DIGEST, VALUES)
-        await client._http._open_task
+        await client._http.current_node._open_task
         calls = {
             "get": lambda: client.get(DIGEST),
             "view": lambda: client.get(DIGEST, copy=False),

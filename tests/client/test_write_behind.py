@@ -23,7 +23,7 @@ def cache(url, monkeypatch):
     monkeypatch.setattr(encoding, "WRITE_BEHIND_MODEL_MAX_S", 3600)
     with SyncClient(url, encode=lambda image: VALUES * (1 if image else np.nan), **ENCODER) as client:
         client.encode(os.urandom(40))  # A function's first output is never deferred.
-        until(lambda: client._client._http.socket, "the socket is open")
+        until(lambda: client._client._http.current_node.socket, "the socket is open")
         yield client
 
 
@@ -95,7 +95,7 @@ import edgecache, edgecache.client.write_behind as queue
 queue.LINGER_S, queue.IDLE_POLLS_MAX = 0.2, 1
 cache = edgecache.SyncClient({url!r}, encode=lambda _: [1.0] * 64, **{ENCODER})
 cache.encode(b"first")
-while not cache._client._http.socket:
+while not cache._client._http.current_node.socket:
     cache.stats()
 cache.encode(b"last")
 assert cache._writes.pending
@@ -122,6 +122,6 @@ def test_deferred_write_does_not_undo_a_delete_and_the_image_stays_cacheable(cac
 
 def test_older_node_gets_no_deferred_writes(cache, other) -> None:
     queued = encode_new(cache)
-    cache._client._http.socket.honors_fences = False
+    cache._client._http.current_node.socket.honors_fences = False
     assert other.has(encode_new(cache))
     assert not cache.has(queued)

@@ -174,13 +174,16 @@ class Caller:
         """Return the indices of the nodes that the client is using."""
         if isinstance(self._client, PlainClient):
             return {self._urls.index(self._client.url)}
-        transport = self._http().socket
-        return {self._urls.index(self._http().urls[0]), *([int(transport.endpoint.node.name[1:])] if transport else [])}
+        transport = self._http().current_node.socket
+        return {
+            self._urls.index(self._http().nodes.urls[0]),
+            *([int(transport.endpoint.node.name[1:])] if transport else []),
+        }
 
     def _transport(self):
         if isinstance(self._client, PlainClient):
             return "plain"
-        return "http" if (transport := self._http().socket) is None else transport.kind
+        return "http" if (transport := self._http().current_node.socket) is None else transport.kind
 
 
 async def _attempt(method, /, *args, **options):

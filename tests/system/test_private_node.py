@@ -16,9 +16,9 @@ from tests.system.nodes import CLIENT, NODE, until
 
 PROGRAM = """
 import sys, edgecache
-from edgecache.client.transports import http
+from edgecache.client.transports import discovery
 
-http.AUTOSTART_MDNS_TIMEOUT_S = http.MDNS_TIMEOUT_S = 0.01
+discovery.AUTOSTART_MDNS_TIMEOUT_S = discovery.MDNS_TIMEOUT_S = 0.01
 embed = edgecache.cached(lambda text: print("computed", flush=True) or len(text), name="my-model", version="1")
 assert embed("text") == 4
 """

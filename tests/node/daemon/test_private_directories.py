@@ -250,7 +250,7 @@ def test_node_that_cannot_write_is_reported_once(volume, caplog, tiers):
 def test_move_to_a_node_that_was_not_chosen_is_reported_once(volume, caplog, configured, count):
     private_directories.claim_directory(volume.root).release()
     http = Client(configured)._http
-    notices, http.starts_private_node = PrivateNotices(http), True
+    notices, http.discovery.starts_private_node = PrivateNotices(http), True
     http.inherit(Client("http://127.0.0.1:1")._http)
     with caplog.at_level(logging.WARNING):
         notices.record_node(), notices.record_node()

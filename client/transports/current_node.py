@@ -1,0 +1,164 @@
+"""Keeps a client connected to the node that `NodeSelector` has chosen."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from yarl import URL
+
+from .recovery import RecoveryProbe, can_resolve
+from .socket import Endpoint, SocketTransport
+from .urls import list_member_urls, parse_membership
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ...common.network.cluster_key import ClusterKey
+    from ...common.tasks import TaskSet
+    from ...protocol.fences import WriteClock
+    from .default_encoder import DefaultEncoder
+    from .http_sender import HttpSender
+    from .node_queries import NodeQueries
+    from .node_selector import NodeSelector
+
+PROBE_TIMEOUT_S = 3.0
+
+
+class CurrentNode:
+    """Refreshes the member list from the current node, and owns the socket transport to that node.
+
+    After a failure, it probes the client's own node in the background until that is the current node again.
+    """
+
+    def __init__(
+        self,
+        nodes: NodeSelector,
+        sender: HttpSender,
+        queries: NodeQueries,
+        default_encoder: DefaultEncoder,
+        tasks: TaskSet[None],
+        *,
+        clock: WriteClock,
+        keys: Sequence[ClusterKey],
+        timeout_s: float,
+    ) -> None:
+        """Background refreshes run in `tasks`. The keyword arguments are those of the socket transport."""
+        self.socket: SocketTransport | None = None
+        """The socket transport, if one is open."""
+        self.default_encoder = default_encoder
+        self._nodes = nodes
+        self._sender = sender
+        self._queries = queries
+        self._tasks = tasks
+        self._clock = clock
+        self._keys = keys
+        self._timeout_s = timeout_s
+        self._recovery = RecoveryProbe(self._probe_own_node)
+        self._open_task: asyncio.Task[None] | None = None
+
+    # -- the member list ----------------------------------------------------------------------------------------
+
+    async def record_success(self, url: str, started_at: float, deadline: float) -> None:
+        """Follow the node that has served a request and, if a refresh is due, update the members and the socket."""
+        if not self._nodes.record_success(url, started_at):
+            return
+        if url != self._nodes.own_url:
+            self.start_recovery()
+        now = asyncio.get_running_loop().time()
+        if self.socket is not None and self.socket.is_broken:
+            self.close_socket()
+            self._nodes.request_refresh()
+        if self._nodes.next_refresh_at <= now < deadline:
+            self._nodes.record_refresh(now)
+            await self._refresh(url, min(self._sender.connect_timeout_s, deadline - now))
+
+    def refresh_if_due(self) -> None:
+        """Update the member list in the background, since socket requests do not. Any thread may call this."""
+        if (loop := self._sender.loop) is not None and (now := loop.time()) >= self._nodes.next_refresh_at:
+            self._nodes.record_refresh(now)
+            with suppress(RuntimeError):  # The loop has closed.
+                loop.call_soon_threadsafe(self._start_refresh)
+
+    def _start_refresh(self) -> None:
+        if self.socket is not None:
+            self._tasks.start(self._refresh(self._nodes.urls[0], self._sender.connect_timeout_s))
+
+    async def _refresh(self, url: str, timeout_s: float) -> None:
+        """Update the member list and the socket transport from the current node, which is at `url`."""
+        cluster = None
+        try:
+            cluster = await self._queries.fetch_cluster(url, timeout_s)
+        finally:
+            if cluster is None:  # The call's time budget may also have canceled the refresh.
+                self.start_recovery()
+        if cluster is not None and self._nodes.is_current(url):
+            self._connect_to(url, cluster)
+
+    def _connect_to(self, url: str, cluster: Any) -> None:
+        """Make `url` the current node, adopt its members, and open the socket transport unless it already works."""
+        with suppress(msgspec.ValidationError):
+            self.default_encoder.record_node(url, parse_membership(cluster).node)
+        endpoint = Endpoint.from_cluster(url, cluster, has_key=bool(self._keys))
+        if self.socket is None or self.socket.is_broken or self.socket.endpoint != endpoint:
+            self.close_socket()
+            # The Unix socket would ignore the scope of a read-only token.
+            if endpoint is not None and not self._sender.is_read_only:
+                transport = SocketTransport(
+                    endpoint, self._keys, self._timeout_s, url, self.start_recovery, self._clock
+                )
+                transport.resolves_default = self.default_encoder.is_resolved_by(url)
+                self._open_task = asyncio.ensure_future(self._open_socket(transport))
+        self._nodes.adopt_members(url, list_member_urls(cluster, url, has_credentials=self._sender.has_credentials))
+
+    # -- the socket ---------------------------------------------------------------------------------------------
+
+    async def _open_socket(self, transport: SocketTransport) -> None:
+        """Open `transport` in the background and, if that succeeds, start using it and attach shared memory."""
+        if await transport.open():
+            self.socket = transport
+            self._nodes.record_open_socket(transport.url)
+            await transport.attach()
+        elif self._nodes.may_retry_socket:
+            self.start_recovery()
+
+    async def wait_for_socket(self, timeout_s: float) -> None:
+        """Wait for the socket transport if it is being opened."""
+        if self._open_task is not None:
+            await asyncio.wait([self._open_task], timeout=timeout_s)
+
+    def close_socket(self, *, cancel: bool = False) -> None:
+        """Close the socket transport and cancel any attempt to open one."""
+        if self._open_task is not None:
+            self._open_task.cancel()
+        transport, self.socket, self._open_task = self.socket, None, None
+        if transport is not None:
+            transport.close(cancel=cancel)
+
+    # -- returning to the client's own node ---------------------------------------------------------------------
+
+    def start_recovery(self) -> None:
+        """Probe the client's own node in the background, unless the client has been closed."""
+        if self._sender.is_open:
+            self._recovery.schedule()
+
+    async def stop_recovery(self) -> None:
+        await self._recovery.close()
+
+    async def _probe_own_node(self) -> bool:
+        """Return to the client's own node if it responds, and return whether nothing is left to recover."""
+        url, cluster = self._nodes.own_url, None
+        with suppress(RuntimeError):  # No thread can be started, as during interpreter shutdown.
+            if await can_resolve(URL(url).raw_host or ""):
+                cluster = await self._queries.fetch_cluster(url, PROBE_TIMEOUT_S)
+        if not isinstance(cluster, dict) or "node" not in cluster:
+            self._nodes.record_failed_probe()
+            return False
+        if not self._nodes.record_answered_probe(asyncio.get_running_loop().time()):
+            return False
+        self._connect_to(url, cluster)
+        if self._open_task is not None:
+            await asyncio.wait([self._open_task])
+        return self._nodes.is_current(url)

@@ -1,0 +1,77 @@
+"""Small requests that ask particular nodes about their state, without failover."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import aiohttp
+from yarl import URL
+
+from ...compat import aio
+from ...protocol.errors import CorruptPayload, EdgeCacheError
+
+if TYPE_CHECKING:
+    from .http_sender import HttpResponse, HttpSender
+    from .node_selector import NodeSelector
+
+CLUSTER_BYTES_MAX = 4 * 1024 * 1024
+CONCURRENT_QUERIES_MAX = 32
+_HEALTH_BYTES_MAX = 4096
+# A timeout that fires this late means that the client process itself was stalled.
+_STALLED_S = 0.05
+
+_T = TypeVar("_T")
+
+
+class NodeQueries:
+    """Sends the requests that discovery, health checks and membership need."""
+
+    def __init__(self, sender: HttpSender, nodes: NodeSelector) -> None:
+        self._sender = sender
+        self._nodes = nodes
+
+    async def check_health(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool:
+        """Return whether a live node responds to /healthz at `url`. A timeout temporarily marks the node as down."""
+        loop, timeout_s = asyncio.get_running_loop(), min(self._sender.connect_timeout_s, timeout_s)
+        deadline = loop.time() + timeout_s
+        try:
+            response = await self._sender.send("GET", URL(f"{url}/healthz"), {}, None, timeout_s, _HEALTH_BYTES_MAX)
+            return bool(response.json()["status"] == "alive")
+        except aio.TIMEOUT_ERRORS:
+            if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
+                return await self.check_health(url, timeout_s, is_retry=True)
+            self._nodes.record_hang(url, loop.time(), timeout_s)
+            return False
+        except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
+            return False
+
+    async def fetch_cluster(self, url: str, timeout_s: float) -> Any:
+        """Return the /v1/cluster body of the node at `url`, or None if the request fails."""
+        try:
+            response = await self._sender.send("GET", URL(f"{url}/v1/cluster"), {}, None, timeout_s, CLUSTER_BYTES_MAX)
+            return response.json() if response.status == 200 else None
+        except (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, CorruptPayload):
+            return None
+
+    async def get_from_each(
+        self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]
+    ) -> dict[str, _T]:
+        """GET `path` from all `urls` concurrently and return the parsed responses by URL, omitting nodes that fail."""
+        # Discovery calls this while requests hold the shared slots.
+        slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
+        timeout_s = self._sender.connect_timeout_s
+
+        async def fetch(url: str) -> _T:
+            target = URL(f"{url}{path}", encoded=True)
+            async with slots:
+                return parse(await self._sender.send("GET", target, {}, None, timeout_s, CLUSTER_BYTES_MAX))
+
+        results = await asyncio.gather(*map(fetch, urls), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(
+                result, (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, EdgeCacheError)
+            ):
+                raise result
+        return {url: result for url, result in zip(urls, results, strict=True) if not isinstance(result, BaseException)}
