@@ -35,7 +35,7 @@ def gets(rounds: int, round_s: float) -> list[Table]:
         with _on_another_device(), SyncClient(f"http://{host}:{port}") as client:
             for tokens, dim in SHAPES:
                 remote.append(_compare(redis_client, client, tokens, dim, rounds, round_s))
-            assert client._client._http.current_node.socket.kind == "network"
+            assert client._runner.core.http.current_node.socket.kind == "network"
     columns = ("features", "redis-py, µs", "SyncClient, µs", "×", f"{BATCH}: redis-py, µs", "SyncClient, µs", "×")
     return [
         Table("One get, and one batch, from the node on the same device", columns, local),
@@ -57,7 +57,7 @@ def wait_for_shared_memory(client: SyncClient) -> None:
     """Wait until the client switches to shared memory, which it does after its first response."""
     client.put(bytes(32), np.ones((1, 4), np.float32), encoder="first", version="1")
     deadline = time.monotonic() + 10
-    while (transport := client._client._http.current_node.socket) is None or transport.memory is None:
+    while (transport := client._runner.core.http.current_node.socket) is None or transport.memory is None:
         assert time.monotonic() < deadline, "this client cannot read the node's memory"
         time.sleep(0.01)
 

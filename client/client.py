@@ -1,4 +1,4 @@
-"""The asynchronous client: the public API, which turns each call into a request.
+"""The asynchronous client: the public API, which turns each call into a request to its core (`core.py`).
 
 Features arrive as the stored payload, which identifies its image and encoder and carries a checksum. The client
 verifies all three, so a faulty node can cause a miss but cannot substitute another entry.
@@ -9,30 +9,23 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import time as unix_time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from ..common.variables import warn_about_unknown_variables
 from ..protocol.errors import InvalidValue
-from ..protocol.features import Features, to_input_tensor
-from ..protocol.keys import (
-    FeatureKey,
-    check_names,
-)
-from ..protocol.labels import ImageLabel, Time, create_label, create_label_pattern, parse_label_query, parse_time
-from ..protocol.namespaces import Namespace
+from ..protocol.features import Features
+from ..protocol.labels import Time, create_label, create_label_pattern, parse_label_query, parse_time
 from ..protocol.pooling import Pooling
 from ..protocol.texts import wrap_text
-from . import bulk, environment, label_requests, responses, tensors, text_models
+from . import label_requests, responses, text_models
 from .arguments import (
     Digest,
     DigestT,
     Encode,
-    check_callable,
     check_fraction,
     digest_bytes,
     get_encoder_arguments,
@@ -41,21 +34,17 @@ from .arguments import (
     parse_digests,
 )
 from .bulk import Progress
+from .core import ClientCore
 from .defaults import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from .defaults import PROMISE
-from .encoding import LocalEncoding, NodeEncoding, SingleModelEncoding
 from .errors import Refused
-from .execution import ON_LOOP, Executor, TimeSlice
-from .images.snapshot import ImageLike, hash_image, take_snapshot
+from .execution import ON_LOOP
+from .images.snapshot import ImageLike, hash_image
 from .listing import Listing, check_status
 from .models import BatchResult, FeatureLocation, RequestOptions
-from .options import OptionResolver, WarningLog
-from .pipeline import RequestPipeline
-from .puts import FILL_HEADERS, PutBatch, PutRequest
-from .read_through import ReadThroughCache
+from .puts import FILL_HEADERS
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, build_query, format_label_query, rank_candidates, warn_if_partial
-from .transports.http import HttpResponse, HttpTransport
 from .transports.urls import list_members
 from .video.capture.sampling import FPS
 
@@ -66,8 +55,6 @@ if TYPE_CHECKING:
     from .tensors import FeaturesLike
     from .video.frame_reuse.stream import Stream
     from .video.watch import Watch
-
-_T = TypeVar("_T")
 
 # Each stream holds up to 64 MiB of features. The least recently used stream is evicted.
 STREAMS_MAX = 64
@@ -109,24 +96,9 @@ class Client:
         token: str | None = None,
         namespace: str | None = None,
     ) -> None:
-        version = normalize_version(version)
-        check_names(encoder, version)
-        check_callable(encode)
-        warn_about_unknown_variables()
-        url = environment.get_variable(environment.URL) if url is None else url
-        namespace = environment.load_namespace() if namespace is None else namespace
-        self._http = HttpTransport(url, timeout_s, *environment.load_credentials(cluster_key, token))
-        self.timeout_s = self._http.timeout_s
+        self._core = ClientCore(url, encode, encoder, version, timeout_s, cluster_key, token, namespace)
+        self.timeout_s = self._core.http.timeout_s
         self.encoder = encoder
-        self._pipeline = RequestPipeline(self._http, fail_open=encode is not None)
-        self._encode = encode
-        self._warnings = WarningLog()
-        scope = None if namespace is None else Namespace(namespace)
-        self._options = OptionResolver(encoder, version, scope, self._warnings, has_local_encoder=encode is not None)
-        self._read_through = ReadThroughCache(self._pipeline, self._http)
-        self._local_encoding = LocalEncoding(self._read_through, self._pipeline, self._warnings)
-        self._node_encoding = NodeEncoding(self._pipeline, uploads_eagerly=not self._http.is_read_only)
-        self._time_slice = TimeSlice()
         self._streams: dict[tuple[str, float, bool, bool], Stream] = {}
 
     async def __aenter__(self) -> Self:
@@ -140,8 +112,7 @@ class Client:
     async def close(self) -> None:
         """Close all connections."""
         await asyncio.gather(*(stream.close() for stream in self._streams.values()))
-        await self._read_through.close()
-        await self._http.close()
+        await self._core.close()
 
     # -- features -----------------------------------------------------------------------------------------------
 
@@ -168,22 +139,8 @@ class Client:
             Refused: If there is no `encode` function and no node can encode the image.
             NoNodeAnswers: If there is no `encode` function and no node responds.
         """
-        return await self._encode_image(
-            image, encode, self._options.resolve(encoder, version, min_fidelity, exact), ON_LOOP
-        )
-
-    async def _encode_image(
-        self, image: ImageLike, encode: Encode | None, options: RequestOptions, executor: Executor
-    ) -> Features:
-        """Implement `encode` for both clients."""
-        check_callable(encode)
-        encode = encode or self._encode
-        snapshot = await hash_image(image, for_node=encode is None, executor=executor)
-        if executor is ON_LOOP and self._time_slice.count_call():  # Other tasks can no longer change the image.
-            await asyncio.sleep(0)
-        if encode is None:
-            return await self._node_encoding.encode(snapshot, options, executor)
-        return await self._local_encoding.encode(snapshot, options, encode, executor)
+        options = self._core.options.resolve(encoder, version, min_fidelity, exact)
+        return await self._core.encode_image(image, encode, options, ON_LOOP)
 
     async def encode_many(
         self,
@@ -204,27 +161,8 @@ class Client:
         Raises:
             NoNodeAnswers: If there is no `encode` function and no node responds.
         """
-        options = self._options.resolve(encoder, version, min_fidelity, exact)
-        return await self._encode_many(images, encode, options, progress, ON_LOOP)
-
-    async def _encode_many(
-        self,
-        images: Iterable[ImageLike],
-        encode: Encode | None,
-        options: RequestOptions,
-        progress: Progress | None,
-        executor: Executor,
-    ) -> list[Features | Exception]:
-        check_callable(encode)
-        encode = encode or self._encode
-        # An iterator may overwrite a file to produce its next item, so its files cannot wait until a miss to be read.
-        identify = hash_image if isinstance(images, list | tuple) else take_snapshot
-        snapshot = partial(identify, for_node=encode is None, executor=executor)
-        if encode is not None:
-            compute = partial(self._local_encoding.encode_group, options=options, encode=encode, executor=executor)
-            return await bulk.encode_all(images, snapshot, compute, bulk.LOOKUPS_MAX, progress)
-        upload_group = partial(bulk.upload_group, SingleModelEncoding(self._node_encoding, options).encode, executor)
-        return await bulk.encode_all(images, snapshot, upload_group, bulk.UPLOADS_MAX, progress)
+        options = self._core.options.resolve(encoder, version, min_fidelity, exact)
+        return await self._core.encode_many(images, encode, options, progress, ON_LOOP)
 
     async def get(
         self,
@@ -250,8 +188,8 @@ class Client:
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, or if a node that may hold the features is unresponsive.
         """
-        options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
-        return await self._pipeline.run(GetRequest(digest, options, copy))
+        options = self._core.options.for_read(encoder, version, min_fidelity, exact, reuse)
+        return await self._core.pipeline.run(GetRequest(digest, options, copy))
 
     async def get_many(
         self,
@@ -273,8 +211,8 @@ class Client:
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, or if there is no hit and some digests are unanswered.
         """
-        options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
-        return await self._pipeline.run(GetManyRequest(digests, options, copy))
+        options = self._core.options.for_read(encoder, version, min_fidelity, exact, reuse)
+        return await self._core.pipeline.run(GetManyRequest(digests, options, copy))
 
     async def put(
         self,
@@ -309,11 +247,11 @@ class Client:
             Refused: If the cluster rejects the features or cannot store them durably as requested.
             NoNodeAnswers: If no node responds.
         """
-        request = self._build_put(
+        request = self._core.build_put(
             digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill, deferred=deferred
         )
         await ON_LOOP.compute(request.input_bytes, request.prepare)
-        return (await self._pipeline.run(request)).copies
+        return (await self._core.pipeline.run(request)).copies
 
     async def put_many(
         self,
@@ -334,50 +272,9 @@ class Client:
         Raises:
             NoNodeAnswers: If no node responds. Earlier items remain stored.
         """
-        return await self._put_many(items, encoder, version, progress, ON_LOOP, durable=durable, exact=exact, fill=fill)
-
-    async def _put_many(
-        self,
-        items: object,
-        encoder: str | None,
-        version: str | int | None,
-        progress: Progress | None,
-        executor: Executor,
-        **flags: bool,
-    ) -> list[int | Exception]:
-        self._options.resolve(encoder, version)  # A bad option is the call's error, not each item's.
-
-        def build(digest: Digest, array: FeaturesLike) -> PutRequest:
-            return self._build_put(digest, array, encoder, version, None, **flags)
-
-        async def send(batch: PutBatch) -> list[int | Exception]:
-            if (queue := self._read_through.write_behind) is not None and queue.pending:
-                await executor.block(queue.flush)  # A generator of items may itself have called `encode`.
-            return await self._pipeline.run_with(executor, batch, strict=False)
-
-        return await bulk.put_all(items, build, send, executor, progress)
-
-    def _build_put(
-        self,
-        digest: Digest,
-        array: FeaturesLike,
-        encoder: str | None,
-        version: str | int | None,
-        note: Mapping[str, object] | None,
-        copy: bool = True,
-        **flags: Any,
-    ) -> PutRequest:
-        """Validate the arguments of `put` and return its request. Only a blocking call may skip the `copy`."""
-        fidelity = 1.0
-        if isinstance(array, Features):
-            encoder, version = get_encoder_arguments(array.key.encoder) if encoder is None else (encoder, version)
-            fidelity, note, array = array.fidelity, array.entries if note is None else note, to_input_tensor(array)
-        tensor, entries, options = (
-            tensors.convert_features(array, copy=copy),
-            tensors.convert_note(note),
-            self._options.resolve(encoder, version),
+        return await self._core.put_many(
+            items, encoder, version, progress, ON_LOOP, durable=durable, exact=exact, fill=fill
         )
-        return PutRequest(digest, tensor, options, note=entries, fidelity=fidelity, warnings=self._warnings, **flags)
 
     async def link(
         self,
@@ -399,26 +296,7 @@ class Client:
             NoNodeAnswers: If no node responds.
         """
         check_fraction("promise", promise)
-        return await self._put_link(self._options.resolve(encoder, version), promise, {}, digest, earlier)
-
-    async def _put_link(
-        self, options: RequestOptions, promise: float, headers: dict[str, str], digest: Digest, earlier: Digest
-    ) -> int:
-        """Store a link from `digest` to `earlier` and return the number of nodes that hold it."""
-        path, headers = features_path(digest_bytes(digest)), options.headers() | headers
-        query = options.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
-        stored = await self._write_for_encoder("PUT", path, responses.parse_stored, query=query, headers=headers)
-        return stored.copies
-
-    async def _write(self, method: str, path: str, parse: Callable[[HttpResponse], _T], **options: Any) -> _T:
-        """Send a request that changes the cache. It takes effect at most once, and never after a later one."""
-        return await self._http.request(method, path, parse, write_id=self._http.clock.new_request(), **options)
-
-    async def _write_for_encoder(
-        self, method: str, path: str, parse: Callable[[HttpResponse], _T], **options: Any
-    ) -> _T:
-        """Do what `_write` does for a request in which an omitted encoder means the default one."""
-        return await self._write(method, path, parse, identify=responses.identify_encoder, **options)
+        return await self._core.put_link(self._core.options.resolve(encoder, version), promise, {}, digest, earlier)
 
     async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Return whether any node holds the features, without transferring them. Raises the same errors as `get`."""
@@ -428,7 +306,7 @@ class Client:
         self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
     ) -> FeatureLocation | None:
         """Return the node, tier and encoder of the features, or None on a miss. Raises the same errors as `get`."""
-        return await self._pipeline.run(LocateRequest(digest, self._options.for_read(encoder, version)))
+        return await self._core.pipeline.run(LocateRequest(digest, self._core.options.for_read(encoder, version)))
 
     async def similar(
         self,
@@ -480,10 +358,10 @@ class Client:
         if isinstance(subject, Features):  # The default could change before the second request.
             encoder, version = get_encoder_arguments(subject.key.encoder)
             subject = subject.key.digest
-        options = self._options.for_read(encoder, version)
+        options = self._core.options.for_read(encoder, version)
         path = f"{features_path(digest_bytes(subject))}/similar"
         query = options.query() | build_query(k, pooling, where)
-        matches = await self._http.request(
+        matches = await self._core.http.request(
             "GET",
             path,
             responses.parse_similar,
@@ -494,8 +372,8 @@ class Client:
         return warn_if_partial(matches)
 
     async def _encode_query(self, image: ImageLike, encoder: str | None, version: str | int | None) -> Features:
-        options = replace(self._options.resolve(encoder, version), is_query=True)
-        return await self._encode_image(image, None, options, ON_LOOP)
+        options = replace(self._core.options.resolve(encoder, version), is_query=True)
+        return await self._core.encode_image(image, None, options, ON_LOOP)
 
     async def _encode_text(self, text: str, encoder: str | None, version: str | int | None) -> Features:
         if not isinstance(text, str):
@@ -503,7 +381,8 @@ class Client:
         if not text.strip():
             raise InvalidValue("The search text is empty. Describe the image, as in 'a red bicycle'.")
         encode = partial(self._encode_query, wrap_text(text))
-        if (options := self._options.resolve(encoder, version)).encoder or options.version or self._encode:
+        options = self._core.options.resolve(encoder, version)
+        if options.encoder or options.version or self._core.local_encoder:
             return await encode(encoder, version)
         return await text_models.encode_text(encode, self.fleet)
 
@@ -552,30 +431,17 @@ class Client:
         """
         label = create_label(name, camera, time, unix_time(), uri)
         if isinstance(image, Features):
-            return await self._send_label(image.key, label, encoder, version)
+            return await self._core.send_label(image.key, label, encoder, version)
         if is_digest_or_name(image):
-            return await self._send_label(image, label, encoder, version)
-        snapshot = await hash_image(image, for_node=self._encode is None)
+            return await self._core.send_label(image, label, encoder, version)
+        snapshot = await hash_image(image, for_node=self._core.local_encoder is None)
         try:  # Cached features need neither an upload nor a download.
-            return await self._send_label(snapshot.digest, label, encoder, version)
+            return await self._core.send_label(snapshot.digest, label, encoder, version)
         except Refused as error:
             if error.status != 404 and "Only searchable" not in error.detail:  # An older node may hold it as a query.
                 raise
         features = await self.encode(snapshot.image, encoder=encoder, version=version)
-        return await self._send_label(features.key, label, encoder, version)
-
-    async def _send_label(
-        self,
-        image: FeatureKey | Digest,
-        label: ImageLabel,
-        encoder: str | None = None,
-        version: str | int | None = None,
-    ) -> None:
-        if isinstance(image, FeatureKey):
-            encoder, version = get_encoder_arguments(image.encoder) if encoder is None else (encoder, version)
-            image = image.digest
-        options = self._options.for_read(encoder, version)
-        await label_requests.add_label(self._write_for_encoder, digest_bytes(image), label, options)
+        return await self._core.send_label(features.key, label, encoder, version)
 
     async def unlabel(
         self,
@@ -593,8 +459,8 @@ class Client:
             InvalidValue: If no field is given.
             Refused: If the node rejects the request, or one that may hold the labels is unresponsive.
         """
-        pattern, options = create_label_pattern(name, camera, uri), self._options.for_read(encoder, version)
-        await label_requests.remove_labels(self._write_for_encoder, digest_bytes(digest), pattern, options)
+        pattern, options = create_label_pattern(name, camera, uri), self._core.options.for_read(encoder, version)
+        await label_requests.remove_labels(self._core.write_for_encoder, digest_bytes(digest), pattern, options)
 
     def entries(
         self,
@@ -614,11 +480,12 @@ class Client:
         Afterward, the iterator's `warning` says whether a member is away, and its `unlisted` counts the entries whose
         keys cannot be listed. Iterating raises `Refused` or `NoNodeAnswers`.
         """
-        options, where = self._options.resolve(encoder, version), parse_label_query(camera, since, until, unix_time())
+        options = self._core.options.resolve(encoder, version)
+        where = parse_label_query(camera, since, until, unix_time())
         query = options.query() | format_label_query(where)
         if added_since is not None:
             query["added_since"] = f"{parse_time('added_since', added_since, unix_time()):.3f}"
-        return Listing(self._http, query, options.headers())
+        return Listing(self._core.http, query, options.headers())
 
     async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Delete an image's features from every node, and return whether any node had them.
@@ -629,8 +496,8 @@ class Client:
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, even if the client has an `encode` function, since nothing was deleted.
         """
-        options = RequestOptions(encoder, normalize_version(version), None, self._options.namespace)
-        return await self._write(
+        options = RequestOptions(encoder, normalize_version(version), None, self._core.options.namespace)
+        return await self._core.write(
             "DELETE",
             features_path(digest_bytes(digest)),
             responses.parse_deleted,
@@ -666,16 +533,17 @@ class Client:
         from .video.frame_reuse.shared_key_frames import SharedKeyFrames
         from .video.frame_reuse.stream import Stream
 
+        core = self._core
         key = name, promise, whole_frame, ignore_small_changes
-        is_labeled = is_shared and self._options.namespace is None
+        is_labeled = is_shared and core.options.namespace is None
         stream = self._streams.pop(key, None) or Stream(
             self.encode,
             promise,
-            probe_crop=self._encode is None,
+            probe_crop=core.local_encoder is None,
             whole_frame=whole_frame,
             ignore_small_changes=ignore_small_changes,
-            shared=SharedKeyFrames(name, KeyFrameStore(self._pipeline, self._options.for_read)) if is_shared else None,
-            labeler=FrameLabeler(name, self._send_label) if is_labeled else None,
+            shared=SharedKeyFrames(name, KeyFrameStore(core.pipeline, core.options.for_read)) if is_shared else None,
+            labeler=FrameLabeler(name, core.send_label) if is_labeled else None,
         )
         self._streams[key] = stream
         if len(self._streams) > STREAMS_MAX:
@@ -714,7 +582,7 @@ class Client:
         stream = self._get_or_create_stream(
             stream_name, promise, whole_frame, ignore_small_changes, is_shared=name is not None
         )
-        link = partial(self._put_link, self._options.resolve(), promise, FILL_HEADERS)
+        link = partial(self._core.put_link, self._core.options.resolve(), promise, FILL_HEADERS)
         return Watch(source, fps, stream, link if links else None, tls_verify)
 
     # -- the cluster --------------------------------------------------------------------------------------------
@@ -740,7 +608,7 @@ class Client:
         body |= {"version": version} if version is not None else {}
         # Omit flags that are false, because older nodes do not recognize them.
         body |= {name: True for name, is_true in {"now": now, "known": known}.items() if is_true}
-        return await self._write(
+        return await self._core.write(
             "POST",
             "/v1/invalidations",
             responses.parse_invalidation,
@@ -760,9 +628,9 @@ class Client:
         fields: dict[str, Any] = {"encoder": encoder, "clear": True, "known": known}
         if version is not None:
             fields["version"] = normalize_version(version)
-        headers = JSON_HEADERS | self._options.resolve(encoder, version).headers()
+        headers = JSON_HEADERS | self._core.options.resolve(encoder, version).headers()
         try:
-            result = await self._write(
+            result = await self._core.write(
                 "POST",
                 "/v1/invalidations",
                 responses.parse_invalidation,
@@ -779,32 +647,37 @@ class Client:
 
     async def cluster(self) -> dict[str, Any]:
         """Return the body of GET /v1/cluster, which includes `node`, `members` and `ring`."""
-        return await self._http.request("GET", "/v1/cluster", responses.parse_cluster)
+        return await self._core.fetch_cluster()
 
     async def retire(self, member: str) -> None:
         """Make the cluster forget the stopped `member`, a name or an ID, so that listings no longer wait for it.
 
         Raises `Refused` if no such member has stopped.
         """
-        await self._http.request("DELETE", "/v1/members", check_status, query={"name": member})
+        await self._core.http.request("DELETE", "/v1/members", check_status, query={"name": member})
 
     async def stats(self) -> dict[str, Any]:
         """Return the current node's counters, from GET /v1/stats."""
-        return await self._http.request("GET", "/v1/stats", responses.parse_stats)
+        return await self._core.http.request("GET", "/v1/stats", responses.parse_stats)
 
     async def fleet(self) -> dict[str, Any]:
         """Return the health, totals and figures by encoder of all members, from GET /v1/fleet."""
-        return await self._http.request("GET", "/v1/fleet", responses.parse_fleet)
+        return await self._core.http.request("GET", "/v1/fleet", responses.parse_fleet)
 
     async def members(self) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the result of `cluster`, and a mapping from each live member's ID to its URL as seen from this
         machine.
         """
-        cluster, url = await self._http.request(
+        cluster, url = await self._core.http.request(
             "GET", "/v1/cluster", lambda response: (responses.parse_cluster(response), response.node_url)
         )
         return cluster, dict(list_members(cluster, url)) | {cluster["node"]["id"]: url}
 
     async def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
         """Return the `stats` of the node at each of `urls`, keyed by URL. Nodes that do not respond are omitted."""
-        return await self._http.queries.get_from_each(urls, "/v1/stats", responses.parse_stats)
+        return await self._core.http.queries.get_from_each(urls, "/v1/stats", responses.parse_stats)
+
+
+def get_core(client: Client) -> ClientCore:
+    """Return the core of `client`. This is not an attribute, because those are part of the public API."""
+    return client._core

@@ -114,7 +114,7 @@ class PrivateNotices:
 
     @property
     def _is_private(self) -> bool:
-        return self._http.nodes.urls[:1] == (private_node.URL,)
+        return self._http.nodes.is_current(private_node.URL)
 
     def _report_full(self, capacity_bytes: int, variable: str, next_step: str = "") -> None:
         suggested_gib = math.ceil(4 * max(capacity_bytes, 2 * self._largest_bytes) / 1024**3)

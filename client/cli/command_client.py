@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ...protocol.errors import EdgeCacheError
-from ..client import Client
+from ..client import Client, get_core
 from ..errors import ModelGone, Refused
 from ..listing import Listing
 from ..member_models import has_absent_members, has_unidentified_models, list_running_models
@@ -25,6 +25,7 @@ class CommandClient(Client):
 
     def __init__(self, url: str, **options: Any) -> None:
         super().__init__(url, **options)
+        self._http = get_core(self).http
         self._http.default_encoder.keeps_first = True
 
     async def encode(self, image: ImageLike, **options: Any) -> Features:

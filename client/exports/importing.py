@@ -13,6 +13,7 @@ from ...protocol.errors import CorruptPayload
 from ...protocol.keys import format_digest
 from ...protocol.links import label_encoder
 from ...protocol.listing import IMPORT_ENTRIES_MAX, PAGE_BYTES_MAX, ImportResult, ListingMediaType, join_frames
+from ..client import Client, get_core
 from ..errors import Refused
 from ..listing import ENTRIES_PATH, check_status
 from .manifest import DamagedExport, Manifest, PackFile, Part
@@ -21,7 +22,6 @@ from .packs import PackReader, open_pack
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..client import Client
     from ..transports.http import HttpResponse
 
 OUTCOMES = "stored", "present", "deleted", "unverifiable", "expired", "no_space", "unsaved"
@@ -49,7 +49,7 @@ class Import:
         """
         self.counts = dict.fromkeys((*OUTCOMES, "failed"), 0)
         self.has_errors = False
-        self._cache = cache
+        self._core = get_core(cache)
         self._directory = directory
         self._manifest = manifest
         self._query = {"exported": str(manifest.stamp), "overwrite": str(overwrite).lower()}
@@ -84,9 +84,9 @@ class Import:
             return None
 
     async def _send(self, part: Part, batch: Sequence[Payload], body: bytes) -> None:
-        headers = {"Content-Type": ListingMediaType.FRAMES, **self._cache._options.resolve().headers()}
+        headers = {"Content-Type": ListingMediaType.FRAMES, **self._core.options.resolve().headers()}
         try:
-            result = await self._cache._write(
+            result = await self._core.write(
                 "POST", ENTRIES_PATH, _parse_result, query=self._query, headers=headers, body=body
             )
         except Refused as error:

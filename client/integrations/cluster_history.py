@@ -15,6 +15,7 @@ from ..read_through import FETCH_TIMEOUT_MIN_S
 from ..tensors import convert_note
 
 if TYPE_CHECKING:
+    from ..core import ClientCore
     from .model_cache import ModelCache
     from .packing import PackedResult
 
@@ -36,17 +37,13 @@ class ClusterHistory:
         """Return the versions that have entries. Call it after a miss, which makes the node consult the cloud."""
         if time.monotonic() >= self._expires_at:
             with suppress(*_FAILURES):
-                read_through, executor = self._cache._connect()
-                if read_through.is_responsive is False:
+                core, executor = self._cache.connect()
+                if core.read_through.is_responsive is False:
                     return self._versions
-                listed = (name.partition("@") for name in executor.run_on_loop(self._fetch_encoders()))
+                listed = (name.partition("@") for name in executor.run_on_loop(_fetch_encoders(core)))
                 self._versions = frozenset(version for name, _, version in listed if name == self._encoder)
             self._expires_at = time.monotonic() + REFRESH_S
         return self._versions
-
-    async def _fetch_encoders(self) -> list[str]:
-        async with aio.timeout(_LIST_TIMEOUT_S):
-            return list((await self._cache._client._client.cluster()).get("encoders", ()))
 
     def find_never_deleted(self, entries: Mapping[bytes, PackedResult], version: str) -> set[bytes]:
         """Return the images that have certainly never been deleted, by storing an entry for each.
@@ -54,9 +51,9 @@ class ClusterHistory:
         The entries are sent as fills that began before every write, which a node drops if the key has a tombstone.
         """
         with suppress(*_FAILURES):
-            read_through, executor = self._cache._connect()
-            options = self._cache._client._client._options.resolve(self._encoder, version)
-            is_older_node = not read_through._pipeline.honors_fences  # It ignores `since`, but knows deferred fills.
+            core, executor = self._cache.connect()
+            options = core.options.resolve(self._encoder, version)
+            is_older_node = not core.pipeline.honors_fences  # It ignores `since`, but knows deferred fills.
             fills = {
                 digest: PutRequest(
                     digest, entry.features, options, note=convert_note(entry.note), exact=True, fill=True,
@@ -64,6 +61,11 @@ class ClusterHistory:
                 )
                 for digest, entry in entries.items()
             }  # fmt: skip
-            run_inline(read_through.store(list(fills.values()), executor, defer=False))
+            run_inline(core.read_through.store(list(fills.values()), executor, defer=False))
             return {digest for digest, fill in fills.items() if fill.result.copies}
         return set()
+
+
+async def _fetch_encoders(core: ClientCore) -> list[str]:
+    async with aio.timeout(_LIST_TIMEOUT_S):
+        return list((await core.fetch_cluster()).get("encoders", ()))

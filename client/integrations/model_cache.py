@@ -21,9 +21,8 @@ from ..errors import NoNodeAnswers
 from ..execution import InlineExecutor, run_inline
 from ..puts import PutRequest
 from ..read_through import AdaptiveTimeout as AdaptiveTimeout  # Pickled models refer to it here.
-from ..read_through import ReadThroughCache
 from ..single_flight import NO_FLIGHT, ClaimRequest, Flight, FlightLink
-from ..sync import SyncClient
+from ..sync import SyncClient, get_runner
 from ..tensors import convert_features, convert_note
 from .packing import CachedResult, PackedResult, PackingError, pack, unpack
 from .saved_client import SavedClient
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
 
     from ...protocol.features import Features
     from ...protocol.input_tensor import InputTensor
+    from ..core import ClientCore
 
 # Per request. This is enough to transfer the 64 MB that a 4-megapixel image may produce over poor Wi-Fi.
 TIMEOUT_S: Final = 10.0
@@ -57,7 +57,8 @@ class ModelCache:
 
     def __init__(self, client: SyncClient | SavedClient | None, *, exact: bool, autostart: bool = True) -> None:
         self.statistics = CacheStatistics()
-        self._exact = exact
+        self.exact = exact
+        """Whether results are stored losslessly."""
         self._autostart = autostart
         self._warned: set[str] = set()
         self._saved = client if isinstance(client, SavedClient) else None
@@ -69,20 +70,21 @@ class ModelCache:
                 self._disabled_reason = str(error)
                 return
         self._client = get_shared_client(None, TIMEOUT_S) if client is None else client
+        self._runner = get_runner(self._client)
         with suppress(RuntimeError):  # The client is closed.
-            cache, _ = self._connect()
-            if not cache.is_responsive:
-                self._client._loop.call_soon_threadsafe(cache.start_probe)
+            core, _ = self.connect()
+            if not core.read_through.is_responsive:
+                self._runner.loop.call_soon_threadsafe(core.read_through.start_probe)
 
     @property
     def configuration(self) -> object:
         """A hashable value that is equal for caches with the same client and precision."""
-        return self if self._disabled_reason else (self._client, self._exact)
+        return self if self._disabled_reason else (self._client, self.exact)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the configuration without secrets."""
         client = self._saved if self._disabled_reason else self._client
-        return _unpickle, (SavedClient.from_client(client) if isinstance(client, SyncClient) else client, self._exact)
+        return _unpickle, (SavedClient.from_client(client) if isinstance(client, SyncClient) else client, self.exact)
 
     def _reduce_for_worker(self) -> tuple[Any, ...]:
         """Pickle the configuration for `multiprocessing`, whose pipes may carry secrets."""
@@ -90,7 +92,7 @@ class ModelCache:
             return self.__reduce__()
         _, ((url,), options) = self._client.__reduce__()
         secrets = options["cluster_key"], options["token"], options["namespace"]
-        return _unpickle_in_worker, ((url, options["timeout_s"], *secrets), self._exact)
+        return _unpickle_in_worker, ((url, options["timeout_s"], *secrets), self.exact)
 
     def __deepcopy__(self, _: object) -> ModelCache:
         """Return `self`, so that copies of a model share their connections."""
@@ -104,7 +106,8 @@ class ModelCache:
         failure: Exception | None
         is_explained = False
         try:
-            cache, executor = self._connect()
+            core, executor = self.connect()
+            cache = core.read_through
             if cache.is_available or executor.run_on_loop(cache.probe()):
                 return True
             failure, is_explained = cache.failure, cache.has_failed_to_start_node
@@ -134,13 +137,14 @@ class ModelCache:
         except PackingError as error:
             self.statistics.record_bypass(str(error))
         else:
-            self._store(entries, encoder, version)
+            self.store_packed(entries, encoder, version)
 
     def get(self, digests: Sequence[bytes], encoder: str, version: str, timeout_s: float) -> dict[bytes, Features]:
         """Return the cached features that arrive within `timeout_s`, by digest."""
-        with suppress(InvalidValue, RuntimeError):  # `_store` reports an invalid name or a closed client.
-            cache, executor = self._connect()
-            options = self._client._client._options.resolve(encoder, version, exact=self._exact)
+        with suppress(InvalidValue, RuntimeError):  # `store_packed` reports an invalid name or a closed client.
+            core, executor = self.connect()
+            cache = core.read_through
+            options = core.options.resolve(encoder, version, exact=self.exact)
             if len(digests) == 1 and (hit := run_inline(cache.find_in_memory(digests[0], options, executor))):
                 return {digests[0]: hit}
             return run_inline(cache.find(digests, options, timeout_s, executor))
@@ -152,7 +156,7 @@ class ModelCache:
 
     def may_hide_entries(self) -> bool:
         """Return whether the node is a private one that may later serve entries which it lacks now."""
-        return self._client._client._http.nodes.urls[:1] == (private_node.URL,) and autostart.may_hide_entries()
+        return self._runner.core.http.nodes.is_current(private_node.URL) and autostart.may_hide_entries()
 
     def clear(self, encoder: str, version: str) -> None:
         """Delete the entries of one version of `encoder`. Raises the errors of `SyncClient.clear`."""
@@ -163,25 +167,25 @@ class ModelCache:
     def begin_flight(self, encoder: str, compute_s: float | None, count: int) -> Flight:
         """Return the claims of a call that lacks `count` inputs, for which it would need `compute_s`. Close them."""
         try:
-            cache, executor = self._connect()
+            core, executor = self.connect()
         except RuntimeError:  # The client is closed.
             return NO_FLIGHT
-        client, loop, writes = self._client._client, self._client._loop, self._client._writes
+        cache, loop, writes = core.read_through, self._runner.loop, self._runner.writes
 
         def send(request: ClaimRequest) -> None:
-            if cache.is_responsive is not False and client._http.current_node.socket is not None:
-                client._pipeline.run_blocking(request, executor.run_on_loop)
+            if cache.is_responsive is not False and core.http.current_node.socket is not None:
+                core.pipeline.run_blocking(request, executor.run_on_loop)
 
         async def send_after_fills(request: ClaimRequest) -> None:
             if request.is_release and writes.pending:  # The results may be queued under other keys.
                 await asyncio.to_thread(writes.flush)
-            await client._pipeline.run(request)
+            await core.pipeline.run(request)
 
         def submit(request: ClaimRequest) -> Future[Any]:
-            self._connect()
+            self.connect()
             return asyncio.run_coroutine_threadsafe(send_after_fills(request), loop)
 
-        resolve = functools.partial(client._options.resolve, encoder)
+        resolve = functools.partial(core.options.resolve, encoder)
         return Flight(FlightLink(cache.flights, cache.is_queued, resolve, send, submit), compute_s, count)
 
     def put(
@@ -193,18 +197,20 @@ class ModelCache:
         except InvalidValue as error:
             self._warn_once(_PUT_FAILED, error)
         else:
-            self._store(packed, encoder, version)
+            self.store_packed(packed, encoder, version)
 
-    def _store(self, entries: Mapping[bytes, PackedResult], encoder: str, version: str) -> None:
+    def store_packed(self, entries: Mapping[bytes, PackedResult], encoder: str, version: str) -> None:
+        """Store `entries` like `put`. A failure is counted and logged, not raised."""
         if self._disabled_reason:
             return
         try:
-            cache, executor = self._connect()
-            options = self._client._client._options.resolve(encoder, version)
+            core, executor = self.connect()
+            cache = core.read_through
+            options = core.options.resolve(encoder, version)
             fills = [
                 PutRequest(
                     digest, entry.features, options, note=convert_note(entry.note), fill=True, no_wait=True,
-                    exact=self._exact or entry.must_be_exact, since=cache.stamp_of_miss(digest, options),
+                    exact=self.exact or entry.must_be_exact, since=cache.stamp_of_miss(digest, options),
                     on_error=self._record_failed_put,
                 )
                 for digest, entry in entries.items()
@@ -218,16 +224,17 @@ class ModelCache:
     def check_last_stores(self) -> None:
         """Warn if the private node could not keep the latest results, which a short program would never learn."""
         with suppress(RuntimeError):  # The client is closed.
-            cache, executor = self._connect()
+            core, executor = self.connect()
+            cache = core.read_through
             if cache.notices.has_stored and cache.is_responsive:
                 cache.notices.has_stored = False
                 executor.run_on_loop(cache.notices.check(is_final=True))
 
-    def _connect(self) -> tuple[ReadThroughCache, InlineExecutor]:
-        """Return this process's read-through cache and its executor. Raises `RuntimeError` if the client is closed."""
-        client = self._client._get_client(flush=False)
-        client._http.discovery.starts_private_node |= self._autostart  # A forked child has a new transport.
-        return client._read_through, InlineExecutor(self._client._run_on_loop)
+    def connect(self) -> tuple[ClientCore, InlineExecutor]:
+        """Return this process's core and an executor for its calls. Raises `RuntimeError` if the client is closed."""
+        core = self._runner.get_core(flush=False)
+        core.http.discovery.starts_private_node |= self._autostart  # A forked child has a new transport.
+        return core, InlineExecutor(self._runner.run_on_loop)
 
     def _record_failed_put(self, error: Exception) -> None:
         self.statistics.record_bypass(_PUT_FAILED, warn=False)

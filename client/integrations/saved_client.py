@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from ...protocol.errors import InvalidValue
 from ..environment import NAMESPACE
-from ..sync import SyncClient
+from ..sync import SyncClient, get_runner
 from .shared_clients import get_shared_client
 
 
@@ -40,5 +40,5 @@ class SavedClient(NamedTuple):
 
 
 def _namespace_tag(client: SyncClient) -> bytes | None:
-    namespace = client._client._options.namespace
+    namespace = get_runner(client).core.options.namespace
     return None if namespace is None else namespace.salt(b"saved model")

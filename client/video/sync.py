@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from ...compat import Self
     from ...protocol.features import Features
@@ -27,12 +27,12 @@ class StreamProvider(Protocol):
 
 
 class LoopRunner(Protocol):
-    """The part of `SyncClient` that the wrappers use."""
+    """The part of `ClientRunner` that the wrappers use."""
 
-    def _get_client(self) -> StreamProvider:
+    def get_client(self) -> StreamProvider:
         """Return the asynchronous client of the current process."""
 
-    def _run_on_loop(self, call: Coroutine[Any, Any, _T], /) -> _T:
+    def run_on_loop(self, call: Coroutine[Any, Any, _T], /) -> _T:
         """Run `call` on the client's event loop, block until it finishes and return its result."""
 
 
@@ -41,18 +41,18 @@ class SyncStream:
 
     def __init__(
         self,
-        client: LoopRunner,
+        runner: LoopRunner,
         name: str,
         promise: float,
         whole_frame: bool = False,
         ignore_small_changes: bool = False,
     ) -> None:
-        self._client = client
+        self._runner = runner
         self._name = name
         self._promise = promise
         self._whole_frame = whole_frame
         self._ignore_small_changes = ignore_small_changes
-        self._stream = client._run_on_loop(self._get_stream(client._get_client()))
+        self._stream = runner.run_on_loop(self._get_stream(runner.get_client()))
 
     @property
     def stats(self) -> ReuseStats:
@@ -65,15 +65,15 @@ class SyncStream:
 
     def encode(self, image: ImageLike) -> Features:
         """Return the features of `image`, or those of a similar earlier frame whose digest is in `reused_from`."""
-        return self._client._run_on_loop(self._encode(self._client._get_client(), image))
+        return self._runner.run_on_loop(self._encode(self._runner.get_client(), image))
 
     def region(self, name: str) -> SyncRegion:
         """Return the region called `name`: a separate stream for a moving part of the frame."""
-        return SyncRegion(self, name)
+        return SyncRegion(self._runner, self._get_stream, name)
 
     def tiles(self, image: ImageLike, across: int = 2) -> list[Features]:
         """Split `image` into `across` × `across` tiles and return their features in row-major order."""
-        return self._client._run_on_loop(self._tiles(self._client._get_client(), image, across))
+        return self._runner.run_on_loop(self._tiles(self._runner.get_client(), image, across))
 
     async def _encode(self, client: StreamProvider, image: ImageLike) -> Features:
         self._stream = await self._get_stream(client)
@@ -95,11 +95,13 @@ class SyncStream:
 class SyncRegion:
     """The blocking counterpart of the region returned by `Stream.region`."""
 
-    def __init__(self, stream: SyncStream, name: str) -> None:
-        self._client = stream._client
-        self._get_stream = stream._get_stream
+    def __init__(
+        self, runner: LoopRunner, get_stream: Callable[[StreamProvider], Awaitable[streams.Stream]], name: str
+    ) -> None:
+        self._runner = runner
+        self._get_stream = get_stream
         self._name = name
-        self._region = self._client._run_on_loop(self._get_region(self._client._get_client()))
+        self._region = self._runner.run_on_loop(self._get_region(self._runner.get_client()))
 
     @property
     def box(self) -> Box | None:
@@ -113,7 +115,7 @@ class SyncRegion:
 
     def encode(self, image: ImageLike, box: tuple[float, float, float, float]) -> Features:
         """Crop an array or Pillow image to `box` (left, top, right, bottom) and return the features of the crop."""
-        return self._client._run_on_loop(self._encode(self._client._get_client(), image, box))
+        return self._runner.run_on_loop(self._encode(self._runner.get_client(), image, box))
 
     async def _encode(
         self, client: StreamProvider, image: ImageLike, box: tuple[float, float, float, float]
@@ -129,8 +131,8 @@ class SyncRegion:
 class SyncWatch:
     """The blocking counterpart of the frame iterator returned by `Client.watch`."""
 
-    def __init__(self, client: LoopRunner, frames: watches.Watch) -> None:
-        self._client = client
+    def __init__(self, runner: LoopRunner, frames: watches.Watch) -> None:
+        self._runner = runner
         self._frames = frames
 
     @property
@@ -148,7 +150,7 @@ class SyncWatch:
 
     def __next__(self) -> Frame:
         """Return the next frame. Raises the same errors as the asynchronous iterator."""
-        if (frame := self._client._run_on_loop(self._next())) is None:
+        if (frame := self._runner.run_on_loop(self._next())) is None:
             raise StopIteration
         return frame
 
@@ -158,7 +160,7 @@ class SyncWatch:
 
     def close(self) -> None:
         """Stop reading and release the source."""
-        self._client._run_on_loop(self._close())
+        self._runner.run_on_loop(self._close())
 
     async def _close(self) -> None:
         self._frames.close()

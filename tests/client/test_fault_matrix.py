@@ -150,8 +150,8 @@ async def resolve(result):
 async def client(request, site, transport):
     client = request.param(site.url, **ENCODER)
     await resolve(client.stats())
-    inner = client._client if isinstance(client, SyncClient) else client
-    while not inner._http.current_node._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
+    core = client._runner.core if isinstance(client, SyncClient) else client._core
+    while not core.http.current_node._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
         await asyncio.sleep(0.002)
     yield client
     await resolve(client.close())
@@ -278,7 +278,7 @@ async def test_hung_local_node_delays_one_call_and_is_used_again_when_it_resumes
                 await encode([os.urandom(16)])
             assert time.monotonic() - started < 10  # Each call would take 0.5 s if it waited.
             node.process.send_signal(signal.SIGCONT)
-            until(lambda: client._run_on_loop(client._client._read_through.probe()), "the node is back")
+            until(lambda: client._runner.run_on_loop(client._runner.core.read_through.probe()), "the node is back")
             workload.computed.clear()
             await encode(workload.known)
             assert workload.computed == []

@@ -20,7 +20,7 @@ def cache(url, request, monkeypatch):
     limit_transports(monkeypatch, request.param)
     with SyncClient(url, **ENCODER) as client:
         client.put(os.urandom(32), VALUES)
-        until(lambda: request.param == "http" or client._client._http.current_node.socket, "the socket is open")
+        until(lambda: request.param == "http" or client._runner.core.http.current_node.socket, "the socket is open")
         yield client
 
 
@@ -63,7 +63,7 @@ def test_clear_during_a_cached_call_wins_and_the_next_call_is_stored(cache, user
 
 
 def test_write_with_an_outdated_clock_is_sent_again(cache):
-    clock, digest = cache._client._http.clock, os.urandom(32)
+    clock, digest = cache._runner.core.http.clock, os.urandom(32)
     for write in (lambda: cache.put(digest, VALUES), lambda: cache.forget(digest)):
         clock._offset -= 3600 * STAMPS_PER_S
         assert write()
@@ -73,7 +73,7 @@ def test_write_with_an_outdated_clock_is_sent_again(cache):
 def test_expired_write_has_no_effect(cache, monkeypatch):
     monkeypatch.setattr(http, "FENCES_MAX", 1)
     cache.put(digest := os.urandom(32), VALUES)
-    cache._client._http.clock._offset -= 3600 * STAMPS_PER_S
+    cache._runner.core.http.clock._offset -= 3600 * STAMPS_PER_S
     with pytest.raises(edgecache.Refused, match="too long to arrive"):
         cache.forget(digest)
     assert cache.has(digest)

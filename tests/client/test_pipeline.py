@@ -123,8 +123,8 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
         )
     try:
         digest = await caller.store()
-        async_client: Client = client._client if isinstance(client, SyncClient) else client
-        while not async_client._http.current_node._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
+        core = client._runner.core if isinstance(client, SyncClient) else client._core
+        while not core.http.current_node._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
             await asyncio.sleep(0.002)
         await caller.read(digest)
         yield caller

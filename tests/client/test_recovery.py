@@ -209,7 +209,8 @@ def nodes(tmp_path):
 
 
 def has_memory_of(client, name):
-    socket = getattr(client, "_client", client)._http.current_node.socket
+    core = client._runner.core if isinstance(client, SyncClient) else client._core
+    socket = core.http.current_node.socket
     return socket is not None and socket.memory is not None and socket.endpoint.node.name == name
 
 
@@ -268,7 +269,7 @@ async def test_failed_socket_is_retried_a_few_times(nodes, monkeypatch):
     monkeypatch.setattr(SocketTransport, "open", refuse)
     async with Client(nodes.start(*FLAGS).url) as client:
         await client.stats()
-        probe = client._http.current_node._recovery
+        probe = client._core.http.current_node._recovery
         await eventually(lambda: len(attempts) > node_selector.ANSWERED_PROBES_MAX and not probe._tasks, "it gives up")
         assert probe._timer is None
 
@@ -278,7 +279,7 @@ async def test_loops_of_hits_yield_to_other_tasks(nodes, monkeypatch):
     monkeypatch.setattr(execution, "TIME_SLICE_S", 0.0)
     async with Client(nodes.start(*FLAGS).url, **ENCODER) as client:
         await client.put(DIGEST, VALUES)
-        await client._http.current_node._open_task
+        await client._core.http.current_node._open_task
         calls = {
             "get": lambda: client.get(DIGEST),
             "view": lambda: client.get(DIGEST, copy=False),

@@ -176,5 +176,5 @@ def test_new_batch_takes_three_round_trips(wrap, monkeypatch):
         monkeypatch.setattr(cls, name, lambda *args, send=send, **kw: sent.append(args[1]) or send(*args, **kw))
     monkeypatch.setattr(single_flight, "LEASED_COMPUTE_MIN_S", 0)
     embed(list(range(32)))
-    client._writes.flush()
+    client._runner.writes.flush()
     assert [type(message).__name__ for message in sent] == ["ClientBatchGet", "ClientClaim", "ClientPut"]

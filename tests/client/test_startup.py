@@ -62,7 +62,7 @@ async def device(monkeypatch, tmp_path, cluster, serve):
 
 def start_program():
     cache = Client()
-    cache._http.discovery.starts_private_node = True
+    cache._core.http.discovery.starts_private_node = True
     return cache
 
 
@@ -72,7 +72,7 @@ async def name_node(cache):
 
 async def finish_search(device, cache):
     device.answer.set()
-    await asyncio.gather(*cache._http._background)
+    await asyncio.gather(*cache._core.http._background)
 
 
 async def test_private_node_restarts_and_the_program_exits_without_waiting_for_mdns(device):
@@ -87,7 +87,7 @@ async def test_cluster_that_answers_late_is_used_by_this_program_and_the_next(de
         assert await name_node(cache) == "private"
         await finish_search(device, cache)
         # A response that was still on its way.
-        await cache._http.current_node.record_success(private_node.URL, 0.0, 0.0)
+        await cache._core.http.current_node.record_success(private_node.URL, 0.0, 0.0)
         assert await name_node(cache) == "shared"
     async with start_program() as cache:
         assert await name_node(cache) == "shared"

@@ -112,10 +112,10 @@ def test_stream_recovers_from_an_exception_in_the_encoder(error) -> None:
 
 def test_close_stops_the_background_thread() -> None:
     cache = SyncClient(NOWHERE)
-    assert cache._thread in threading.enumerate()
+    assert cache._runner._thread in threading.enumerate()
     cache.close()
     cache.close()
-    assert cache._thread not in threading.enumerate()
+    assert cache._runner._thread not in threading.enumerate()
     with pytest.raises(RuntimeError, match="closed"):
         cache.get(DIGEST)
 
@@ -194,7 +194,7 @@ async def test_garbage_collection_stops_the_background_thread(node: LocalNode, s
     def scenario() -> threading.Thread:
         cache = SyncClient(url)
         assert cache.stats()
-        return cache._thread
+        return cache._runner._thread
 
     thread = await asyncio.to_thread(scenario)
     gc.collect()

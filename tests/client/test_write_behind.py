@@ -9,7 +9,7 @@ import sys
 import numpy as np
 import pytest
 from edgecache import InvalidValue, SyncClient
-from edgecache.client import encoding, sync, write_behind
+from edgecache.client import encoding, runner, write_behind
 from edgecache.protocol.keys import digest_of
 
 from tests.client.test_pipeline import ENCODER, VALUES
@@ -23,7 +23,7 @@ def cache(url, monkeypatch):
     monkeypatch.setattr(encoding, "WRITE_BEHIND_MODEL_MAX_S", 3600)
     with SyncClient(url, encode=lambda image: VALUES * (1 if image else np.nan), **ENCODER) as client:
         client.encode(os.urandom(40))  # A function's first output is never deferred.
-        until(lambda: client._client._http.current_node.socket, "the socket is open")
+        until(lambda: client._runner.core.http.current_node.socket, "the socket is open")
         yield client
 
 
@@ -79,7 +79,7 @@ def test_slow_models_and_large_features_write_through(cache, other, monkeypatch,
 
 
 def test_worker_process_writes_through(cache, other, url, monkeypatch) -> None:
-    monkeypatch.setattr(sync, "_importer_pid", 0)
+    monkeypatch.setattr(runner, "_importer_pid", 0)
     with SyncClient(url, encode=lambda _: VALUES, **ENCODER) as worker:
         assert all(other.has(encode_new(worker)) for _ in range(2))
 
@@ -95,10 +95,10 @@ import edgecache, edgecache.client.write_behind as queue
 queue.LINGER_S, queue.IDLE_POLLS_MAX = 0.2, 1
 cache = edgecache.SyncClient({url!r}, encode=lambda _: [1.0] * 64, **{ENCODER})
 cache.encode(b"first")
-while not cache._client._http.current_node.socket:
+while not cache._runner.core.http.current_node.socket:
     cache.stats()
 cache.encode(b"last")
-assert cache._writes.pending
+assert cache._runner.writes.pending
 """
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
     assert other.has(digest_of(b"last"))
@@ -122,6 +122,6 @@ def test_deferred_write_does_not_undo_a_delete_and_the_image_stays_cacheable(cac
 
 def test_older_node_gets_no_deferred_writes(cache, other) -> None:
     queued = encode_new(cache)
-    cache._client._http.current_node.socket.honors_fences = False
+    cache._runner.core.http.current_node.socket.honors_fences = False
     assert other.has(encode_new(cache))
     assert not cache.has(queued)

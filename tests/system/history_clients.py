@@ -168,7 +168,7 @@ class Caller:
         sys.stdout.write(json.dumps(call | times | route | outcome) + "\n")
 
     def _http(self):
-        return getattr(self._client, "_client", self._client)._http
+        return (self._client._runner.core if isinstance(self._client, SyncClient) else self._client._core).http
 
     def _nodes(self):
         """Return the indices of the nodes that the client is using."""

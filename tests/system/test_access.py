@@ -186,7 +186,7 @@ async def test_read_only_client_changes_nothing_even_on_the_same_device(secured:
         for name in ("mine", "unknown"):
             with suppress(Refused):
                 await cache.get(DIGEST, encoder=name, version="2")
-        assert cache._http.current_node._open_task is None  # It has neither a socket nor shared memory.
+        assert cache._core.http.current_node._open_task is None  # It has neither a socket nor shared memory.
         for write in (
             cache.put(DIGEST, -FEATURES),
             cache.forget(DIGEST),

@@ -31,7 +31,7 @@ BODY = bytes(payload.encode(VALUES, UNBOUND_KEY).data)
 def connect(url: str, **options) -> SyncClient:
     client = SyncClient(url, **ENCODER, **options)
     client.stats()
-    until(lambda: client._client._http.current_node.socket is not None, "the socket is open")
+    until(lambda: client._runner.core.http.current_node.socket is not None, "the socket is open")
     return client
 
 
@@ -102,7 +102,7 @@ def test_invalid_puts_store_nothing(url) -> None:
 
 def test_batches_are_split_for_an_older_node(url, monkeypatch) -> None:
     with connect(url) as client:
-        transport, sizes = client._client._http.current_node.socket, []
+        transport, sizes = client._runner.core.http.current_node.socket, []
         send_blocking = transport.send_blocking
         transport.send_blocking = lambda request, *rest: (
             sizes.append(len(request.items)) or send_blocking(request, *rest)
@@ -137,7 +137,7 @@ def test_peer_hits_need_no_http_and_a_hung_peer_is_not_a_miss(nodes, monkeypatch
             monkeypatch.delattr(HttpTransport, "request")
             copies = writer.put_many(dict.fromkeys(names, VALUES))
             first, second, *_ = (name for name, count in zip(names, copies, strict=True) if count == 1)
-            reader._client._http.nodes.next_refresh_at = 0
+            reader._runner.core.http.nodes.next_refresh_at = 0
             assert reader.held(first).source == "peer"
             hit = reader.get(first)
             assert (hit.source, hit.node, reader.get("name:absent")) == ("peer", "n2", None)
@@ -145,7 +145,7 @@ def test_peer_hits_need_no_http_and_a_hung_peer_is_not_a_miss(nodes, monkeypatch
             for batch in remote[2:5], remote[5:8]:  # The second is decoded from the first one's template.
                 found = reader.get_many([local[0], *batch, "name:absent", batch[0]])
                 assert [(hit.source, hit.node) for hit in found.values()] == [("memory", "n1")] + [("peer", "n2")] * 3
-            until(lambda: far.url in reader._client._http.nodes.urls, "socket requests refresh the member list")
+            until(lambda: far.url in reader._runner.core.http.nodes.urls, "socket requests refresh the member list")
             far.process.send_signal(signal.SIGSTOP)
             with pytest.raises(NoNodeAnswers, match="did not respond"):
                 impatient.get(second)
@@ -165,7 +165,7 @@ async def test_put_fails_over_from_a_hung_node(nodes, kind, monkeypatch) -> None
     second = nodes.start(*FLAGS, "--seed", first.peer)
     first.until_members(2)
     client = connect(first.url) if kind is SyncClient else Client(first.url, **ENCODER)
-    http = getattr(client, "_client", client)._http
+    http = (client._runner.core if kind is SyncClient else client._core).http
     await finish(client.put("name:x", VALUES))
     if kind is Client:
         await http.current_node._open_task
@@ -179,7 +179,7 @@ async def test_concurrent_large_puts_stay_within_the_connection_limit(url, monke
     values = np.random.default_rng(0).standard_normal((3000, 64), np.float32)
     async with Client(url, **ENCODER) as client:
         await client.stats()
-        await client._http.current_node._open_task
+        await client._core.http.current_node._open_task
         monkeypatch.delattr(HttpTransport, "request")
         puts = (client.put(os.urandom(32), values[: 3000 - 190 * n], exact=True) for n in range(16))
         assert await asyncio.gather(*puts) == [1] * 16

@@ -63,7 +63,7 @@ def forbid_requests(monkeypatch):
 
 
 def memory_of(client: SyncClient):
-    direct = client._client._http.current_node.socket
+    direct = client._runner.core.http.current_node.socket
     return None if direct is None else direct.memory
 
 
@@ -143,7 +143,7 @@ def test_views_stay_valid_when_the_entry_changes(node) -> None:
 async def test_async_client_returns_views(node, forbid_requests) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[1], features(1), **ENCODER_ARGS)
-        await client._http.current_node._open_task
+        await client._core.http.current_node._open_task
         for _ in range(2):
             assert is_close(await client.get(DIGESTS[1], **ENCODER_ARGS, copy=False), 1)
         forbid_requests()
@@ -156,8 +156,8 @@ async def test_async_client_returns_views(node, forbid_requests) -> None:
 async def test_async_client_reads_shared_memory(node, forbid_requests) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[0], features(0), **ENCODER_ARGS)
-        await client._http.current_node._open_task
-        assert client._http.current_node.socket.memory is not None
+        await client._core.http.current_node._open_task
+        assert client._core.http.current_node.socket.memory is not None
         assert is_close(await client.get(DIGESTS[0], **ENCODER_ARGS), 0)
         forbid_requests()
         assert is_close(await client.get(DIGESTS[0], **ENCODER_ARGS), 0)
@@ -204,7 +204,7 @@ def test_concurrent_clients_survive_others_being_killed(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         endpoint, encoder = (
-            client._client._http.current_node.socket.endpoint,
+            client._runner.core.http.current_node.socket.endpoint,
             client.get(DIGESTS[0], **ENCODER_ARGS).key.encoder,
         )
         options = RequestOptions("mine", "1", None)
@@ -296,7 +296,7 @@ def test_client_falls_back_without_shared_memory(nodes: Processes, flags, script
     with SyncClient(node.url) as client:
         for n, digest in enumerate(DIGESTS):
             client.put(digest, features(n), **ENCODER_ARGS)
-        until(lambda: client._client._http.current_node.socket is not None, "the socket transport is open")
+        until(lambda: client._runner.core.http.current_node.socket is not None, "the socket transport is open")
         assert memory_of(client) is None
         assert is_close(client.get(DIGESTS[3], **ENCODER_ARGS), 3)
 
@@ -314,7 +314,7 @@ def test_other_users_read_only_what_is_shared_with_their_group(nodes: Processes,
         os.setuid(12345)
         with SyncClient(node.url) as other:
             other.put(DIGESTS[0], features(0), **ENCODER_ARGS)
-            until(lambda: other._client._http.current_node.socket is not None, "the socket transport is open")
+            until(lambda: other._runner.core.http.current_node.socket is not None, "the socket transport is open")
             if is_shared_with:
                 until(lambda: memory_of(other) is not None, "the node's memory is mapped")
             return (memory_of(other) is not None) == is_shared_with and is_close(

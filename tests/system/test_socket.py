@@ -52,7 +52,7 @@ def forbid_http(monkeypatch):
 def filled(client: SyncClient) -> None:
     for n, digest in enumerate(DIGESTS):
         client.put(digest, features(n), **ENCODER_ARGS)
-    until(lambda: client._client._http.current_node.socket is not None, "the socket transport is open")
+    until(lambda: client._runner.core.http.current_node.socket is not None, "the socket transport is open")
 
 
 def test_memory_hit_avoids_http(node, forbid_http) -> None:
@@ -70,7 +70,7 @@ def test_memory_hit_avoids_http(node, forbid_http) -> None:
 async def test_async_client_uses_the_socket(node, forbid_http) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[0], features(0), **ENCODER_ARGS)
-        await client._http.current_node._open_task
+        await client._core.http.current_node._open_task
         forbid_http()
         assert (await client.get(DIGESTS[0], **ENCODER_ARGS)).source is Source.MEMORY
         assert list(await client.get_many(DIGESTS[:1], **ENCODER_ARGS)) == DIGESTS[:1]
@@ -185,7 +185,7 @@ def test_different_node_at_the_same_address_is_not_queried(nodes: Processes, nod
 def test_hit_makes_few_python_calls(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        direct = client._client._http.current_node.socket
+        direct = client._runner.core.http.current_node.socket
         until(lambda: not HAS_ABSTRACT_SOCKETS or direct.memory is not None, "the node's memory is open")
         direct.memory = None  # only the socket is left
         client.get_many(DIGESTS, **ENCODER_ARGS)

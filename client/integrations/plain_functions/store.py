@@ -161,7 +161,7 @@ class FunctionStore:
                 entry = pack(CachedResult(result, compute_s), as_features=version == self._versions.image)
                 entry = PackedResult(entry.features, {**entry.note, **lookup.build_note(result), **origin})
                 if key is not None:
-                    entry = seal(entry, key, compute_s, exact=self._cache._exact)
+                    entry = seal(entry, key, compute_s, exact=self._cache.exact)
             except PackingError as error:
                 failures.add(str(error))
             else:
@@ -169,7 +169,7 @@ class FunctionStore:
         for failure in failures:
             self._cache.statistics.record_bypass(failure)
         for version, batch in entries.items():
-            self._cache._store(batch, self.encoder, version)
+            self._cache.store_packed(batch, self.encoder, version)
 
     def forget(self, lookups: Iterable[Lookup]) -> None:
         """Delete the cached result of each lookup. Raises the errors of `SyncClient.forget`.
@@ -197,7 +197,7 @@ class FunctionStore:
     def record_images(self, lookups: Iterable[Lookup]) -> None:
         """Store the images of calls whose `key=` hides them, so that a hit need not hash them."""
         entries = {hash_value(("images", each.call)): pack_bytes("images", b"".join(each.images)) for each in lookups}
-        self._cache._store(entries, self.encoder, self._versions.calls)
+        self._cache.store_packed(entries, self.encoder, self._versions.calls)
 
     def has_legacy_entries(self) -> bool:
         return self._versions.legacy in self._history.list_versions()
@@ -213,7 +213,7 @@ class FunctionStore:
             if intact.issuperset(lookup.images):
                 with suppress(PackingError):
                     lookup.hit = unpack(PackedResult(to_input_tensor(features), features.note))
-        for lookup, _ in hits if self._cache._exact else ():  # Quantizing again would add to the error.
+        for lookup, _ in hits if self._cache.exact else ():  # Quantizing again would add to the error.
             if lookup.hit is not None and not lookup.is_read_only:
                 self.store([(lookup, lookup.hit.value)], lookup.hit.compute_s)
 
@@ -230,7 +230,7 @@ class FunctionStore:
             with suppress(PackingError):
                 entry = PackedResult(to_input_tensor(features), features.note)
                 if slot.key is not None:
-                    entry = unseal(entry, slot.key, exact=self._cache._exact)
+                    entry = unseal(entry, slot.key, exact=self._cache.exact)
                 if lookup.accepts(entry.note):
                     lookup.hit, lookup.positions = unpack(entry), str(entry.note.get("positions", ""))
                     lookup.code = str(entry.note.get("code", ""))
@@ -252,7 +252,7 @@ class FunctionStore:
             created.update(missing)
             secrets.update((image, os.urandom(SECRET_BYTES)) for image in missing)
             entries = {image: pack_bytes("secret", secrets[image]) for image in missing}
-            self._cache._store(entries, self.encoder, self._versions.calls)
+            self._cache.store_packed(entries, self.encoder, self._versions.calls)
 
         def find(missing: list[bytes]) -> Collection[bytes]:
             secrets.update(self._get_bytes("secret", missing, timeout_s))

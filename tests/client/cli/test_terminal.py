@@ -208,7 +208,7 @@ async def test_degraded_status_fits(terminal, node, monkeypatch):
 
 async def test_record_of_a_stream_is_not_listed(run, node):
     async with Client(node.url, encoder="unnamed") as cache:
-        await KeyFrameStore(cache._pipeline, cache._options.resolve).put_record("door", OWN, [f"{CAT} rgb"])
+        await KeyFrameStore(cache._core.pipeline, cache._core.options.resolve).put_record("door", OWN, [f"{CAT} rgb"])
         await cache.put(CAT, np.zeros((1, 1), "f4"))
     assert len(node.store.memory) == 2
     assert (await run("ls", "-q", "--encoder", "unnamed"))[1:] == (f"sha256:{CAT}\n", "")

@@ -27,7 +27,7 @@ class FakeClient:
 
     def _connect(self):
         self._real = SyncClient("http://127.0.0.1:1")
-        self._real._client._http.request = partial(FakeClient._respond, weakref.proxy(self))
+        self._real._runner.core.http.request = partial(FakeClient._respond, weakref.proxy(self))
 
     def __getattr__(self, name):
         if name.startswith("__"):

@@ -57,7 +57,7 @@ async def test_client_reads_and_writes_through_the_proxy(proxy_url, monkeypatch)
         assert await cache.forget(digest)
         assert not await cache.forget(digest)
         assert list(await cache.stats_of([proxy_url])) == [proxy_url]
-        assert cache._http.nodes.urls[0] == proxy_url
+        assert cache._core.http.nodes.urls[0] == proxy_url
     assert (await fetch_cluster(proxy_url)).node.name == "camera-1"
 
 

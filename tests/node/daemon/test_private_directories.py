@@ -220,7 +220,7 @@ async def test_least_recently_used_version_makes_room(volume, monkeypatch, resta
 
 async def test_full_disk_drops_the_previous_version_of_a_function_and_warns_once(volume, caplog):
     async with volume.node("only", EDGECACHE_DISK="16MiB", EDGECACHE_MEMORY="16MiB") as client:
-        notices = PrivateNotices(client._http)
+        notices = PrivateNotices(client._core.http)
         await put(client, [0], encoder="function:other")
         for version in ("1+image", "2+image"):
             await notices.check(is_final=True)
@@ -239,7 +239,7 @@ async def test_full_disk_drops_the_previous_version_of_a_function_and_warns_once
 
 @pytest.mark.parametrize("tiers", [{}, {"disk": {"degraded": 1, "evictions": 0}}])
 def test_node_that_cannot_write_is_reported_once(volume, caplog, tiers):
-    notices = PrivateNotices(Client(private_node.URL)._http)
+    notices = PrivateNotices(Client(private_node.URL)._core.http)
     for _ in range(2):
         notices.inspect({"evictions": 0, "tiers": tiers})
     [warning] = caplog.messages
@@ -249,9 +249,9 @@ def test_node_that_cannot_write_is_reported_once(volume, caplog, tiers):
 @pytest.mark.parametrize(("configured", "count"), [(None, 1), ("http://127.0.0.1:1", 0)])
 def test_move_to_a_node_that_was_not_chosen_is_reported_once(volume, caplog, configured, count):
     private_directories.claim_directory(volume.root).release()
-    http = Client(configured)._http
+    http = Client(configured)._core.http
     notices, http.discovery.starts_private_node = PrivateNotices(http), True
-    http.inherit(Client("http://127.0.0.1:1")._http)
+    http.inherit(Client("http://127.0.0.1:1")._core.http)
     with caplog.at_level(logging.WARNING):
         notices.record_node(), notices.record_node()
     assert caplog.text.count("instead of your private node") == count
@@ -303,7 +303,7 @@ async def test_fallback_to_memory_is_a_health_issue(volume, monkeypatch, variabl
 
 async def test_delete_from_memory_is_not_taken_for_a_full_cache(volume, caplog):
     async with volume.node("first", EDGECACHE_DISK="0") as client:
-        notices = PrivateNotices(client._http)
+        notices = PrivateNotices(client._core.http)
         notices.record_start(await client.stats())
         await put(client, [1])
         await client.forget(image(1))

@@ -94,7 +94,7 @@ async def test_frozen_application_is_not_run_again_and_warns_once(root, monkeypa
 def test_failed_start_is_the_only_warning(root, monkeypatch, caplog):
     monkeypatch.setattr("sys.executable", str(root / "application"))
     with SyncClient(private_node.URL) as client:
-        client._client._http.discovery.starts_private_node = True
+        client._runner.core.http.discovery.starts_private_node = True
         assert cached(abs, name="model", version="1", client=client)(-1) == 1
     [warning] = caplog.messages
     assert "Cannot start" in warning

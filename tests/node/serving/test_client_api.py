@@ -22,7 +22,7 @@ def test_batches_keep_their_order_with_other_writes(tmp_path) -> None:
             nodes.start("--no-encoder", "--no-mdns", "--strict-width").url, encoder="a", version=1
         ) as cache:
             write(0, fill=True)
-            until(lambda: cache._client._http.current_node.socket, "the socket is open")
+            until(lambda: cache._runner.core.http.current_node.socket, "the socket is open")
             assert (write(1, fill=True), read(), cache.stats()["tombstones"]) == ({1}, [1] * 40, 0)
             assert (write(2), read(), cache.stats()["tombstones"]) == ({1}, [2] * 40, 40)
             cache.forget(DIGESTS[0])

@@ -126,8 +126,8 @@ def test_options_use_no_further_encoders(cache, photos):
 def test_sealed_result_is_exact_and_unreadable_on_the_node(cache, photos, size):
     values = np.random.default_rng(0).random(size, np.float32)
     embed = define(cache, lambda: values)
-    fills, send = [], cache._writes._send
-    cache._writes._send = lambda batch: (fills.extend(batch), send(batch))
+    fills, send = [], cache._runner.writes._send
+    cache._runner.writes._send = lambda batch: (fills.extend(batch), send(batch))
     embed(photos[0], 1), cache.stats()
     assert [values[:4].tobytes() in bytes(fill.body) for fill in fills] == [False, False]
     assert (np.array_equal(embed(photos[0], 1), values), edgecache.cache_info(embed).hits) == (True, 1)

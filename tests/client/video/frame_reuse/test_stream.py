@@ -81,7 +81,7 @@ async def test_new_version_stops_reuse_of_older_features() -> None:
         camera = cache.stream("cam1")
         for _ in range(20):
             await camera.encode(capture(CORRIDOR))
-        cache._options.version = "2"
+        cache._core.options.version = "2"
         results = [await camera.encode(capture(CORRIDOR)) for _ in range(40)]
         versions = [features.key.encoder.version for features in results]
         assert versions == sorted(versions)
