@@ -9,8 +9,9 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ...common.escaping import echo, escape_controls
@@ -54,7 +55,7 @@ async def put(cache: Client, arguments: argparse.Namespace) -> int:
         return await _put_features(cache, arguments)
     if arguments.name is not None:
         return await _put_named(cache, arguments)
-    return await _encode_all(cache, arguments, files=None)
+    return await _put_images(cache, arguments)
 
 
 async def encode(cache: Client, arguments: argparse.Namespace) -> int:
@@ -64,9 +65,9 @@ async def encode(cache: Client, arguments: argparse.Namespace) -> int:
             raise InvalidValue(
                 f"-o {arguments.output}: a file holds the features of one image; pass a directory instead"
             )
-        return await _encode_all(cache, arguments, files=FileWriter(arguments.output))
+        return await _encode_to_files(cache, arguments, FileWriter(arguments.output))
     if arguments.output != STANDARD_OUTPUT:
-        return await _encode_all(cache, arguments, files=DirectoryWriter(arguments.output))
+        return await _encode_to_files(cache, arguments, DirectoryWriter(arguments.output))
     if len(arguments.images) > 1:
         raise InvalidValue("-o -: standard output takes the features of one image; pass a directory instead")
     (image,) = arguments.images
@@ -75,69 +76,114 @@ async def encode(cache: Client, arguments: argparse.Namespace) -> int:
     return SUCCESS
 
 
-async def _encode_all(cache: Client, arguments: argparse.Namespace, files: DirectoryWriter | FileWriter | None) -> int:
-    """Encode the images concurrently, report the results in order and return the exit status.
-
-    If `files` is given, the features are also written there.
-    """
-    paths: list[str] = arguments.images
+async def _put_images(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache put` for image files and directories, with `--label` and `--prune`."""
     retry, fit = RetryPolicy(cache), FitCheck()
-    pruner = Pruner(paths, arguments.exclude) if files is None and arguments.prune else None
-    labeler = Labeler(cache, retry) if files is None and arguments.label else None
+    pruner = Pruner(arguments.images, arguments.exclude) if arguments.prune else None
+    labeler = Labeler(cache, retry) if arguments.label else None
 
-    async def encode_one(image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
-        if isinstance(image, Unreadable):
-            if pruner is not None:
-                pruner.record_unreadable(image.path)
-            return image.path, image, 0.0
-        started = time.perf_counter()
-        result: Features | Unreadable | Refused
-        try:
-            if files is None:
-                result = await _put_file(cache, retry, image, labeler, exact=arguments.exact)
-            else:
-                result = await ImageFile(image, like_rsync=False).encode(cache, retry, exact=arguments.exact)
-            fit.record(result.key, result.shape[0])
-            if pruner is not None:
-                pruner.record_labeled(image, result.key.digest)
-        except (Unreadable, Refused) as error:
-            result = error
-        return image, result, (time.perf_counter() - started) * 1000
+    async def put_one(image: str) -> Features:
+        features = await _put_file(cache, retry, image, labeler, exact=arguments.exact)
+        fit.record(features.key, features.shape[0])
+        if pruner is not None:
+            pruner.record_labeled(image, features.key.digest)
+        return features
 
-    has_directory = any(map(os.path.isdir, paths))
-    is_brief = has_directory and files is None and sys.stdout.isatty() and not arguments.verbose
-    reporter = Reporter(as_json=arguments.json, is_brief=is_brief, names=paths)
-    sources: Counter[str] = Counter()
-    started = time.perf_counter()
-    count_task = asyncio.ensure_future(_count_images(find_images(paths, exclude=arguments.exclude), reporter))
+    is_brief = any(map(os.path.isdir, arguments.images)) and sys.stdout.isatty() and not arguments.verbose
+    reporter = Reporter(as_json=arguments.json, is_brief=is_brief, names=arguments.images)
+    batch = _ImageBatch(arguments, reporter, put_one, on_unreadable=pruner.record_unreadable if pruner else None)
     with reporter:
-        try:
-            async with aclosing(
-                map_concurrently(encode_one, find_images(paths, exclude=arguments.exclude))
-            ) as outcomes:
-                async for image, result, ms in outcomes:
-                    if source := _report_result(reporter, image, result, ms, files):
-                        sources[source] += 1
-        except asyncio.CancelledError:  # Ctrl-C
-            reporter.finish()
-            return fail(INTERRUPTED, f"interrupted: {reporter.summarize('image')}")
-        finally:
-            count_task.cancel()
-        reporter.finish()
-        if not reporter.done and not reporter.failed:
-            return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
-        status = SUCCESS
-        if reporter.failed:
-            status = USAGE_ERROR if are_all_missing(paths) else NOT_FOUND
-            if reporter.done + reporter.failed > 1:
-                fail(status, reporter.summarize("image"))
-        elif has_directory and not arguments.json:
-            echo(_summarize(sources, time.perf_counter() - started), file=sys.stderr)
-        if files is None and reporter.done > 1 and (warning := await fit.describe_evictions(cache)):
+        status = await batch.run()
+        if not batch.is_complete:
+            return status
+        if reporter.done > 1 and (warning := await fit.describe_evictions(cache)):
             fail(SUCCESS, warning)
         if pruner is not None:
             status = max(status, await pruner.prune(cache, prints_lines=not arguments.json))
         return status
+
+
+async def _encode_to_files(cache: Client, arguments: argparse.Namespace, files: DirectoryWriter | FileWriter) -> int:
+    """Run `edgecache encode` with a file or a directory as its output."""
+    retry = RetryPolicy(cache)
+
+    async def encode_one(image: str) -> Features:
+        return await ImageFile(image, like_rsync=False).encode(cache, retry, exact=arguments.exact)
+
+    reporter = Reporter(as_json=arguments.json, is_brief=False, names=arguments.images)
+    with reporter:
+        return await _ImageBatch(arguments, reporter, encode_one, files=files).run()
+
+
+class _ImageBatch:
+    """Encodes the images that a command names concurrently, and reports the results in order."""
+
+    def __init__(
+        self,
+        arguments: argparse.Namespace,
+        reporter: Reporter,
+        encode: Callable[[str], Awaitable[Features]],
+        *,
+        files: DirectoryWriter | FileWriter | None = None,
+        on_unreadable: Callable[[str], None] | None = None,
+    ) -> None:
+        """Features are written to `files`. `on_unreadable` receives each path that cannot be searched for images."""
+        self.is_complete = False
+        """Whether `run` found images and tried all of them."""
+        self._paths: list[str] = arguments.images
+        self._exclude = arguments.exclude
+        self._prints_summary = not arguments.json and any(map(os.path.isdir, self._paths))
+        self._reporter = reporter
+        self._encode = encode
+        self._files = files
+        self._on_unreadable = on_unreadable
+        self._sources: Counter[str] = Counter()
+
+    async def run(self) -> int:
+        """Encode and report all images, and return the exit status."""
+        paths, reporter, started = self._paths, self._reporter, time.perf_counter()
+        try:
+            await self._encode_all()
+        except asyncio.CancelledError:  # Ctrl-C
+            reporter.finish()
+            return fail(INTERRUPTED, f"interrupted: {reporter.summarize('image')}")
+        reporter.finish()
+        if not reporter.done and not reporter.failed:
+            return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
+        self.is_complete = True
+        if reporter.failed:
+            status = USAGE_ERROR if are_all_missing(paths) else NOT_FOUND
+            if reporter.done + reporter.failed > 1:
+                fail(status, reporter.summarize("image"))
+            return status
+        if self._prints_summary:
+            echo(_summarize(self._sources, time.perf_counter() - started), file=sys.stderr)
+        return SUCCESS
+
+    async def _encode_all(self) -> None:
+        find = partial(find_images, self._paths, exclude=self._exclude)
+        count_task = asyncio.ensure_future(_count_images(find(), self._reporter))
+        try:
+            async with aclosing(map_concurrently(self._encode_one, find())) as outcomes:
+                async for image, result, ms in outcomes:
+                    if source := _report_result(self._reporter, image, result, ms, self._files):
+                        self._sources[source] += 1
+        finally:
+            count_task.cancel()
+
+    async def _encode_one(self, image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
+        """Return the path of `image`, its features or error, and the milliseconds that it took."""
+        if isinstance(image, Unreadable):
+            if self._on_unreadable is not None:
+                self._on_unreadable(image.path)
+            return image.path, image, 0.0
+        started = time.perf_counter()
+        result: Features | Unreadable | Refused
+        try:
+            result = await self._encode(image)
+        except (Unreadable, Refused) as error:
+            result = error
+        return image, result, (time.perf_counter() - started) * 1000
 
 
 def _check_labelable(arguments: argparse.Namespace) -> None:
