@@ -5,6 +5,7 @@ MOVED_PACKAGES: dict[str, str] = {}
 
 MOVED_MODULES = {
     "aliases": "compat.aliases",
+    "client.exports.files": "common.atomic_write",
     "client.integrations.cached_method": "client.integrations.torch_modules.cached_method",
     "client.integrations.call_policy": "client.integrations.torch_modules.call_policy",
     "client.integrations.chat_handler": "client.integrations.engines.llama_cpp_handler",

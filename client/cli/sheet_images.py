@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...common.atomic_write import ORDINARY_MODE, replacing
 from ...encoder.images.decoding import decode_image
 from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import digest_of
-from ..exports.files import replacing
 from ..images.files import Unreadable
 from .contact_sheet import PICTURE_SIZE, Tile, draw_sheet
 from .formatting import SUCCESS, fail
@@ -65,7 +65,7 @@ def _save(output: str, sheet: bytes) -> None:
     if path.exists() and not path.is_file():  # A pipe or a device must not be replaced.
         opened = open_output(output)
     else:
-        opened = replacing(path, stat.S_IMODE(path.stat().st_mode) if path.exists() else 0o666)
+        opened = replacing(path, stat.S_IMODE(path.stat().st_mode) if path.exists() else ORDINARY_MODE)
     with opened as file:
         file.write(sheet)
 

@@ -10,10 +10,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from ...common.atomic_write import replacing
 from ...common.objectstore.pack import FOOTER_BYTES, Footer, PackIndex, PackWriter
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload
-from .files import replacing
 from .manifest import FORMAT_VERSION, MANIFEST_NAME, PACK_NAME_PATTERN, DamagedExport, Manifest, PackFile, Part
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO
 import msgspec
 import numpy as np
 
+from ...common.atomic_write import replacing
 from ...common.extras import install_command
 from ...protocol.errors import InvalidValue
 from ...protocol.pooling import normalize, pool_payload, resolve_pooling
-from .files import replacing
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

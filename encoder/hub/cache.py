@@ -20,6 +20,7 @@ from pathlib import Path
 from huggingface_hub import constants
 
 from ...common import system
+from ...common.atomic_write import LEFTOVER_GLOB, ORDINARY_MODE, replacing
 from ...protocol.errors import EncoderUnavailable, InvalidValue
 from ..presets import ProgressCallback
 from .client import HubFile, download
@@ -29,6 +30,7 @@ from .retries import TransferFailed
 
 LOCK_POLL_INTERVAL_S = 0.2
 
+_OLD_LEFTOVER_GLOB = ".*.tmp"  # Releases before 0.2.0 named their temporary files like this.
 _LOCK_NAME = "edgecache.lock"
 _READ_ONLY_ERRORS = errno.EROFS, errno.EACCES, errno.EPERM
 
@@ -83,12 +85,12 @@ class CachedModel:
         """Copy files into a snapshot as plain files, skipping those that it already has. Raises `OSError`."""
         snapshot = self.get_snapshot(commit)
         snapshot.mkdir(parents=True, exist_ok=True)
-        for abandoned in snapshot.glob(".*.tmp"):
+        for abandoned in [*snapshot.glob(LEFTOVER_GLOB), *snapshot.glob(_OLD_LEFTOVER_GLOB)]:
             abandoned.unlink()
         for source in sorted(sources, key=lambda path: _is_weights(path.name)):
             target = snapshot / source.name
             if target.is_symlink() or not target.exists() or not filecmp.cmp(source, target, shallow=False):
-                _replace(target, partial(shutil.copyfile, source))
+                _copy(source, target)
 
     def remove_leftovers(self) -> None:
         """Delete the partial files of a model that is now complete, unless a download is writing to them."""
@@ -101,7 +103,8 @@ class CachedModel:
         path = self._directory / "refs" / name
         if not (path.is_file() and path.read_bytes() == commit.encode()):
             path.parent.mkdir(parents=True, exist_ok=True)
-            _replace(path, lambda temporary: temporary.write_text(commit))
+            with replacing(path, ORDINARY_MODE) as file:
+                file.write(commit.encode())
 
     def _complete(self, commit: str, files: list[HubFile], progress: ProgressReporter) -> None:
         """Stage all of `files` before moving any into the snapshot, which could otherwise look complete too early."""
@@ -140,7 +143,7 @@ class CachedModel:
                 try:
                     os.link(source.resolve(), path)
                 except OSError:  # The file system has no hard links.
-                    _replace(path, partial(shutil.copyfile, source))
+                    _copy(source, path)
                 return True
         return False
 
@@ -243,14 +246,7 @@ def _check_space(directory: Path, needed_bytes: int) -> None:
         raise OSError(f"it has {free_bytes / 1e6:.0f} MB free and needs {needed_bytes / 1e6:.0f} MB")
 
 
-def _replace(path: Path, write: Callable[[Path], object]) -> None:
-    """Durably replace `path` with the file that `write` creates, or leave it as it was."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    try:
-        write(temporary)
-        with temporary.open("r+b") as file:
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
-    system.sync_directory(path.parent)
+def _copy(source: Path, target: Path) -> None:
+    """Durably replace `target` with a copy of `source`, or leave it as it was."""
+    with source.open("rb") as original, replacing(target, ORDINARY_MODE) as copy:
+        shutil.copyfileobj(original, copy)

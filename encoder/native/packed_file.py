@@ -19,6 +19,7 @@ import numpy as np
 from xxhash import xxh3_128
 
 from ...common import system
+from ...common.atomic_write import ORDINARY_MODE, replacing
 from .layers import CACHE_LINE_BYTES, Bytes, round_up
 from .plan import Plan
 
@@ -76,23 +77,14 @@ class PackedFile:
     @contextmanager
     def write(self) -> Iterator[Callable[[Bytes], None]]:
         """Yield a function that appends a section, and publish the file if the block succeeds. Requires `lock`."""
-        partial, checksum = (
-            self.path.with_suffix(".partial"),
-            xxh3_128(),
-        )  # A fixed name leaves no litter after crashes.
-        try:
-            with partial.open("wb") as file:
+        checksum = xxh3_128()
+        with replacing(self.path, ORDINARY_MODE, temporary=self.path.with_suffix(".partial")) as file:
 
-                def append(section: Bytes) -> None:
-                    for part in (section.data, bytes(-len(section) % CACHE_LINE_BYTES)):
-                        checksum.update(part)
-                        file.write(part)
+            def append(section: Bytes) -> None:
+                for part in (section.data, bytes(-len(section) % CACHE_LINE_BYTES)):
+                    checksum.update(part)
+                    file.write(part)
 
-                append(np.frombuffer(self._header, np.uint8))
-                yield append
-                file.write(checksum.digest())
-                file.flush()
-                os.fsync(file.fileno())
-            partial.replace(self.path)
-        finally:
-            partial.unlink(missing_ok=True)
+            append(np.frombuffer(self._header, np.uint8))
+            yield append
+            file.write(checksum.digest())

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...client.video.frame_reuse.policy import KEY_FRAMES, AdaptiveThreshold
+from ...common.atomic_write import ORDINARY_MODE, replacing
 from ...protocol.errors import InvalidValue
 
 SUFFIX = ".npz"
@@ -63,10 +64,8 @@ class VideoTrace:
 
     def write(self, path: Path) -> None:
         """Atomically save the trace to `path` as a compressed `.npz` file."""
-        temporary = path.with_name(path.name + ".new")
-        with temporary.open("wb") as file:
+        with replacing(path, ORDINARY_MODE) as file:
             np.savez_compressed(file, fps=self.fps, distances=self.distances, lost=self.lost)
-        temporary.replace(path)
 
 
 @functools.cache

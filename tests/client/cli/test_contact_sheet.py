@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from edgecache import Client
 from edgecache.client.cli import contact_sheet, sheet_images
-from edgecache.client.exports import files
 from edgecache.client.similarity import SimilarMatch
+from edgecache.common import atomic_write
 from edgecache.protocol.keys import digest_of
 from edgecache.protocol.labels import ImageLabel
 from PIL import Image
@@ -125,7 +125,7 @@ async def test_failed_write_keeps_the_previous_sheet(run, tiles, tmp_path, monke
 
     (tmp_path / "sheet.png").write_bytes(b"previous")
     before = set(tmp_path.iterdir())
-    monkeypatch.setattr(files, "os", SimpleNamespace(open=os.open, fsync=fail))
+    monkeypatch.setattr(atomic_write, "os", SimpleNamespace(open=os.open, fsync=fail))
     status, _, errors = await run(*SEARCH)
     assert (status, errors.splitlines()[-1]) == (2, "edgecache: sheet.png: No space left on device")
     assert ((tmp_path / "sheet.png").read_bytes(), set(tmp_path.iterdir())) == (b"previous", before)

@@ -171,7 +171,7 @@ def test_cached_preset_loads_if_no_ref_can_be_written(code, warns, tmp_path, mon
     def fail(*_):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(hub_cache, "_replace", fail)
+    monkeypatch.setattr(hub_cache, "replacing", fail)
     assert fetch_preset(PRESET) == directory
     assert ("hf cache prune" in caplog.text) == warns
 

@@ -1,4 +1,7 @@
-"""Writes a file so that it appears only once it is complete and durable."""
+"""Writes a file so that it appears only once it is complete and durable.
+
+A node's state is written by `files.py` instead, which also guards against symlinks.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +13,25 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from ...common.system import sync_directory
+from .system import sync_directory
+
+ORDINARY_MODE = 0o666
+"""The permissions that `open` gives a new file, before the umask."""
+LEFTOVER_GLOB = ".*.incomplete"
+"""Matches the temporary files that a crash leaves behind."""
 
 
 @contextmanager
-def replacing(path: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
+def replacing(path: Path, mode: int = 0o600, *, temporary: Path | None = None) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `path` at the end of the block, or is deleted after an exception.
 
-    `mode` is the new file's permissions, before the umask. By default, only its owner can read it.
+    `mode` is the new file's permissions, before the umask. By default, only its owner can read it. A writer that
+    holds a lock may name the `temporary` file, so that it also replaces the one that a crash has left.
     """
-    temporary = path.with_name(f".{path.name[:50]}.{secrets.token_hex(4)}.incomplete")
+    if temporary is None:
+        temporary = path.with_name(f".{path.name[:50]}.{secrets.token_hex(4)}.incomplete")
+    else:
+        temporary.unlink(missing_ok=True)
     try:
         with open(temporary, "xb", opener=partial(os.open, mode=mode)) as file:
             yield file
