@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 from pathlib import Path
 from typing import Any
 
-from ..common.extras import install_command
+from ..common.plotting import load_matplotlib
 from ..common.progress import ProgressBar
 from ..encoder.workbench.outputs import check_writable as check_writable
 from ..protocol.errors import InvalidValue
@@ -26,15 +25,7 @@ def check_plot_path(path: Path) -> None:
     if path.suffix.lower() not in PLOT_SUFFIXES:
         raise InvalidValue(f"{path}: a plot file must end in one of {', '.join(PLOT_SUFFIXES)}")
     check_writable(path)
-    require_matplotlib()
-
-
-def require_matplotlib() -> None:
-    """Load matplotlib with a headless backend. Raises `InvalidValue` if it is not installed."""
-    try:
-        importlib.import_module("matplotlib").use("Agg")
-    except ImportError as error:
-        raise InvalidValue(f"--plot needs matplotlib: {install_command('simulations')}") from error
+    load_matplotlib("figure", "simulations")
 
 
 def write_json(result: dict[str, Any], path: Path) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from ...protocol.errors import InvalidValue
+from ...common.plotting import load_matplotlib
 
 if TYPE_CHECKING:
     from ..video.watch import Frame
@@ -23,13 +23,9 @@ class Plot:
 
         Raises `InvalidValue` if matplotlib is missing and `OSError` if `path` is not writable.
         """
-        try:
-            import matplotlib.figure as figures
-        except ImportError:
-            raise InvalidValue("--plot needs matplotlib: pip install matplotlib") from None
+        self._figures = load_matplotlib("figure")
         with open(path, "ab"):
             pass
-        self._figures: Any = figures
         self._path = path
         self._counts: Counter[str] = Counter()
         self._points: list[tuple[float, Counter[str]]] = []

@@ -7,7 +7,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from ..runtimes import require_extra
+from ...common.plotting import load_matplotlib
 from .measure import Measurement
 
 LOSS_SHOWN_MIN = 1e-4  # A logarithmic axis has no zero, and smaller losses would be invisible.
@@ -59,11 +59,7 @@ def draw(rows: Sequence[Measurement], title: str, path: Path, points: Sequence[f
     The first row must be the baseline. If given, `points` holds the top-1 changes in percentage points and replaces
     cosine similarity on the vertical axis.
     """
-    with require_extra("tune"):
-        import matplotlib
-
-        matplotlib.use("Agg")
-        from matplotlib import pyplot, ticker
+    pyplot, ticker = load_matplotlib("pyplot", "tune"), load_matplotlib("ticker", "tune")
     shown = [index for index, row in enumerate(rows) if row.ms <= SLOWDOWN_MAX * rows[0].ms]
     rows, points = [rows[index] for index in shown], points and [points[index] for index in shown]
     if points is None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,7 +9,7 @@ from statistics import fmean
 
 from ...common.columns import format_columns
 from ...common.escaping import escape_controls
-from ..outputs import require_matplotlib
+from ...common.plotting import load_matplotlib
 from .policies import POLICY_FACTORIES, Result
 
 # Twelve colors that are distinguishable as thin lines on white. Each policy has the same color in every plot.
@@ -44,8 +43,7 @@ def format_table(results: Sequence[Result]) -> str:
 
 def plot(results: Sequence[Result], path: Path) -> None:
     """Save a plot of hit ratio against cache size for each trace. Raises `InvalidValue` if matplotlib is missing."""
-    require_matplotlib()
-    pyplot = importlib.import_module("matplotlib.pyplot")
+    pyplot = load_matplotlib("pyplot", "simulations")
     traces = list(dict.fromkeys(result.trace for result in results))
     columns = min(_COLUMNS_MAX, len(traces))
     rows = math.ceil(len(traces) / columns)

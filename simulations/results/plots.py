@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...common.escaping import escape_controls
-from ..outputs import require_matplotlib
+from ...common.plotting import load_matplotlib
 from ..record import Outcome, RunRecord
 from ..workloads.requests import HOUR_S
 from .comparison import Records, configured_setup
@@ -35,8 +34,7 @@ _NAMED_DEVICES_MAX, _NAME_CHARS_MAX = 24, 20
 
 def plot(records: Records, result: dict[str, Any], path: Path) -> None:
     """Save a six-panel figure of a run to `path`. Raises `InvalidValue` if matplotlib is missing."""
-    require_matplotlib()
-    pyplot = importlib.import_module("matplotlib.pyplot")
+    pyplot = load_matplotlib("pyplot", "simulations")
     setup = configured_setup(result["scenario"]["cloud"])
     inference = result["device_figures"]["encode_ms"]
     with pyplot.rc_context(STYLE):

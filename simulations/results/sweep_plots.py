@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import math
 import textwrap
 from collections.abc import Callable, Sequence
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ...common.escaping import escape_controls
-from ..outputs import require_matplotlib
+from ...common.plotting import load_matplotlib
 from .comparison import configured_setup
 from .conclusion import SETUPS
 from .plots import SETUP_COLORS, STYLE
@@ -43,8 +42,7 @@ def plot_sweep(rows: Sequence[Row], path: Path) -> None:
 
     Raises `InvalidValue` if matplotlib is missing.
     """
-    require_matplotlib()
-    pyplot = importlib.import_module("matplotlib.pyplot")
+    pyplot = load_matplotlib("pyplot", "simulations")
     averages = [row for row in average_over_seeds(rows) if row["hit_rate_warm"] is not None]
     panels = _choose_panels(averages)
     with pyplot.rc_context(STYLE):
