@@ -680,4 +680,4 @@ class Client:
 
 def get_core(client: Client) -> ClientCore:
     """Return the core of `client`. This is not an attribute, because those are part of the public API."""
-    return client._core
+    return client._core  # noqa: SLF001

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ..common.tasks import offload_if_large
+from ..protocol.features import Features, get_payload
 from ..protocol.http import SINCE_HEADER, MediaType
-from ..protocol.payload import Payload
 from . import responses
 from .errors import Refused
 from .puts import FILL_HEADERS, PutRequest
@@ -15,7 +15,7 @@ from .requests import Request, features_path
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from ..protocol.features import Features
+    from ..protocol.payload import Payload
     from .requests import Exchange
     from .transports.http import HttpTransport
     from .transports.socket import SocketTransport
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 def get_query_payload(features: Features) -> Payload | None:
     """Return the stored payload of `features` if it is a query image's. Shared memory never serves those."""
-    payload = features._values
-    return payload if isinstance(payload, Payload) and payload.is_query and features.converted_from is None else None
+    payload = get_payload(features)
+    return payload if payload is not None and payload.is_query and features.converted_from is None else None
 
 
 class QueryFill(PutRequest):

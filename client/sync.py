@@ -385,7 +385,7 @@ class SyncClient:
 
 def get_runner(client: SyncClient) -> ClientRunner:
     """Return the runner of `client`. This is not an attribute, because those are part of the public API."""
-    return client._runner
+    return client._runner  # noqa: SLF001
 
 
 def _again(args: tuple[Any, ...], kwargs: dict[str, Any]) -> SyncClient:

@@ -71,7 +71,7 @@ class OneLineParser(argparse.ArgumentParser):
     def format_help(self) -> str:
         """Return the help, followed by the examples. They are not wrapped, so that they can be copied."""
         formatter = self._get_formatter()
-        formatter._prog = f"{self.prog} [OPTIONS]"
+        formatter._prog = f"{self.prog} [OPTIONS]"  # noqa: SLF001
         required = [action for action in self._actions if action.required or not action.option_strings]
         formatter.add_usage(None, required, [])
         formatter.add_text(self.description)
@@ -85,14 +85,14 @@ class OneLineParser(argparse.ArgumentParser):
 
     def _list_sections(self) -> list[tuple[str | None, list[argparse.Action]]]:
         """Return the title and entries of each section of the help: commands, then options, with general ones last."""
-        general = [action for action in self._optionals._group_actions if action.option_strings[0] in _GENERAL_OPTIONS]
+        general = [action for action in self._optionals._group_actions if action.option_strings[0] in _GENERAL_OPTIONS]  # noqa: SLF001
         commands: dict[str, argparse.Action] = {}
         option_sections = []
         for group in self._action_groups:
             actions = []
-            for action in group._group_actions:
-                if isinstance(action, argparse._SubParsersAction):
-                    commands = {command.dest: command for command in action._choices_actions}
+            for action in group._group_actions:  # noqa: SLF001
+                if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
+                    commands = {command.dest: command for command in action._choices_actions}  # noqa: SLF001
                 elif action not in general:
                     actions.append(action)
             option_sections.append((group.title, actions))
@@ -112,7 +112,7 @@ class OneLineParser(argparse.ArgumentParser):
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Raise `ArgumentError`, suggesting the closest match, if `value` is not one of the action's choices."""
         if action.choices is not None and value not in action.choices:
-            if isinstance(action, argparse._SubParsersAction) and value in self.other_programs:
+            if isinstance(action, argparse._SubParsersAction) and value in self.other_programs:  # noqa: SLF001
                 program = self.other_programs[value]
                 self.exit(USAGE_ERROR, f"{self.prog}: {value} is a separate program; run: {program} --help\n")
             choices = [str(choice) for choice in action.choices]
@@ -129,7 +129,7 @@ class OneLineParser(argparse.ArgumentParser):
 
 
 if TYPE_CHECKING:
-    Commands = argparse._SubParsersAction[OneLineParser]
+    Commands = argparse._SubParsersAction[OneLineParser]  # noqa: SLF001
 
 
 def add_command(commands: Commands, name: str, summary: str, *examples: str) -> OneLineParser:
@@ -153,9 +153,9 @@ def suggest_closest(word: object, choices: Iterable[str]) -> str:
 
 def _iter_options(parser: argparse.ArgumentParser) -> Iterator[str]:
     """Yield the option strings of `parser` and of all its subcommands."""
-    for action in parser._actions:
+    for action in parser._actions:  # noqa: SLF001
         yield from action.option_strings
-        if isinstance(action, argparse._SubParsersAction):
+        if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
             for command in action.choices.values():
                 yield from _iter_options(command)
 

@@ -177,3 +177,9 @@ def to_input_tensor(features: Features) -> InputTensor:
     """Return the values of `features` in the model's original dtype."""
     values = features._values
     return values if isinstance(values, InputTensor) else values.to_input_tensor()
+
+
+def get_payload(features: Features) -> Payload | None:
+    """Return the stored payload that `features` are decoded from, or None if they never had one."""
+    values = features._values
+    return values if isinstance(values, Payload) else None

@@ -82,7 +82,7 @@ def map_with_progress(
                 if process not in existing_children:
                     process.terminate()
             if sys.version_info < (3, 11, 5) and call_queue is not None:
-                call_queue._reader.close()  # Otherwise the pool blocks forever writing a large item to its full pipe.
+                call_queue._reader.close()  # Otherwise the pool blocks forever writing a large item to its full pipe.  # noqa: SLF001
             raise
 
 

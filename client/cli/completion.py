@@ -33,8 +33,8 @@ def generate_script(parser: argparse.ArgumentParser) -> str:
 
 def _iter_completions(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[str, list[str]]]:
     """Yield `command` and each nested subcommand with its completions: subcommands first, then options."""
-    options = [option for action in parser._actions for option in action.option_strings]
-    groups = [action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+    options = [option for action in parser._actions for option in action.option_strings]  # noqa: SLF001
+    groups = [action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction)]  # noqa: SLF001
     yield command, [*(name for commands in groups for name in commands), *options]
     for commands in groups:
         for name, subparser in commands.items():

@@ -86,7 +86,7 @@ class ModelCache:
         client = self._saved if self._disabled_reason else self._client
         return _unpickle, (SavedClient.from_client(client) if isinstance(client, SyncClient) else client, self.exact)
 
-    def _reduce_for_worker(self) -> tuple[Any, ...]:
+    def reduce_for_worker(self) -> tuple[Any, ...]:
         """Pickle the configuration for `multiprocessing`, whose pipes may carry secrets."""
         if self._disabled_reason or not isinstance(self._client, SyncClient):
             return self.__reduce__()
@@ -268,4 +268,4 @@ def _unpickle_in_worker(settings: tuple[Any, ...], exact: bool) -> ModelCache:
     return ModelCache(get_shared_client(*settings), exact=exact)
 
 
-ForkingPickler.register(ModelCache, ModelCache._reduce_for_worker)
+ForkingPickler.register(ModelCache, ModelCache.reduce_for_worker)

@@ -42,12 +42,13 @@ class DecodedFeatures(Features):
                 setattr(self, slot, getattr(features, slot))
         return getattr(self, name)
 
-
-def wrap_batch(
-    arrays: NDArray[np.float32], load_metadata: Callable[[NDArray[np.float32], int], Features]
-) -> list[Features]:
-    """Wrap each item of a (count, tokens, dim) array as `DecodedFeatures`."""
-    batch: list[Any] = [*map(object.__new__, repeat(DecodedFeatures, len(arrays)))]
-    for index, features in enumerate(batch):  # This avoids a Python call to `__init__` per item.
-        features._array, features._load_metadata, features._index = arrays[index], load_metadata, index
-    return batch
+    @classmethod
+    def wrap_batch(
+        cls, arrays: NDArray[np.float32], load_metadata: Callable[[NDArray[np.float32], int], Features]
+    ) -> list[Features]:
+        """Wrap each item of a (count, tokens, dim) array."""
+        batch: list[Any] = [*map(object.__new__, repeat(cls, len(arrays)))]
+        for index, item in enumerate(batch):  # This avoids a Python call to `__init__` per item.
+            features: DecodedFeatures = item
+            features._array, features._load_metadata, features._index = arrays[index], load_metadata, index
+        return batch

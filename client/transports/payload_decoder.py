@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...protocol import messages, native
 from ...protocol.errors import CorruptPayload
-from ...protocol.features import Features, Source
+from ...protocol.features import Features, Source, get_payload
 from ...protocol.keys import FeatureKey
 from ...protocol.namespaces import storage_digest
-from ...protocol.payload import Payload, parse
+from ...protocol.payload import parse
 from .buffer_pool import BufferPool, can_share_buffer
-from .decoded_features import wrap_batch
+from .decoded_features import DecodedFeatures
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -125,7 +125,7 @@ class PayloadDecoder:
         valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
         load_metadata = partial(self._parse_metadata, blob, digests, options, origins)
-        return wrap_batch(values[:valid_count], load_metadata)
+        return DecodedFeatures.wrap_batch(values[:valid_count], load_metadata)
 
     def _parse_metadata(
         self,
@@ -158,8 +158,8 @@ class PayloadDecoder:
             features = verify_payload(data, digest, options, origin.source, origin.node, origin.converted_from)
         except CorruptPayload:
             return None
-        payload = features._values
-        assert isinstance(payload, Payload)
+        payload = get_payload(features)
+        assert payload is not None
         if native.is_built and not payload.compression and not payload.note_bytes:
             if len(self._templates) >= TEMPLATES_MAX:
                 self._templates.clear()

@@ -43,7 +43,7 @@ from ...protocol.shared_memory import (
     RING_WORD,
 )
 from .buffer_pool import BufferPool, can_share_buffer, create_scheduler
-from .decoded_features import DecodedFeatures, wrap_batch
+from .decoded_features import DecodedFeatures
 from .pins import PinTable
 
 if TYPE_CHECKING:
@@ -248,7 +248,7 @@ class SharedMemoryTransport:
         hit_count = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values, metadata)
         values.setflags(write=False)
         load_metadata = partial(_build_features, digests, metadata, resolved.encoder, self._node)
-        found = wrap_batch(values, load_metadata)
+        found = DecodedFeatures.wrap_batch(values, load_metadata)
         if hit_count == count:
             return found
         numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _METADATA_BYTES // WORD_BYTES]  # 0 marks a miss.

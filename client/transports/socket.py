@@ -245,9 +245,7 @@ def _detach_after_fork() -> None:
     memory.
     """
     for transport in tuple(_attached_transports):
-        if transport._memory_socket is not None:
-            transport._memory_socket.close()  # Calling `remove_reader` would modify the parent's selector.
-        transport.memory = transport._memory_socket = None
+        transport.drop_inherited_memory()
 
 
 if hasattr(os, "register_at_fork"):
@@ -351,6 +349,12 @@ class SocketTransport:
         if self._memory_socket is not None:
             asyncio.get_running_loop().remove_reader(self._memory_socket)
             self._memory_socket.close()
+        self.memory = self._memory_socket = None
+
+    def drop_inherited_memory(self) -> None:
+        """Release the shared memory in a forked child, without touching the parent's event loop."""
+        if self._memory_socket is not None:
+            self._memory_socket.close()  # Calling `remove_reader` would modify the parent's selector.
         self.memory = self._memory_socket = None
 
     def send_blocking(

@@ -89,7 +89,7 @@ class HybridAttention(Attention):
         weight, bias = self.query_key_value.weight, self.query_key_value.bias
         value = F.linear(tokens, weight[-self.channels :], None if bias is None else bias[-self.channels :])
         mean = value.mean(dim=1, keepdim=True)  # (batch, 1, channels)
-        grid = self._to_grid(value)
+        grid = self.to_grid(value)
         near = F.conv2d(grid, self.kernel, padding=KERNEL_SIZE // 2, groups=self.channels).flatten(2).transpose(1, 2)
         mixed = near + mean * self.mean_scale + self.bias
         if self.extra:
@@ -97,7 +97,7 @@ class HybridAttention(Attention):
         result: Tensor = self.out(mixed)
         return result
 
-    def _to_grid(self, tokens: Tensor) -> Tensor:
+    def to_grid(self, tokens: Tensor) -> Tensor:
         """Drop the extra tokens and reshape (batch, tokens, channels) to (batch, channels, rows, rows)."""
         return tokens[:, self.extra :].transpose(1, 2).reshape(len(tokens), -1, self.rows, self.rows)
 
@@ -200,7 +200,7 @@ def _fit_layer(layer: HybridAttention, tokens: Tensor, error_max: float) -> None
     for chunk in torch.split(tokens, _CHUNK):
         value, output = _compute_attention_io(layer, chunk)  # (batch, tokens, channels)
         mean = value.mean(dim=1)
-        grid = layer._to_grid(value)
+        grid = layer.to_grid(value)
         near = F.unfold(grid, KERNEL_SIZE, padding=KERNEL_SIZE // 2).view(
             len(chunk), layer.channels, KERNEL_SIZE * KERNEL_SIZE, -1
         )

@@ -51,7 +51,7 @@ class InMemoryDatagrams:
         self._network = host.network
         self._loop = running_loop()
         self._port = port
-        self._receive = receive
+        self.receive = receive
         self._rng = rng
         self._unread: list[tuple[bytes, Address]] = []
 
@@ -83,17 +83,21 @@ class InMemoryDatagrams:
             if network.is_cut(self._host.name, target.name):
                 return
             if network.is_frozen(target.name):
-                if len(socket._unread) < UNREAD_MAX:
-                    socket._unread.append((data, (self._host.address, self._port)))
+                socket.buffer(data, (self._host.address, self._port))
                 return
         target.bytes_received += len(data)
-        socket._receive(data, (self._host.address, self._port))
+        socket.receive(data, (self._host.address, self._port))
+
+    def buffer(self, data: bytes, address: Address) -> None:
+        """Keep a datagram until the frozen process resumes, unless the buffer is full."""
+        if len(self._unread) < UNREAD_MAX:
+            self._unread.append((data, address))
 
     def deliver_buffered(self) -> None:
         """Deliver the datagrams that were buffered while the process was frozen."""
         unread, self._unread = self._unread, []
         for data, address in unread:
-            self._receive(data, address)
+            self.receive(data, address)
 
     def close(self) -> None:
         """Unbind the socket so that it stops sending and receiving."""

@@ -111,14 +111,14 @@ class InMemoryTransport(asyncio.Transport):
         """Close the connection. The other end receives EOF after all data written so far."""
         if not self._is_closing:
             self._is_closing = True
-            self._send_close(self.other._on_eof)
+            self._send_close(self.other.on_eof)
             self._loop.call_soon(self._finish_close, None)
 
     def abort(self) -> None:
         """Reset the connection. The other end receives `ConnectionResetError`."""
         if not self._is_closed:
             self._is_closing = True
-            self._send_close(lambda: self.other._on_reset(ConnectionResetError("connection reset by peer")))
+            self._send_close(lambda: self.other.on_reset(ConnectionResetError("connection reset by peer")))
             self._loop.call_soon(self._finish_close, None)
 
     # -- delivery ------------------------ -----------------------------------------------------------------------
@@ -135,12 +135,12 @@ class InMemoryTransport(asyncio.Transport):
             return
         if not callable(item):
             if self._network.is_healthy:
-                self.other._receive(item)
+                self.other.receive(item)
                 return
-            item = functools.partial(self.other._receive, item)
+            item = functools.partial(self.other.receive, item)
         self._network.deliver(self._host.name, self._remote.name, item)
 
-    def _receive(self, data: Any) -> None:
+    def receive(self, data: Any) -> None:
         """Pass incoming data to the protocol, or buffer it while reading is paused."""
         if self._is_closed or self._is_closing:
             return
@@ -165,21 +165,21 @@ class InMemoryTransport(asyncio.Transport):
                 buffer[:count] = view[:count]
                 view = view[count:]
                 self._protocol.buffer_updated(count)
-        self.other._on_ack(size)
+        self.other.on_ack(size)
 
-    def _on_ack(self, size: int) -> None:
+    def on_ack(self, size: int) -> None:
         """Account for `size` bytes read by the other end, and resume writing at the low-water mark."""
         self._in_flight_bytes -= size
         if self._is_paused and self._in_flight_bytes <= self._high_water_bytes // 4 and not self._is_closed:
             self._is_paused = False
             self._protocol.resume_writing()
 
-    def _on_eof(self) -> None:
+    def on_eof(self) -> None:
         if not self._is_closed:
             self._protocol.eof_received()
             self.close()
 
-    def _on_reset(self, error: Exception) -> None:
+    def on_reset(self, error: Exception) -> None:
         self._is_closing = True
         self._finish_close(error)
 

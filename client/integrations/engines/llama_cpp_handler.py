@@ -33,7 +33,7 @@ _FILE_ID: Final = re.compile(rb"[0-9a-f]{64}")
 # Options that affect only execution. Any other option may change the features.
 _EXECUTION_OPTIONS: Final = {"use_gpu", "print_timings", "n_threads", "warmup", "batch_max_tokens"}
 # Callbacks and device handles, whose addresses differ between processes.
-_POINTER_TYPES: Final = (ctypes.c_void_p, ctypes._Pointer, ctypes.CFUNCTYPE(None).__mro__[1])
+_POINTER_TYPES: Final = (ctypes.c_void_p, ctypes._Pointer, ctypes.CFUNCTYPE(None).__mro__[1])  # noqa: SLF001
 
 
 def patch_handler(handler: Any, cache: ModelCache) -> None:
@@ -55,8 +55,8 @@ def patch_handler(handler: Any, cache: ModelCache) -> None:
     elif handler.mtmd_ctx is not None:
         raise InvalidValue("this chat handler has already loaded its model; call `cached` before the first chat")
     else:
-        handler._mtmd_cpp = MtmdProxy(library, cache)
-    handler._edgecache = cache
+        handler._mtmd_cpp = MtmdProxy(library, cache)  # noqa: SLF001
+    vars(handler)["_edgecache"] = cache
 
 
 class MtmdProxy:

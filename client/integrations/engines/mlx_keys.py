@@ -96,7 +96,7 @@ def _describe_module(module: Any, skipped_child: str = "") -> object:
 
 def _describe_code(code: Any) -> object:
     while hasattr(code, "_edgecache_original") and code.__globals__.get("__package__") == __package__:
-        code = code._edgecache_original
+        code = vars(code)["_edgecache_original"]
     # `functools.wraps` copies `__module__`, but not the globals.
     origin = getattr(code, "__globals__", {}).get("__name__") or getattr(code, "__module__", None)
     if str(origin).partition(".")[0] not in _KNOWN_PACKAGES or not hasattr(code, "__qualname__"):

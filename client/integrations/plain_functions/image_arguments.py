@@ -29,7 +29,7 @@ from ..hashing import Unhashable, hash_value, sort_keys
 # The number of files whose SHA-256 is remembered. Beyond it, the table starts over.
 FILES_MAX: Final = 16_384
 _CHUNK_BYTES: Final = 64 * 1024
-_FILE_TYPES: Final = (io.IOBase, tempfile.SpooledTemporaryFile, tempfile._TemporaryFileWrapper)
+_FILE_TYPES: Final = (io.IOBase, tempfile.SpooledTemporaryFile, tempfile._TemporaryFileWrapper)  # noqa: SLF001
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")

@@ -81,7 +81,7 @@ class CachedMethod(MethodWrapper):
         token = _active_cache.set(self.cache)
         try:
             with ExitStack() as cleanup:
-                return self._call(self._choose_policy(sys._getframe(1), kwargs), args, kwargs, cleanup)
+                return self._call(self._choose_policy(sys._getframe(1), kwargs), args, kwargs, cleanup)  # noqa: SLF001
         finally:
             _active_cache.reset(token)
 

@@ -208,7 +208,7 @@ class ObjectGraph:
             return self._refer(tuple(self._guards.read_members(value)))
         if isinstance(value, set | frozenset):
             return self._refer(tuple(sorted(self._guards.read_members(value), key=repr)))
-        if isinstance(value, torch.ScriptObject) and "PackedParams" in str(value._type()):
+        if isinstance(value, torch.ScriptObject) and "PackedParams" in str(value._type()):  # noqa: SLF001
             return self._refer(cast(Any, value).__getstate__())  # The immutable weights of a quantized layer.
         if isinstance(value, Enum):
             return None
@@ -217,14 +217,14 @@ class ObjectGraph:
         if isinstance(value, re.Pattern):
             return value.pattern, value.flags
         if type(value).__name__ == "AttentionInterface":  # transformers' registry of attention functions.
-            return self._refer(tuple(self._guards.read_items(value._global_mapping).items()))
+            return self._refer(tuple(self._guards.read_items(value._global_mapping).items()))  # noqa: SLF001
         if type(value) is types.SimpleNamespace or _is_pure_python(type(value)):
             return None
         return hash_value(value)
 
     def _describe_attributes(self, value: Any) -> object:
         cls = type(value)
-        attributes = {name: self._guards.read_attribute(value, name) for name in copyreg._slotnames(cls)}  # type: ignore[attr-defined]
+        attributes = {name: self._guards.read_attribute(value, name) for name in copyreg._slotnames(cls)}  # type: ignore[attr-defined]  # noqa: SLF001
         if cls.__dictoffset__:
             attributes |= self._guards.read_items(self._guards.read_attribute(value, "__dict__"))
         ignored = _ignored_attributes(cls)
@@ -362,7 +362,7 @@ def _unused_attributes(root: nn.Module, method: str) -> frozenset[str]:
                 names |= found
                 queue += found
             member = getattr(member, "__wrapped__", None)
-    return frozenset({*root._modules, "rope_deltas", "forward", "_old_forward", "_hf_hook"} - names)
+    return frozenset({*root._modules, "rope_deltas", "forward", "_old_forward", "_hf_hook"} - names)  # noqa: SLF001
 
 
 def _ignored_attributes(cls: type) -> frozenset[str]:
@@ -389,5 +389,5 @@ def _is_code_or_constant(value: object) -> bool:
 def _is_pure_python(cls: type) -> bool:
     """Return whether instances of `cls` keep all their state in attributes."""
     pointer_bytes = tuple.__itemsize__
-    pointers = len(copyreg._slotnames(cls)) + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)  # type: ignore[attr-defined]
+    pointers = len(copyreg._slotnames(cls)) + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)  # type: ignore[attr-defined]  # noqa: SLF001
     return not cls.__itemsize__ and cls.__basicsize__ == object.__basicsize__ + pointers * pointer_bytes
