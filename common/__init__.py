@@ -1,1 +1,5 @@
-"""Code shared by the client and the node: networking, discovery, object stores and utilities."""
+"""Code that the client, the node and the encoder share.
+
+The modules are independent utilities. Start with `network` for connections between nodes, `discovery` for finding
+them, or `objectstore` for the cloud tier's storage.
+"""

@@ -1,1 +1,1 @@
-"""Writing a cluster's entries to files, and loading them into another."""
+"""Writes a cluster's entries to files and loads them into another. Start with `exporting.py` or `importing.py`."""

@@ -1,1 +1,1 @@
-"""Converts the image types that callers pass into bytes and digests."""
+"""Converts the image types that callers pass into bytes and digests. Start with `snapshot.py`."""

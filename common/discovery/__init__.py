@@ -1,1 +1,1 @@
-"""Peer discovery through mDNS, seeds and the address book."""
+"""Peer discovery through mDNS, seeds and the address book. Start with `mdns.py`."""

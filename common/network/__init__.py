@@ -1,1 +1,4 @@
-"""Connections to nodes: TCP, TLS, request deadlines and resumable transfers."""
+"""Connections to nodes: TCP, TLS, request deadlines and resumable transfers.
+
+Start with `base.py`, which defines the interfaces, and `peer_connection.py`, which sends a request.
+"""

@@ -1,1 +1,1 @@
-"""Techniques that only the benchmarks use."""
+"""Techniques that only the benchmarks use. Each module is one technique, so start with any of them."""

@@ -1,4 +1,7 @@
-"""A common inference interface for torch, ONNX Runtime and OpenVINO. Each runtime is imported on first use."""
+"""A common inference interface for torch, ONNX Runtime and OpenVINO. Each runtime is imported on first use.
+
+Start with `graph.py`, which defines the interface.
+"""
 
 from __future__ import annotations
 

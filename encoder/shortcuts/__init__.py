@@ -2,4 +2,6 @@
 
 The *baseline* is the unmodified model. *Fidelity* is the cosine similarity to the baseline's features. A *bridge* is a
 fitted linear correction that recovers some of the lost fidelity. A *tower* is any function from pixels to features.
+
+Start with `options.py`, which lists the choices, and `build.py`, which applies them.
 """

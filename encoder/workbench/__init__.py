@@ -1,1 +1,1 @@
-"""The `edgecache-encoder` command, which benchmarks, tunes, exports and trains encoders."""
+"""The `edgecache-encoder` command, which benchmarks, tunes, exports and trains encoders. Start with `cli.py`."""

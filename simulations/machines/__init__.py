@@ -1,1 +1,1 @@
-"""Simulated devices, networks and storage that run on virtual time."""
+"""Simulated devices, networks and storage. Start with `virtual_time.py`, the event loop on which they all run."""

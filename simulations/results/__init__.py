@@ -1,1 +1,1 @@
-"""The results of simulations: tables, plots, sweeps, plans."""
+"""Turns simulations into tables, plots, sweeps and plans. Start with `measure.py`, which computes the figures."""

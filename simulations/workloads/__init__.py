@@ -1,1 +1,4 @@
-"""Synthetic workloads modeled on real deployments, and readers for recorded ones."""
+"""Synthetic workloads modeled on real deployments, and readers for recorded ones.
+
+Start with `catalog.py`, which lists the synthetic ones, or `log.py`, which reads a user's request log.
+"""
