@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ...protocol.errors import EdgeCacheError
-from ..client import Client
+from ..client import Client, get_core
 from ..errors import ModelGone, Refused
 from ..listing import Listing
 from ..member_models import has_absent_members, has_unidentified_models, list_running_models
@@ -25,6 +25,7 @@ class CommandClient(Client):
 
     def __init__(self, url: str, **options: Any) -> None:
         super().__init__(url, **options)
+        self._http = get_core(self).http
         self._http.default_encoder.keeps_first = True
 
     async def encode(self, image: ImageLike, **options: Any) -> Features:
@@ -56,7 +57,7 @@ class CommandClient(Client):
             fleet = await self.fleet()
             if has_unidentified_models(fleet) or any(kept.matches(model) for model in list_running_models(fleet)):
                 return None
-            is_own_node = self._http.default_encoder.follows(self._http.urls[0])
+            is_own_node = self._http.default_encoder.follows(self._http.nodes.urls[0])
             defaults = [fleet["node"].get("encoder")] if is_own_node else []
             if not has_absent_members(fleet):
                 defaults += [member.get("encoder") for member in fleet["members"]]

@@ -168,19 +168,22 @@ class Caller:
         sys.stdout.write(json.dumps(call | times | route | outcome) + "\n")
 
     def _http(self):
-        return getattr(self._client, "_client", self._client)._http
+        return (self._client._runner.core if isinstance(self._client, SyncClient) else self._client._core).http
 
     def _nodes(self):
         """Return the indices of the nodes that the client is using."""
         if isinstance(self._client, PlainClient):
             return {self._urls.index(self._client.url)}
-        transport = self._http().socket
-        return {self._urls.index(self._http().urls[0]), *([int(transport.endpoint.node.name[1:])] if transport else [])}
+        transport = self._http().current_node.socket
+        return {
+            self._urls.index(self._http().nodes.urls[0]),
+            *([int(transport.endpoint.node.name[1:])] if transport else []),
+        }
 
     def _transport(self):
         if isinstance(self._client, PlainClient):
             return "plain"
-        return "http" if (transport := self._http().socket) is None else transport.kind
+        return "http" if (transport := self._http().current_node.socket) is None else transport.kind
 
 
 async def _attempt(method, /, *args, **options):
