@@ -3,8 +3,8 @@
     python -m benchmarks.capacity 10000 100000 1000000
 
 The embeddings are seeded random vectors of shape (1, 768), so each read can be verified. Search recall on real features
-is measured by `benchmarks.similar`. The page cache is not dropped. A million entries need 1.3 GB in the temporary
-directory.
+is measured by `benchmarks.similar_recall`. The page cache is not dropped. A million entries need 1.3 GB in the
+temporary directory.
 
 Each result goes to stderr as soon as it is known, and the table to stdout at the end, even after a failure or Ctrl-C.
 """
@@ -13,7 +13,6 @@ import argparse
 import hashlib
 import random
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,7 +26,9 @@ from edgecache import SyncClient
 from edgecache.client.errors import InconclusiveMiss
 from numpy.typing import NDArray
 
-from .stall_probe import map_gaps
+from tests.system.nodes import Nodes
+
+from . import stall_probe
 
 ENCODER = "bench"
 BATCH = 1000
@@ -37,14 +38,7 @@ WRITE_BEHIND_S = 3.0
 TIMEOUT_S = 600.0
 PROGRESS_ENTRIES = 100_000
 ENTRY_DISK_BYTES = 1300
-FLAGS = [
-    "--memory=256MiB",
-    "--disk=4GiB",
-    "--no-encoder",
-    "--no-mdns",
-    "--listen=127.0.0.1:0",
-    "--peer-listen=127.0.0.1:0",
-]
+FLAGS = ("--memory", "256MiB", "--disk", "4GiB", "--no-encoder", "--no-mdns", "--peer-listen", "127.0.0.1:0")
 
 
 def digest(number: int) -> str:
@@ -66,13 +60,11 @@ def polls() -> Iterator[None]:
 class Run:
     """One data directory and its measurements."""
 
-    program = "benchmarks.stall_probe"
-
     def __init__(self, directory: Path, entries: int) -> None:
         self.directory, self.entries = directory, entries
         self.results: dict[str, str] = {}
         self.has_failed = False
-        self.gaps = map_gaps(directory / "gaps")
+        self.gaps = stall_probe.map_gaps(directory / "gaps")
         self.sample = random.Random(0).sample(range(entries), min(entries, READS))
 
     def record(self, name: str, value: str) -> None:
@@ -96,19 +88,17 @@ class Run:
     def node(self, phase: str = "", data: str = "data") -> Iterator[SyncClient]:
         """Start the node, record its peak RSS if `phase` is given, and end it with SIGKILL."""
         self.gaps[0] = self.gaps[1] = 0.0
-        command = [sys.executable, "-m", self.program, f"{self.directory}/gaps", f"--data-dir={self.directory}/{data}"]
-        with subprocess.Popen([*command, *FLAGS], stdout=subprocess.PIPE, text=True) as process:
-            try:
-                assert process.stdout is not None
-                ready = next((line for line in process.stdout if " ready at " in line), None)
-                assert ready is not None, "The node did not start."
-                with SyncClient(ready.split(" ready at ")[1].split()[0], timeout_s=TIMEOUT_S) as cache:
-                    yield cache
-                if phase:
-                    peak_kib = int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0])
-                    self.record(f"Peak RSS, {phase}", f"{peak_kib / 1024:.0f} MiB")
-            finally:
-                process.kill()
+        flags = ("--name", "bench", "--data-dir", str(self.directory / data), *FLAGS)
+        nodes = Nodes(self.directory)
+        try:
+            node = nodes.start(*flags, program=stall_probe.build_program(self.directory / "gaps"))
+            with SyncClient(node.url, timeout_s=TIMEOUT_S) as cache:
+                yield cache
+            if phase:
+                peak_kib = int(Path(f"/proc/{node.process.pid}/status").read_text().split("VmHWM:")[1].split()[0])
+                self.record(f"Peak RSS, {phase}", f"{peak_kib / 1024:.0f} MiB")
+        finally:
+            nodes.kill_all()
 
     def time_empty_start(self, data: str) -> float:
         started = time.monotonic()

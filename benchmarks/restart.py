@@ -14,7 +14,6 @@ import http.client
 import itertools
 import os
 import random
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,13 +26,14 @@ import numpy as np
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
+from tests.system.nodes import Nodes, RunningNode
+
 from .report import Table, seconds
 
 IMAGES = 3000
 ZIPF = 0.9
 MEMORY, DISK = "64MiB", "256MiB"
 WARM_UP_REQUESTS = 20_000
-NODE = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
 PAYLOAD = "application/vnd.edgecache.payload"
 ENCODER = EncoderIdentity.declared("bench", "1")
 VALUES = np.random.default_rng(0).standard_normal((196, 768), np.float32)
@@ -73,19 +73,12 @@ class Workload:
         return sources, latencies_s
 
 
-def start_node(directory: Path) -> tuple[subprocess.Popen[str], str, float]:
-    """Start a node on `directory`, and return its process, its URL and its startup time."""
-    started_at = time.monotonic()
-    flags = ["--listen", "127.0.0.1:0", "--data-dir", str(directory), "--memory", MEMORY, "--disk", DISK]
-    process = subprocess.Popen(
-        [sys.executable, "-c", NODE, *flags, "--no-mdns", "--no-encoder"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
+def start_node(nodes: Nodes) -> RunningNode:
+    """Start the node, always on the same data directory."""
+    return nodes.start(
+        *("--name", "bench", "--data-dir", str(nodes.directory / "node"), "--memory", MEMORY, "--disk", DISK),
+        *("--no-mdns", "--no-encoder", "--peer-listen", "127.0.0.1:0"),
     )
-    assert process.stdout is not None
-    line = process.stdout.readline()
-    return process, line.partition(" ready at ")[2].split()[0], time.monotonic() - started_at
 
 
 def row(label: str, sources: Counter[str], latencies_s: list[float]) -> list[str]:
@@ -104,22 +97,32 @@ def main() -> None:
     parser.add_argument("--kill", action="store_true", help="SIGKILL instead of SIGTERM")
     parser.add_argument("--seconds", type=float, default=60.0, help="before and after (default: 60)")
     options = parser.parse_args()
+    if options.seconds < 2:
+        parser.error(f"--seconds is {options.seconds:g}; the minimum is 2")
     workload = Workload()
     rows = []
     with tempfile.TemporaryDirectory() as temporary:
-        directory = Path(temporary) / "node"
-        process, url, _ = start_node(directory)
-        workload.run(url, requests=WARM_UP_REQUESTS)
-        rows.append(row("before", *workload.run(url, duration_s=options.seconds)))
-        process.kill() if options.kill else process.terminate()
-        process.communicate()
-        process, url, ready_s = start_node(directory)
-        rows.append(row("the first second after", *workload.run(url, duration_s=1.0)))
-        rows.append(row("the rest of the first minute", *workload.run(url, duration_s=max(0.0, options.seconds - 1))))
-        rows.append(row("10 s after that", *workload.run(url, duration_s=10.0)))
-        disk_bytes = sum(file.stat().st_blocks * 512 for file in (directory / "features").iterdir())
-        process.terminate()
-        process.communicate()
+        nodes = Nodes(Path(temporary))
+        try:
+            node = start_node(nodes)
+            workload.run(node.url, requests=WARM_UP_REQUESTS)
+            rows.append(row("before", *workload.run(node.url, duration_s=options.seconds)))
+            if options.kill:
+                node.kill()
+            else:
+                node.terminate()
+            started_at = time.monotonic()
+            node = start_node(nodes)
+            ready_s = time.monotonic() - started_at
+            for label, duration_s in (
+                ("the first second after", 1.0),
+                (f"the next {options.seconds - 1:g} s", options.seconds - 1),
+                ("10 s after that", 10.0),
+            ):
+                rows.append(row(label, *workload.run(node.url, duration_s=duration_s)))
+            disk_bytes = sum(file.stat().st_blocks * 512 for file in (nodes.directory / "node/features").iterdir())
+        finally:
+            nodes.kill_all()
     signal_name = "SIGKILL" if options.kill else "SIGTERM"
     headings = ["", "hit ratio", "memory", "disk", "requests", "median", "p99"]
     title = (

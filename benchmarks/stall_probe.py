@@ -1,12 +1,11 @@
 """Runs a node with a timer that records the longest gap between two turns of its event loop.
 
-Usage: python -m benchmarks.stall_probe FILE [NODE FLAGS]. FILE holds two doubles: the longest gap in wall time and in
-the loop thread's CPU time. Another process may read and reset them.
+A file holds two doubles: the longest gap in wall time and in the loop thread's CPU time. Another process may read and
+reset them.
 """
 
 import asyncio
 import mmap
-import sys
 import time
 from pathlib import Path
 
@@ -22,8 +21,13 @@ def map_gaps(path: Path) -> "memoryview[float]":
         return memoryview(mmap.mmap(file.fileno(), 16)).cast("d")
 
 
-def main() -> int:
-    gaps, start = map_gaps(Path(sys.argv.pop(1))), Node.start
+def build_program(path: Path) -> str:
+    """Return the code for `python -c` that runs a node and records its gaps in `path`."""
+    return f"from benchmarks.stall_probe import run_node; raise SystemExit(run_node({str(path)!r}))"
+
+
+def run_node(path: str) -> int:
+    gaps, start = map_gaps(Path(path)), Node.start
 
     def tick(last_wall_s: float, last_cpu_s: float) -> None:
         wall_s, cpu_s = time.monotonic(), time.thread_time()
@@ -36,7 +40,3 @@ def main() -> int:
 
     Node.start = start_with_timer  # type: ignore[method-assign]
     return cli.node_main()
-
-
-if __name__ == "__main__":
-    sys.exit(main())
