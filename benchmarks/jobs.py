@@ -17,11 +17,10 @@ from . import jobs_files, jobs_indexing, jobs_texts, report
 
 DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 WRITER = "python -m benchmarks.jobs"
-HEADINGS = ("Job", "edgecache", "Alternative", "Ratio")
+HEADINGS = ("Job", "edgecache", "Alternative", "Its result", "edgecache ÷ alternative")
 PACKAGES = ("numpy", "Pillow", "onnxruntime", "torch", "transformers", "joblib")
 
 JOBS = {"indexing": jobs_indexing.measure, "texts": jobs_texts.measure, "files": jobs_files.measure}
-"""Each function returns rows under `HEADINGS`."""
 QUICK_ARGUMENTS = {
     "indexing": {"count": 4, "rounds": 1},
     "texts": {"count": 2, "rounds": 1},

@@ -25,11 +25,10 @@ import numpy as np
 from edgecache.client.images.known_files import SETTLE_S
 from PIL import Image
 
-from . import images, report, servers
+from . import images, servers
+from .report import JobRow, compare_times
 from .scenes import DOCS, expose, load_photo
 from .video import Encoder, Trial, encode_clip
-
-Row = tuple[str, str, str, str]
 
 CLIP = str(DOCS / "corridor.mp4")
 PHOTOS, LARGE_PHOTOS, ROUNDS = 10_000, 50, 9
@@ -46,8 +45,7 @@ embed("a")
 """
 
 
-def measure(clip: str = CLIP, photos: int = PHOTOS, rounds: int = ROUNDS) -> list[Row]:
-    """Return the job, edgecache's result, the alternative's result and their ratio for each row."""
+def measure(clip: str = CLIP, photos: int = PHOTOS, rounds: int = ROUNDS) -> list[JobRow]:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as name, servers.node() as node:
         folder, url = Path(name), f"http://{node.http[0]}:{node.http[1]}"
         with mock.patch.dict(os.environ, EDGECACHE_URL=url, PYTHONDONTWRITEBYTECODE=""):  # Users cache bytecode.
@@ -63,7 +61,7 @@ def measure(clip: str = CLIP, photos: int = PHOTOS, rounds: int = ROUNDS) -> lis
                     *measure_rescan(folder / "small", digests),
                     measure_hit(folder / "large", rounds),
                     script,
-                    frames,
+                    *frames,
                 ]
 
 
@@ -81,7 +79,7 @@ def write_photos(folder: Path, count: int, size: tuple[int, int]) -> list[bytes]
     return digests
 
 
-def measure_rescan(folder: Path, digests: list[bytes]) -> list[Row]:
+def measure_rescan(folder: Path, digests: list[bytes]) -> list[JobRow]:
     """Repeat `put --label --prune`. Random vectors stand for the features, since a rescan runs no model."""
     vectors = np.random.default_rng(0).standard_normal((len(digests), 1, 384), np.float32)
     with edgecache.SyncClient(encoder="rescan", version="1") as cache:
@@ -92,10 +90,11 @@ def measure_rescan(folder: Path, digests: list[bytes]) -> list[Row]:
         theirs_s, theirs_bytes = run_put(folder)
     total_bytes = sum(path.stat().st_size for path in folder.iterdir())
     job = f"Rescan {len(digests):,} unchanged photographs of {total_bytes / len(digests) / 1e3:.0f} KB"
-    shares = f"{ours_bytes / total_bytes:.1%}", f"{theirs_bytes / total_bytes:.0%}"
+    alternative = "Reading them again"
+    our_share, their_share = f"{ours_bytes / total_bytes:.1%}", f"{theirs_bytes / total_bytes:.0%}"
     return [
-        compare(f"{job}, against reading them again", ours_s, theirs_s),
-        ("The share of their bytes that it reads", *shares, f"{ours_bytes / theirs_bytes:.2f}×"),
+        compare_times(job, ours_s, alternative, theirs_s),
+        ("The share of their bytes that it reads", our_share, alternative, their_share, ""),
     ]
 
 
@@ -112,7 +111,7 @@ def run_put(folder: Path) -> tuple[float, int]:
     return elapsed_s, int(counters["rchar"])
 
 
-def measure_hit(folder: Path, rounds: int) -> Row:
+def measure_hit(folder: Path, rounds: int) -> JobRow:
     paths = sorted(folder.iterdir())
 
     def compute(path: Path) -> np.ndarray:
@@ -125,11 +124,11 @@ def measure_hit(folder: Path, rounds: int) -> Row:
             rounds, lambda: list(map(embed, paths)), lambda: [sha256(path.read_bytes()) for path in paths]
         )
         assert embed.cache_info().hits == rounds * len(paths), embed.cache_info()
-    job = f"A `cached` hit on a {paths[0].stat().st_size / 1e6:.1f} MB photograph, against hashing it"
-    return compare(job, hits_s / len(paths), hashes_s / len(paths))
+    job = f"A `cached` hit on a {paths[0].stat().st_size / 1e6:.1f} MB photograph"
+    return compare_times(job, hits_s / len(paths), "Hashing it", hashes_s / len(paths))
 
 
-def measure_script(folder: Path, rounds: int) -> Row:
+def measure_script(folder: Path, rounds: int) -> JobRow:
     decorators = {
         "edgecache": 'edgecache.cached(name="script", version="1")',
         "joblib": f"joblib.Memory({str(folder / 'joblib')!r}, verbose=0).cache",
@@ -141,23 +140,26 @@ def measure_script(folder: Path, rounds: int) -> Row:
     def run(module: str) -> None:
         outputs.append(subprocess.check_output([sys.executable, folder / f"with_{module}.py"]))
 
-    times_s = take_turns(rounds, lambda: run("edgecache"), lambda: run("joblib"))
+    ours_s, joblib_s = take_turns(rounds, lambda: run("edgecache"), lambda: run("joblib"))
     assert not any(outputs[2:]), "a timed run missed"
-    return compare("A script with one hit, against joblib", *times_s)
+    return compare_times("A script with one hit", ours_s, "joblib", joblib_s)
 
 
-async def measure_frames(clip: str) -> Row:
+async def measure_frames(clip: str) -> list[JobRow]:
     encoder = Encoder("dinov2-small")
     tolerant, strict = (Trial(encoder, 0.9, 1, ignore_small_changes) for ignore_small_changes in (True, False))
     for frame in encode_clip(clip, encoder):
         await tolerant.present(frame)
         await strict.present(frame)
-    ours, theirs = (
-        f"{trial.reused / trial.frames:.0%}; {trial.below} of {trial.reused} below the promise"
-        for trial in (tolerant, strict)
-    )
-    job = f"Frames of {Path(clip).name} reused with `--ignore-small-changes`, pooled, at 0.9, against without"
-    return job, ours, theirs, f"{tolerant.reused / strict.reused:.2f}×" if strict.reused else ""
+    job = f"Frames of {Path(clip).name} reused with `--ignore-small-changes`, pooled, at 0.9"
+    alternative = "Without that option"
+    our_share, their_share = (f"{trial.reused / trial.frames:.0%}" for trial in (tolerant, strict))
+    our_errors, their_errors = (f"{trial.below} of {trial.reused}" for trial in (tolerant, strict))
+    ratio = f"{tolerant.reused / strict.reused:.2f}" if strict.reused else ""
+    return [
+        (job, our_share, alternative, their_share, ratio),
+        ("Reused frames below that promise", our_errors, alternative, their_errors, ""),
+    ]
 
 
 def take_turns(rounds: int, *jobs: Callable[[], object]) -> list[float]:
@@ -169,7 +171,3 @@ def take_turns(rounds: int, *jobs: Callable[[], object]) -> list[float]:
             job()
             samples.append(time.perf_counter() - started)
     return [statistics.median(samples[1:]) for samples in times_s]
-
-
-def compare(job: str, ours_s: float, theirs_s: float) -> Row:
-    return job, report.seconds(ours_s), report.seconds(theirs_s), f"{ours_s / theirs_s:.2f}×"

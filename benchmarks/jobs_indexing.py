@@ -33,9 +33,10 @@ from tests.system.nodes import CLIENT, Nodes
 
 from .images import BUNDLED
 from .miss import read_cpu_s
-from .report import seconds
+from .report import JobRow, compare_times
 
 RELEASE = "bf5bd3b"
+PREVIOUS = f"Release {RELEASE}"
 PRESET = PRESETS["dinov2-small"]
 SPEC = f"{PRESET.name}?output=pooled"
 SIZE = (4032, 3024)
@@ -175,7 +176,8 @@ class Installation:
 
 def measure_cosines(scripts, photographs):
     """Return each contender's worst cosine to the float32 model on fully decoded photographs."""
-    exact = np.concatenate([scripts["float32"].embed(io.BytesIO(file), is_drafted=False) for file in photographs])
+    reference = scripts["ONNX Runtime float32"]
+    exact = np.concatenate([reference.embed(io.BytesIO(file), is_drafted=False) for file in photographs])
     outputs = {name: [script.embed(io.BytesIO(file)) for file in photographs] for name, script in scripts.items()}
     outputs["edgecache"] = load(SPEC).encode_batch(photographs)
     cosines = {}
@@ -186,10 +188,9 @@ def measure_cosines(scripts, photographs):
     return cosines
 
 
-def measure(count=40, rounds=3) -> list[tuple[str, str, str, str]]:
-    """Return rows of (job, edgecache, alternative, ratio)."""
+def measure(count=40, rounds=3) -> list[JobRow]:
     release, photographs = install_release(), make_photographs(count)
-    scripts = {precision: OnnxScript(model) for precision, model in export_model().items()}
+    scripts = {f"ONNX Runtime {precision}": OnnxScript(model) for precision, model in export_model().items()}
     cosines = measure_cosines(scripts, photographs)  # This also warms up the scripts and prepares the preset.
     samples = defaultdict(list)
     with tempfile.TemporaryDirectory() as scratch:
@@ -198,7 +199,7 @@ def measure(count=40, rounds=3) -> list[tuple[str, str, str, str]]:
             ours, previous = (Installation(nodes, environment, photographs[0]) for environment in ({}, release))
             for _ in range(rounds):
                 fill_folder(folder, photographs, count)
-                for name, contender in ({"edgecache": ours, RELEASE: previous} | scripts).items():
+                for name, contender in ({"edgecache": ours, PREVIOUS: previous} | scripts).items():
                     for figure, value in contender.index(folder).items():
                         samples[name, figure].append(value)
             fill_folder(folder, photographs, count)
@@ -207,30 +208,15 @@ def measure(count=40, rounds=3) -> list[tuple[str, str, str, str]]:
             nodes.kill_all()
     medians = {key: median(values) for key, values in samples.items()}
 
-    wall_s, previous_wall_s = medians["edgecache", "wall_s"], medians[RELEASE, "wall_s"]
+    def compare(job, alternative, figure):
+        return compare_times(job, medians["edgecache", figure], alternative, medians[alternative, figure])
+
     rows = [
-        (
-            f"Index {count} 12-megapixel JPEGs",
-            seconds(wall_s),
-            f"{RELEASE}: {seconds(previous_wall_s)}",
-            f"{previous_wall_s / wall_s:.2f}× as fast",
-        ),
-        _compare_times("The same, in CPU time", medians["edgecache", "cpu_s"], medians[RELEASE, "cpu_s"]),
-        _compare_times("An HTTP hit meanwhile, p95", our_hit_s, previous_hit_s),
+        compare(f"Index {count} 12-megapixel JPEGs", PREVIOUS, "wall_s"),
+        compare("The same, in CPU time", PREVIOUS, "cpu_s"),
+        compare_times("An HTTP hit meanwhile, p95", our_hit_s, PREVIOUS, previous_hit_s),
     ]
-    indexing_s = medians["edgecache", "indexing_s"]
-    for precision in scripts:
-        script_s = medians[precision, "indexing_s"]
-        rows.append(
-            (
-                "Index them, without startup",
-                f"{seconds(indexing_s)}, cosine {cosines['edgecache']:.4f}",
-                f"ONNX Runtime {precision}: {seconds(script_s)}, cosine {cosines[precision]:.4f}",
-                f"{script_s / indexing_s:.2f}× as fast",
-            )
-        )
+    for name in scripts:
+        rows.append(compare("Index them, without startup", name, "indexing_s"))
+        rows.append(("Worst cosine", f"{cosines['edgecache']:.4f}", name, f"{cosines[name]:.4f}", ""))
     return rows
-
-
-def _compare_times(job, our_s, previous_s):
-    return job, seconds(our_s), f"{RELEASE}: {seconds(previous_s)}", f"{our_s / previous_s:.2f}× the time"

@@ -19,7 +19,7 @@ from edgecache.encoder.presets import PRESETS
 from tests.system.nodes import Nodes, photo
 
 from .jobs_indexing import LOOPBACK
-from .report import seconds
+from .report import JobRow, compare_times
 
 PRESET = PRESETS["siglip2-base"]
 SPEC = f"{PRESET.name}?output=pooled"
@@ -69,8 +69,8 @@ def time_call(function, *arguments):
     return time.perf_counter() - started, result
 
 
-def measure(count=8, rounds=3) -> list[tuple[str, str, str, str]]:
-    """Return rows of (job, edgecache, alternative, ratio). Each round starts a new node."""
+def measure(count=8, rounds=3) -> list[JobRow]:
+    """Time the texts in each round on a newly started node."""
     fetch_sentencepiece(PRESET)
     load(SPEC)  # Leaves the packed weights on disk.
     embed = load_transformers()
@@ -90,9 +90,9 @@ def measure(count=8, rounds=3) -> list[tuple[str, str, str, str]]:
                 node.terminate()
         finally:
             nodes.kill_all()
-    rows = []
-    for job, times_s in (("A new text", later_s), ("The first text after a start", first_s)):
-        ours = f"{seconds(median(times_s))}, cosine {min(cosines):.4f}"
-        ratio = median(times_s) / median(reference_s)
-        rows.append((job, ours, f"transformers, loaded: {seconds(median(reference_s))}", f"{ratio:.2f}× the time"))
-    return rows
+    alternative = "transformers, loaded"
+    return [
+        compare_times("A new text", median(later_s), alternative, median(reference_s)),
+        compare_times("The first text after a start", median(first_s), alternative, median(reference_s)),
+        ("Worst cosine", f"{min(cosines):.4f}", alternative, "1", ""),
+    ]

@@ -40,6 +40,7 @@ from numpy.typing import NDArray
 from .report import Table, processor
 from .scenes import Pixels, make_clips, read_clip
 
+TRIAL_HEADINGS = ("Promise", "Oracle", "Reused", "Below the promise", "Speedup")
 _EXCERPT = re.compile(r"(.+)@([\d.]*):([\d.]*)")
 
 
@@ -101,12 +102,16 @@ class Trial:
         self.frames += 1
         self.below += result.reused_from is not None and actual @ self._flatten(result) < self._promise
 
-    def summarize(self) -> str:
-        oracle, reused = self.frames - len(self._oracle_keys), self.reused
-        return (
-            f"{oracle / self.frames:.0%} / **{reused / self.frames:.0%}** / {self.below} of {reused} / "
-            f"{self._baseline_s / self._stream_s:.2f}×"
-        )
+    def summarize(self) -> list[str]:
+        """Return the cells under `TRIAL_HEADINGS`."""
+        oracle = self.frames - len(self._oracle_keys)
+        return [
+            f"{self._promise:g}",
+            f"{oracle / self.frames:.0%}",
+            f"{self.reused / self.frames:.0%}",
+            f"{self.below} of {self.reused}",
+            f"{self._baseline_s / self._stream_s:.2f}×",
+        ]
 
     async def _encode(self, pixels: Any) -> Features:
         if pixels is self._frame.raw.pixels():
@@ -150,7 +155,7 @@ def encode_clip(clip: str, encoder: Encoder) -> Iterator[EncodedFrame]:
 async def measure(
     clip: str, encoder: Encoder, outputs: dict[str, int | None], options: argparse.Namespace
 ) -> list[list[str]]:
-    """Return a table row for each of `outputs` on `clip`."""
+    """Return a table row for each promise and each of `outputs` on `clip`."""
     trials = {
         name: [Trial(encoder, promise, tokens, options.ignore_small_changes) for promise in options.promise]
         for name, tokens in outputs.items()
@@ -163,7 +168,10 @@ async def measure(
                 await trial.present(frame)
     if not frames:
         raise SystemExit(f"{clip}: no frames in this excerpt")
-    return [[Path(clip).name, str(frames), name, *map(Trial.summarize, row)] for name, row in trials.items()]
+    rows = []
+    for name, group in trials.items():
+        rows += [[Path(clip).name, str(frames), name, *trial.summarize()] for trial in group]
+    return rows
 
 
 def main() -> None:
@@ -176,14 +184,14 @@ def main() -> None:
     add("--keep", type=Path, metavar="DIR", help="save features here, so that later runs need no inference")
     add("--ignore-small-changes", action="store_true", help="measure streams with that option")
     options = parser.parse_args()
-    headings = ["Clip", "Frames", "Output", *(f"Promise {promise:g}" for promise in options.promise)]
+    headings = ["Clip", "Frames", "Output", *TRIAL_HEADINGS]
     with TemporaryDirectory() as directory:
         clips = options.clips or make_clips(Path(directory), options.frames or 60, np.random.default_rng(100))
         for spec in options.encoder:
             encoder = Encoder(spec, options.keep or Path(directory))
             outputs = {"tokens": None, "pooled": 1} if spec in PRESET_NAMES else {"all": None}
             rows = [row for clip in clips for row in asyncio.run(measure(str(clip), encoder, outputs, options))]
-            title = f"{spec}, one thread of {processor()}: oracle / reused / below the promise / CPU saving"
+            title = f"{spec}, one thread of {processor()}"
             print(Table(title, headings, rows).markdown(), flush=True)
 
 
