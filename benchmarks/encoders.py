@@ -1,4 +1,4 @@
-"""Measure the speed and fidelity of runtimes and shortcuts on photographs for docs/benchmarks.md.
+"""Measure the speed and fidelity of runtimes and shortcuts on photographs, for contributing/encoder-techniques.md.
 
 Shortcuts run in torch float32, so that each row shows the effect of one technique. Times are CPU time on one thread,
 alternating with the plain model. Fitting and evaluation use different photographs.
@@ -47,6 +47,7 @@ def main() -> None:
     parser.add_argument(
         "--only", action="append", metavar="TEXT", help="measure every technique that matches; '' is all"
     )
+    parser.add_argument("--bridged", action="store_true", help="fit bridges, which needs hundreds of images")
     parser.add_argument("--minutes", type=float, default=4, help="skip the rows that do not fit in this time")
     options = parser.parse_args()
     deadline = time.monotonic() + 60 * options.minutes - ROW_S_MAX
@@ -55,7 +56,10 @@ def main() -> None:
     plain_ms = measure.time_towers({"": plain}, work.eval_set.pixels[:TIMED_IMAGES], clock=time.process_time)[""]
     print(f"`{options.encoder}` on {get_processor_name()} ({describe_arithmetic()}). Torch takes {plain_ms:.0f} ms.\n")
     print("| Configuration | Speedup | Mean token | Worst token | Below 0.99 | Pooled |\n" + "|---" * 6 + "|")
-    for case in select_cases(work, options.only):
+    cases = select_cases(work, options.only)
+    if not options.bridged:
+        cases = list(map(remove_bridge, cases))
+    for case in cases:
         if time.monotonic() > deadline:
             log(f"skipped {case.name}: out of time; raise --minutes")
             continue
@@ -87,11 +91,15 @@ def select_cases(work: Workload, only: list[str] | None) -> list[Case]:
     chosen = [case for case in runtimes if not case.options.precision.is_bfloat16]
     chosen += [case for case in shortcuts if case.technique == "token merging" and case.options.shortcuts.is_bridged]
     chosen += [first[technique] for technique in TECHNIQUES if technique in first]
-    # A bridge needs hundreds of images.
-    return [
-        replace(case, options=replace(case.options, shortcuts=replace(case.options.shortcuts, is_bridged=False)))
-        for case in chosen
-    ]
+    return chosen
+
+
+def remove_bridge(case: Case) -> Case:
+    """Return `case` without its bridge, unless it decides per image, which needs one."""
+    if case.options.exits or case.options.small_side:
+        return case
+    shortcuts = replace(case.options.shortcuts, is_bridged=False)
+    return replace(case, options=replace(case.options, shortcuts=shortcuts))
 
 
 def measure_row(case: Case, work: Workload, plain: Tower) -> str:
