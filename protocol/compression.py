@@ -1,9 +1,9 @@
 """Adaptive zstd compression of frames on slow links.
 
 INT8 features look like noise to a dictionary coder, but their values are not uniformly distributed. zstd's entropy
-coding saves 7 to 25%, compressing at about 500 MB/s and decompressing at 900 MB/s (`docs/benchmarks.md`). That saves
-time below about 300 Mbit/s (less on a slow device) and costs time above it. The receiver measures bandwidth while a
-message is in flight and reports it. The sender tracks the compression ratio and CPU cost, and decides per frame.
+coding saves a small share of their bytes, which saves time on a slow link and costs time on a fast one
+(`python -m benchmarks.wire` measures both). The receiver measures bandwidth while a message is in flight and reports
+it. The sender tracks the compression ratio and CPU cost, and decides per frame.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Delta encoding between payloads, for the similar frames of a stationary camera.
 
 Given two INT8 payloads of the same shape, each new code is predicted by rescaling the old one, and the residual is sent
-modulo 256. Where little has moved, the residuals are near zero and zstd reduces them to 50 to 75% of the compressed
-payload (`docs/benchmarks.md`). A delta consists of the new payload's header and scales, followed by the compressed
+modulo 256. Where little has moved, the residuals are near zero and zstd compresses them far better than the
+payload (`benchmarks.wire`). A delta consists of the new payload's header and scales, followed by the compressed
 residuals. A receiver with the same base reconstructs the payload exactly. It verifies the checksum and requests the
 whole payload on a mismatch.
 

@@ -101,8 +101,9 @@ def list_shortcuts(shape: VitShape, redundant_blocks: Sequence[int]) -> list[Opt
 def _rank(options: Options) -> int:
     """Return a sort key that is lowest for the shortcuts most likely to be both fast and accurate.
 
-    Token merging loses the least in docs/benchmarks.md. A smaller input is the fastest but less accurate, and attention
-    variants, head pruning and low-rank factors make the features unusable. A bridge costs almost nothing.
+    Token merging loses the least (contributing/encoder-techniques.md). A smaller input is the fastest but less
+    accurate, and attention variants, head pruning and low-rank factors make the features unusable. A bridge costs
+    almost nothing.
     """
     cuts, slim = options.shortcuts, options.slim
     if cuts.attention or slim.kernels or slim.rank != 1 or slim.heads != 1:

@@ -39,5 +39,5 @@ POLICIES: Mapping[str, Callable[[int], EvictionPolicy[Any]]] = MappingProxyType(
     }
 )
 
-# This policy has the best mean hit ratio on the traces in docs/benchmarks.md.
+# This policy has the best mean hit ratio on the traces in benchmarks/README.md.
 DEFAULT_POLICY = "predictive-lru-k"

@@ -65,12 +65,12 @@ LINKS: Mapping[str, Link] = MappingProxyType(
         for link in (
             Link(
                 "lan", 0.00015, 0.00001, 117e6, 117e6, 0.0, False, 4e-9, 4e-9, 0.0,
-                "1 Gbit/s Ethernet less its framing; 0.3 ms and 1.3 ms for 151 KB are docs/benchmarks.md's LAN; energy "
-                "estimated from 0.5 W of an active gigabit port at full rate",
+                "estimated: 1 Gbit/s Ethernet less its framing, at 0.3 ms between two devices; energy: "
+                "from 0.5 W of an active gigabit port at full rate",
             ),
             Link(
                 "loopback", 0.00001, 0.0, 2e9, 2e9, 0.0, False, 0.0, 0.0, 0.0,
-                "several nodes on one machine: 20 µs and 2 GB/s, measured with the peer protocol (docs/benchmarks.md)",
+                "several nodes on one machine: 20 µs and 2 GB/s, measured with the peer protocol",
             ),
             Link(
                 "wifi", 0.001, 0.001, 250 * MEGABIT, 250 * MEGABIT, 0.001, True, 2.3e-6, 1.1e-6, 0.0,
