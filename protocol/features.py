@@ -175,7 +175,7 @@ def _again(*state: Any) -> Features:
 
 def to_input_tensor(features: Features) -> InputTensor:
     """Return the values of `features` in the model's original dtype."""
-    values = features._values
+    values = _get_values(features)
     return values if isinstance(values, InputTensor) else values.to_input_tensor()
 
 
