@@ -139,7 +139,8 @@ def test_importing_needs_no_private_module():
     code = (
         "import sys, torch\n"
         "sys.modules['torch.utils._pytree'] = sys.modules['torch.utils._python_dispatch'] = None\n"
-        "from edgecache.client.integrations import model_arguments, modules"
+        "import edgecache.client.integrations.plain_functions.model_arguments\n"
+        "import edgecache.client.integrations.torch_modules.methods"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
 
