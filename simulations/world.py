@@ -47,7 +47,7 @@ from .workloads.requests import HOUR_S, Requests
 # of the encode time, and a get without one for up to 2 s.
 DEADLINE_S = 4.0
 CONVERGENCE_TIMEOUT_S = 90.0
-# Each device has one local client. This is the stream ID that the HTTP API would give it (see `docs/eviction.md`).
+# Each device has one local client. This is the stream ID that the HTTP API would give it (see `docs/storage.md`).
 CLIENT_STREAM = "127.0.0.1"
 PROGRESS_NODE_SECONDS = 2000.0
 

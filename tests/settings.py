@@ -26,12 +26,17 @@ LIMITS = {
     "replicas": f"1 to {setting_values.REPLICAS_MAX}",
 }
 MORE = {
-    "retention": ("max_age",),
-    "networks": ("advertise", "seed"), "security": ("cluster_key", "tls_cert"), "memory": ("memory", "share_with"),
-    "disk": ("disk", "disk_admit"), "eviction": ("eviction",), "cloud": ("cloud", "role"),
-    "encoders": ("encoder", "device", "delegate"), "identities": ("convert",),
-    "latency": ("energy",), "simulations": ("access_log",),
-}  # fmt: skip
+    "retention.md#age-limit": ("max_age",),
+    "running.md#networks": ("advertise", "seed"),
+    "security.md": ("cluster_key", "tls_cert"),
+    "storage.md#memory": ("memory", "share_with"),
+    "storage.md#disk": ("disk", "disk_admit"),
+    "storage.md#eviction": ("eviction",),
+    "cloud.md": ("cloud", "role"),
+    "encoders.md": ("encoder", "device", "delegate", "convert"),
+    "../contributing/latency.md#energy": ("energy",),
+    "simulations.md": ("access_log",),
+}
 
 
 def tables() -> str:
@@ -52,7 +57,7 @@ def _row(action: argparse.Action) -> str:
     config_default = getattr(config.Config(), name, None)
     default = default or (config_default if isinstance(config_default, str) else "")
     flag = f"{action.option_strings[0]} {action.metavar or ''}".rstrip().replace("|", "\\|")
-    link = next((f"[`{flag}`]({other}.md)" for other, names in MORE.items() if name in names), f"`{flag}`")
+    link = next((f"[`{flag}`]({target})" for target, names in MORE.items() if name in names), f"`{flag}`")
     limits = f" ({LIMITS[name]})" if name in LIMITS else ""
     return f"| {link} | {description}{limits} | {default} |\n"
 

@@ -194,7 +194,7 @@ def check_transport(cluster: ClusterInfo | str, transport: str) -> list[Check]:
     if transport == "socket":
         hint = (
             "to use shared memory, run clients as the node's user or start the node with --share-with GROUP. The node "
-            "must run the same release as its clients, without --access-log or --no-shared-memory (docs/memory.md)"
+            "must run the same release as its clients, without --access-log or --no-shared-memory (docs/storage.md)"
         )
         return [Check(name, None, "requested over a socket", hint)]
     return [Check(name, None, "requested over the network" if transport else "requested over HTTP")]

@@ -61,9 +61,9 @@ class Config:
     disk_bytes: int | None = None
     """The size of the disk tier, or 0 to disable it. Defaults to 10% of the free space, up to 4 GiB."""
     disk_admit: str = "always"
-    """The disk admission policy: `always`, or `second-use` for features requested twice (`docs/disk.md`)."""
+    """The disk admission policy: `always`, or `second-use` for features requested twice (`docs/storage.md`)."""
     eviction: str = DEFAULT_POLICY
-    """The eviction policy of the memory tier (`docs/eviction.md`)."""
+    """The eviction policy of the memory tier (`docs/storage.md`)."""
     encoder: str | None = None
     """The spec of the default encoder. See `real_machine.py` for what a node runs without one."""
     no_encoder: bool = False
@@ -93,9 +93,9 @@ class Config:
     replicas: int = 2
     """The number of nodes that store each entry."""
     energy: EnergyPrices = LATENCY_ONLY
-    """The cost of a joule in seconds, and the joules per received byte and per encode (`docs/latency.md`)."""
+    """The cost of a joule in seconds, and the joules per received byte and per encode (contributing/latency.md)."""
     share_with: int | None = None
-    """The ID of a group that may map this node's memory, in addition to the node's own user (`docs/memory.md`)."""
+    """The ID of a group that may map this node's memory, in addition to the node's own user (`docs/storage.md`)."""
     no_shared_memory: bool = False
     """Disable shared memory, so that all clients use a socket."""
     access_log: Path | None = None

@@ -10,7 +10,7 @@
 6. Replicate the features and respond.
 
 A failed step falls through to the next. With an image, steps 4 and 6 may take only a fraction of the encode time
-(`peers/cost_model.py`, `docs/latency.md`). Without an image, the lookup can end in a miss. That requires a response
+(`peers/cost_model.py`, contributing/latency.md). Without an image, a lookup can miss. That requires a response
 from every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`deadline.py`).
 
 A batch takes steps 1, 3 and 4 for all its keys together. `requests/reads.py` turns a client's request into lookups.

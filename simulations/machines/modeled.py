@@ -117,7 +117,7 @@ class FeatureModel:
         if shape not in self._templates:
             self._templates[shape] = payloads.encode(_create_codes(*shape), key, min_fidelity=min_fidelity)
         template = self._templates[shape]
-        data = bytearray(template.data)  # Patch the digest, scale and checksum (see docs/protocol.md).
+        data = bytearray(template.data)  # Patch the digest, scale and checksum (see contributing/protocol.md).
         data[_DIGEST_AT : _DIGEST_AT + len(key.digest)] = key.digest
         _SCALE.pack_into(data, template.body_offset, self._first_scale(key.digest))
         checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])

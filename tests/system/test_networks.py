@@ -1,4 +1,4 @@
-"""Real nodes on devices that move, have a VPN, or sit behind a published port (`docs/networks.md`)."""
+"""Real nodes on devices that move, have a VPN, or sit behind a published port (`docs/running.md`)."""
 
 from __future__ import annotations
 

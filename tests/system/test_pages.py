@@ -60,7 +60,7 @@ earlier = digest[::-1]
 def embed(path): return numpy.asarray(Image.open(path).resize((8, 8)), "f4").reshape(64, 3)
 """
 
-NEEDS_CACHED_FEATURES = {"memory"}
+NEEDS_CACHED_FEATURES = {"storage"}
 """Pages whose code expects cached features, even if the commands of other pages have deleted them."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```\n", re.M | re.S)
