@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class SyncListing:
-    """The blocking form of `listing.Listing`."""
+    """The blocking counterpart of the `Listing` returned by `Client.entries`."""
 
     def __init__(self, listing: listings.Listing, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         self._listing = listing

@@ -39,6 +39,7 @@ class Kept(NamedTuple):
     deviation: NDArray[np.float32] | None
     """Shape (dim,), or None if the channels are not standardized."""
     centre: NDArray[np.float32] | None
+    """Shape (dim,), or None if the channels are not standardized."""
 
 
 class Features:
@@ -73,11 +74,13 @@ class Features:
         self._array: NDArray[np.float32] | None = None
         self._note = array.note() if isinstance(array, Payload) else note
         self.key = key
+        """The `FeatureKey`, with the image's `digest` and the `encoder`."""
         self.fidelity = fidelity
         """The worst token's similarity to the encoder's output, from 0 to 1 (exact), measured when it was stored."""
         self.codec = codec
         """The storage format: `int8`, `float16`, `bfloat16` or `float32`."""
         self.source = source
+        """The `Source` that supplied the features."""
         self.node = node
         """The name of the node that stored or computed the features."""
         self.converted_from = converted_from

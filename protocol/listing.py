@@ -45,11 +45,13 @@ class Entry(Struct, frozen=True):
     """The cached features of one image by one encoder."""
 
     digest: str
+    """The image's SHA-256 in hexadecimal, after `sha256:`."""
     encoder: str
     version: str
     size_bytes: int
     labels: list[ImageLabel] = []
     is_query: Annotated[bool, Meta(description="The image was only searched with, so it is not a result.")] = False
+    """Whether the image was only searched with, so that it is not a search result."""
 
 
 class EntryPage(Struct):

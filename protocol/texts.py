@@ -32,7 +32,7 @@ def is_text(file: bytes) -> bool:
 
 
 def unwrap_text(file: bytes) -> str:
-    """Extract the text from a file created by `wrap_text`. Invalid UTF-8 becomes U+FFFD."""
+    """Return the text in a `file` for which `is_text` is true. Invalid UTF-8 becomes U+FFFD."""
     return file.partition(b"\0")[2].decode(errors="replace")
 
 

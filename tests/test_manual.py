@@ -17,7 +17,7 @@ from edgecache.simulations import cli as simulations
 from edgecache.simulations import scenario
 from edgecache.simulations.results import sweep
 
-from tests import settings
+from tests import api_reference, settings
 
 DOCS = Path(__file__).parents[1] / "docs"
 HTTP = (DOCS / "http.md").read_text()
@@ -90,14 +90,23 @@ def _commands(parser: argparse.ArgumentParser) -> list[str]:
     return [name for choices in inner for command in choices.values() for name in _commands(command)] or [parser.prog]
 
 
-def test_every_public_name_is_documented() -> None:
-    text = (DOCS / "python.md").read_text()
+def test_api_reference_is_current() -> None:
+    assert api_reference.PAGE.read_text() == api_reference.page(), "run: python -m tests.api_reference"
+
+
+def test_api_reference_has_every_public_name_once() -> None:
+    names = re.findall(r"^### .*`edgecache\.(\w+)`", api_reference.page(), re.M)
+    assert sorted(names) == sorted(edgecache.__all__)
+
+
+def test_api_reference_names_no_internal_module() -> None:
+    names = set(re.findall(r"\bedgecache\.(\w+)", api_reference.page()))
+    assert names - set(edgecache.__all__) == {"__version__", "vllm_connector"}
+
+
+def test_both_clients_have_the_same_calls() -> None:
     calls = {name for name in vars(edgecache.Client) if not name.startswith("_")}
-    fields = {name for name in dir(edgecache.Features) if not name.startswith("_")} - {"entries"}
-    rows = {re.match(r"\w+", name)[0] for name in _rows(text)}
     assert calls == {name for name in vars(edgecache.SyncClient) if not name.startswith("_")}
-    assert calls | fields <= rows
-    assert [name for name in edgecache.__all__ if not re.search(rf"`(?:edgecache\.)?{name}\b", text)] == []
 
 
 def test_example_scenarios_and_grids_load(tmp_path: Path) -> None:

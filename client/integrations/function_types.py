@@ -63,18 +63,22 @@ class Cached(Protocol[_P, _Result_co]):
     @overload
     def __get__(self, instance: object, owner: type | None = None) -> Self: ...
 
-    def cache_info(self) -> CacheInfo: ...
+    def cache_info(self) -> CacheInfo:
+        """Return the hits, misses, time saved and bypass reasons of this function in this process."""
 
-    def cache_clear(self) -> None: ...
+    def cache_clear(self) -> None:
+        """Delete the results with this name and version from every node, and reset the counters."""
 
     @overload
     def is_cached(  # type: ignore[overload-overlap]
         self: Cached[_Rest, Coroutine[Any, Any, Any]], *args: _Rest.args, **kwargs: _Rest.kwargs
     ) -> Coroutine[Any, Any, bool]: ...
     @overload
-    def is_cached(self, *args: _P.args, **kwargs: _P.kwargs) -> bool: ...
+    def is_cached(self, *args: _P.args, **kwargs: _P.kwargs) -> bool:
+        """Return whether this call would be a hit, for every input of a batch. Await it for an async function."""
 
-    def recompute(self, *args: _P.args, **kwargs: _P.kwargs) -> _Result_co: ...
+    def recompute(self, *args: _P.args, **kwargs: _P.kwargs) -> _Result_co:
+        """Delete the result of this call, run the function, and store and return the new result."""
 
 
 class Decorator(Protocol):
