@@ -226,6 +226,20 @@ def test_fallback_node_hands_replicas_to_returning_owner() -> None:
     run(scenario())
 
 
+def test_replica_is_repaired_after_its_hints_are_lost() -> None:
+    async def scenario() -> None:
+        async with _cluster(5, 2) as cluster:
+            entry = ENTRIES[0]
+            owner, replica = await _settled_holders(cluster, entry)
+            others = [index for index, node in enumerate(cluster.nodes) if node not in (owner, replica)]
+            owner.local_writer.store(entry, asyncio.get_running_loop().time())  # No node has a hint for this entry.
+            await cluster.crash(others[0])
+            await cluster.restart(others[0])
+            await cluster.wait_until(lambda: entry.key.packed in replica.store, 60.0)
+
+    run(scenario())
+
+
 def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
     async def scenario() -> None:
         async with _cluster(5, 2) as cluster:

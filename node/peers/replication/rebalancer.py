@@ -2,7 +2,8 @@
 
 Once a new ring takes effect, each node walks its keys, most valuable first, and sends each to the new replicas that
 lack it. If the membership changes again, the node restarts from the last ring that it completed and skips the keys that
-replicas already have. The rebalancer also delivers the hints in `ReplicationBacklog`.
+replicas already have. It also repairs the existing replicas that lack a key according to the directory, and delivers
+the hints in `ReplicationBacklog`.
 
 A restarted member counts as new, because it has lost its memory tier. After its own startup, a node sends the keys on
 its disk to every replica that is not known to have them.
@@ -263,11 +264,17 @@ class Rebalancer:
 
     def _targets(self, key: bytes, before: Ring, after: Ring) -> list[NodeId]:
         """Return the nodes to which this node must send `key` when the ring changes from `before` to `after`."""
-        known_holders = self._peer_selector.peers.reported_holders
-        if before.nodes:
-            return rebalance_targets(key, self._me, before, after, known_holders)
-        # This node has just started, and the others may count on it to copy this key.
-        return [node for node in after.holders(key) if node != self._me and node not in known_holders(key)]
+        peers = self._peer_selector.peers
+        replicas, reported = after.holders(key), peers.reported_holders(key)
+        lacking = [node for node in replicas if node != self._me and node not in reported]
+        if not before.nodes:  # This node has just started, and the others may count on it to copy this key.
+            return lacking
+        targets = rebalance_targets(key, self._me, before, after, lambda _: reported)
+        if lacking and self._me in replicas:
+            # A member that restarts or leaves takes its hints with it, so an old replica may never have got the key.
+            previous, unsynced = before.holders(key), peers.unsynced_peers()
+            targets += [node for node in lacking if node in previous and node not in unsynced]
+        return targets
 
     async def close(self) -> None:
         """Cancel rebalancing and prevent it from restarting."""
