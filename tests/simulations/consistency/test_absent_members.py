@@ -19,6 +19,7 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cluster as clusters
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .helpers import SERVER, delete, list_all, load, server_and_cameras, token_payload
@@ -141,7 +142,8 @@ async def test_lone_node_without_its_data_directory_refuses_deletes(monkeypatch)
 
 @in_virtual_time
 async def test_node_of_an_earlier_release_is_refused_and_named_until_it_is_upgraded(monkeypatch):
-    async with Cluster(2) as cluster:
+    # The refused node redials after every round trip, which takes 20 s to simulate on a faster link.
+    async with Cluster(2, link=lambda _: LINKS["wifi"]) as cluster:
         with monkeypatch.context() as patch:
             patch.setattr(messages, "LISTING", 0)
             old = await cluster.join()

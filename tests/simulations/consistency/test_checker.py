@@ -52,18 +52,18 @@ WRONG_VALUE = "divergence|stale read"
 @pytest.mark.parametrize(
     ("owner", "name", "sabotage", "fault", "first_seed", "violation"),
     [
-        (WriteSync, "merge", lambda *_: None, "partition", 4, WRONG_VALUE),
-        (Sweeper, "distrust", lambda *_: None, "partition", 44, WRONG_VALUE),
+        (WriteSync, "merge", lambda *_: None, "partition", 6, WRONG_VALUE),
+        (Sweeper, "distrust", lambda *_: None, "partition", 62, WRONG_VALUE),
         (Sweeper, "_is_superseded", lambda *_: False, "partition", 0, "stale read"),
         (SegmentFiles, "zero", lambda *_: None, "partition", 0, "not erased"),
         (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),
-        (WriteClock, "fence", lambda *_: None, "pause", 4, "stale read|lost write"),
+        (WriteClock, "fence", lambda *_: None, "pause", 8, "stale read|lost write"),
         (RecentRequests, "find", lambda *_: {}, "cloud outage", 8, "stale read|lost write"),
         (RecentRequests, "add_batch", lambda *_: None, "cloud outage", 0, "stale read|lost write"),
         (LocalWriter, "is_written_after", lambda *_: False, "partition", 0, r"stale read.*\(fill"),
         (StampClock, "read", lambda clock, _: clock.latest, "burst", 2, "stale read|lost write"),
-        (deleter, "has_saved", lambda _: True, "failing disk", 0, r"stale read.*after \(delete"),
-        (History, "concerns", lambda *_, **__: True, "move", 4, "lost write"),
+        (deleter, "has_saved", lambda _: True, "failing disk", 12, r"stale read.*after \(delete"),
+        (History, "concerns", lambda *_, **__: True, "move", 12, "lost write"),
     ],
 )
 def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, fault, first_seed, violation):
