@@ -44,6 +44,11 @@ FAST_TESTS := tests/protocol \
   tests/simulations/test_resumed_transfers.py tests/simulations/test_similar.py \
   tests/simulations/test_single_flight.py tests/simulations/test_tiers.py
 
+# Many tests wait for timers or other processes, so the workers outnumber the cores. Each takes whole files, which
+# therefore set up their fixtures once.
+WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+PARALLEL = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+
 # Fail before spending minutes installing torch.
 IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
@@ -81,7 +86,7 @@ demo: $(VENV)/encodes  ## run three local nodes that share features of real phot
 	$(BIN)/python -m edgecache.client.cli.demo $(ARGS)
 
 test: $(VENV)/ready  ## run the tests on all cores
-	$(BIN)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
+	$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
 
 test-fast: $(VENV)/ready  ## run the tests of the protocol, the node's core logic and simulated clusters
 	$(BIN)/python -m pytest --numprocesses auto $(FAST_TESTS) $(ARGS)
@@ -103,7 +108,7 @@ test-install: $(VENV)/ready  ## install each extra alone and run its job; instal
 
 test-python%: $(CONDA_ENVS)/%/bin/pip
 	$(<D)/$(INSTALL) --editable '.[dev]'
-	$(<D)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
+	$(<D)/python -m pytest $(PARALLEL) $(ARGS)
 
 soak: $(VENV)/ready  ## run the slow fault-injection tests (SEEDS=N)
 	$(BIN)/python -m pytest -m soak $(ARGS)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import gc
 import os
 import signal
 import sys
 
+import pytest
 from hypothesis import settings
 
 # Tests may import these runtimes before `edgecache.encoder` has opted out.
@@ -34,9 +36,35 @@ settings.register_profile("repeatable", derandomize=True, deadline=None, print_b
 settings.load_profile("repeatable")
 
 
+# Parallel workers take whole files in this order. Long files go first, so that all workers finish together.
+FIRST = ("simulations/consistency", "test_wheel.py", "system", "encoder", "simulations", "client")
+
+
+def pytest_collection():
+    gc.disable()  # Imports leave little garbage, and looking for it takes a fifth of their time.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one worker at a time import a file, so that the others find its bytecode instead of compiling it too."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # noqa: TID251
+        return (yield)
+
+
+def pytest_collection_modifyitems(config, items):
+    if hasattr(config, "workerinput"):
+        for prefix in reversed(FIRST):
+            items.sort(key=lambda item: not item.nodeid.startswith(f"tests/{prefix}"))
+
+
 def pytest_collection_finish():
     """Keep the garbage collector from rescanning torch, transformers and every test item on each full collection."""
     gc.freeze()
+    gc.set_threshold(20_000)  # The default of 700 costs 5% of the tests' CPU time.
+    gc.enable()
     # The simulator tunes the allocator and the collector of its whole process, which would slow down later tests.
     if world := sys.modules.get("edgecache.simulations.world"):
         world.use_mmap_for_buffers = world.freeze_heap = lambda: None

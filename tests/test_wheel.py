@@ -28,8 +28,6 @@ NATIVE = {f"edgecache/protocol/_native{SUFFIX}", f"edgecache/encoder/native/_vit
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 WITHOUT_INDEX = ("--no-index", "--no-deps", "--no-build-isolation")
 
-pytestmark = pytest.mark.xdist_group("processes")
-
 
 def git(*words: str) -> list[str]:
     """Return the words that git prints, or nothing if git or the repository is missing."""

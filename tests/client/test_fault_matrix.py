@@ -23,8 +23,6 @@ from tests.client.test_pipeline import ENCODER, limit_transports
 from tests.system.nodes import NODE, Nodes, until
 from tests.system.relay import Relay
 
-pytestmark = pytest.mark.xdist_group("fault matrix")
-
 FLAGS = "--no-encoder", "--no-mdns"
 # Shorter waits keep the matrix quick. A hung peer is never declared dead, so its keys stay unanswered.
 CONSTANTS = {"WAIT_DEFAULT_S": 0.05, "FETCH_TIMEOUT_S": 0.3, "NO_WAIT_S": 0.05}
@@ -99,7 +97,7 @@ def full_tier(nodes):
 
 @pytest.fixture(scope="module", params=[healthy, cloud_outage, hung_peer, slow_link, full_tier])
 def site(request, tmp_path_factory):
-    nodes = Nodes(tmp_path_factory.mktemp("faults"))
+    nodes = Nodes(tmp_path_factory.mktemp("faults"), is_forked=True)
     try:
         with request.param(nodes) as site:
             yield site
@@ -264,7 +262,7 @@ async def test_filtered_and_linked_lookups_count_once(site, client, method, opti
 
 @pytest.mark.parametrize("way", ["encode", "encode_many", "cached", "cached batch"])
 async def test_hung_local_node_delays_one_call_and_is_used_again_when_it_resumes(tmp_path, way, monkeypatch):
-    nodes = Nodes(tmp_path)
+    nodes = Nodes(tmp_path, is_forked=True)
     try:
         node = nodes.start(*FLAGS)
         workload = Workload(Site(node.url, node.url))

@@ -201,7 +201,7 @@ async def test_name_is_resolved_on_a_thread_that_does_not_delay_exit(monkeypatch
 
 @pytest.fixture
 def nodes(tmp_path):
-    nodes = Nodes(tmp_path)
+    nodes = Nodes(tmp_path, is_forked=True)
     yield nodes
     nodes.kill_all()
 

@@ -14,15 +14,6 @@ import pytest
 from tests.system.lan import Lan
 from tests.system.nodes import Nodes
 
-HERE = Path(__file__).parent
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """One after another, also where other tests run beside them: each of these starts several processes."""
-    for item in items:
-        if HERE in item.path.parents:
-            item.add_marker(pytest.mark.xdist_group("processes"))
-
 
 @pytest.fixture
 def lan() -> Iterator[Lan]:
@@ -42,8 +33,8 @@ def lan() -> Iterator[Lan]:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path)
+def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
+    nodes = Nodes(tmp_path, is_forked=not request.node.get_closest_marker("unforked"))
     try:
         yield nodes
     finally:

@@ -20,6 +20,8 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
+from tests import forks
+
 START_TIMEOUT_S = 30.0
 NODE = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
 CLIENT = "from edgecache.client.cli.start import client_main; raise SystemExit(client_main())"
@@ -104,6 +106,8 @@ class Nodes:
     """Starts nodes with their own directories and cluster name, and kills them when the test ends."""
 
     directory: Path
+    is_forked: bool = False
+    """Whether nodes with the default program come from the fork server, which skips their imports."""
     running: list[RunningNode] = field(default_factory=list)
 
     def start(
@@ -124,9 +128,13 @@ class Nodes:
         default_pairs = [(flag, value) for flag, value in defaults.items() if flag not in (*flags, *without)]
         default_flags = [word for pair in default_pairs for word in pair]
         log = self.directory / f"n{number}.log"
-        command = [executable] if executable else [sys.executable, "-c", program]
+        launch, command = subprocess.Popen, [sys.executable, "-c", program]
+        if executable:
+            command = [executable]
+        elif self.is_forked and program == NODE:
+            launch, command = forks.EDGECACHE.start, ["-c", program]
         with log.open("w") as stderr:
-            process = subprocess.Popen(
+            process = launch(
                 [*command, *default_flags, *flags],
                 stdout=subprocess.PIPE, stderr=stderr, text=True, env={**os.environ, **(environment or {})},
             )  # fmt: skip
@@ -161,7 +169,7 @@ def until(condition: Callable[[], bool], what: str) -> None:
 
 def edgecache(*arguments: str, url: str) -> subprocess.CompletedProcess[str]:
     """Run the client CLI."""
-    command = [sys.executable, "-c", CLIENT, *arguments, "--url", url]
+    command = [forks.EDGECACHE.python, "-c", CLIENT, *arguments, "--url", url]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 

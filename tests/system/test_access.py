@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import ssl
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -25,6 +24,7 @@ from edgecache.node.http.app import http_app
 from edgecache.protocol import messages
 from edgecache.protocol.errors import RemoteProtocolError
 
+from tests import forks
 from tests.certificates import write_certificate
 from tests.cluster import LocalCluster
 from tests.system.nodes import CLIENT, NODE, Nodes, RunningNode
@@ -202,6 +202,6 @@ async def test_read_only_client_changes_nothing_even_on_the_same_device(secured:
 def test_command_uses_a_read_only_token_over_https(secured: Secured, capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["key", "token", "--read-only", str(secured.directory / "cluster.key")]) == 0
     variables = {"EDGECACHE_TOKEN": capfd.readouterr().out, "SSL_CERT_FILE": str(secured.directory / "cert.pem")}
-    command = [sys.executable, "-c", CLIENT, "rm", DIGEST, "--url", secured.node.url]
+    command = [forks.EDGECACHE.python, "-c", CLIENT, "rm", DIGEST, "--url", secured.node.url]
     result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert "This token is read-only" in result.stderr

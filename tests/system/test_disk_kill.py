@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import random
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 from edgecache.protocol.errors import CorruptPayload
+
+from tests import forks
 
 from .disk_writer import KEYS, content, generation_of, key, store_in
 
@@ -19,8 +20,8 @@ ROUNDS_SOAK = 200
 
 def run_and_kill_writer(path: Path, rng: random.Random, generation: int) -> list[str]:
     """Start a writer at `generation`, kill it after a random delay and return its output lines."""
-    process = subprocess.Popen(
-        [sys.executable, "-m", "tests.system.disk_writer", str(path), str(rng.random()), str(generation)],
+    process = forks.EDGECACHE.start(
+        ["-m", "tests.system.disk_writer", str(path), str(rng.random()), str(generation)],
         stdout=subprocess.PIPE,
         text=True,
     )

@@ -18,6 +18,8 @@ from edgecache.protocol.payload import Codec, parse
 
 from tests.system.nodes import Nodes, RunningNode, until
 
+pytestmark = pytest.mark.unforked
+
 MIB = 1 << 20
 # Overhead beyond 1.1 × the memory tier: 67 MiB for the idle interpreter and cloud client, plus write queues of up to
 # 32 MiB each for the disk and the cloud.

@@ -16,6 +16,8 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.system.nodes import Nodes, RunningNode, until
 
+pytestmark = pytest.mark.unforked
+
 MIB = 1 << 20
 IMAGE = "application/vnd.edgecache.payload"
 VALUES = np.random.default_rng(0).standard_normal((196, 768), np.float32)

@@ -18,6 +18,8 @@ from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, RunningNode, photo, until
 
+pytestmark = pytest.mark.unforked
+
 SIMULATION = "from edgecache.simulations.cli import main; raise SystemExit(main())"
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,6 +14,7 @@ from edgecache.client.cli import digests as client_digests
 from edgecache.protocol.keys import digest_of
 from safetensors.numpy import load, load_file
 
+from tests import forks
 from tests.fakes import features_of
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ async def test_get_writes_many_batches_to_one_file(run: Run, folder: Path, monke
 
 async def test_get_reads_a_list_from_stdin_and_writes_features_to_stdout(node: LocalNode) -> None:
     def edgecache(*arguments: str, sent: bytes) -> subprocess.CompletedProcess[bytes]:
-        command = [sys.executable, "-m", "edgecache.client.cli.main", *arguments, "--url", node.url]
+        command = [forks.EDGECACHE.python, "-m", "edgecache.client.cli.main", *arguments, "--url", node.url]
         return subprocess.run(command, input=sent, capture_output=True, check=False)
 
     listed = "\r\n".join(["digest", *(f"{digest}  photo.jpg" for digest in STORED), ""]).encode("utf-8-sig")

@@ -27,6 +27,8 @@ from edgecache.node.catalog.version_table import InvalidationResult
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from safetensors.numpy import load_file
 
+from tests import forks
+
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Run, Serve
@@ -89,7 +91,7 @@ async def test_get_describes_and_writes_features(run: Run, photo: Path, tmp_path
 async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node: LocalNode) -> None:
     await run("put", photo)
     for command in (["get", DIGEST], ["encode", str(photo)]):
-        arguments = [sys.executable, "-m", "edgecache.client.cli.main", *command, "-o", "-", "--url", node.url]
+        arguments = [forks.EDGECACHE.python, "-m", "edgecache.client.cli.main", *command, "-o", "-", "--url", node.url]
         output = await asyncio.to_thread(subprocess.run, arguments, capture_output=True)
         assert output.stdout[:6] == b"\x93NUMPY"
         assert output.returncode == 0

@@ -19,8 +19,6 @@ from edgecache.protocol.errors import InvalidValue
 from tests.encoder.native import builds
 from tests.encoder.native.models import digest_model, noise, save_model
 
-pytestmark = pytest.mark.xdist_group("native-kernels")
-
 # Raspberry Pi 4 and 5. Each has a kernel and the position that dispatch must give it.
 ARM = [("cortex-a72", 0, "neon"), ("cortex-a76", 0, "neon-dotprod"), ("cortex-a72", 1, "portable")]
 # Each VNNI kernel that this CPU cannot run, and the kernel that has its other instructions.

@@ -249,7 +249,7 @@ def test_the_command_builds_a_library_that_a_node_finds(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
     assert json.loads(result.stdout)["encoded"] == 12
     (tmp_path / "node").mkdir()
-    nodes = Nodes(tmp_path / "node")
+    nodes = Nodes(tmp_path / "node", is_forked=True)
     try:
         node = nodes.start("--cloud", url, "--no-mdns")
         for path in directory.iterdir():

@@ -24,8 +24,6 @@ from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 from tests.fixtures import Serve
 
-pytestmark = pytest.mark.xdist_group("browser")
-
 MARKUP = "<img src=x onerror=alert(1)>"
 PHOTOS = Path(__file__).parents[3] / "docs/photos"
 COFFEE, ROCKET = PHOTOS / "coffee.jpg", PHOTOS / "rocket.jpg"

@@ -16,7 +16,7 @@ def test_batches_keep_their_order_with_other_writes(tmp_path) -> None:
     def read() -> list:
         return [found and found.array[0, 0] for found in map(cache.get, DIGESTS)]
 
-    nodes = Nodes(tmp_path)
+    nodes = Nodes(tmp_path, is_forked=True)
     try:
         with SyncClient(
             nodes.start("--no-encoder", "--no-mdns", "--strict-width").url, encoder="a", version=1

@@ -1,0 +1,100 @@
+"""Starts Python programs as forks of a server that has already imported their modules.
+
+    subprocess.run([forks.EDGECACHE.python, "-c", CLIENT, "status"])
+
+Imports take most of the time of a node or a command in a test. A fork gets the caller's arguments, standard streams,
+working directory and environment, but the server's modules, hash seed, namespaces, limits and process group. Tests of
+those, and of startup or memory use, must therefore run `sys.executable`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+SERVER = Path(__file__).with_name("fork_server.py")
+
+# Stands in for the interpreter: it hands its job to the server and exits with the fork's status.
+_LAUNCHER = """#!{python} -IS
+import _signal, _socket, marshal, os, sys
+report = os.environ.pop("FORK_PID_DESCRIPTOR", None)
+server = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+server.connect({path!r})
+streams = b"".join(number.to_bytes(4, sys.byteorder) for number in range(3))
+job = marshal.dumps((sys.argv[1:], os.getcwd(), dict(os.environ)))
+server.sendmsg([job], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)])
+pid = int(server.recv(16))
+if report:
+    os.write(int(report), b"%d" % (pid or os.getpid()))
+    os.close(int(report))
+if not pid:
+    os.execv({python!r}, [{python!r}, *sys.argv[1:]])
+status = int(server.recv(16))
+if status < 0:
+    if -status != _signal.SIGKILL:
+        _signal.signal(-status, _signal.SIG_DFL)
+    os.kill(os.getpid(), -status)
+os._exit(status)
+"""
+
+
+class ForkServer:
+    """A process that imports `modules` when it is first needed, and exits with this one."""
+
+    def __init__(self, *modules: str) -> None:
+        self._modules = modules
+        self._environment = dict(os.environ)  # Before any test has patched it.
+
+    @functools.cached_property
+    def python(self) -> str:
+        """An executable that takes `-c PROGRAM`, `-m MODULE` or a script. Any signal to it kills the fork."""
+        if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
+            return sys.executable
+        cleanup = contextlib.ExitStack()
+        atexit.register(cleanup.close)
+        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="forks-", dir="/tmp")))
+        launcher, path = directory / "python", str(directory / "socket")
+        launcher.write_text(_LAUNCHER.format(python=sys.executable, path=path))
+        launcher.chmod(0o755)
+        command = [sys.executable, SERVER, path, *self._modules]
+        server = subprocess.Popen(command, stdout=subprocess.PIPE, env=self._environment)
+        cleanup.enter_context(server)
+        cleanup.callback(server.terminate)
+        assert server.stdout.readline() == b"ready\n"
+        return str(launcher)
+
+    def start(self, arguments: list[str], **options: Any) -> subprocess.Popen[Any]:
+        """Start `python` with `arguments` and the `options` of `Popen`. The fork itself receives any signals."""
+        if self.python == sys.executable:
+            return subprocess.Popen([sys.executable, *arguments], **options)
+        return _Fork([self.python, *arguments], **options)
+
+
+class _Fork(subprocess.Popen):
+    """A launcher whose signals go to its fork. `pid` remains that of the launcher."""
+
+    def __init__(self, command: list[str], env: dict[str, str] | None = None, **options: Any) -> None:
+        reader, writer = os.pipe()
+        with open(reader, "rb") as report:
+            with open(writer, "wb"):
+                environment = {**(os.environ if env is None else env), "FORK_PID_DESCRIPTOR": str(writer)}
+                super().__init__(command, env=environment, pass_fds=[writer], **options)
+            self._fork_pid = int(report.read())
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._fork_pid, number)
+
+
+EDGECACHE = ForkServer(
+    "edgecache.node.daemon.process", "edgecache.client.cli.main", "edgecache.client.client", "uvloop"
+)
+"""For nodes and commands."""

@@ -1,0 +1,49 @@
+"""A fork behaves like a new interpreter, or tests that use one could pass for the wrong reason."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import forks
+from tests.system.nodes import until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux uses the fork server")
+
+WAITS = "import os, time; print(os.getpid(), flush=True); time.sleep(100)"
+
+
+def test_fork_gives_the_same_result_as_a_new_interpreter(tmp_path):
+    program = (
+        "import atexit, os, sys; atexit.register(print, 'exiting', file=sys.stderr);"
+        "print(__name__, sys.argv, os.getcwd(), os.environ['GREETING'], input()); sys.exit(3)"
+    )
+    options = {"input": b"text", "cwd": tmp_path, "env": os.environ | {"GREETING": "hello"}, "capture_output": True}
+    fresh = subprocess.run([sys.executable, "-c", program, "word"], check=False, **options)
+    forked = subprocess.run([forks.EDGECACHE.python, "-c", program, "word"], check=False, **options)
+    assert (forked.returncode, forked.stdout, forked.stderr) == (3, fresh.stdout, b"exiting\n")
+
+
+@pytest.mark.parametrize(("variables", "is_forked"), [({}, True), ({"PYTHONHASHSEED": "12"}, False)])
+def test_startup_variable_gets_a_new_interpreter(variables, is_forked):
+    command = [forks.EDGECACHE.python, "-c", "import sys; print('aiohttp' in sys.modules)"]
+    assert subprocess.check_output(command, env=os.environ | variables, text=True) == f"{is_forked}\n"
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_signal_reaches_the_fork_before_wait_returns(number):
+    with forks.EDGECACHE.start(["-c", WAITS], stdout=subprocess.PIPE) as process:
+        pid = int(process.stdout.readline())
+        process.send_signal(number)
+        assert process.wait() == -number
+    assert not Path(f"/proc/{pid}").exists()
+
+
+def test_fork_dies_with_its_launcher():
+    with subprocess.Popen([forks.EDGECACHE.python, "-c", WAITS], stdout=subprocess.PIPE) as launcher:
+        pid = int(launcher.stdout.readline())
+        launcher.kill()
+    until(lambda: not Path(f"/proc/{pid}").exists(), "the fork exits")
