@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -13,6 +14,16 @@ import pytest
 
 from tests.system.lan import Lan
 from tests.system.nodes import Nodes
+
+
+@pytest.fixture
+def high_priority() -> Iterator[None]:
+    """Put the test and its processes ahead of other workers, if permitted, because its result depends on real time."""
+    niceness = os.getpriority(os.PRIO_PROCESS, 0)
+    with contextlib.suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, -20)
+    yield
+    os.setpriority(os.PRIO_PROCESS, 0, niceness)
 
 
 @pytest.fixture

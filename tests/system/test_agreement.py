@@ -25,6 +25,7 @@ def agree_on_times(real: Side, simulated: Side) -> bool:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("high_priority")
 def test_simulation_matches_real_hit_sources(tmp_path: Path) -> None:
     # If a busy machine stalls a node for a quarter of a second, another node encodes, so retry.
     sides: list[tuple[Side, Side]] = []

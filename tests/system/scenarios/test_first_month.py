@@ -70,7 +70,7 @@ def put_during_restart(device, arguments, restarted, command=None, **how):
     return done
 
 
-def test_command_keeps_its_model_while_its_node_restarts(site):
+def test_command_keeps_its_model_while_its_node_restarts(high_priority, site):
     server, camera = start_fleet(site, node_with(PRODUCTS), node_with(FACES))
     folder = site.add_photos("all", 24)
     done = put_during_restart(camera, f"--label {folder} {KEY}", camera, how=signal.SIGKILL, downtime_s=1.0)
