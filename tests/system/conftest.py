@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -14,14 +15,15 @@ import pytest
 from tests.system.lan import Lan
 from tests.system.nodes import Nodes
 
-HERE = Path(__file__).parent
 
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """One after another, also where other tests run beside them: each of these starts several processes."""
-    for item in items:
-        if HERE in item.path.parents:
-            item.add_marker(pytest.mark.xdist_group("processes"))
+@pytest.fixture
+def high_priority() -> Iterator[None]:
+    """Put the test and its processes ahead of other workers, if permitted, because its result depends on real time."""
+    niceness = os.getpriority(os.PRIO_PROCESS, 0)
+    with contextlib.suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, -20)
+    yield
+    os.setpriority(os.PRIO_PROCESS, 0, niceness)
 
 
 @pytest.fixture
@@ -42,8 +44,8 @@ def lan() -> Iterator[Lan]:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path)
+def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
+    nodes = Nodes(tmp_path, is_forked=not request.node.get_closest_marker("unforked"))
     try:
         yield nodes
     finally:
