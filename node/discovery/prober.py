@@ -113,6 +113,7 @@ class Prober:
         self._rng = rng
         self._sequence_number = rng.getrandbits(32)  # A random start keeps outsiders from forging acks.
         self._pending: dict[int, _PendingProbe] = {}
+        self._disconnected_at: dict[NodeId, float] = {}  # The disconnects of the last probe interval.
         self._relays: dict[int, _Relay] = {}
         self._probe_order: list[NodeId] = []
         self._scheduled_ids: set[NodeId] = set()
@@ -187,12 +188,18 @@ class Prober:
     def probe_after_disconnect(self, now: float, node: NodeId, digest: bytes) -> list[Action]:
         """Return actions that probe `node` immediately by both datagram and TCP, after its connection was lost.
 
-        The list is empty if `node` is outside the ring or already being probed, or too many probes are pending.
+        The list is empty if `node` is outside the ring or already being probed, or too many probes are pending. It
+        is also empty for a repeated disconnect within one probe interval, because a peer that closes every connection
+        would otherwise be redialed after each round trip.
         """
         member = self._membership.get(node)
         is_pending = any(probe.node == node and not probe.is_reconnect for probe in self._pending.values())
         if member is None or not member.is_in_ring or is_pending or len(self._pending) >= PENDING_PROBES_MAX:
             return []
+        self._disconnected_at = {each: at for each, at in self._disconnected_at.items() if now - at < PROBE_INTERVAL_S}
+        if node in self._disconnected_at:
+            return []
+        self._disconnected_at[node] = now
         send = self._start_probe(now, member, digest)
         number = self._sequence_number
         self._pending[number].has_tcp_ping = True

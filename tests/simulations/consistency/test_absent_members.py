@@ -2,12 +2,13 @@
 
 import asyncio
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 from edgecache.client.cli.doctor import check_members
 from edgecache.common.discovery.address_book import PEERS_MAX, AddressBook, SavedPeer
+from edgecache.node.discovery import connection_pool
 from edgecache.node.discovery.membership import REAP_AFTER_S
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.monitoring.fleet import describe_fleet
@@ -19,7 +20,6 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cluster as clusters
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.fleet import Fleet
-from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .helpers import SERVER, delete, list_all, load, server_and_cameras, token_payload
@@ -142,13 +142,15 @@ async def test_lone_node_without_its_data_directory_refuses_deletes(monkeypatch)
 
 @in_virtual_time
 async def test_node_of_an_earlier_release_is_refused_and_named_until_it_is_upgraded(monkeypatch):
-    # The refused node redials after every round trip, which takes 20 s to simulate on a faster link.
-    async with Cluster(2, link=lambda _: LINKS["wifi"]) as cluster:
+    async with Cluster(2) as cluster:
         with monkeypatch.context() as patch:
             patch.setattr(messages, "LISTING", 0)
             old = await cluster.join()
         cluster.nodes[0].roster.merge_state(old.roster.gossip.local_state())  # The previous release relays it.
+        dial = AsyncMock(wraps=connection_pool.dial)
+        monkeypatch.setattr(connection_pool, "dial", dial)
         await asyncio.sleep(10)
+        assert dial.call_count < 100  # A refused node does not redial after every round trip.
         for node in cluster.nodes[:2]:
             (issue,) = node.cluster()["node"]["issues"]
             assert (node.membership.size, issue["remedy"][:23]) == (2, "Upgrade edgecache on n2")
