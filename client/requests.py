@@ -26,7 +26,7 @@ from ..protocol.http import (
 from ..protocol.messages import Message
 from . import responses
 from .arguments import Digest, DigestT, batches, digest_bytes, parse_digests
-from .errors import InconclusiveMiss, Refused
+from .errors import NO_DETAILS, InconclusiveMiss, Refused
 from .models import BatchResult, FeatureLocation, RequestOptions, to_timeout_ms
 from .transports.http import QUICK_REQUESTS_MAX
 from .transports.payload_decoder import SocketResponse
@@ -383,13 +383,21 @@ class LocateRequest(_Lookup[FeatureLocation | None]):
         return _is_definite_miss(response)
 
     async def send_http(self, http: HttpTransport) -> None:
-        path, options = features_path(self._digest), self._options
-        self.result = await http.request(
-            "HEAD",
-            path,
+        try:
+            self.result = await self._locate(http, "HEAD")
+        except Refused as error:
+            if error.detail != NO_DETAILS:
+                raise
+            # A response to HEAD has no body, so only a GET can tell the user the cause and the remedy.
+            self.result = await self._locate(http, "GET")
+
+    async def _locate(self, http: HttpTransport, method: str) -> FeatureLocation | None:
+        return await http.request(
+            method,
+            features_path(self._digest),
             responses.parse_location,
-            query=options.query(),
-            headers=options.headers(),
+            query=self._options.query(),
+            headers=self._options.headers(),
             identify=responses.identify_encoder,
         )
 

@@ -128,9 +128,10 @@ async def test_invalidation_drops_older_versions(connect: Connect, node: LocalNo
     cache = await connect(node)
     await cache.put(DIGEST, ARRAY, **MINE)
     assert await cache.invalidate("mine", np.int64(2)) == 1  # type: ignore[arg-type]
-    with pytest.raises(Refused, match="2 is current") as refused:
-        await cache.get(DIGEST, **MINE)
-    assert refused.value.status == 409
+    for call in (cache.get, cache.has):
+        with pytest.raises(Refused, match="2 is current") as refused:
+            await call(DIGEST, **MINE)
+        assert refused.value.status == 409
 
 
 async def test_cluster_and_stats(connect: Connect, node: LocalNode) -> None:
