@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 
 import pytest
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
@@ -41,6 +42,27 @@ async def test_mistyped_version_invalidates_nothing() -> None:
         assert (reverted.is_current, reverted.dropped) == (True, 0)
         await asyncio.sleep(1)
         assert [node.versions.table.pending() for node in cluster.nodes] == [{}] * 3
+
+
+def custom_encoder(version: str) -> ModeledEncoder:
+    encoder = ModeledEncoder()
+    encoder.known = replace(encoder.known, identity=EncoderIdentity.declared("colors", version))
+    return encoder
+
+
+@in_virtual_time
+async def test_custom_encoder_waits_for_its_version_too() -> None:
+    async with Cluster(2, encoder=lambda index: None if index else custom_encoder("1")) as cluster:
+        key = FeatureKey(digest_of(IMAGES[0]), EncoderIdentity.declared("colors", "1"))
+        await cluster.nodes[0].lookup.get(key, IMAGES[0])
+        await asyncio.sleep(5)
+        for node in cluster.nodes:
+            assert not (await node.invalidator.invalidate("colors", "2")).is_current
+            assert await node.lookup.get(key)
+        await cluster.leave(0)
+        cluster.encoders[0] = custom_encoder("2")
+        await cluster.restart(0)
+        await cluster.wait_until(lambda: all(n.versions.table.current_version("colors") == "2" for n in cluster.nodes))
 
 
 @in_virtual_time

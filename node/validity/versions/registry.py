@@ -17,7 +17,7 @@ from ....protocol.links import is_pseudo_encoder
 from ....protocol.messages import ENCODERS_MAX, HOLDS, RUNS, RUNS_SECONDARY, DimensionRecord
 from ....protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
-from .feature_dimensions import UNKNOWN, FeatureDimensions
+from .feature_dimensions import RUN_WEIGHT, UNKNOWN, FeatureDimensions
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
@@ -342,6 +342,10 @@ class EncoderRegistry:
         return by_fingerprint or [known for known in candidates if known.version == version]
 
     def node_encoders(self, name: str, version: str | None = None) -> list[EncoderIdentity]:
-        """Return the matching encoders that nodes run or have run, excluding user-declared ones."""
-        known = [encoder for encoder in self.known() if encoder.name == name and not encoder.is_declared]
+        """Return the matching encoders that nodes run or have run, as opposed to those that only clients put."""
+        known = [encoder for encoder in self.known() if encoder.name == name and self.was_run_by_a_node(encoder)]
         return [encoder for encoder in known if version in (None, encoder.version)]
+
+    def was_run_by_a_node(self, encoder: EncoderIdentity) -> bool:
+        """A custom encoder has a user-declared identity, but the node that runs it vouches for its dimension."""
+        return not encoder.is_declared or self.dimension(encoder).weight == RUN_WEIGHT

@@ -12,7 +12,6 @@ from difflib import get_close_matches
 from ....protocol.function_encoders import belongs_to_version, function_encoder, holds_calls, holds_image_results
 from ....protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity
 from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
-from .feature_dimensions import RUN_WEIGHT
 from .registry import EncoderRegistry
 from .version_table import VersionTable
 
@@ -115,7 +114,7 @@ class EncoderResolver:
         """
         named = [known for known in self._registry.public() if known.name != UNNAMED]
         known = self._exclude_secondary([known for known in named if self._table.is_current(known)] or named)
-        node_encoders = [known for known in known if self._was_run_by_a_node(known)]
+        node_encoders = [known for known in known if self._registry.was_run_by_a_node(known)]
         if self._registry.in_use is not None and len({known.name for known in node_encoders}) > 1:
             node_encoders = [known for known in node_encoders if known.digest in self._registry.in_use.defaults]
         names = sorted({known.name for known in node_encoders or known})
@@ -128,10 +127,6 @@ class EncoderResolver:
         if names:
             raise UnknownEncoder(f"encoder: missing, and no reachable node runs any of {format_names(names)}")
         raise UnknownEncoder("this node runs no encoder and does not know of any")
-
-    def _was_run_by_a_node(self, encoder: EncoderIdentity) -> bool:
-        """A custom encoder has a user-declared identity, but the node that runs it vouches for its dimension."""
-        return not encoder.is_declared or self._registry.dimension(encoder).weight == RUN_WEIGHT
 
     def _exclude_secondary(self, known: list[EncoderIdentity]) -> list[EncoderIdentity]:
         """Narrow `known` to possible defaults. Raises `AmbiguousEncoder` if that requires the members' usage.
