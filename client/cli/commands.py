@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING
 from ...common.escaping import echo, escape_controls
 from ...common.network.cluster_key import create_key_file, read_keys, retire, rotate
 from ...compat import aio
-from ...protocol.errors import InvalidValue
+from ...protocol.errors import EdgeCacheError, InvalidValue
 from ...protocol.keys import check_names
 from ..environment import load_credentials
 from ..errors import NoNodeAnswers, Refused
 from ..transports.urls import normalize_url
 from . import top as client_top
+from .absent_members import warn_of_absent_members
 from .formatting import NO_NODE, NOT_FOUND, SUCCESS, format_checks, format_encoder_table, format_peers, format_status
 from .keyboard import capture_keys
 from .remedies import reword
@@ -51,6 +52,8 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
         f"{arguments.encoder}: deleted {response['forgotten']} outdated feature(s) from this node and notified peers"
     )
     _print_result(arguments, response, escape_controls(reword(str(response.get("detail", message)))))
+    with suppress(EdgeCacheError):  # The invalidation has succeeded either way.
+        warn_of_absent_members(await cache.cluster())
     return SUCCESS
 
 

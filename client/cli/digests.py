@@ -22,6 +22,7 @@ from ..images.files import STANDARD_INPUT, find_images, has_image_extension, is_
 from ..integrations.plain_functions.image_arguments import hash_decoded_file
 from ..integrations.plain_functions.legacy_keys import hash_legacy_calls_of_file
 from ..models import BatchResult
+from .absent_members import warn_of_absent_members
 from .concurrency import RetryPolicy, map_concurrently
 from .digest_lists import find_digests, parse_digest_list
 from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, features_to_dict, format_features
@@ -113,9 +114,8 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache rm`: delete the features of each digest from the cluster."""
     targets = await _resolve_targets(arguments.digests)
     problems = {name: describe_refused_delete(name) for name in _select_short_digests(arguments, targets)}
-    encoders: list[list[str]] = []
-    if any(targets.values()):
-        encoders = [name.split("@", 1) for name in (await RetryPolicy(cache).run(cache.cluster)).get("encoders", ())]
+    cluster = await RetryPolicy(cache).run(cache.cluster) if any(targets.values()) else {}
+    encoders = [name.split("@", 1) for name in cluster.get("encoders", ())]
     files = {digest: name for name, digest in targets.items() if digest is not None and is_file(name)}
     forget = partial(cache.forget, encoder=arguments.encoder, version=arguments.version)
 
@@ -132,6 +132,7 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
                     reporter.add_success({"asked": name, "forgotten": True}, f"{name}  forgotten", row)
                 else:
                     _report_failure(reporter, name, targets, "forgotten", "no features to delete", problems)
+    warn_of_absent_members(cluster)
     modules = sorted({name for name, _ in encoders if name.startswith(MODULE_PREFIX)})
     if modules and arguments.encoder in (None, *modules):
         note = f"Cached torch modules see only tensors, so rm cannot reach the results of {', '.join(modules)}."

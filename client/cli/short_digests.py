@@ -63,7 +63,7 @@ def _choose(matches: set[str], listing: Listing) -> Expansion:
     if len(matches) > 1:
         return Expansion(None, "several images have this short digest; pass more digits or the file")
     if listing.warning:
-        return Expansion(None, f"pass the whole digest or the file, because {listing.warning}")
+        return Expansion(None, f"pass the whole digest or the file; {listing.warning}")
     if not matches:
         return Expansion(None, NO_MATCH)
     return Expansion(min(matches))  # Other spellings of the digest share the set.

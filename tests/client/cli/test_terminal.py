@@ -116,6 +116,14 @@ async def test_short_digest_is_refused_while_a_member_may_have_another_match(ter
     assert "pass the whole digest" in errors
 
 
+@pytest.mark.parametrize("command", [("rm", CAT), ("invalidate", "--encoder", "mine", "--version", "2")])
+async def test_delete_names_the_members_that_it_did_not_reach(terminal, node, cluster, command):
+    peer = await cluster.add_peer(node)
+    assert "Not reached" not in (await terminal(*command))[2]
+    await peer.leave()
+    assert f"Not reached: {peer.name}." in (await terminal(*command))[2]
+
+
 async def test_short_digest_is_refused_in_a_namespace_and_for_a_delete(terminal, node, tmp_path):
     await store(node, TWINS[0], 1)
     (tmp_path / "secret").write_text("0123456789abcdef" * 4)
