@@ -68,9 +68,9 @@ def test_socket_admits_only_callers_that_http_would(http_host, is_secured, local
 @pytest.mark.parametrize(
     "setup",
     [
-        "serving.client_api as m; m.http_admits = lambda *_: False",
-        "serving.client_handler as m; m.IN_FLIGHT_MAX = 0",
-        "serving.client_handler as m; m.IN_FLIGHT_BYTES_MAX = 100",
+        "api.binary.client_api as m; m.http_admits = lambda *_: False",
+        "api.binary.client_handler as m; m.IN_FLIGHT_MAX = 0",
+        "api.binary.client_handler as m; m.IN_FLIGHT_BYTES_MAX = 100",
     ],
 )
 def test_declined_requests_fall_back_to_http(nodes, setup) -> None:

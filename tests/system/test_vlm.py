@@ -10,6 +10,7 @@ import edgecache
 import pytest
 import torch
 from edgecache import SyncClient
+from edgecache.client.integrations import shared_clients
 from edgecache.client.transports import http as http_transport
 
 from tests.client.integrations.fake_client import settled
@@ -53,6 +54,7 @@ with torch.no_grad():
 
 @pytest.mark.parametrize("exact", [True, False])
 def test_cached_model_finds_the_local_node(nodes: Nodes, monkeypatch, exact: bool) -> None:
+    monkeypatch.setattr(shared_clients, "_clients", {})  # An earlier default client has another test's URL.
     monkeypatch.setattr(http_transport, "DEFAULT_URL", nodes.start("--no-encoder", "--no-mdns").url)
     model = tiny("llava")
     inputs = model_inputs(model, [SyntheticImage(1)])
