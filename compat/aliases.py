@@ -62,6 +62,14 @@ class _AliasModule(ModuleType):
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return getattr(import_module(_PREFIX + current), name)
 
+    def __setattr__(self, name: str, value: object) -> None:
+        """Pass an assignment on, so that changing a constant through its old path still has an effect."""
+        current = _find_current_path(self.__name__.removeprefix(_PREFIX))
+        if current is None or name.startswith("__") or isinstance(value, _AliasModule):  # These come from `import`.
+            super().__setattr__(name, value)
+        else:
+            setattr(import_module(_PREFIX + current), name, value)
+
 
 def install() -> None:
     """Make the old paths importable."""

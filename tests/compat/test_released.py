@@ -31,6 +31,11 @@ def test_old_module_of_a_moved_package_is_not_a_second_copy():
     assert Arena is import_module("edgecache.node.tiers.memory.arena").Arena
 
 
+def test_assignment_through_an_old_path_reaches_the_current_module(monkeypatch):
+    monkeypatch.setattr(import_module("edgecache.node.serving.client_handler"), "CLIENTS_MAX", 1)
+    assert import_module("edgecache.node.api.binary.client_handler").CLIENTS_MAX == 1
+
+
 def test_client():
     with load("client") as client:
         assert isinstance(client, edgecache.SyncClient)
