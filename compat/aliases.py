@@ -43,7 +43,12 @@ class AliasImporter:
         return _AliasModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Do nothing: attributes are resolved on first access."""
+        """Replace the stand-in of a moved module with that module, so that assignments and patches reach it too."""
+        path = _find_current_path(module.__name__.removeprefix(_PREFIX))
+        if path is not None:
+            current = import_module(_PREFIX + path)
+            if not hasattr(current, "__path__"):  # A package keeps its stand-in.
+                sys.modules[module.__name__] = current
 
 
 class _AliasModule(ModuleType):
@@ -61,14 +66,6 @@ class _AliasModule(ModuleType):
         if current is None:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return getattr(import_module(_PREFIX + current), name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        """Pass an assignment on, so that changing a constant through its old path still has an effect."""
-        current = _find_current_path(self.__name__.removeprefix(_PREFIX))
-        if current is None or name.startswith("__") or isinstance(value, _AliasModule):  # These come from `import`.
-            super().__setattr__(name, value)
-        else:
-            setattr(import_module(_PREFIX + current), name, value)
 
 
 def install() -> None:
