@@ -66,5 +66,5 @@ def test_a_new_site_and_qdrant_find_the_same_neighbors(nodes, tmp_path, encoder)
 
     if encoder == "dinov2-small":  # This waits for a timeout.
         other.process.send_signal(signal.SIGSTOP)
-        assert "did not respond or are too old: n2" in run(old, *warm, status=1)
+        assert "members cannot be reached: n2" in run(old, *warm, status=1)
         assert len(run(old, "sh", "-c", "edgecache ls -q || true").split()) == 6
