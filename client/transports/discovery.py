@@ -134,7 +134,7 @@ class NodeDiscovery:
             self._current.close_socket()
 
     async def _select_usable(self, urls: Sequence[str], *, warns: bool) -> list[str]:
-        """Return the discovered nodes that serve this client. With `warns`, say once why none does."""
+        """Return the discovered nodes that this client can use. If there are none and `warns` is set, log why once."""
         statuses = await self._queries.get_from_each(urls, "/v1/cluster", lambda response: response.status)
         usable = [url for url in urls if statuses.get(url) == 200]
         if warns and urls and not usable and not self._has_reported_unusable:

@@ -102,7 +102,7 @@ class NodeSelector:
             self._own_responded_at = now
 
     def record_hang(self, url: str, now: float, waited_s: float) -> None:
-        """Start the cooldown of `url`. A shorter wait is weaker evidence, and shortens it in proportion."""
+        """Start the cooldown of `url`. A failure after a short timeout gets a proportionally shorter cooldown."""
         self._down_until[url] = now + COOLDOWN_S * waited_s / self._connect_timeout_s
 
     def record_outage(self) -> None:

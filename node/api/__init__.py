@@ -1,4 +1,4 @@
-"""The ways into a node. Start with `api/http/app.py`, which lists the routes.
+"""The node's client and peer APIs. Start with `http/app.py`, which lists the routes.
 
 - `http` serves the HTTP API and the dashboard.
 - `binary` serves peers and local clients over the binary protocol and shared memory.

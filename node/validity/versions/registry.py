@@ -347,5 +347,5 @@ class EncoderRegistry:
         return [encoder for encoder in known if version in (None, encoder.version)]
 
     def was_run_by_a_node(self, encoder: EncoderIdentity) -> bool:
-        """A custom encoder has a user-declared identity, but the node that runs it vouches for its dimension."""
+        """Return whether a node has run `encoder`. For a custom encoder, its gossiped dimension record shows this."""
         return not encoder.is_declared or self.dimension(encoder).weight == RUN_WEIGHT
