@@ -76,7 +76,8 @@ def install_release():
         archive = subprocess.check_output(["git", "archive", RELEASE], cwd=Path(__file__).parents[1])
         with tempfile.TemporaryDirectory(dir=KEPT) as scratch, tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             source, built = Path(scratch, "source"), Path(scratch, "built")
-            tar.extractall(source, filter="data")
+            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
+            tar.extractall(source)
             install = ["install", "--quiet", "--no-deps", "--no-build-isolation", "--target", built, source]
             subprocess.run([sys.executable, "-m", "pip", *install], check=True)
             built.rename(target)

@@ -40,7 +40,8 @@ def extract_release(release, tmp_path):
     if archive.returncode:
         pytest.skip(f"{release} is not in the git history")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(tmp_path / "release" / "edgecache", filter="data")
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
+        tar.extractall(tmp_path / "release" / "edgecache")
     return {"PYTHONPATH": str(tmp_path / "release")}
 
 

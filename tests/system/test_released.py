@@ -31,7 +31,8 @@ WITH_WRITE_LOG = [release for release in RELEASES if release not in ("3417c24", 
 @pytest.fixture
 def stored(release: str, tmp_path: Path) -> Path:
     with tarfile.open(ARCHIVES / f"{release}.tar.xz") as tar:
-        tar.extractall(tmp_path, filter="data")
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
+        tar.extractall(tmp_path)
     return tmp_path
 
 

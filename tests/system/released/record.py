@@ -171,7 +171,8 @@ def main(commit, directory=None):
     if directory is None:  # Unpack the release, and run again with it.
         with tempfile.TemporaryDirectory() as directory:
             with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["git", "archive", commit], cwd=ROOT))) as tar:
-                tar.extractall(Path(directory, "edgecache"), filter="data")
+                tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
+                tar.extractall(Path(directory, "edgecache"))
             command = [sys.executable, "-m", __spec__.name, commit, directory]
             subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": directory}, check=True)
         return
