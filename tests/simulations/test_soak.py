@@ -12,6 +12,8 @@ from edgecache.node.lookup.lookup import Lookup
 from edgecache.simulations import cli, soak
 from edgecache.simulations.world import InvariantViolation
 
+from tests.seeds import soaked
+
 
 @pytest.fixture(autouse=True)
 def _quiet() -> Iterator[None]:
@@ -22,7 +24,7 @@ def _quiet() -> Iterator[None]:
     logger.setLevel(level)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 12))])
 def test_soak_violates_no_invariant(seed: int) -> None:
     events = soak.soak(seed, minutes=0.6)
     assert events["get"] > 100

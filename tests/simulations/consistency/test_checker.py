@@ -15,15 +15,17 @@ from edgecache.protocol.fences import WriteClock
 from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.world import InvariantViolation
 
+from tests.seeds import soaked
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 8, 9])
+
+@pytest.mark.parametrize("seed", [1, 2, *soaked([0, 8, 9])])
 def test_random_history_keeps_the_guarantees(seed):
     events = check_history(seed, rounds=2)
     assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20
     assert events["batch"] > 5
 
 
-@pytest.mark.parametrize("seed", [2, 8, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(10, 22))])
+@pytest.mark.parametrize("seed", [8, *soaked([2, *range(10, 22)])])
 def test_guarantees_hold_while_sweeps_are_slow(monkeypatch, seed):
     monkeypatch.setattr(tier, "SCAN_KEYS", 1)
     monkeypatch.setattr(entry_table, "SCAN_KEYS", 1)
