@@ -15,6 +15,8 @@ from edgecache.protocol.errors import CorruptPayload
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.seeds import soaked
+
 from .test_disk_store import MIB, data, get_if_intact, key, open_store, wait_until_written
 
 # -- disk failures ----------------------------------------------------------------------------------------------
@@ -262,7 +264,7 @@ async def test_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @in_virtual_time
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(6), *soaked(range(6, 30))])
 async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
     """Cut the power at a random point during puts, overwrites, deletes, evictions and moves."""
     rng = random.Random(seed)

@@ -15,6 +15,8 @@ from edgecache.protocol.errors import CorruptPayload
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.seeds import soaked
+
 MIB = 1024 * 1024
 
 
@@ -264,7 +266,7 @@ async def test_drain_preserves_entry_contents() -> None:
     await store.close()
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", [1, *soaked([2, 3])])
 @in_virtual_time
 async def test_a_restart_finds_all_entries_wherever_they_moved(seed: int) -> None:
     rng = random.Random(seed)

@@ -14,6 +14,8 @@ from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.tiers.disk.executors import ThreadedExecutor
 from edgecache.node.tiers.disk.files import RealDirectory
 
+from tests.seeds import soaked
+
 from .test_disk_store import MIB, data, get_if_intact, key
 
 
@@ -147,7 +149,7 @@ def corrupt_files(path: Path, rng: random.Random) -> None:
     rng.choice(files).write_bytes(b"cut short")
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(4), *soaked(range(4, 20))])
 async def test_flipped_bits_are_misses_and_never_wrong_features(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     store = await opened(tmp_path)

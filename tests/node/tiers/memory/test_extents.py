@@ -9,6 +9,8 @@ import pytest
 from edgecache.node.tiers.memory.extents import ExtentAllocator
 from edgecache.protocol.shared_memory import align_size
 
+from tests.seeds import soaked
+
 UNLIMITED = 1 << 40
 
 
@@ -121,7 +123,7 @@ def test_relocated_allocations_are_adjacent(page: int) -> None:
     assert moved == [8 * page + index * page // 2 for index in range(4)]
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 8))])
 def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
     """Check against a byte-level model that allocations never overlap and their pages stay resident."""
     rng = random.Random(seed)

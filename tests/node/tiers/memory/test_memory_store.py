@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 
 import numpy as np
@@ -24,6 +25,16 @@ ENCODER, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared
 def payload(image: int, dim: int = 64, encoder: EncoderIdentity = ENCODER) -> Payload:
     key = FeatureKey(image.to_bytes(32, "big"), encoder)
     return payloads.encode(np.random.default_rng(image).standard_normal((1, dim)), key)
+
+
+@functools.cache
+def template(dim: int) -> Payload:
+    return payload(0, dim)
+
+
+def filler(image: int, dim: int) -> Payload:
+    """Return a payload whose features are the same for every image, which saves encoding them."""
+    return template(dim).with_key(FeatureKey(image.to_bytes(32, "big"), ENCODER))
 
 
 SIZE = payload(0).nbytes + ENTRY_OVERHEAD_BYTES
@@ -113,7 +124,7 @@ def test_invariants_hold_after_random_operations(in_arena: bool) -> None:
     store = MemoryStore(capacity, LRU(), Arena(200_000) if in_arena else HeapAllocator())
     sent: list[memoryview] = []  # Some evicted entries are still being sent.
     for step in range(3000):
-        entry = payload(rng.randrange(200), dim=rng.choice([8, 64, 300, 3000]))
+        entry = filler(rng.randrange(200), dim=rng.choice([8, 64, 300, 3000]))
         match rng.randrange(12):
             case 0 | 1 | 2 | 3 | 4:
                 store.put(entry)
@@ -144,7 +155,12 @@ def in_arena(capacity: int = 4 * MIB) -> MemoryStore:
 
 def shaped(image: int, tokens: int) -> Payload:
     """Return a payload with the size of INT8 features of shape (tokens, 64)."""
-    return payloads.encode(NOISE[:tokens], FeatureKey(image.to_bytes(32, "big"), ENCODER), codec=Codec.INT8)
+    return shaped_template(tokens).with_key(FeatureKey(image.to_bytes(32, "big"), ENCODER))
+
+
+@functools.cache
+def shaped_template(tokens: int) -> Payload:
+    return payloads.encode(NOISE[:tokens], FeatureKey(bytes(32), ENCODER), codec=Codec.INT8)
 
 
 NOISE = np.random.default_rng(0).standard_normal((9000, 64), dtype=np.float32)
@@ -187,7 +203,7 @@ def test_put_evicts_few_entries() -> None:
     evicted = []
     for image in range(400):
         before = store.evictions
-        store.put(payload(image, dim=60_000))
+        store.put(filler(image, dim=60_000))
         evicted.append(store.evictions - before)
     assert max(evicted) <= 2
     assert store.evicted == {"capacity": sum(evicted)}
@@ -215,7 +231,7 @@ def test_a_stalled_reader_does_not_empty_the_store() -> None:
     being_sent = []
     refused = 0
     for image in range(400):
-        entry = payload(image, dim=60_000)
+        entry = filler(image, dim=60_000)
         if not store.put(entry):
             refused += 1
         elif (stored := store.get(entry.key.packed)) is not None:
@@ -230,7 +246,7 @@ def test_a_stalled_reader_does_not_empty_the_store() -> None:
 def test_receive_buffer_causes_no_eviction() -> None:
     store = in_arena()
     for image in range(100):
-        store.put(payload(image, dim=60_000))
+        store.put(filler(image, dim=60_000))
     entries_before, evictions = len(store), store.evictions
     announced = [store.allocate_receive_buffer(60_000) for _ in range(100)]
     assert (len(store), store.evictions) == (entries_before, evictions)
@@ -242,7 +258,7 @@ def test_a_store_shrinks_in_small_steps_and_grows_again() -> None:
         store = in_arena()
         image = 0
         while store.evictions < 50:
-            store.put(payload(image, dim=dim))
+            store.put(filler(image, dim=dim))
             image += 1
         before = store.used_bytes
         store.resize(MIB, "pressure")
@@ -260,7 +276,7 @@ def test_a_store_shrinks_in_small_steps_and_grows_again() -> None:
         store.resize(4 * MIB, "pressure")
         while store.used_bytes < 3.5 * MIB:
             image += 1
-            assert store.put(payload(image, dim=dim))
+            assert store.put(filler(image, dim=dim))
         store.check()
 
 

@@ -19,11 +19,11 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 MIB = 1 << 20
 ENCODER = EncoderIdentity.declared("mine", "1")
-VALUES = np.random.default_rng(0).standard_normal((100, 200))
+TEMPLATE = payloads.encode(np.random.default_rng(0).standard_normal((100, 200)), FeatureKey(bytes(32), ENCODER))
 
 
 def payload(image: int) -> Payload:
-    return payloads.encode(VALUES, FeatureKey(image.to_bytes(32, "big"), ENCODER))
+    return TEMPLATE.with_key(FeatureKey(image.to_bytes(32, "big"), ENCODER))
 
 
 class Device:
