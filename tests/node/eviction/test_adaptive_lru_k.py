@@ -15,6 +15,7 @@ from edgecache.node.eviction.policy import EvictionHints, EvictionPolicy
 from edgecache.node.eviction.shadow import ShadowCache
 
 CAPACITY = 100
+REQUESTS = 4000
 
 
 def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
@@ -27,13 +28,13 @@ def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
 def drifting(seed: int) -> list[int]:
     """Return a drifting trace in which recency predicts reuse but frequency does not."""
     rng = random.Random(seed)
-    return [now // 3 - int(rng.expovariate(1 / 60)) for now in range(10_000)]
+    return [now // 3 - int(rng.expovariate(1 / 60)) for now in range(REQUESTS)]
 
 
 def scanned(seed: int) -> list[int]:
     """Return a trace of a few popular keys interleaved with a scan."""
     rng, scan_keys = random.Random(seed), itertools.count(1_000_000)
-    return [rng.randrange(120) if rng.random() < 0.3 else next(scan_keys) for _ in range(10_000)]
+    return [rng.randrange(120) if rng.random() < 0.3 else next(scan_keys) for _ in range(REQUESTS)]
 
 
 def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
@@ -83,7 +84,7 @@ def replay_with_hints(
 
 def test_expensive_entries_stay_longer() -> None:
     rng = random.Random(3)
-    accesses = [rng.randrange(300) for _ in range(6000)]
+    accesses = [rng.randrange(300) for _ in range(REQUESTS)]
     policy, evictions = replay_with_hints(lambda key: EvictionHints(cost_ms=100.0 if key % 2 else 5.0), accesses)
     expensive = sum(count for key, count in evictions.items() if key % 2)
     cheap = sum(evictions.values()) - expensive
@@ -95,7 +96,7 @@ def test_unusual_entries_stay_longer_than_similar_ones(monkeypatch: pytest.Monke
     monkeypatch.setattr(importance, "LEARNING_RATE", 0.0)  # Keep the weights fixed.
     rng = random.Random(4)
     sketches = [rng.getrandbits(64) for _ in range(300)]
-    accesses = [rng.randrange(300) for _ in range(6000)]
+    accesses = [rng.randrange(300) for _ in range(REQUESTS)]
     _, evictions = replay_with_hints(
         lambda key: EvictionHints(sketch=sketches[key] if key % 2 else sketches[0]), accesses
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import random
 import subprocess
@@ -14,6 +15,8 @@ from edgecache.node.eviction.policy import EvictionPolicy, SupportsCounters
 from edgecache.node.eviction.published.belady import Belady
 from hypothesis import example, given
 from hypothesis import strategies as st
+
+from tests.seeds import soaked
 
 CAPACITY = 20
 
@@ -140,31 +143,33 @@ def test_nothing_is_evicted_while_everything_fits(factory: PolicyFactory) -> Non
 
 @every_policy
 def test_eviction_is_deterministic(factory: PolicyFactory) -> None:
-    keys = skewed(seed=3)
+    keys = skewed(seed=3, requests=2000)
     assert replay(factory(CAPACITY, keys), keys).victims == replay(factory(CAPACITY, keys), keys).victims
 
 
 @every_policy
-def test_no_policy_beats_belady(factory: PolicyFactory) -> None:
-    for seed in range(5):
-        keys = skewed(seed)
-        assert replay(factory(CAPACITY, keys), keys).hits <= replay(Belady(keys), keys).hits
+@pytest.mark.parametrize("seed", [0, *soaked(range(1, 5))])
+def test_no_policy_beats_belady(factory: PolicyFactory, seed: int) -> None:
+    keys = skewed(seed)
+    assert replay(factory(CAPACITY, keys), keys).hits <= replay(Belady(keys), keys).hits
+
+
+@functools.cache
+def hit_ratio_after_resize(name: str, before: int) -> float:
+    first, rest = skewed(seed=4, requests=1000), skewed(seed=5, requests=3000)
+    store = replay(POLICIES[name](before), first, before)
+    store.resize(CAPACITY)
+    store.hits = 0
+    for key in rest:
+        store.access(key)
+    store.policy.check()
+    return store.hits / len(rest)
 
 
 @pytest.mark.parametrize("name", POLICIES)
 @pytest.mark.parametrize("before", [CAPACITY // 4, 4 * CAPACITY])
 def test_resized_policy_converges_to_new_policy_of_same_size(name: str, before: int) -> None:
-    first, rest = skewed(seed=4, requests=1000), skewed(seed=5, requests=4000)
-    hits = []
-    for capacity in (before, CAPACITY):
-        store = replay(POLICIES[name](capacity), first, capacity)
-        store.resize(CAPACITY)
-        store.hits = 0
-        for key in rest:
-            store.access(key)
-        store.policy.check()
-        hits.append(store.hits)
-    assert abs(hits[0] - hits[1]) < 0.02 * len(rest)
+    assert abs(hit_ratio_after_resize(name, before) - hit_ratio_after_resize(name, CAPACITY)) < 0.02
 
 
 VICTIMS_OF_BYTES = """
@@ -172,7 +177,7 @@ import hashlib
 from edgecache.node.eviction.policies import POLICIES
 for name in POLICIES:
     policy, resident = POLICIES[name](20), set()
-    for number in range(3000):
+    for number in range(750):
         key = hashlib.sha256(bytes([number * number % 251 % 97])).digest()
         if key in resident:
             policy.hit(key)

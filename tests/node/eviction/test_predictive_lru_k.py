@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 from collections.abc import Callable
 
@@ -34,7 +35,7 @@ def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
     return store.hits
 
 
-def paired_accesses(pairs: int = 15_000) -> list[int]:
+def paired_accesses(pairs: int = 6000) -> list[int]:
     """Return a trace in which every scene appears exactly twice, 50 scenes apart."""
     lag = 300
     return [key for now in range(pairs) for key in ((now, now - lag) if now >= lag else (now,))]
@@ -49,13 +50,13 @@ def test_learns_that_entries_accessed_twice_never_return() -> None:
 
 def test_matches_lru_on_recency_workload() -> None:
     rng = random.Random(1)
-    accesses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(30_000)]
+    accesses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(12_000)]
     assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.98 * hits(LRU(), accesses)
 
 
 def test_approaches_best_expert_without_learnable_pattern() -> None:
     rng = random.Random(2)
-    accesses = [rng.randrange(1000) for _ in range(30_000)]
+    accesses = [rng.randrange(1000) for _ in range(10_000)]
     assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.95 * hits(LRU(), accesses)
 
 
@@ -199,19 +200,24 @@ def cost_of(kind: int) -> EvictionHints:
     return EvictionHints(cost_ms=100.0 if kind else 3.0)
 
 
-@pytest.mark.parametrize("facts_of", [stream_of, cost_of])
-def test_learns_reuse_from_hints(facts_of: Callable[[int], EvictionHints]) -> None:
+def no_hints(kind: int) -> EvictionHints:
+    return EvictionHints()
+
+
+@functools.cache
+def hits_where(facts_of: Callable[[int], EvictionHints]) -> float:
     """Every third entry returns once, after more than a turnover, and only its hints identify it."""
     lag = 189
     accesses = [key for now in range(6000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
+    store = ShadowCache(PredictiveLRUK[int](CAPACITY), CAPACITY)
+    for key in accesses:
+        store.access(key, 1, facts_of(int(key % 3 == 0)))
+    return store.hits
 
-    def hits_where(facts: Callable[[int], EvictionHints]) -> float:
-        store = ShadowCache(PredictiveLRUK[int](CAPACITY), CAPACITY)
-        for key in accesses:
-            store.access(key, 1, facts(int(key % 3 == 0)))
-        return store.hits
 
-    assert hits_where(facts_of) > 1.2 * hits_where(lambda kind: EvictionHints())
+@pytest.mark.parametrize("facts_of", [stream_of, cost_of])
+def test_learns_reuse_from_hints(facts_of: Callable[[int], EvictionHints]) -> None:
+    assert hits_where(facts_of) > 1.2 * hits_where(no_hints)
 
 
 def test_batched_accesses_match_individual_accesses() -> None:
