@@ -110,7 +110,7 @@ test-python%: $(CONDA_ENVS)/%/bin/pip
 	$(<D)/python -m pytest $(PARALLEL) $(ARGS)
 
 soak: $(VENV)/ready  ## run the slow fault-injection tests (SEEDS=N)
-	$(BIN)/python -m pytest -m soak $(ARGS)
+	$(BIN)/python -m pytest -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
 	$(BIN)/edgecache-sim soak --seeds $(SEEDS)
 
 soak-memory: $(VENV)/ready  ## check two loaded nodes for memory and descriptor leaks (MINUTES=60)

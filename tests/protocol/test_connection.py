@@ -31,6 +31,7 @@ from hypothesis.stateful import (
 )
 
 from tests.protocol.pairs import KEY, SIZES, Pair, blob_of, drain, feed, framed, hello_of, hello_with_capabilities
+from tests.seeds import examples
 
 # -- well-behaved peers --------------------------------------------------------------------------------------------
 
@@ -390,9 +391,10 @@ class AbortingConversation(Conversation):
     capabilities = ABORT
 
 
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("conversation", [Conversation, AbortingConversation])
 def test_every_request_completes_once_with_its_own_response(
     conversation: type[Conversation], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1_500_000)
-    run_state_machine_as_test(conversation, settings=settings(max_examples=100, stateful_step_count=40))
+    run_state_machine_as_test(conversation, settings=settings(max_examples=examples(100), stateful_step_count=40))

@@ -15,6 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from tests.seeds import examples
+
 pytestmark = pytest.mark.usefixtures("either_way")
 
 KEY = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
@@ -47,7 +49,7 @@ FEATURES = st.builds(
 )  # fmt: skip
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(FEATURES, st.sampled_from([0.9, DEFAULT_FIDELITY, 0.999, 0.99999]), st.sampled_from(list(FloatType)))
 def test_every_token_meets_requested_fidelity(array: NDArray[np.float32], min_fidelity: float, kind: FloatType) -> None:
     original = _as(kind, array)

@@ -26,6 +26,8 @@ from edgecache.protocol.frames import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.seeds import examples
+
 BLOB_MAX = 10 * CHUNK_BYTES
 FrameFields = tuple[int, int, bytes, int, bytes]  # kind, stream, head, blob bytes, piece
 
@@ -163,7 +165,7 @@ def _compressible(size: int) -> bytes:
 
 
 @given(st.integers(1, 3 * CHUNK_BYTES), st.data())
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject) -> None:
     writer, reader, blob = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX), _compressible(size)
     writer.compressor = _slow_link()
@@ -190,7 +192,7 @@ def test_frame_that_decompresses_beyond_chunk_size_is_rejected() -> None:
 # -- writing -------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(
     st.lists(st.tuples(st.binary(max_size=20), st.integers(0, 4 * CHUNK_BYTES)), min_size=1, max_size=8),
     st.lists(st.integers(0, 3 * CHUNK_BYTES), max_size=30),

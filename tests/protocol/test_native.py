@@ -20,6 +20,8 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 from PIL import Image
 
+from tests.seeds import examples
+
 if not native.is_built:
     pytest.skip("the C extension is not built or is disabled", allow_module_level=True)
 
@@ -149,7 +151,7 @@ FEATURES = st.builds(
 )  # fmt: skip
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(FEATURES, st.sampled_from([None, None, *Codec]))
 def test_encoded_payload_matches_numpy(features: InputTensor, codec: Codec | None) -> None:
     results: list[Payload | str] = []

@@ -19,6 +19,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from tests.seeds import examples
+
 from .test_payload import CODECS, ENCODER, KEY, OTHER_KEY, random_features, repetitive_features
 
 # -- invalid user input --------------------------------------------------------------------------------------------
@@ -268,7 +270,7 @@ def test_a_compressed_body_of_garbage_is_refused_or_decodes_to_finite_features(b
 
 
 @pytest.mark.usefixtures("either_way")
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.data())
 def test_forged_payload_is_rejected_or_decodes_to_finite_values(data: st.DataObject) -> None:
     forged = bytearray(_forged(data.draw(CODECS)))

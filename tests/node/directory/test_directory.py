@@ -16,6 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from tests.seeds import examples
+
 NAMES = ("a", "b", "c")
 
 
@@ -289,7 +291,7 @@ class AnyOrder(RuleBasedStateMachine):
                 assert sorted(local.holders_of(number)) == sorted(o.name for o in others if key(number) in o.stored)
 
 
-AnyOrder.TestCase.settings = settings(max_examples=30, stateful_step_count=20, deadline=None)
+AnyOrder.TestCase.settings = settings(max_examples=examples(30), stateful_step_count=20, deadline=None)
 TestAnyOrder = AnyOrder.TestCase
 
 

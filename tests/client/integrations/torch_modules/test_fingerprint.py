@@ -24,6 +24,7 @@ from torch.nn import functional
 from torch.nn.utils import parametrize, prune
 
 from tests.client.integrations.fake_client import FakeClient, settled
+from tests.seeds import examples
 
 GAIN = 1.0
 OPTIONS = {"offset": 0.0}
@@ -150,14 +151,14 @@ def test_mutation_changes_the_key_or_bypasses_the_cache(name):
     assert (info.hits, bool(info.bypasses)) == ((0, True) if name in BYPASSED else (1, False)), info
 
 
-@settings(max_examples=40, deadline=None, derandomize=True)
+@settings(max_examples=examples(40), deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from(list(MUTATIONS)), min_size=2, max_size=6, unique=True))
 def test_no_sequence_of_mutations_gets_a_stale_result(names):
     check_mutations(names)
 
 
 @pytest.mark.parametrize("checksum", [lambda t: weights.checksum_arrays([t, t[:-1]]), weights.checksum_on_device])
-@settings(max_examples=40, deadline=None, derandomize=True)
+@settings(max_examples=examples(40), deadline=None, derandomize=True)
 @given(size=st.sampled_from([1, 4097, 600_001]), data=st.data())
 def test_checksum_notices_any_flipped_bits(checksum, size, data):
     tensor = torch.ones(size, dtype=torch.uint8)

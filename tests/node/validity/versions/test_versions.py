@@ -23,6 +23,8 @@ from edgecache.protocol.messages import ENCODERS_MAX, HOLDS, RUNS, DimensionReco
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.seeds import examples
+
 TINY = EncoderIdentity("edgecache/tiny", "1", bytes(32))
 ENCODER = EncoderIdentity.declared("mine", "1")
 
@@ -172,7 +174,7 @@ _identities = st.builds(
     version=st.none() | st.sampled_from([*_VERSIONS, "1~1111111111", "2~22222222"]),
     declare=st.booleans(),
 )
-@settings(derandomize=True, max_examples=300)
+@settings(derandomize=True, max_examples=examples(300))
 def test_a_request_resolves_to_one_encoder_or_an_error_with_the_choices(
     known: list[EncoderIdentity],
     own: EncoderIdentity | None,
