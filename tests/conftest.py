@@ -32,12 +32,25 @@ sys.dont_write_bytecode = False
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-settings.register_profile("repeatable", derandomize=True, deadline=None, print_blob=True)
-settings.load_profile("repeatable")
+settings.register_profile("soak", max_examples=100, derandomize=True, deadline=None, print_blob=True)
+settings.register_profile("quick", settings.get_profile("soak"), max_examples=30)
+settings.load_profile("quick")
 
 
 # Parallel workers take whole files in this order. Long files go first, so that all workers finish together.
 FIRST = ("simulations/consistency", "test_wheel.py", "system", "encoder", "simulations", "client")
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _clean_up_after_file():
+    """Keep one file from slowing down the next in the same worker."""
+    environment = dict(os.environ)
+    yield
+    # Code under test sets variables, and some of them would make `tests/forks.py` start new interpreters.
+    for name in os.environ.keys() - environment.keys() - {"PYTEST_CURRENT_TEST"}:
+        del os.environ[name]
+    gc.collect()
+    gc.freeze()  # What survives is mostly modules that were imported late.
 
 
 def pytest_collection():
