@@ -7,6 +7,7 @@ dependencies hold back releases that a user would get. These tests therefore use
 import base64
 import json
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -55,6 +56,10 @@ class Installation:
         result = self.attempt(*install, *packages, "--index-url", MAKE_VARIABLES["TORCH_INDEX"])
         if result.returncode != 0:
             pytest.skip(f"the CPU builds of {packages} are unavailable: {result.stderr.splitlines()[-1]}")
+        # If PyTorch's index is unreachable, pip takes PyPI's builds from any extra index that it is configured to use.
+        if (sys.platform, platform.machine()) == ("linux", "x86_64"):
+            if self.run("pip", "freeze").count("+cpu") < len(packages):
+                pytest.skip(f"the CPU builds of {packages} are unavailable")
 
     def start_node(self, *flags, environment=None):
         executable = self.commands / "edgecache-node"
