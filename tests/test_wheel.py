@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import zipfile
 from collections.abc import Iterable
@@ -38,7 +39,12 @@ def git(*words: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_wheel(tmp_path_factory.mktemp("wheel"))
+    """A wheel whose extensions are barely optimized, because that would take most of this file's time."""
+    directory = tmp_path_factory.mktemp("wheel")
+    compiler = directory / "cc"  # CFLAGS would precede the -O3 of setup.py.
+    compiler.write_text(f'#!/bin/sh\nexec {sysconfig.get_config_var("CC")} "$@" -Og -g0\n')
+    compiler.chmod(0o755)
+    return build_wheel(directory, CC=str(compiler))
 
 
 def build_wheel(out: Path, **environment: str) -> Path:
@@ -117,7 +123,8 @@ def test_install_from_git_contains_every_file(repository: str, tmp_path: Path) -
 
 def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_path: Path) -> None:
     location, photos = tmp_path / "packages", tmp_path / "photos"
-    subprocess.run([*PIP, "install", *WITHOUT_INDEX, "--target", location, wheel], check=True, capture_output=True)
+    command = [*PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", location, wheel]
+    subprocess.run(command, check=True, capture_output=True)
     photos.mkdir()
     (photos / "photo.jpg").write_bytes(photo(1))
 

@@ -5,12 +5,14 @@ The dimensions are single and batch calls, the sync and async clients, and `get`
 
 import asyncio
 import inspect
+import json
 import os
 import signal
 import sys
 import time
 from contextlib import contextmanager
 from typing import NamedTuple
+from urllib.request import urlopen
 
 import edgecache
 import numpy as np
@@ -130,8 +132,8 @@ class Workload:
         return self.features(image)
 
     def counters(self):
-        with SyncClient(self.site.url) as client:
-            stats = client.stats()
+        with urlopen(f"{self.site.url}/v1/stats") as response:
+            stats = json.load(response)
         return np.array([stats["requests"], sum(stats["hits"].values()), stats["misses"]])
 
     def assert_counted(self, before, hits, misses):

@@ -74,14 +74,14 @@ def test_a_pack_is_full_by_bytes_or_by_entries(monkeypatch: pytest.MonkeyPatch) 
 GOOD = packed({bytes([n]) * 32: bytes([n]) * 100 for n in range(5)})
 
 
-@pytest.mark.parametrize("at", range(len(GOOD) - FOOTER_BYTES - 5 * ENTRY_BYTES, len(GOOD)))
-def test_bit_flip_in_index_or_footer_is_detected(at: int) -> None:
-    if len(GOOD) - FOOTER_BYTES + 20 <= at < len(GOOD) - FOOTER_BYTES + 24:
-        return  # padding
-    bad = bytearray(GOOD)
-    bad[at] ^= 0x10
-    with pytest.raises(CorruptPayload):
-        index_of(bytes(bad))
+def test_bit_flip_in_index_or_footer_is_detected() -> None:
+    footer = len(GOOD) - FOOTER_BYTES
+    padding = range(footer + 20, footer + 24)
+    for at in set(range(footer - 5 * ENTRY_BYTES, len(GOOD))).difference(padding):
+        bad = bytearray(GOOD)
+        bad[at] ^= 0x10
+        with pytest.raises(CorruptPayload):
+            index_of(bytes(bad))
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, len(GOOD) - 1])

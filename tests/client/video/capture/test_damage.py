@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 from pathlib import Path
 
@@ -64,10 +65,21 @@ EDITS = {
 }
 
 
+@pytest.fixture(scope="module")
+def intact(tmp_path_factory):
+    """Provide `intact(suffix, codec, params)`, which returns the path of a video that is encoded only once."""
+
+    @functools.cache
+    def record_once(suffix, codec="libx264", params="bframes=0"):
+        return record(tmp_path_factory.mktemp("video") / f"whole.{suffix}", codec, params)
+
+    return record_once
+
+
 @pytest.mark.parametrize("position", [10, 11, 14, 19])
 @pytest.mark.parametrize(("edit", "suffix"), [*((edit, "ts") for edit in EDITS), ("lost", "mp4"), ("lost", "flv")])
-def test_h264_resumes_at_the_next_key_frame(tmp_path, caplog, position, edit, suffix):
-    whole = record(tmp_path / f"whole.{suffix}")
+def test_h264_resumes_at_the_next_key_frame(intact, caplog, position, edit, suffix):
+    whole = intact(suffix)
     assert delivered(rewrite(whole, position, EDITS[edit]), whole) == [*range(position), *range(20, FRAMES)]
     is_unnoticed = (edit, position) == ("lost", 19)  # Nothing was predicted from it.
     assert caplog.text.count("skipping corrupt frames") == (not is_unnoticed)
@@ -93,8 +105,8 @@ def test_parameter_sets_are_read_from_the_container():
 
 
 @pytest.mark.parametrize("position", range(10, 17))
-def test_lost_frame_smears_no_reordered_frame(tmp_path, position):
-    whole = record(tmp_path / "whole.ts", params="bframes=3:b-adapt=0")
+def test_lost_frame_smears_no_reordered_frame(intact, position):
+    whole = intact("ts", params="bframes=3:b-adapt=0")
     frames = delivered(rewrite(whole, position, EDITS["lost"]), whole)
     assert None not in frames
     assert {*range(10), *range(20, FRAMES)} <= {*frames}
@@ -102,8 +114,8 @@ def test_lost_frame_smears_no_reordered_frame(tmp_path, position):
 
 @pytest.mark.parametrize("codec", ["libx264", "libx265"])
 @pytest.mark.parametrize("position", [10, 14])
-def test_lost_transport_packet_is_noticed(tmp_path, codec, position):
-    whole = record(tmp_path / "whole.ts", codec)
+def test_lost_transport_packet_is_noticed(intact, tmp_path, codec, position):
+    whole = intact("ts", codec)
     data = whole.read_bytes()
     packets = video_packets(data)
     starts = [index for index, at in enumerate(packets) if data[at + 1] & 0x40]
@@ -113,15 +125,15 @@ def test_lost_transport_packet_is_noticed(tmp_path, codec, position):
 
 
 @pytest.mark.parametrize("codec", ["libx264", "libx265"])
-def test_segments_that_restart_their_counters_lose_only_their_last_frame(tmp_path, codec):
-    whole = record(tmp_path / "whole.ts", codec)
+def test_segments_that_restart_their_counters_lose_only_their_last_frame(intact, tmp_path, codec):
+    whole = intact("ts", codec)
     (joined := tmp_path / "joined.ts").write_bytes(3 * whole.read_bytes())
     frames = delivered(joined, whole)
     assert [frame for frame in frames if frame != FRAMES - 1] == 3 * [*range(FRAMES - 1)]
 
 
-def test_stuck_counter_does_not_blind_the_camera(tmp_path):
-    whole = record(tmp_path / "whole.ts")
+def test_stuck_counter_does_not_blind_the_camera(intact, tmp_path):
+    whole = intact("ts")
     data = bytearray(whole.read_bytes())
     for at in video_packets(data):
         data[at + 3] &= 0xF0
