@@ -45,7 +45,7 @@ FAST_TESTS := tests/protocol \
 
 # Many tests wait for timers or other processes, so the workers outnumber the cores. Each takes whole files, which
 # therefore set up their fixtures once.
-WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 PARALLEL = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # Fail before spending minutes installing torch.
