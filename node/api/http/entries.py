@@ -110,8 +110,8 @@ class EntriesApi:
             for entry in page.entries
         ]
         unanswered = sorted(page.unanswered.values())
-        if not unanswered and node.reachability.miss_error() is not None:
-            unanswered = ["the rest of the cluster"]
+        if not unanswered and (cause := node.reachability.miss_error()) is not None:
+            unanswered = [f"the rest of the cluster ({cause})"]
         cursor, progress = None, 1.0
         if page.cursor is not None:
             done = sum(each.digest < page.cursor.encoder for each in encoders) + page.cursor.start / POSITION_END

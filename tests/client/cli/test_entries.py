@@ -16,6 +16,7 @@ from edgecache.client.exports.manifest import MANIFEST_NAME
 from edgecache.client.listing import Listing
 from edgecache.common.objectstore import pack
 from edgecache.node.api.http import entries as entries_api
+from edgecache.node.discovery.isolation_detector import IsolationDetector
 from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol import messages
 from edgecache.protocol.keys import digest_of, format_digest
@@ -158,6 +159,12 @@ async def test_a_cached_function_hits_after_an_import_and_exports_only_its_image
     await run("export", "backup")
     await run("import", "backup", "--url", target.url)
     assert (await asyncio.to_thread(call_through, target.url), calls) == (expected, [1, 2])
+
+
+async def test_a_listing_says_why_no_member_can_be_named(run, node, cache, monkeypatch):
+    monkeypatch.setattr(IsolationDetector, "is_offline", lambda *_: True)
+    status, _, errors = await run("ls", "-q")
+    assert (status, f"the rest of the cluster ({node.name} has no network)" in errors) == (1, True)
 
 
 async def test_an_unresponsive_member_stops_an_export_unless_it_may_be_partial(run, node, cluster, cache, tmp_path):
