@@ -1,4 +1,4 @@
-"""Shared encoder fixtures: the bundled model and sample images."""
+"""Shared encoder fixtures: the bundled model, a smaller one and sample images."""
 
 from __future__ import annotations
 
@@ -9,10 +9,19 @@ import pytest
 import torch
 from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VisionTransformer
+from edgecache.encoder.native import load as native_load
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.spec import TINY_WEIGHTS
 
+from tests.encoder.native.models import draw_images
+from tests.encoder.small_vit import make_small_vit
+
 PHOTOS = Path(__file__).parent.parent.parent / "docs" / "photos"
+
+
+@pytest.fixture(autouse=True)
+def _share_calibration_images(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native_load, "draw_images", draw_images)
 
 
 @pytest.fixture
@@ -25,6 +34,13 @@ def one_thread() -> None:
 def tiny_model() -> VisionTransformer:
     torch.set_num_threads(1)
     return vit_file.deserialize_model(TINY_WEIGHTS.read_bytes())
+
+
+@pytest.fixture(scope="session")
+def small_model() -> VisionTransformer:
+    """A narrow model of four blocks, for tests that need no trained weights."""
+    torch.set_num_threads(1)
+    return make_small_vit()
 
 
 @pytest.fixture(scope="session")

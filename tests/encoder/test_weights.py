@@ -17,6 +17,8 @@ from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from torch import Tensor, nn
 
+from tests.encoder.small_vit import DIM
+
 PLAIN = VitShape(stem=(), dim=24, depth=2, heads=4, class_tokens=1, registers=1, classes=0)
 
 
@@ -58,12 +60,12 @@ def test_factorization_error_matches_dropped_singular_values() -> None:
     assert torch.allclose(factorize_linear(layer, 20)(tokens), layer(tokens), atol=1e-5)
 
 
-def test_low_rank_mlps_trade_size_for_accuracy(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_low_rank_mlps_trade_size_for_accuracy(small_model: VisionTransformer, sample_images: Array) -> None:
     pixels = torch.from_numpy(sample_images[:8])
     with torch.inference_mode():
-        cosines = [cosine(factorize_mlps(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
+        cosines = [cosine(factorize_mlps(small_model, share)(pixels), small_model(pixels)) for share in (0.3, 0.9)]
     assert cosines[0] < cosines[1]
-    count = [sum(w.numel() for w in model.parameters()) for model in (factorize_mlps(tiny_model, 0.5), tiny_model)]
+    count = [sum(w.numel() for w in model.parameters()) for model in (factorize_mlps(small_model, 0.5), small_model)]
     assert count[0] < 0.8 * count[1]
 
 
@@ -133,11 +135,11 @@ def test_keeping_all_weights_preserves_output(tiny_model: VisionTransformer, sam
         assert torch.equal(structured_pruning.prune_structured(tiny_model, pixels)(pixels), tiny_model(pixels))
 
 
-def test_structured_pruning_combines_with_shortcuts(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_structured_pruning_combines_with_shortcuts(small_model: VisionTransformer, sample_images: Array) -> None:
     pixels = torch.from_numpy(sample_images)
-    slim = structured_pruning.prune_structured(tiny_model, pixels, channels=0.7)
+    slim = structured_pruning.prune_structured(small_model, pixels, channels=0.7)
     with torch.inference_mode():
-        assert ReducedVit(slim, Shortcuts(merge=4))(pixels).shape == (len(sample_images), 64, 192)
+        assert ReducedVit(slim, Shortcuts(merge=4))(pixels).shape == (len(sample_images), 64, DIM)
 
 
 @pytest.mark.parametrize(

@@ -50,15 +50,15 @@ def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, sample_ima
 
 
 def test_penalty_closes_gates_without_changing_model_weights(
-    tiny_model: VisionTransformer, sample_images: Array
+    small_model: VisionTransformer, sample_images: Array
 ) -> None:
     pixels = torch.from_numpy(sample_images[::4])
     with torch.no_grad():
-        expected = tiny_model(pixels)
-    before = {name: weight.clone() for name, weight in tiny_model.state_dict().items()}
+        expected = small_model(pixels)
+    before = {name: weight.clone() for name, weight in small_model.state_dict().items()}
     rates, cosines = [], []
     for price in (0.0, 10.0):
-        gated = GatedVit(tiny_model)
+        gated = GatedVit(small_model)
         losses = train_gates(
             gated, pixels, expected, penalty=price, steps=20, generator=torch.Generator().manual_seed(0)
         )
@@ -66,10 +66,13 @@ def test_penalty_closes_gates_without_changing_model_weights(
             actual = gated(pixels)
         rates.append(gated.activation_rate)
         cosines.append(float(F.cosine_similarity(actual.flatten(1), expected.flatten(1)).mean()))
-        assert losses[-1] <= losses[0]
+        if price:
+            assert losses[-1] < losses[0]
+        else:
+            assert max(losses) < 1e-6  # Open gates reproduce the target, so the loss is only rounding error.
     assert rates == [1.0, 0.25]  # Gates stay open without a penalty, and close with a large one.
     assert cosines[0] > 0.999 > cosines[1]
-    assert all(torch.equal(weight, before[name]) for name, weight in tiny_model.state_dict().items())
+    assert all(torch.equal(weight, before[name]) for name, weight in small_model.state_dict().items())
 
 
 def test_redundant_blocks_exclude_first_block() -> None:

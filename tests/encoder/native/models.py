@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 from hashlib import shake_128
 from pathlib import Path
 
 import numpy as np
-from edgecache.encoder.native.calibration import draw_images
+from edgecache.encoder.native import calibration
 from edgecache.encoder.native.checkpoint import Checkpoint
 from edgecache.encoder.native.packing import pack_model
 from edgecache.encoder.native.recipes import Recipe
@@ -16,6 +17,14 @@ from safetensors.numpy import save_file
 
 SIZE = (20, 28)
 MIXED = Recipe(((8, 16, 8, 8, 8), (16, 16, 16, 16, 16), (32, 32, 32, 32, 32)))
+
+
+@functools.cache
+def draw_images(height: int, width: int) -> np.ndarray:
+    """Return the calibration images. Drawing them takes longer than packing a small model, so tests share them."""
+    images = calibration.draw_images(height, width)
+    images.flags.writeable = False
+    return images
 
 
 def noise(seed: object, *shape: int) -> np.ndarray:

@@ -16,6 +16,8 @@ from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.encoder.shortcuts.towers import CascadeTower, DetailRoutingTower, EarlyExitTower
 from edgecache.protocol.errors import InvalidValue
 
+from tests.encoder.small_vit import DIM, make_small_vit
+
 
 def cosines(model: VisionTransformer, options: Options, images: Array) -> Array:
     tower = build(model, options, images).tower
@@ -36,7 +38,8 @@ def cosines(model: VisionTransformer, options: Options, images: Array) -> Array:
 def test_every_precision_approximates_baseline(
     runtime: Runtime, precision: Precision, min_cosine: float, tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
-    assert cosines(tiny_model, Options(runtime, precision), sample_images[:12]).mean() > min_cosine
+    images = sample_images[:4]  # One for each level of detail.
+    assert cosines(tiny_model, Options(runtime, precision), images).mean() > min_cosine
 
 
 def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, sample_images: Array) -> None:
@@ -75,29 +78,30 @@ def test_cascade_reruns_only_low_confidence_images(tiny_model: VisionTransformer
     assert (similarities > 0.999).sum() == len(sample_images) - built.tower.low_resolution_count
     assert similarities[similarities <= 0.999].mean() > 0.85
     always_low_resolution = build(
-        tiny_model, replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), sample_images
+        make_small_vit(depth=1), replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), sample_images
     )
-    assert always_low_resolution.tower(sample_images[:1]).shape == (1, 64, 192)
+    assert always_low_resolution.tower(sample_images[:1]).shape == (1, 64, DIM)
     with pytest.raises(InvalidValue, match="a cascade requires small_side and cannot be combined with pruning"):
         Options(is_cascade=True)
 
 
 def test_lower_fidelity_target_routes_more_images_to_low_resolution(
-    tiny_model: VisionTransformer, sample_images: Array
+    small_model: VisionTransformer, sample_images: Array
 ) -> None:
     options = Options(small_side=24)
     bits = [
-        build(tiny_model, options, sample_images, required=FidelityTarget(target)).options.small_bits
+        build(small_model, options, sample_images, required=FidelityTarget(target)).options.small_bits
         for target in (0.5, 0.97, 1.1)
     ]
     assert bits[0] >= bits[1] >= bits[2]
     assert bits[0] > bits[2]
 
 
-def test_graphs_for_a_batch_and_for_one_image_agree(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_graphs_for_a_batch_and_for_one_image_agree(sample_images: Array) -> None:
+    model = make_small_vit(depth=2)
     options = Options(Runtime.ONNX, shortcuts=Shortcuts(merge=6))
-    one = build(tiny_model, options, sample_images).tower
-    four = build(tiny_model, options, sample_images, batch=4).tower
+    one = build(model, options, sample_images).tower
+    four = build(model, options, sample_images, batch=4).tower
     alone = np.concatenate([one(image[None]) for image in sample_images[:4]])
     assert np.abs(four(sample_images[:4]) - alone).max() < 1e-3
 
@@ -121,15 +125,15 @@ def test_unsupported_precision_is_rejected() -> None:
         Options(Runtime.TORCH, Precision.INT8)
 
 
-def test_full_resolution_images_can_exit_early(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_full_resolution_images_can_exit_early(sample_images: Array) -> None:
     shortcuts = Shortcuts(merge=4)
     options = Options(
-        Runtime.ONNX, shortcuts=shortcuts, exits=(2,), exit_sureness=(-2.0,), small_side=24, small_bits=2.5
+        Runtime.ONNX, shortcuts=shortcuts, exits=(1,), exit_sureness=(-2.0,), small_side=24, small_bits=2.5
     )
-    tower = build(tiny_model, options, sample_images).tower
+    tower = build(make_small_vit(depth=2), options, sample_images).tower
     assert isinstance(tower, DetailRoutingTower)
     assert isinstance(tower.main, EarlyExitTower)
     flat, noise = np.zeros((1, 3, 32, 32), np.float32), np.random.default_rng(0).normal(size=(1, 3, 32, 32))
     outputs = [tower(image) for image in (flat, noise.astype(np.float32))]
-    assert [features.shape for features in outputs] == [(1, 64, 192)] * 2
+    assert [features.shape for features in outputs] == [(1, 64, DIM)] * 2
     assert (tower.low_resolution_count, tower.main.exit_counts) == (1, [1, 0])

@@ -23,13 +23,20 @@ from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.encoder.shortcuts.towers import EarlyExitTower
 from edgecache.protocol.errors import InvalidValue
 
+from tests.encoder.small_vit import DIM, make_small_vit
+
 EXITS = Options(exits=(1, 2), shortcuts=Shortcuts(merge=4, is_bridged=True))
 
 
 @pytest.fixture(scope="module")
-def fitted(tiny_model: VisionTransformer, sample_images: Array) -> BuildResult:
-    """A shared build, because fitting its bridges takes seconds."""
-    return build(tiny_model, EXITS, sample_images, required=FidelityTarget(0.9))
+def three_blocks() -> VisionTransformer:
+    """A model with one block for each stage of `EXITS`."""
+    return make_small_vit(depth=3)
+
+
+@pytest.fixture(scope="module")
+def fitted(three_blocks: VisionTransformer, sample_images: Array) -> BuildResult:
+    return build(three_blocks, EXITS, sample_images, required=FidelityTarget(0.985))  # Images leave at every exit.
 
 
 def reset_exit_counts(tower: object) -> EarlyExitTower:
@@ -41,20 +48,20 @@ def reset_exit_counts(tower: object) -> EarlyExitTower:
 
 @pytest.mark.parametrize("thresholds", [(2.0, 2.0), (0.0, 0.0), (2.0, 0.0)])
 def test_image_takes_first_confident_exit(
-    thresholds: tuple[float, ...], tiny_model: VisionTransformer, sample_images: Array
+    thresholds: tuple[float, ...], small_model: VisionTransformer, sample_images: Array
 ) -> None:
     options = Options(exits=(1, 2), exit_sureness=thresholds, shortcuts=Shortcuts(merge=4))
-    tower = reset_exit_counts(build(tiny_model, options, sample_images).tower)
+    tower = reset_exit_counts(build(small_model, options, sample_images).tower)
     features = tower(sample_images)
-    assert features.shape == (24, 64, 192)
+    assert features.shape == (24, 64, DIM)
     first = thresholds.index(0.0) if 0.0 in thresholds else 2
     assert tower.exit_counts == [24 if stage == first else 0 for stage in range(3)]
 
 
-def test_last_stage_matches_baseline_without_shortcuts(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_last_stage_matches_baseline_without_shortcuts(small_model: VisionTransformer, sample_images: Array) -> None:
     options = Options(exits=(1, 3), exit_sureness=(2.0, 2.0), shortcuts=Shortcuts(is_bridged=True))
-    features = build(tiny_model, options, sample_images).tower(sample_images[:5])
-    assert np.abs(features - run_batched(tiny_model, torch.from_numpy(sample_images[:5])).numpy()).max() < 1e-5
+    features = build(small_model, options, sample_images).tower(sample_images[:5])
+    assert np.abs(features - run_batched(small_model, torch.from_numpy(sample_images[:5])).numpy()).max() < 1e-5
 
 
 def test_features_are_independent_of_batch(fitted: BuildResult, sample_images: Array) -> None:
@@ -66,9 +73,9 @@ def test_features_are_independent_of_batch(fitted: BuildResult, sample_images: A
 
 
 def test_thresholds_recalibrate_without_refitting(
-    fitted: BuildResult, tiny_model: VisionTransformer, sample_images: Array
+    fitted: BuildResult, three_blocks: VisionTransformer, sample_images: Array
 ) -> None:
-    other = build(tiny_model, EXITS, sample_images, required=FidelityTarget(0.5))
+    other = build(three_blocks, EXITS, sample_images, required=FidelityTarget(0.5))
     assert fitted.options.exit_sureness != other.options.exit_sureness
     assert fitted.exit_calibration is not None
     assert fitted.exit_calibration.compute_thresholds(FidelityTarget(0.5)) == pytest.approx(other.options.exit_sureness)
@@ -76,9 +83,9 @@ def test_thresholds_recalibrate_without_refitting(
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
 def test_exit_choice_matches_across_runtimes(
-    runtime: Runtime, fitted: BuildResult, tiny_model: VisionTransformer, sample_images: Array
+    runtime: Runtime, fitted: BuildResult, three_blocks: VisionTransformer, sample_images: Array
 ) -> None:
-    built = build(tiny_model, replace(fitted.options, runtime=runtime), sample_images)
+    built = build(three_blocks, replace(fitted.options, runtime=runtime), sample_images)
     assert set(built.files) == {"stage0", "leave0", "stage1", "leave1", "stage2"}
     worst = max(float(np.abs(built.tower(p[None]) - fitted.tower(p[None])).max()) for p in sample_images[:8])
     assert worst < 1e-2
@@ -119,7 +126,7 @@ def test_threshold_maximizes_exits_within_fidelity_target() -> None:
 def test_threshold_generalizes_to_unseen_images(tiny_model: VisionTransformer) -> None:
     """Early features look more accurate on the images that a bridge was fitted on than on unseen ones."""
     rng = np.random.default_rng(1)
-    sides = rng.choice((2, 4, 8), 240)
+    sides = rng.choice((2, 4, 8), 100)
     coarse = [torch.from_numpy(rng.normal(size=(1, 3, side, side)).astype(np.float32)) for side in sides]
     images = torch.cat([F.interpolate(image, (32, 32), mode="bicubic") for image in coarse]).numpy()
     options = Options(exits=(2,), shortcuts=Shortcuts(is_bridged=True))

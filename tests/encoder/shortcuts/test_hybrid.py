@@ -95,13 +95,13 @@ def test_a_hard_gate_in_training_has_the_soft_gates_gradient() -> None:
 
 
 def test_fitting_reduces_error_and_router_pruning_meets_target(
-    tiny_model: VisionTransformer, sample_images: Array
+    small_model: VisionTransformer, sample_images: Array
 ) -> None:
     pixels = torch.from_numpy(sample_images)[:24]
     with torch.no_grad():
-        expected = tiny_model(pixels)
-        routed = convert_to_hybrid(tiny_model, pixels, error_max=1e9)  # No layer uses attention.
-        zero_kernel = convert_to_hybrid(tiny_model, pixels, error_max=1e9)
+        expected = small_model(pixels)
+        routed = convert_to_hybrid(small_model, pixels, error_max=1e9)  # No layer uses attention.
+        zero_kernel = convert_to_hybrid(small_model, pixels, error_max=1e9)
         for layer in iter_hybrid_layers(zero_kernel):
             layer.kernel.zero_()
 
@@ -117,12 +117,12 @@ def test_fitting_reduces_error_and_router_pruning_meets_target(
 
 
 def test_an_image_that_the_kernel_cannot_approximate_gets_attention(
-    tiny_model: VisionTransformer, sample_images: Array
+    small_model: VisionTransformer, sample_images: Array
 ) -> None:
     pixels = torch.from_numpy(sample_images)[:24]
-    always = convert_to_hybrid(tiny_model, pixels, error_max=1e-9)
+    always = convert_to_hybrid(small_model, pixels, error_max=1e-9)
     with torch.no_grad():
-        assert torch.allclose(always(pixels), tiny_model(pixels), atol=1e-5)
+        assert torch.allclose(always(pixels), small_model(pixels), atol=1e-5)
     assert all(layer.activation_rate == 1 for layer in iter_hybrid_layers(always))
 
 

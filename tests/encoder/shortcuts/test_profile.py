@@ -24,16 +24,19 @@ from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
+from tests.encoder.small_vit import DIM, make_small_vit
+
 BASELINE = tiny.load()
 ORIGIN = Origin("edgecache/tiny", "edgecache/tiny", "1", BASELINE.identity.fingerprint.hex())
 EXIT_OPTIONS = Options(
-    Runtime.ONNX, Precision.INT8, Shortcuts(merge=4, is_bridged=True), exits=(2,), exit_sureness=(0.1234567890123,)
+    Runtime.ONNX, Precision.INT8, Shortcuts(merge=4, is_bridged=True), exits=(1,), exit_sureness=(0.1234567890123,)
 )
 
 
 def write_profile(directory: Path, model: VisionTransformer, options: Options, images: Array) -> Path:
     built = build(model, options, images)
-    profile = Profile(profiles.FORMAT, ORIGIN, (64, 192), TINY_PREPROCESSING, built.options, measured={"ms": 1.5})
+    shape = (64, model.shape.dim)
+    profile = Profile(profiles.FORMAT, ORIGIN, shape, TINY_PREPROCESSING, built.options, measured={"ms": 1.5})
     profiles.write(directory / "fast.toml", profile, built.files)
     return directory / "fast.toml"
 
@@ -45,8 +48,8 @@ def make_png() -> bytes:
 
 
 @pytest.fixture(scope="module")
-def exit_profile(tmp_path_factory: pytest.TempPathFactory, tiny_model: VisionTransformer, sample_images: Array) -> Path:
-    return write_profile(tmp_path_factory.mktemp("profile"), tiny_model, EXIT_OPTIONS, sample_images)
+def exit_profile(tmp_path_factory: pytest.TempPathFactory, sample_images: Array) -> Path:
+    return write_profile(tmp_path_factory.mktemp("profile"), make_small_vit(depth=2), EXIT_OPTIONS, sample_images)
 
 
 def test_profile_round_trip(exit_profile: Path) -> None:
@@ -64,7 +67,7 @@ async def test_worker_runs_profile_with_distinct_identity(exit_profile: Path) ->
         features = await worker.encode(make_png())
     finally:
         await worker.close()
-    assert features.shape == (64, 192)
+    assert features.shape == (64, DIM)
     assert description is not None
     assert description == describe_encoder(str(exit_profile))
     assert description.identity.name == "edgecache/tiny"

@@ -17,33 +17,34 @@ from edgecache.encoder.shortcuts.slim import slim_model
 from edgecache.encoder.workbench import candidates
 from edgecache.protocol.errors import InvalidValue
 
+from tests.encoder.small_vit import make_small_vit
+
 ON_ONNX = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True))
 
 
 @pytest.mark.parametrize(
     ("what", "nearest"),
     [
-        (SlimOptions(channels=0.75), 0.95),
-        (SlimOptions(rank=0.75), 0.7),
-        (SlimOptions(heads=2 / 3), 0.6),
-        (SlimOptions(kernels=(1,)), 0.8),
+        (SlimOptions(channels=0.75), 0.995),
+        (SlimOptions(rank=0.75), 0.97),
+        (SlimOptions(heads=2 / 3), 0.99),
+        (SlimOptions(kernels=(1,)), 0.995),
     ],
 )
-def test_exported_slim_model_approximates_baseline(
-    what: SlimOptions, nearest: float, tiny_model: VisionTransformer, sample_images: Array
-) -> None:
-    built = build(tiny_model, replace(ON_ONNX, slim=what), sample_images)
+def test_exported_slim_model_approximates_baseline(what: SlimOptions, nearest: float, sample_images: Array) -> None:
+    model = make_small_vit(depth=2)
+    built = build(model, replace(ON_ONNX, slim=what), sample_images)
     actual = np.concatenate([built.tower(image[None]) for image in sample_images[:8]])
-    expected = run_batched(tiny_model, torch.from_numpy(sample_images[:8]))
+    expected = run_batched(model, torch.from_numpy(sample_images[:8]))
     assert nearest < float(compute_cosines(torch.from_numpy(actual), expected).mean()) < 0.99999
 
 
-def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_a_slim_model_has_fewer_weights(small_model: VisionTransformer, sample_images: Array) -> None:
     pixels = torch.from_numpy(sample_images)
-    cut = slim_model(tiny_model, SlimOptions(heads=2 / 3, channels=0.5, rank=0.5), pixels)
-    weights = [sum(weight.numel() for weight in model.blocks.parameters()) for model in (cut, tiny_model)]
+    cut = slim_model(small_model, SlimOptions(heads=2 / 3, channels=0.5, rank=0.5), pixels)
+    weights = [sum(weight.numel() for weight in model.blocks.parameters()) for model in (cut, small_model)]
     assert weights[0] < 0.45 * weights[1]
-    assert slim_model(tiny_model, SlimOptions(), pixels) is tiny_model
+    assert slim_model(small_model, SlimOptions(), pixels) is small_model
 
 
 @pytest.mark.parametrize(
@@ -57,10 +58,10 @@ def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, sample_im
     ],
 )
 def test_invalid_slim_options_are_rejected(
-    options: Options, message: str, tiny_model: VisionTransformer, sample_images: Array
+    options: Options, message: str, small_model: VisionTransformer, sample_images: Array
 ) -> None:
     with pytest.raises(InvalidValue, match=message):
-        build(tiny_model, options, sample_images)
+        build(small_model, options, sample_images)
     with pytest.raises(InvalidValue, match=r"small_side 24 and kernels"):
         Options(slim=SlimOptions(kernels=(1,)), small_side=24)
 

@@ -30,7 +30,7 @@ from PIL import Image
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
-TEACHER = VitShape(stem=(), dim=24, depth=4, heads=3, classes=5, class_tokens=1)
+TEACHER = VitShape(stem=(), patch_side=8, dim=24, depth=4, heads=3, classes=5, class_tokens=1)
 
 
 def teacher() -> VisionTransformer:

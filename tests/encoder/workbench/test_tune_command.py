@@ -7,16 +7,21 @@ from pathlib import Path
 
 import pytest
 from edgecache.encoder.describe import describe_encoder
+from edgecache.encoder.description import Description
+from edgecache.encoder.load import load
+from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VitShape
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.shortcuts import profile
 from edgecache.encoder.shortcuts.build import BuildResult
 from edgecache.encoder.shortcuts.options import Options
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
+from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.workbench import candidates, cli, trials, workload
 from edgecache.encoder.worker.worker import EncoderWorker
 
 from ..conftest import PHOTOS
+from ..small_vit import DIM, make_small_vit
 
 
 @pytest.fixture(autouse=True)
@@ -29,9 +34,24 @@ def _few_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(candidates, "list_combinations", lambda _shape: [])
 
 
-async def test_tune_writes_loadable_profile(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.fixture
+def spec(tmp_path: Path) -> str:
+    """A model that is quick to fit and export."""
+    path = tmp_path / "small.safetensors"
+    vit_file.save(make_small_vit(depth=2), path, TINY_PREPROCESSING)
+    return f"vit:{path}"
+
+
+@pytest.fixture
+def inputs(spec: str) -> list[str]:
+    return ["--encoder", spec, "--images", str(PHOTOS)]
+
+
+async def test_tune_writes_loadable_profile(
+    inputs: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     out = tmp_path / "fast.toml"
-    arguments = ["--images", str(PHOTOS), "--out", str(out), "--min-cosine", "0.98", "--runtime", "onnx"]
+    arguments = [*inputs, "--out", str(out), "--min-cosine", "0.98", "--runtime", "onnx"]
     assert cli.main(["tune", *arguments, "--json", str(tmp_path / "rows.json")]) == 0
     captured = capsys.readouterr()
     assert f"edgecache-node --encoder {out}" in captured.out
@@ -41,14 +61,14 @@ async def test_tune_writes_loadable_profile(tmp_path: Path, capsys: pytest.Captu
     assert (tmp_path / "rows.json").exists()
     worker = EncoderWorker(str(out), threads=1)
     try:
-        assert (await worker.encode((PHOTOS / "chelsea.png").read_bytes())).shape == (64, 192)
+        assert (await worker.encode((PHOTOS / "chelsea.png").read_bytes())).shape == (64, DIM)
     finally:
         await worker.close()
 
 
-def test_unreachable_target_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_target_is_an_error(inputs: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = str(tmp_path / "fast.toml")
-    common = ["tune", "--images", str(PHOTOS), "--runtime", "onnx", "--out"]
+    common = ["tune", *inputs, "--runtime", "onnx", "--out"]
     for arguments, message in (
         ([out, "--max-ms", "0.0001"], "ms, above --max-ms 0.0001"),
         ([out, "--min-cosine", "1.5"], "--min-cosine 1.5: expected above 0, at most 1"),
@@ -61,8 +81,8 @@ def test_unreachable_target_is_an_error(tmp_path: Path, capsys: pytest.CaptureFi
     assert "--images" in capsys.readouterr().err
 
 
-def test_a_bench_prints_every_column_of_every_row(capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(["bench", "--images", str(PHOTOS)]) == 0
+def test_a_bench_prints_every_column_of_every_row(inputs: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["bench", *inputs]) == 0
     table = capsys.readouterr().out.splitlines()
     assert len(table) == 2 + 4
     assert all(cell.strip() for line in table for cell in line.strip("|").split("|"))
@@ -70,7 +90,7 @@ def test_a_bench_prints_every_column_of_every_row(capsys: pytest.CaptureFixture[
 
 
 def test_ctrl_c_keeps_the_rows_that_were_measured(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    inputs: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     original_build = workload.Workload.build
 
@@ -81,10 +101,10 @@ def test_ctrl_c_keeps_the_rows_that_were_measured(
 
     monkeypatch.setattr(workload.Workload, "build", interrupted)
     out, rows = tmp_path / "fast.toml", tmp_path / "rows.json"
-    assert cli.main(["tune", "--images", str(PHOTOS), "--out", str(out), "--json", str(rows)]) == cli.INTERRUPTED
+    assert cli.main(["tune", *inputs, "--out", str(out), "--json", str(rows)]) == cli.INTERRUPTED
     assert profile.read(out).options.is_full_model
     assert len(json.loads(rows.read_text())["results"]) == 2
-    assert cli.main(["bench", "--no-memory", "--images", str(PHOTOS)]) == cli.INTERRUPTED
+    assert cli.main(["bench", "--no-memory", *inputs]) == cli.INTERRUPTED
     assert "onnx float32" in capsys.readouterr().out
 
 
@@ -129,7 +149,7 @@ def test_the_bundled_model_has_candidates_of_every_kind(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(("token_cosine", "merge"), [("-1", 2), ("0.9999", 0)])
 def test_worst_token_rejects_a_shortcut_that_the_mean_accepts(
-    token_cosine: str, merge: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    token_cosine: str, merge: int, spec: str, inputs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def each_faster_than_the_last(self: trials.TrialRunner, _: BuildResult) -> tuple[float, object]:
         return 10.0 - len(self.rows), self.workload.eval_set.pixels
@@ -137,6 +157,7 @@ def test_worst_token_rejects_a_shortcut_that_the_mean_accepts(
     monkeypatch.setattr(trials.TrialRunner, "_measure_latency", each_faster_than_the_last)
     out = tmp_path / "fast.toml"
     limits = ["--min-cosine", "0.98", "--min-token-cosine", token_cosine]
-    assert cli.main(["tune", "--images", str(PHOTOS), "--out", str(out), *limits]) == 0
+    assert cli.main(["tune", *inputs, "--out", str(out), *limits]) == 0
     assert profile.read(out).options == Options(Runtime.ONNX, shortcuts=Shortcuts(merge=merge))
-    assert (describe_encoder(str(out)) == describe_encoder("edgecache/tiny")) == (merge == 0)
+    baseline = load(spec)
+    assert (describe_encoder(str(out)) == Description(baseline.identity, baseline.shape)) == (merge == 0)
