@@ -42,7 +42,8 @@ def test_invalid_factory_is_a_permanent_error(source: str, message: str) -> None
         ("onnx:some.onnx", "onnxruntime", "onnx"),
     ],
 )
-def test_missing_dependency_error_names_extra(spec: str, missing: str, extra: str) -> None:
+def test_missing_dependency_error_names_extra(spec: str, missing: str, extra: str, tmp_path: Path) -> None:
+    (tmp_path / "torch.py").touch()  # The real one would take seconds to import before transformers is missed.
     script = f"import sys; sys.modules[{missing!r}] = None; from edgecache.encoder.load import load; load({spec!r})"
-    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    result = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert f"InvalidValue: {missing} is not installed: {install_command(extra)}" in result.stderr

@@ -222,9 +222,27 @@ def test_progress_shows_fraction_done_and_time_left(capsys: pytest.CaptureFixtur
     assert re.search(r"20%.* 200/1,000 \[\d\d:\d\d left, .*image/s, 100 encoded\]", second)
 
 
-# -- the command, with the bundled encoder ----------------------------------------------------------------------
+# -- the command ------------------------------------------------------------------------------------------------
 
 BUILD = "import sys; from edgecache.encoder.workbench.cli import main; sys.exit(main(sys.argv[1:]))"
+
+
+# The command keeps two batches in flight, so it submits the third only after it has collected the first.
+SLOW_ENCODER = """
+import pathlib, time
+import numpy as np
+from edgecache.protocol.keys import EncoderIdentity
+
+class Encoder:
+    identity, shape, batches = EncoderIdentity.declared("slow", "1"), (2, 16), 0
+
+    def encode_batch(self, images):
+        self.batches += 1
+        if self.batches == 3:
+            pathlib.Path("collected").touch()
+        time.sleep(0.2)
+        return [np.ones(self.shape, np.float32) for _ in images]
+"""
 
 
 def command(*arguments: object) -> subprocess.CompletedProcess[str]:
@@ -261,13 +279,14 @@ def test_the_command_builds_a_library_that_a_node_finds(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_exits_and_keeps_finished_work(tmp_path: Path) -> None:
-    directory, bucket = photos(tmp_path / "photos", 3000), tmp_path / "bucket"
-    argv = [sys.executable, "-c", BUILD, "library", "build", directory, "--to", f"file://{bucket}", "--processes", "1"]
-    process = subprocess.Popen([str(word) for word in argv], stderr=subprocess.PIPE, text=True, start_new_session=True)
+    (tmp_path / "slow.py").write_text(SLOW_ENCODER)
+    paths, bucket = images(tmp_path, *(f"image {number}" for number in range(1000))), tmp_path / "bucket"
+    argv = [sys.executable, "-c", BUILD, "library", "build", ".", "--to", f"file://{bucket}", "--processes", "1"]
+    argv += ["--encoder", "module:slow:Encoder"]
+    process = subprocess.Popen(argv, cwd=tmp_path, stderr=subprocess.PIPE, text=True, start_new_session=True)
     deadline = time.monotonic() + 60
-    while not (bucket / "encoders").exists() and time.monotonic() < deadline:  # Wait for encoding to start.
+    while not (tmp_path / "collected").exists() and time.monotonic() < deadline:
         time.sleep(0.05)
-    time.sleep(2.0)
     os.killpg(process.pid, signal.SIGINT)  # Signal the process group, as a terminal does.
     _, errors = process.communicate(timeout=30)
     assert process.returncode == cli.INTERRUPTED
@@ -276,7 +295,7 @@ def test_ctrl_c_exits_and_keeps_finished_work(tmp_path: Path) -> None:
     footer = Footer.parse(
         pack_file.read_bytes()[-FOOTER_BYTES:], pack_file.stat().st_size, bytes.fromhex(pack_file.parent.name)
     )
-    assert 0 < footer.entries < 3000
+    assert 0 < footer.entries < len(paths)
 
 
 def test_usage_error_prints_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
