@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from edgecache.simulations.machines.process_memory import freeze_heap, reduce_gc_frequency
+
+
+@pytest.fixture(autouse=True)
+def _freeze_again() -> Iterator[None]:
+    """These tests undo the `gc.freeze()` of conftest.py, which would slow down every later full collection."""
+    yield
+    gc.freeze()
 
 
 def test_run_restores_gc_settings() -> None:
