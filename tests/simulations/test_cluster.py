@@ -6,6 +6,7 @@ import asyncio
 
 import numpy as np
 import pytest
+from edgecache.node.discovery import bootstrapper, membership
 from edgecache.node.discovery.connection_pool import BROADCAST_DIAL_WAIT_S, BROADCAST_WAIT_S_MIN, CONNECTION_IDLE_S
 from edgecache.node.discovery.membership import MemberState
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
@@ -17,6 +18,8 @@ from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
+
+from tests.seeds import soaked
 
 IMAGES = [f"image {number}".encode() for number in range(40)]
 
@@ -301,7 +304,7 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
 # -- device failures --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 5))])
 def test_acknowledged_features_survive_node_crash(seed: int) -> None:
     @in_virtual_time
     async def scenario() -> None:
@@ -384,12 +387,14 @@ async def test_cluster_merges_after_partition() -> None:
 
 
 @in_virtual_time
-async def test_cluster_merges_after_long_partition_without_mdns() -> None:
+async def test_cluster_merges_after_long_partition_without_mdns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership, "REAP_AFTER_S", 240.0)
+    monkeypatch.setattr(bootstrapper, "GIVE_UP_AFTER_S", 240.0)
     async with Cluster(4) as cluster:
         for left in ("n0", "n1"):
             for right in ("n2", "n3"):
                 cluster.network.cut(left, right)
-        await asyncio.sleep(2 * 3600)
+        await asyncio.sleep(membership.REAP_AFTER_S + bootstrapper.GIVE_UP_AFTER_S + 60)
         assert len(cluster.nodes[0].membership.all()) == 1  # The other members have been reaped.
         cluster.network.heal()
         assert await cluster.wait_until(cluster.membership_converged, timeout_s=180) < 120

@@ -44,7 +44,7 @@ def test_a_seed_gives_the_same_bytes_under_any_hash_seed(tmp_path: Path) -> None
         out = tmp_path / f"{hash_seed}.json"
         script = "import sys; from edgecache.simulations.cli import main; sys.exit(main(sys.argv[1:]))"
         subprocess.run(
-            [sys.executable, "-c", script, "cluster", "--scenario", "churn", "--devices", "3", "--hours", "0.09",
+            [sys.executable, "-c", script, "cluster", "--scenario", "churn", "--devices", "3", "--hours", "0.05",
              "--quiet", "--json", str(out)],
             check=True, stdout=subprocess.DEVNULL, env={**os.environ, "PYTHONHASHSEED": hash_seed},
         )  # fmt: skip

@@ -13,6 +13,8 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.seeds import soaked
+
 from .test_restart import Devices
 
 IMAGE = b"a photograph"
@@ -99,7 +101,7 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
         assert found is not None
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 12))])
 def test_nodes_converge_after_random_partitions_and_deletes(seed: int) -> None:
     @in_virtual_time
     async def scenario() -> None:

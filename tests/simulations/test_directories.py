@@ -50,6 +50,15 @@ def test_keys_propagate_within_two_probe_rounds() -> None:
     run(day())
 
 
+async def _wait_for_directories(cluster: Cluster, timeout_s: int) -> None:
+    """Compare the directories only once a second, since each comparison hashes every key."""
+    for _ in range(timeout_s):
+        if cluster.directories_converged():
+            return
+        await asyncio.sleep(1)
+    assert cluster.directories_converged()
+
+
 def test_new_peers_exchange_directories() -> None:
     async def day() -> None:
         async with Cluster(50) as cluster:  # a round of probes takes 49 s
@@ -74,7 +83,7 @@ def test_directories_survive_packet_loss_restarts_and_partitions() -> None:
         async with Cluster(6, link=lambda index: LOSSY) as cluster:
             for index, node in enumerate(cluster.nodes):
                 _store(node, range(100 * index, 100 * index + 150))
-            await cluster.wait_until(cluster.directories_converged, 60.0)
+            await _wait_for_directories(cluster, 60)
             await cluster.crash(0)
             await asyncio.sleep(15.0)
             assert all(cluster.nodes[0].id not in node.directory.holders(_features(3).key.packed)
@@ -87,7 +96,7 @@ def test_directories_survive_packet_loss_restarts_and_partitions() -> None:
             await asyncio.sleep(20.0)
             cluster.network.heal()
             await cluster.wait_until(cluster.membership_converged, 60.0)
-            await cluster.wait_until(cluster.directories_converged, 60.0)
+            await _wait_for_directories(cluster, 60)
 
     run(day())
 

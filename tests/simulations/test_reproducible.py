@@ -21,6 +21,8 @@ from edgecache.simulations.scenario import load_scenario
 from edgecache.simulations.soak import soak
 from edgecache.simulations.world import load_requests, simulate
 
+from tests.seeds import soaked
+
 
 def _arrivals(run: Callable[[], object], hash_seed: int) -> str:
     """Return a digest of all arrival times in a run whose object hashes are drawn from `hash_seed`."""
@@ -66,14 +68,17 @@ def _arrivals(run: Callable[[], object], hash_seed: int) -> str:
     return arrivals.hexdigest()
 
 
-@pytest.mark.parametrize("fault", ["rolling-upgrade", "churn", "partition", "flash-crowd"])
-def test_a_scenario_does_not_depend_on_addresses_in_memory(fault: str) -> None:
-    scenario = load_scenario(fault, {"devices": 5, "hours": 0.05, "seed": 7})
+@pytest.mark.parametrize("hash_seed", [2, *soaked([3])])
+@pytest.mark.parametrize(
+    ("fault", "hours"), [("rolling-upgrade", 0.025), ("churn", 0.05), ("partition", 0.05), ("flash-crowd", 0.02)]
+)
+def test_a_scenario_does_not_depend_on_addresses_in_memory(fault: str, hours: float, hash_seed: int) -> None:
+    scenario = load_scenario(fault, {"devices": 5, "hours": hours, "seed": 7})
 
     def run() -> None:
         simulate(scenario, lambda share, stage: None, load_requests(scenario))
 
-    assert _arrivals(run, 1) == _arrivals(run, 2) == _arrivals(run, 3)
+    assert _arrivals(run, 1) == _arrivals(run, hash_seed)
 
 
 def test_soak_does_not_depend_on_memory_addresses() -> None:

@@ -12,6 +12,8 @@ from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
 
+from tests.seeds import soaked
+
 IMAGES = [b"photograph %d" % number for number in range(20)]
 SIZE = 5
 
@@ -27,7 +29,7 @@ def expected(array: NDArray[np.float32], version: str) -> NDArray[np.float32]:
     return array * np.float32(10 ** int(version))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 6))])
 def test_every_response_matches_version_of_its_node(seed: int) -> None:
     @in_virtual_time
     async def scenario() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,8 @@ from edgecache.simulations.world import InvariantViolation
 
 from tests.seeds import soaked
 
+MINUTES = 0.6
+
 
 @pytest.fixture(autouse=True)
 def _quiet() -> Iterator[None]:
@@ -24,15 +27,20 @@ def _quiet() -> Iterator[None]:
     logger.setLevel(level)
 
 
+@functools.cache
+def events_of(seed: int) -> dict[str, int]:
+    return soak.soak(seed, MINUTES)
+
+
 @pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 12))])
 def test_soak_violates_no_invariant(seed: int) -> None:
-    events = soak.soak(seed, minutes=0.6)
+    events = events_of(seed)
     assert events["get"] > 100
     assert len(events) > 7
 
 
 def test_soak_is_deterministic() -> None:
-    assert soak.soak(3, 0.5) == soak.soak(3, 0.5)
+    assert soak.soak(1, MINUTES) == events_of(1)
 
 
 def test_wrong_features_are_reported_with_seed(
@@ -59,6 +67,6 @@ def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_command_prints_the_events(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    assert cli.main(["soak", "--seeds", "1", "--minutes", "0.2", "--quiet"]) == 0
+    assert cli.main(["soak", "--seeds", "1", "--first", "12", "--minutes", "0.2", "--quiet"]) == 0
     assert "1 seeds of 0.2 virtual minutes, no invariant violated: " in capsys.readouterr().out
     assert cli.main(["soak", "--seeds", "0"]) == 2

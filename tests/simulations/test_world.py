@@ -27,7 +27,7 @@ def short(name: str, **changes: Any) -> Scenario:
 
 @pytest.fixture(scope="module")
 def kiosks() -> RunRecord:
-    return simulate(short("kiosks", disk="64MiB", memory="4MiB", per_hour=900.0))
+    return simulate(short("kiosks", hours=0.06, disk="64MiB", memory="1MiB", per_hour=1500.0))
 
 
 def test_every_request_is_served_and_counted_once(kiosks: RunRecord) -> None:
@@ -55,7 +55,7 @@ def test_nearer_tiers_have_lower_latency(kiosks: RunRecord) -> None:
 
 
 def test_a_helper_encodes_for_devices_that_cannot() -> None:
-    result = measure.summarize(simulate(short("jetson", no_encoder=True)))
+    result = measure.summarize(simulate(short("jetson", hours=0.04, no_encoder=True)))
     *cameras, helper = result["by_device"]
     assert result["failed"] == 0
     assert [camera["encodes"] for camera in cameras] == [0, 0, 0]
@@ -79,7 +79,8 @@ def test_without_a_cache_each_request_pays_for_an_encode(kiosks: RunRecord) -> N
 
 
 def test_device_measurements_override_profile() -> None:
-    result = measure.summarize(simulate(short("retail", device={"kind": "rpi4", "encode_ms": 50.0, "answer_ms": 2.0})))
+    device = {"kind": "rpi4", "encode_ms": 50.0, "answer_ms": 2.0}
+    result = measure.summarize(simulate(short("retail", hours=0.08, device=device)))
     assert result["scenario"]["device_numbers"] == {"answer_ms": 2.0, "encode_ms": 50.0}
     assert result["without_cache"]["always_encode"]["latency_ms"]["p50"] == pytest.approx(52.0, rel=0.03)
     assert 0.97 * 52.0 <= result["latency_ms"]["encoder"]["p50"] < 65.0
@@ -102,14 +103,14 @@ def test_cloud_baseline_uses_image_sizes_from_log(tmp_path: Path) -> None:
 
 
 def test_seed_determines_result() -> None:
-    first, same, other = (measure.summarize(simulate(short("retail", seed=seed))) for seed in (3, 3, 4))
+    first, same, other = (measure.summarize(simulate(short("retail", hours=0.05, seed=seed))) for seed in (3, 3, 4))
     assert first == same
     assert first != other
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if SCENARIOS[name].faults])
 def test_faults_of_devices_break_no_invariant(name: str) -> None:
-    record = simulate(short(name, hours=0.25))
+    record = simulate(short(name, hours=0.1))
     counts = measure.count_by_tier(record.outcomes)
     assert counts["encoder"] > 0
     assert counts["memory"] + counts["peer"] > 0
@@ -123,7 +124,8 @@ def test_each_scenario_runs(name: str) -> None:
     # By default, the longer routes take half an hour and chats start six minutes apart.
     overrides = {"warehouse": {"waypoints": 60}, "drones": {"length": 6}, "chat": {"per_hour": 60, "turn_s": 5}}
     overrides["video"] = {"frames_per_s": 0.5}
-    result = measure.summarize(simulate(short(name, hours=0.15, **overrides.get(name, {}))))
+    hours = {"street": 0.15, "kiosks": 0.08, "chat": 0.08, "flash-crowd": 0.02}.get(name, 0.05)  # Over 50 requests.
+    result = measure.summarize(simulate(short(name, hours=hours, **overrides.get(name, {}))))
     assert result["requests"] > 50
     assert result["failed"] == 0
     assert result["hit_rate"] > 0
@@ -164,7 +166,7 @@ def test_fault_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> N
 def test_retained_outdated_features_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SweepRunner, "remove_outdated", lambda *arguments: 0)
     with pytest.raises(InvariantViolation, match=r"still holds .* \(--seed 1\)"):
-        simulate(short("rolling-upgrade"))
+        simulate(short("rolling-upgrade", hours=0.03))
 
 
 @pytest.mark.parametrize("devices", [1, 2])

@@ -8,8 +8,7 @@ import msgspec
 import pytest
 from edgecache.client.cli.doctor import check_members
 from edgecache.common.discovery.address_book import PEERS_MAX, AddressBook, SavedPeer
-from edgecache.node.discovery import connection_pool
-from edgecache.node.discovery.membership import REAP_AFTER_S
+from edgecache.node.discovery import bootstrapper, connection_pool, membership
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.monitoring.fleet import describe_fleet
 from edgecache.node.tiers.identity import Identity
@@ -33,12 +32,15 @@ async def unanswered(node):
 
 @pytest.mark.parametrize("how", ["shut_down", "kill"])
 @in_virtual_time
-async def test_server_is_named_however_long_ago_it_went(how):
+async def test_server_is_named_however_long_ago_it_went(how, monkeypatch):
+    monkeypatch.setattr(membership, "REAP_AFTER_S", 240.0)
+    monkeypatch.setattr(bootstrapper, "GIVE_UP_AFTER_S", 240.0)
     async with (fleet := server_and_cameras()).cluster as cluster:
         await load(cluster.nodes[SERVER], range(COUNT))
         await getattr(fleet, how)(SERVER)
         assert await unanswered(cluster.nodes[1]) == {"n0"}
-        await asyncio.sleep(REAP_AFTER_S + 60)
+        await asyncio.sleep(membership.REAP_AFTER_S + 60)
+        assert cluster.nodes[2].membership.get(cluster.nodes[SERVER].id) is None
         await fleet.shut_down(1)
         await cluster.restart(1)
         await cluster.join()

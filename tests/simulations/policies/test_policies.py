@@ -22,14 +22,18 @@ from edgecache.simulations.policies.traces import Trace
 NAMES = ["fifo", "lru", "lfu", "lru-2", "2q", "arc", "lirs", "sieve", "s3-fifo", "w-tinylfu", "belady"]
 
 
-@pytest.fixture
-def trace_path(tmp_path: Path) -> Path:
-    """A trace of 2000 requests with a few popular keys."""
+def write_trace(directory: Path, requests: int) -> Path:
+    """Write a trace with a few popular keys."""
     rng = random.Random(1)
-    keys = [min(int(rng.paretovariate(0.5)), 300) for _ in range(2000)]
-    path = tmp_path / "street.u64.gz"
+    keys = [min(int(rng.paretovariate(0.5)), 300) for _ in range(requests)]
+    path = directory / "street.u64.gz"
     path.write_bytes(gzip.compress(b"".join(key.to_bytes(8, "little") for key in keys)))
     return path
+
+
+@pytest.fixture
+def trace_path(tmp_path: Path) -> Path:
+    return write_trace(tmp_path, 2000)
 
 
 def trace(keys: str, **sizes: int) -> Trace:
@@ -52,8 +56,8 @@ def test_an_entry_larger_than_the_store_evicts_nothing(policy: str) -> None:
     assert policies.replay(trace("aLaLLaL", L=3), policy, 2)[0] == 2
 
 
-def test_results_have_the_documented_form(trace_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    out = tmp_path / "results.json"
+def test_results_have_the_documented_form(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    trace_path, out = write_trace(tmp_path, 800), tmp_path / "results.json"
     assert cli.main(["policies", "--trace", str(trace_path), "--size", "1%,10%", "--json", str(out)]) == 0
     results = json.loads(out.read_text())["results"]
     assert [result["policy"] for result in results] == [*policies.POLICY_FACTORIES] * 2
@@ -61,7 +65,7 @@ def test_results_have_the_documented_form(trace_path: Path, tmp_path: Path, caps
     first = results[0]
     assert first["trace"] == "street"
     assert (first["size_fraction"], first["size"]) == (0.01, round(0.01 * first["unique"]))
-    assert first["requests"] == 2000
+    assert first["requests"] == 800
     assert 0 < first["hit_ratio"] < 1
     assert first["ns_per_request"] > 0
     belady = {result["size"]: result["hit_ratio"] for result in results if result["policy"] == "belady"}

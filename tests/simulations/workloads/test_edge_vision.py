@@ -84,7 +84,7 @@ def test_requests_are_bursty_and_passersby_never_return() -> None:
 
 @pytest.mark.parametrize(("overlap", "low", "high"), [(0, 0, 0), (0.3, 0.2, 0.4), (1, 1, 1)])
 def test_overlap_sets_fraction_of_shared_objects(overlap: float, low: float, high: float) -> None:
-    site = EdgeVision(things_per_scene=300, overlap=overlap, zipf=0, passers_by=0, tour_views=0, restocked=0)
+    site = EdgeVision(days=1, things_per_scene=300, overlap=overlap, zipf=0, passers_by=0, tour_views=0, restocked=0)
     requests = generate(site)
     by_site = sum(request.key.split("/")[2] == "site" for request in requests) / len(requests)
     assert low <= by_site <= high

@@ -45,7 +45,7 @@ def test_workloads_are_deterministic(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_higher_overlap_shares_more_images(name: str) -> None:
-    recorded = {"novel": 0.2} if name == "video" else {}  # Live frames are never shared.
+    recorded = {"novel": 0.2, "hours": 1.0} if name == "video" else {}  # Live frames are never shared.
     less, more = (shared_fraction(generate(name, overlap=overlap, **recorded)) for overlap in (0.1, 0.9))
     assert more > less + 0.2
 
