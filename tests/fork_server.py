@@ -18,7 +18,9 @@ import types
 JOB_BYTES_MAX = 1 << 18
 PR_SET_PDEATHSIG = 1
 # The prefixes of variables that the interpreter or a library reads only at startup, which a fork would ignore.
-STARTUP_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "TMP", "HOME", "XDG_", "SSL_", "OMP_", "HF_", "CUDA_")
+STARTUP_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "TMP", "SSL_", "HF_")
+# `ip netns exec` replaces both: the mount namespace shows the device's interfaces in /sys.
+NAMESPACES = ("net", "mnt")
 
 
 def serve(path: str) -> socket.socket:
@@ -38,9 +40,9 @@ def serve(path: str) -> socket.socket:
 
 
 def fork(launcher: socket.socket, started_with: dict[str, str]) -> list[str]:
-    """Fork with the launcher's streams, directory and environment. Only the fork returns, with its arguments."""
+    """Fork with the launcher's streams, namespaces, priority, directory and environment. Only the fork returns."""
     job, streams, _, _ = socket.recv_fds(launcher, JOB_BYTES_MAX, 3)
-    arguments, directory, environment = marshal.loads(job)  # noqa: S302
+    launcher_pid, arguments, directory, environment = marshal.loads(job)  # noqa: S302
     changes = environment.items() ^ started_with.items()
     if any(name.startswith(STARTUP_VARIABLES) for name, _ in changes):
         launcher.send(b"0")  # The launcher starts a new interpreter instead.
@@ -53,11 +55,24 @@ def fork(launcher: socket.socket, started_with: dict[str, str]) -> list[str]:
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
+    join_namespaces(launcher_pid)
+    with contextlib.suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, launcher_pid))
     os.chdir(directory)
     for name in started_with.keys() - environment.keys():
         del os.environ[name]
     os.environ.update(environment)
     return arguments
+
+
+def join_namespaces(pid: int) -> None:
+    """Enter those `NAMESPACES` of the process `pid` that differ from ours."""
+    for kind in NAMESPACES:
+        path = f"/proc/{pid}/ns/{kind}"
+        if not os.path.samefile(path, f"/proc/self/ns/{kind}"):
+            with open(path, "rb") as namespace:
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
+                    raise OSError(ctypes.get_errno(), f"cannot enter {path}")
 
 
 def supervise(pid: int, launcher: socket.socket) -> None:
@@ -79,18 +94,25 @@ def supervise(pid: int, launcher: socket.socket) -> None:
 
 
 def run(arguments: list[str]) -> None:
-    """Run `-c PROGRAM`, `-m MODULE` or a script as the interpreter would."""
-    first, *rest = arguments
+    """Run `-c PROGRAM`, `-m MODULE` or a script as the interpreter would. `-P` may precede the first two."""
+    is_safe_path = arguments[0] == "-P"
+    first, *rest = arguments[1:] if is_safe_path else arguments
+    del sys.path[0]
     if first == "-c":
-        sys.argv, sys.path[0] = [first, *rest[1:]], ""
+        sys.argv = [first, *rest[1:]]
+        if not is_safe_path:
+            sys.path.insert(0, "")
         main = sys.modules["__main__"] = types.ModuleType("__main__")
         exec(compile(rest[0], "<string>", "exec", dont_inherit=True), vars(main))  # noqa: S102
     elif first == "-m":
-        sys.argv, sys.path[0] = rest, os.getcwd()
+        sys.argv = rest
+        if not is_safe_path:
+            sys.path.insert(0, os.getcwd())
         sys.modules.pop(rest[0], None)
         runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
     else:
-        sys.argv, sys.path[0] = arguments, os.path.dirname(os.path.abspath(first))
+        sys.argv = arguments
+        sys.path.insert(0, os.path.dirname(os.path.abspath(first)))
         runpy.run_path(first, run_name="__main__")
 
 

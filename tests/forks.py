@@ -3,8 +3,8 @@
     subprocess.run([forks.EDGECACHE.python, "-c", CLIENT, "status"])
 
 Imports take most of the time of a node or a command in a test. A fork gets the caller's arguments, standard streams,
-working directory and environment, but the server's modules, hash seed, namespaces, limits and process group. Tests of
-those, and of startup or memory use, must therefore run `sys.executable`.
+network, mounts, priority, working directory and environment, but the server's modules, hash seed, thread counts, limits
+and process group. Tests of those, and of startup or memory use, must therefore run `sys.executable`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +28,21 @@ import _signal, _socket, marshal, os, sys
 report = os.environ.pop("FORK_PID_DESCRIPTOR", None)
 server = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
 server.connect({path!r})
+_signal.pthread_sigmask(_signal.SIG_BLOCK, [_signal.SIGUSR1])
 streams = b"".join(number.to_bytes(4, sys.byteorder) for number in range(3))
-job = marshal.dumps((sys.argv[1:], os.getcwd(), dict(os.environ)))
+job = marshal.dumps((os.getpid(), sys.argv[1:], os.getcwd(), dict(os.environ)))
 server.sendmsg([job], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)])
 pid = int(server.recv(16))
 if report:
     os.write(int(report), b"%d" % (pid or os.getpid()))
     os.close(int(report))
+def forward(number, _):
+    try:
+        os.kill(pid, number)
+    except ProcessLookupError:
+        pass
+_signal.signal(_signal.SIGUSR1, forward)
+_signal.pthread_sigmask(_signal.SIG_UNBLOCK, [_signal.SIGUSR1])
 if not pid:
     os.execv({python!r}, [{python!r}, *sys.argv[1:]])
 status = int(server.recv(16))
@@ -54,7 +63,10 @@ class ForkServer:
 
     @functools.cached_property
     def python(self) -> str:
-        """An executable that takes `-c PROGRAM`, `-m MODULE` or a script. Any signal to it kills the fork."""
+        """An executable that takes `-c PROGRAM`, `-m MODULE` or a script.
+
+        It forwards SIGUSR1, with which a node cancels its worker's batch. Any other signal to it kills the fork.
+        """
         if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
             return sys.executable
         cleanup = contextlib.ExitStack()
@@ -70,11 +82,14 @@ class ForkServer:
         assert server.stdout.readline() == b"ready\n"
         return str(launcher)
 
-    def start(self, arguments: list[str], **options: Any) -> subprocess.Popen[Any]:
-        """Start `python` with `arguments` and the `options` of `Popen`. The fork itself receives any signals."""
+    def start(self, arguments: list[str], prefix: Sequence[str] = (), **options: Any) -> subprocess.Popen[Any]:
+        """Start `python` with `arguments` and the `options` of `Popen`. The fork itself receives any signals.
+
+        `prefix` is a command that executes the rest, such as `ip netns exec NAME`.
+        """
         if self.python == sys.executable:
-            return subprocess.Popen([sys.executable, *arguments], **options)
-        return _Fork([self.python, *arguments], **options)
+            return subprocess.Popen([*prefix, sys.executable, *arguments], **options)
+        return _Fork([*prefix, self.python, *arguments], **options)
 
 
 class _Fork(subprocess.Popen):
@@ -95,6 +110,14 @@ class _Fork(subprocess.Popen):
 
 
 EDGECACHE = ForkServer(
-    "edgecache.node.daemon.process", "edgecache.client.cli.main", "edgecache.client.client", "uvloop"
+    "edgecache.node.daemon.process",
+    "edgecache.client.cli.main",
+    "edgecache.client.client",
+    "edgecache.common.network.certificates",
+    "edgecache.encoder.load",
+    "uvloop",
 )
-"""For nodes and commands."""
+"""For nodes, commands and workers."""
+
+TORCH = ForkServer("edgecache.encoder.load", "edgecache.encoder.models.tiny")
+"""For workers that run `edgecache/tiny`. Importing torch takes each of them two seconds."""

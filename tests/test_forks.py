@@ -33,6 +33,28 @@ def test_startup_variable_gets_a_new_interpreter(variables, is_forked):
     assert subprocess.check_output(command, env=os.environ | variables, text=True) == f"{is_forked}\n"
 
 
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="-P is new in Python 3.11")
+@pytest.mark.parametrize("flags", [[], ["-P"]])
+def test_fork_has_the_import_path_of_a_new_interpreter(flags):
+    arguments = [*flags, "-c", "import sys; print(sys.path[0])"]
+    fresh = subprocess.check_output([sys.executable, *arguments])
+    assert subprocess.check_output([forks.EDGECACHE.python, *arguments]) == fresh
+
+
+def test_fork_has_the_priority_of_its_caller():
+    arguments = ["-c", "import os; print(os.nice(0))"]
+    fresh = subprocess.check_output(["nice", sys.executable, *arguments])
+    assert subprocess.check_output(["nice", forks.EDGECACHE.python, *arguments]) == fresh
+
+
+def test_launcher_forwards_the_signal_that_cancels_a_batch():
+    program = f"import signal, sys; signal.signal(signal.SIGUSR1, lambda *_: sys.exit(7)); {WAITS}"
+    with subprocess.Popen([forks.EDGECACHE.python, "-c", program], stdout=subprocess.PIPE) as launcher:
+        launcher.stdout.readline()
+        launcher.send_signal(signal.SIGUSR1)
+        assert launcher.wait() == 7
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_signal_reaches_the_fork_before_wait_returns(number):
     with forks.EDGECACHE.start(["-c", WAITS], stdout=subprocess.PIPE) as process:

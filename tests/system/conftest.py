@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import forks
 from tests.system.lan import Lan
 from tests.system.nodes import Nodes
 
@@ -45,7 +46,10 @@ def lan() -> Iterator[Lan]:
 
 @pytest.fixture
 def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path, is_forked=not request.node.get_closest_marker("unforked"))
+    if request.node.get_closest_marker("unforked"):
+        nodes = Nodes(tmp_path)
+    else:
+        nodes = Nodes(tmp_path, is_forked=True, workers=forks.EDGECACHE)
     try:
         yield nodes
     finally:

@@ -35,7 +35,8 @@ def generation_of(number: int, found: memoryview) -> int | None:
     """Return the generation of an intact value for key `number`, or None if the value is invalid."""
     words = bytes(found[:40]).split(b" ", 2)
     generation = int(words[1]) if len(words) == 3 and words[1].isdigit() else -1
-    return generation if found == content(number, generation) else None
+    is_intact = bytes(found) == content(number, generation)  # A memoryview compares one element at a time.
+    return generation if is_intact else None
 
 
 def store_in(path: Path) -> DiskStore:

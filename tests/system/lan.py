@@ -8,10 +8,12 @@ from __future__ import annotations
 import os
 import select
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
+
+from tests import forks
 
 DEADLINE_S = 8.0
 
@@ -68,7 +70,7 @@ class Lan:
 
     @contextmanager
     def process(self, number: int, script: str, *arguments: str) -> Iterator[Output]:
-        command = [*self.inside(number), sys.executable, "-c", script, *arguments]
+        command = [*self.inside(number), forks.EDGECACHE.python, "-c", script, *arguments]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             try:
                 yield Output(process)
@@ -79,6 +81,21 @@ class Lan:
                     process.wait(DEADLINE_S)
                 finally:
                     process.kill()
+
+    def run(self, number: int | str, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run a Python script on a device and capture its output."""
+        command = [*self.inside(number), forks.EDGECACHE.python, "-c", script, *arguments]
+        return subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+
+    def output(self, number: int | str, script: str, *arguments: str) -> str:
+        """Return the standard output of a Python script that must succeed on a device."""
+        result = self.run(number, script, *arguments)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    def start(self, number: int | str, script: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a Python script on a device, with the `options` of `Popen`."""
+        return forks.EDGECACHE.start(["-c", script, *arguments], self.inside(number), **options)
 
     def inside(self, number: int | str) -> list[str]:
         """Return the prefix that runs a command on a device."""

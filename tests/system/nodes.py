@@ -107,7 +107,9 @@ class Nodes:
 
     directory: Path
     is_forked: bool = False
-    """Whether nodes with the default program come from the fork server, which skips their imports."""
+    """Whether nodes come from the fork server, which skips their imports."""
+    workers: forks.ForkServer | None = None
+    """The server from which encoder workers come, or None for new interpreters."""
     running: list[RunningNode] = field(default_factory=list)
 
     def start(
@@ -128,10 +130,12 @@ class Nodes:
         default_pairs = [(flag, value) for flag, value in defaults.items() if flag not in (*flags, *without)]
         default_flags = [word for pair in default_pairs for word in pair]
         log = self.directory / f"n{number}.log"
+        if self.workers:
+            program = with_forked_children(program, self.workers)
         launch, command = subprocess.Popen, [sys.executable, "-c", program]
         if executable:
             command = [executable]
-        elif self.is_forked and program == NODE:
+        elif self.is_forked:
             launch, command = forks.EDGECACHE.start, ["-c", program]
         with log.open("w") as stderr:
             process = launch(
@@ -159,12 +163,17 @@ class Nodes:
                 node.process.stdout.close()
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
+def with_forked_children(program: str, server: forks.ForkServer) -> str:
+    """Return `program`, changed so that the Python processes it starts, such as workers, are forks of `server`."""
+    return f"import sys; sys.executable = {server.python!r}\n{program}"
+
+
+def until(condition: Callable[[], bool], what: str, interval_s: float = 0.02) -> None:
     """Poll for `condition`."""
     deadline = time.monotonic() + START_TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, f"not within {START_TIMEOUT_S} s: {what}"
-        time.sleep(0.02)
+        time.sleep(interval_s)
 
 
 def edgecache(*arguments: str, url: str) -> subprocess.CompletedProcess[str]:

@@ -93,7 +93,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("access")
     create_key_file(key := directory / "cluster.key")
     rotate(key)
-    trust, nodes = write_certificate(directory), Nodes(directory)
+    trust, nodes = write_certificate(directory), Nodes(directory, is_forked=True)
     flags = f"--cluster-key={key}", f"--tls-cert={directory}/cert.pem", f"--tls-key={directory}/key.pem"
     flags += (f"--allow-origin={ALLOWED_ORIGIN}",)
     try:

@@ -5,11 +5,15 @@ Latency depends on the machine's load, so that test runs with `make soak`. `make
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from benchmarks import agreement
 from benchmarks.agreement import Side, compare
+from tests import forks
+from tests.system.nodes import Nodes
 
 POINTS_MAX = 0.01
 TIMES_MAX = 0.2
@@ -26,7 +30,8 @@ def agree_on_times(real: Side, simulated: Side) -> bool:
 
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("high_priority")
-def test_simulation_matches_real_hit_sources(tmp_path: Path) -> None:
+def test_simulation_matches_real_hit_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agreement, "Nodes", partial(Nodes, is_forked=True, workers=forks.EDGECACHE))
     # If a busy machine stalls a node for a quarter of a second, another node encodes, so retry.
     sides: list[tuple[Side, Side]] = []
     for attempt in range(ATTEMPTS):

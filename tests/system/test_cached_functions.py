@@ -2,7 +2,8 @@
 
 import os
 import subprocess
-import sys
+
+from tests import forks
 
 PROGRAM = """
 import multiprocessing, sys
@@ -31,7 +32,7 @@ def test_worker_on_a_second_node_reuses_a_result_without_torch(nodes, tmp_path):
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     first, second = (
-        subprocess.check_output([sys.executable, program, mode], env=os.environ | {"EDGECACHE_URL": node.url})
+        subprocess.check_output([forks.EDGECACHE.python, program, mode], env=os.environ | {"EDGECACHE_URL": node.url})
         for node, mode in ((one, "direct"), (two, "worker"))
     )
     assert first == b"computed\n" + second

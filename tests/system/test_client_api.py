@@ -68,7 +68,7 @@ def test_socket_admits_only_callers_that_http_would(http_host, is_secured, local
 @pytest.mark.parametrize(
     "setup",
     [
-        "api.binary.client_api as m; m.http_admits = lambda *_: False",
+        "node as m; m.http_admits = lambda *_: False",
         "api.binary.client_handler as m; m.IN_FLIGHT_MAX = 0",
         "api.binary.client_handler as m; m.IN_FLIGHT_BYTES_MAX = 100",
     ],

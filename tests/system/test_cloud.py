@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from hashlib import sha256
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 from edgecache.common.extras import install_command
 from edgecache.common.network.cluster_key import create_key_file
 
+from tests import forks
 from tests.common.objectstore.s3 import OBJECTS_ONLY, serving_s3
 from tests.system.nodes import MODELLED, NODE, Nodes, RunningNode, edgecache, photo, until
 
@@ -158,7 +158,7 @@ def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> N
     ],
 )
 def test_invalid_cloud_url_exits_with_status_2(prelude: str, url: str, expected: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-c", prelude + NODE, "--cloud", url, "--listen", "127.0.0.1:0", "--no-encoder"]
+    command = [forks.EDGECACHE.python, "-c", prelude + NODE, "--cloud", url, "--listen", "127.0.0.1:0", "--no-encoder"]
     result = subprocess.run(
         [*command, "--data-dir", str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
     )

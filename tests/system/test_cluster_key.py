@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from edgecache.common.network.cluster_key import create_key_file, read_keys, retire, rotate
 
+from tests import forks
 from tests.system.lan import Lan
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, edgecache, photo, until
 
@@ -99,7 +100,16 @@ def test_unusable_key_exits_with_status_2(tmp_path: Path, keys: tuple[str, str])
         (["--cluster-key", str(tmp_path / "no-key")], "expected one line, edgecache-key-1:"),
         (["--cluster-key", keys[0], "--insecure"], "--cluster-key and --insecure exclude each other"),
     ):
-        command = [sys.executable, "-c", NODE, *flags, "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
+        command = [
+            forks.EDGECACHE.python,
+            "-c",
+            NODE,
+            *flags,
+            "--listen",
+            "127.0.0.1:0",
+            "--data-dir",
+            tmp_path / "data",
+        ]
         result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
         assert (result.returncode, result.stdout) == (2, "")
         assert complaint in result.stderr.splitlines()[-1]
@@ -116,15 +126,11 @@ def test_doctor_reports_a_key_created_by_the_cli(nodes: Nodes, tmp_path: Path) -
 @contextmanager
 def _nodes_on(lan: Lan, home: Path, keys: dict[int, str]) -> Iterator[None]:
     processes = []
+    environment = os.environ | {"HOME": str(home), "XDG_DATA_HOME": ""}
     for device, key in keys.items():
         lan.add_device(device)
-        command = [sys.executable, "-c", NODE, "--listen", "0.0.0.0:7440", "--no-encoder", "--cluster-key", key]
-        processes.append(
-            subprocess.Popen(
-                ["env", f"HOME={home}", "XDG_DATA_HOME=", *lan.inside(device), *command],
-                stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            )
-        )  # fmt: skip
+        flags = "--listen", "0.0.0.0:7440", "--no-encoder", "--cluster-key", key
+        processes.append(lan.start(device, NODE, *flags, env=environment))
     try:
         yield
     finally:
@@ -138,18 +144,17 @@ def test_lan_devices_need_the_key_to_join(lan: Lan, tmp_path: Path, keys: tuple[
     token = read_keys(Path(key))[0].token
 
     def request(device: int, path: str, token: str = "", host: str = "10.99.0.1") -> str:
-        command = [*lan.inside(device), sys.executable, "-c", _REQUEST_SCRIPT, f"http://{host}:7440{path}", token]
-        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+        return lan.output(device, _REQUEST_SCRIPT, f"http://{host}:7440{path}", token).strip()
 
     def peers(device: int, *flags: str) -> subprocess.CompletedProcess[str]:
-        command = [*lan.inside(device), sys.executable, "-c", CLIENT, "peers", "--url", "http://10.99.0.1:7440", *flags]
-        return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        return lan.run(device, CLIENT, "peers", "--url", "http://10.99.0.1:7440", *flags)
 
     with _nodes_on(lan, tmp_path, {1: key, 2: key, 3: other_key}):
         deadline = time.monotonic() + 30
         while "10.99.0.2:7441" not in peers(2, "--cluster-key", key).stdout:
             assert time.monotonic() < deadline
             time.sleep(0.1)
+        until(lambda: request(3, "/healthz", host="127.0.0.1") == "200", "the node with the other key runs", 0.1)
         assert "10.99.0.3" not in peers(2, "--cluster-key", key).stdout
         assert request(1, "/v1/cluster", host="127.0.0.1") == "200"
         assert request(2, "/v1/cluster", token) == request(3, "/healthz") == "200"

@@ -14,8 +14,9 @@ ROOT = Path(__file__).parents[2]  # where the workers find the encoder
 PHOTOS = 10
 
 
-def test_node_without_an_encoder_delegates_images(nodes: Nodes, tmp_path: Path) -> None:
-    environment = {versioned.VARIABLE: "1", "PYTHONPATH": str(ROOT)}
+def test_node_without_an_encoder_delegates_images(nodes: Nodes, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(ROOT)
+    environment = {versioned.VARIABLE: "1"}
     strong = nodes.start("--name", "strong", "--encoder", versioned.SPEC, environment=environment)
     weak = nodes.start("--name", "weak", "--no-encoder")
     images = {str(tmp_path / f"{number}.jpg"): photo(number) for number in range(PHOTOS)}

@@ -9,7 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.nodes import photo
+from tests import forks
+from tests.system.nodes import photo, with_forked_children
+
+DEMO = "edgecache.client.cli.demo"
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
@@ -17,8 +20,12 @@ def test_demo_finds_every_photo_on_every_node(tmp_path: Path, is_offline: bool) 
     offline = {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "empty")} if is_offline else {}
     for number in range(2):
         (tmp_path / f"photo-{number}.jpg").write_bytes(photo(number))
+    command = [sys.executable, "-m", DEMO]
+    if not is_offline:  # One case on new interpreters is enough. In this one, the demo and its nodes are forks.
+        program = with_forked_children(f"from {DEMO} import main; raise SystemExit(main())", forks.EDGECACHE)
+        command = [forks.EDGECACHE.python, "-c", program]
     result = subprocess.run(
-        [sys.executable, "-m", "edgecache.client.cli.demo", "--exit", "--photos", str(tmp_path)],
+        [*command, "--exit", "--photos", str(tmp_path)],
         capture_output=True, text=True, timeout=100, check=False, env=os.environ | offline,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr
@@ -36,7 +43,7 @@ def test_demo_finds_every_photo_on_every_node(tmp_path: Path, is_offline: bool) 
 
 def test_missing_photos_give_a_one_line_error(tmp_path: Path) -> None:
     result = subprocess.run(
-        [sys.executable, "-m", "edgecache.client.cli.demo", "--exit", "--photos", str(tmp_path)],
+        [forks.EDGECACHE.python, "-m", DEMO, "--exit", "--photos", str(tmp_path)],
         capture_output=True, text=True, timeout=30, check=False,
     )  # fmt: skip
     assert result.returncode == 2

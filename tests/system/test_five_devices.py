@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from hashlib import sha256
@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from tests import forks
 from tests.system.lan import Lan
-from tests.system.nodes import NODE, photo
+from tests.system.nodes import NODE, photo, with_forked_children
 
 DEVICES = (1, 2, 3, 4, 5)
 # Posts images to the local node or requests paths from it. Prints each status, followed by the digest of the body or
@@ -42,19 +43,15 @@ class Devices:
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         for device in DEVICES:
             lan.add_device(device)
+        # They share a file system and a host name, as clones of one disk image do.
+        environment = os.environ | {"HOME": str(home), "XDG_DATA_HOME": ""}
+        node = with_forked_children(NODE, forks.TORCH)
         for device in DEVICES:
-            # They share a file system and a host name, as clones of one disk image do.
-            command = [sys.executable, "-c", NODE, "--insecure", "--listen", "0.0.0.0:7440"]
-            self.processes[device] = subprocess.Popen(
-                ["env", f"HOME={home}", "XDG_DATA_HOME=", *lan.inside(device), *command],
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-            )
+            self.processes[device] = lan.start(device, node, "--insecure", "--listen", "0.0.0.0:7440", env=environment)
 
     def request(self, device: int, *targets: str) -> list[tuple[int, str]]:
         """Return the status and body for each target, which is an image file or a path under /v1/."""
-        command = [*self._lan.inside(device), sys.executable, "-c", _REQUEST_SCRIPT, *targets]
-        lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+        lines = self._lan.output(device, _REQUEST_SCRIPT, *targets).splitlines()
         return [(int(line.partition(" ")[0]), line.partition(" ")[2]) for line in lines]
 
     def members(self, device: int) -> list[dict[str, str]]:
@@ -79,6 +76,7 @@ def test_five_devices_with_nothing_configured_share_features_and_lose_none_to_a_
     deadline = time.monotonic() + 30
     while any(len(devices.members(device)) != len(DEVICES) for device in DEVICES):
         assert time.monotonic() < deadline, {device: devices.members(device) for device in DEVICES}
+        time.sleep(0.25)
     ids = {member["id"] for member in devices.members(1)}
     assert len(ids) == len(DEVICES)  # The IDs differ although the devices share every hardware identifier.
 

@@ -16,8 +16,6 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.system.nodes import Nodes, RunningNode, until
 
-pytestmark = pytest.mark.unforked
-
 MIB = 1 << 20
 IMAGE = "application/vnd.edgecache.payload"
 VALUES = np.random.default_rng(0).standard_normal((196, 768), np.float32)
@@ -79,6 +77,7 @@ def cgroup() -> Iterator[Path]:
     pytest.skip("cannot create a cgroup here")
 
 
+@pytest.mark.unforked
 def test_node_shrinks_under_cgroup_pressure(nodes: Nodes, cgroup: Path) -> None:
     limit = next(path for name in ("memory.limit_in_bytes", "memory.max") if (path := cgroup / name).exists())
     limit.write_text(str(1024 * MIB))

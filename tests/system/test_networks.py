@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import pytest
 from tests.system.lan import Lan
 from tests.system.nodes import NODE, until
 
+POLL_S = 0.25  # Each poll starts a process on the device.
 _MEMBERS = """
 import sys, urllib.request
 try:
@@ -44,22 +44,16 @@ class Fleet:
         with (self._home / f"{device}.log").open("wb") as log:
             defaults = ["--insecure", "--no-encoder", "--disk", "0", "--memory", "16MiB", "--name", f"d{device}"]
             data_dir = str(self._home / str(device))
-            self._running.append(
-                subprocess.Popen(
-                    [*self.lan.inside(device), sys.executable, "-c", NODE, *defaults, "--listen", listen,
-                     "--data-dir", data_dir, *flags],
-                    stdout=log, stderr=log,
-                )
-            )  # fmt: skip
+            arguments = [*defaults, "--listen", listen, "--data-dir", data_dir, *flags]
+            self._running.append(self.lan.start(device, NODE, *arguments, stdout=log, stderr=log))
 
     def members(self, device: int | str) -> dict[str, str]:
         """Return the address of each live member, including itself, as seen by the node on `device`."""
-        command = [*self.lan.inside(device), sys.executable, "-c", _MEMBERS]
-        text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        text = self.lan.output(device, _MEMBERS)
         return {m["name"]: m["peer"] for m in json.loads(text)["members"] if m["state"] == "alive"} if text else {}
 
     def until(self, device: int | str, expected: dict[str, str]) -> None:
-        until(lambda: self.members(device) == expected, f"d{device} has {expected}")
+        until(lambda: self.members(device) == expected, f"d{device} has {expected}", POLL_S)
 
     def log(self, device: int | str) -> str:
         return (self._home / f"{device}.log").read_text()
@@ -106,7 +100,7 @@ def test_ipv4_and_ipv6_nodes_share_a_cluster(fleet: Fleet) -> None:
         fleet.lan.configure(device, f"address add fd99::{device}/64 dev eth0 nodad")
         fleet.start(device, "--no-mdns", *(["--seed", "[fd99::2]:7441"] if device != 2 else []), listen=listen)
     fleet.until(2, {"d1": "[fd99::1]:7441", "d2": "10.99.0.2:7441", "d3": "10.99.0.3:7441"})
-    until(lambda: sorted(fleet.members(3)) == ["d1", "d2", "d3"], "d3 sees all members")
+    until(lambda: sorted(fleet.members(3)) == ["d1", "d2", "d3"], "d3 sees all members", POLL_S)
 
 
 @pytest.mark.skipif(shutil.which("nft") is None, reason="forwarding a port needs nftables")

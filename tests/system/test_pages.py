@@ -104,7 +104,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     if shutil.which("curl") is None or shutil.which("bash") is None:
         pytest.skip("the pages are for bash and curl")
     directory = tmp_path_factory.mktemp("pages")
-    nodes, path, programs = Nodes(directory), directory / "programs", directory / "bin"
+    nodes, path, programs = Nodes(directory, is_forked=True), directory / "programs", directory / "bin"
     programs.mkdir()
     warm.install(programs, path)
     load(PRESET)  # Download outside the pages' timeouts.

@@ -16,15 +16,15 @@ import pytest
 from edgecache.compat import parse_toml
 from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 
+from tests import forks
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, RunningNode, photo, until
-
-pytestmark = pytest.mark.unforked
 
 SIMULATION = "from edgecache.simulations.cli import main; raise SystemExit(main())"
 
 
 def run(*flags: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-c", NODE, *flags], capture_output=True, text=True, timeout=30, check=False)
+    command = [forks.EDGECACHE.python, "-c", NODE, *flags]
+    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_node_name_is_printable_in_any_output_encoding(
 ) -> None:
     node = nodes.start("--no-encoder", "--no-mdns", "--name", "Küche", environment=environment)
     result = subprocess.run(
-        [sys.executable, "-c", CLIENT, "peers", "--url", node.url],
+        [forks.EDGECACHE.python, "-c", CLIENT, "peers", "--url", node.url],
         capture_output=True, text=True, timeout=60, check=False, env={**os.environ, **environment},
     )  # fmt: skip
     assert (result.returncode, result.stderr) == (0, "")
@@ -137,6 +137,7 @@ def test_a_command_without_standard_streams_leaves_no_traceback(command: str, re
     assert len(result.stderr.splitlines()) == ("2>&-" not in redirected)
 
 
+@pytest.mark.unforked
 def test_in_flight_request_completes_during_shutdown(nodes: Nodes) -> None:
     node = nodes.start(*MODELLED, environment={MODEL_ENV_VAR: "vit-b16:1.5"})
     node.request("POST", "/v1/features", b"to have it loaded")

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]  # where the workers find the encoder
 
 
 def test_clients_reach_each_encoder_directly_and_by_delegation(nodes: Nodes, monkeypatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
+    monkeypatch.chdir(ROOT)
     flags = "--encoder", "module:missing:make", "--encoder", versioned.SPEC, *MODELLED
     strong = nodes.start("--no-mdns", *flags, environment={versioned.VARIABLE: "1"})
     weak = nodes.start("--no-mdns", "--no-encoder", "--seed", strong.peer)

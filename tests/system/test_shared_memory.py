@@ -208,11 +208,13 @@ def test_concurrent_clients_survive_others_being_killed(node) -> None:
             client.get(DIGESTS[0], **ENCODER_ARGS).key.encoder,
         )
         options = RequestOptions("mine", "1", None)
+        expected = [features(n) for n in range(8)]
 
         def read(number: int) -> bool:
             memory, connection = asyncio.run(attach_memory(endpoint.addresses[0][0] + MEMORY_SUFFIX, "n1"))
             memory.record_encoder(options, encoder, memory.generation)
-            is_right = all(is_close(memory.get(DIGESTS[n % 8], options), n % 8) for n in range(200))
+            arrays = [memory.get(DIGESTS[n % 8], options).array for n in range(200)]
+            is_right = np.abs(np.array(arrays) - expected * 25).max() < 0.05
             if number % 8 == 0:
                 os.kill(os.getpid(), signal.SIGKILL)
             return is_right and connection.fileno() > 0

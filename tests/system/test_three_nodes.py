@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from tests import forks
 from tests.system.nodes import Nodes, edgecache, photo, until
 
 PHOTOS = [photo(number) for number in range(6)]
@@ -18,6 +19,7 @@ def path_of(image: bytes) -> str:
 
 
 def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> None:
+    nodes.workers = forks.TORCH
     first, *others = nodes.start_cluster(3)
     responses = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert [response.status for response in responses] == [200] * len(PHOTOS)
@@ -78,6 +80,7 @@ def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -
 
 
 def test_sigterm_hands_off_entries_and_exits_with_0(nodes: Nodes) -> None:
+    nodes.workers = forks.TORCH
     first, second = nodes.start_cluster(2, "--replicas", "1")
     responses = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert first.terminate() == 0
@@ -90,6 +93,7 @@ def test_sigterm_hands_off_entries_and_exits_with_0(nodes: Nodes) -> None:
 
 
 def test_cli_shares_features_across_nodes(nodes: Nodes, tmp_path: Path) -> None:
+    nodes.workers = forks.TORCH
     first, second = nodes.start_cluster(2)
     file = tmp_path / "photo.jpg"
     file.write_bytes(PHOTOS[0])

@@ -7,6 +7,7 @@ simulations and encoder benchmarks take minutes, so only their arguments are che
 from __future__ import annotations
 
 import ast
+import gc
 import inspect
 import json
 import os
@@ -135,4 +136,5 @@ if __name__ == "__main__":
     from edgecache.simulations import cli as simulations
 
     sys.path.insert(0, str(Path(__file__).parents[2]))  # for python -m benchmarks.…
+    gc.freeze()  # Otherwise, each fork's collector would copy the whole heap.
     _serve(sys.argv[1])

@@ -1,12 +1,15 @@
 """examples/warm_site.sh and examples/vector_database.py, on real nodes with real photographs."""
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests import forks
 
 ROOT = Path(__file__).parents[3]
 QUERY = "docs/photos/rocket.jpg"
@@ -25,16 +28,26 @@ class Thumbnails:
 """
 
 
+@pytest.fixture(autouse=True)
+def _fork_commands(tmp_path, monkeypatch):
+    """Put an `edgecache` on the path that runs the installed script in a fork."""
+    command = tmp_path / "bin" / "edgecache"
+    command.parent.mkdir()
+    installed = shlex.join([forks.EDGECACHE.python, str(Path(sys.executable).with_name("edgecache"))])
+    command.write_text(f'#!/bin/sh\nexec {installed} "$@"\n')
+    command.chmod(0o755)
+    monkeypatch.setenv("PATH", str(command.parent), prepend=os.pathsep)
+
+
 def run(node, *command, status=0):
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = os.environ | {"EDGECACHE_URL": node.url, "PATH": path}
+    environment = os.environ | {"EDGECACHE_URL": node.url}
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == status, result.stderr
     return result.stderr if status else result.stdout
 
 
-def start_site(nodes, name, *flags, **options):
-    first = nodes.start(*LOOPBACK, "--cluster", name, *flags, **options)
+def start_site(nodes, name, *flags):
+    first = nodes.start(*LOOPBACK, "--cluster", name, *flags)
     second = nodes.start(*LOOPBACK, "--cluster", name, "--no-encoder", "--seed", first.peer)
     first.until_members(2)
     second.until_members(2)
@@ -45,10 +58,10 @@ def start_site(nodes, name, *flags, **options):
 @pytest.mark.parametrize(
     "encoder", ["module:thumbnails:Thumbnails", pytest.param("dinov2-small", marks=pytest.mark.soak)]
 )
-def test_a_new_site_and_qdrant_find_the_same_neighbors(nodes, tmp_path, encoder):
+def test_a_new_site_and_qdrant_find_the_same_neighbors(nodes, tmp_path, monkeypatch, encoder):
     (tmp_path / "thumbnails.py").write_text(ENCODER)
-    path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
-    old, other = start_site(nodes, "old", "--encoder", encoder, environment={"PYTHONPATH": path})
+    monkeypatch.chdir(tmp_path)  # where the worker finds the encoder
+    old, other = start_site(nodes, "old", "--encoder", encoder)
     new, peer = start_site(nodes, "new", "--no-encoder")  # It could not encode anything.
     run(old, "edgecache", "put", "--label", "docs/photos")
     expected = run(old, "edgecache", "similar", QUERY, "-k", "5")

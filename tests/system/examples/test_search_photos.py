@@ -2,10 +2,11 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 from PIL import Image
+
+from tests import forks
 
 SCRIPT = Path(__file__).parents[3] / "examples" / "search_photos.py"
 ENCODER = """
@@ -23,18 +24,19 @@ class Colors:
 """
 
 
-def test_example_searches_by_image_and_by_text(nodes, tmp_path):
+def test_example_searches_by_image_and_by_text(nodes, tmp_path, monkeypatch):
     (tmp_path / "colors.py").write_text(ENCODER)
-    path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
+    monkeypatch.chdir(tmp_path)  # where the worker finds the encoder
     flags = "--no-mdns", "--peer-listen", "127.0.0.1:0", "--encoder", "module:colors:Colors"
-    node = nodes.start(*flags, environment={"PYTHONPATH": path})
+    node = nodes.start(*flags)
     (tmp_path / "photos").mkdir()
     for color in ("red", "blue"):
         Image.new("RGB", (8, 8), color).save(tmp_path / "photos" / f"{color}.png")
     Image.new("RGB", (8, 8), "navy").save(tmp_path / "query.png")
 
     def search(*query):
-        command, environment = [sys.executable, SCRIPT, "photos", *query], os.environ | {"EDGECACHE_URL": node.url}
+        command = [forks.EDGECACHE.python, SCRIPT, "photos", *query]
+        environment = os.environ | {"EDGECACHE_URL": node.url}
         output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=60)
         return output.splitlines()
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 from edgecache import SyncClient
 
+from tests import forks
 from tests.client.video.films import film
 from tests.client.video.web_camera import jpeg, web_camera
 from tests.system.nodes import CLIENT
@@ -34,22 +34,22 @@ class Colors:
 """
 
 
-def test_example_reports_scenes_and_the_command_reports_retention(nodes, tmp_path):
+def test_example_reports_scenes_and_the_command_reports_retention(nodes, tmp_path, monkeypatch):
     (tmp_path / "colors.py").write_text(ENCODER)
-    path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
+    monkeypatch.chdir(tmp_path)  # where the worker finds the encoder
     flags = "--encoder", "module:colors:Colors", "--no-mdns", "--peer-listen", "127.0.0.1:0"
-    node = nodes.start(*flags, environment={"PYTHONPATH": path})
+    node = nodes.start(*flags)
     options = {"env": {**os.environ, "EDGECACHE_URL": node.url}, "text": True}
 
     video = film(tmp_path / "door.mp4", [RED] * 30 + [BLUE] * 20)
-    printed = subprocess.check_output([sys.executable, EXAMPLE, video, "--name", "door"], timeout=60, **options)
+    printed = subprocess.check_output([forks.EDGECACHE.python, EXAMPLE, video, "--name", "door"], timeout=60, **options)
     lines = [line.split() for line in printed.splitlines()]
     assert [line[0] for line in lines] == ["0.0", "3.0"]
     with SyncClient(node.url) as cache:
         assert cache.similar(lines[1][-1], camera="door")
 
     with web_camera(lambda _: jpeg(RED)) as url:
-        command = [sys.executable, "-c", CLIENT, "watch", url, "--fps", "1"]
+        command = [forks.EDGECACHE.python, "-c", CLIENT, "watch", url, "--fps", "1"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, **options) as watch:
             message = next((line for line in watch.stderr if "room" in line), "")
             watch.terminate()
