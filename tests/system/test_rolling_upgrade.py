@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+import http.client
 import random
+import socket
 import threading
 import time
 from collections import Counter
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 
@@ -14,18 +18,49 @@ import pytest
 from edgecache.protocol import conversion
 
 from tests.system import versioned
-from tests.system.nodes import Nodes, RunningNode, edgecache, photo, until
+from tests.system.nodes import Nodes, Response, RunningNode, edgecache, photo, until
 
 PHOTOS = [photo(number) for number in range(12)]
 CLIENT_THREADS = 2
 ROOT = Path(__file__).parents[2]  # where the workers find the encoder
 
 
+class Unread(ConnectionError):
+    """The node closed the connection without reading the request."""
+
+
+def send(node: RunningNode, method: str, path: str, body: bytes | None = None) -> Response:
+    """Send a request on a new connection. Raises `Unread` if the node's kernel resets that connection.
+
+    A node that stops closes its idle connections and those in its accept queue, and a request may be on its way to one.
+    The kernel answers such a request with a reset. A request that the node has read and then drops causes none.
+    """
+    with closing(http.client.HTTPConnection(node.url.removeprefix("http://"), timeout=30)) as connection:
+        try:
+            connection.connect()
+        except ConnectionResetError as error:
+            raise Unread from error
+        with connection.sock.dup() as sock:  # http.client closes its own socket after an error.
+            try:
+                connection.request(method, path, body)
+                response = connection.getresponse()
+            except http.client.RemoteDisconnected as error:
+                if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.EPIPE, errno.ECONNRESET):
+                    raise Unread from error  # The reset followed the end of the stream.
+                raise
+            except (BrokenPipeError, ConnectionResetError) as error:
+                raise Unread from error
+            headers = {name.lower(): value for name, value in response.getheaders()}
+            return Response(response.status, headers, response.read())
+
+
 class Load:
-    """Clients that query random nodes, retry elsewhere if a connection is refused, and record invalid responses."""
+    """Clients that query random nodes, retry elsewhere if a node is being replaced, and record invalid responses."""
 
     def __init__(self, nodes: list[RunningNode], versions: list[str]) -> None:
         self.nodes, self.versions = nodes, versions
+        self.stopped_nodes: list[RunningNode] = []
+        self.sent = 0
         self.errors: list[str] = []
         self.responses: Counter[str] = Counter()
         self._stopped = threading.Event()
@@ -43,20 +78,29 @@ class Load:
         for thread in self._threads:
             thread.join()
 
+    def wait_for_requests(self, count: int) -> None:
+        """Wait for `count` more requests, so that each mix of versions is under load however fast nodes start."""
+        target = self.sent + count
+        until(lambda: self.sent >= target, f"{count} more requests")
+
     def _send_requests(self, rng: random.Random) -> None:
         while not self._stopped.wait(0.04):
             index, image, by_hash = rng.randrange(len(self.nodes)), rng.choice(PHOTOS), rng.random() < 0.3
+            self.sent += 1
             node, version = self.nodes[index], self.versions[index]
             try:
                 if by_hash:
-                    response = node.get(f"/v1/features/{sha256(image).hexdigest()}")
+                    response = send(node, "GET", f"/v1/features/{sha256(image).hexdigest()}")
                 else:
-                    response = node.request("POST", "/v1/features", image)
+                    response = send(node, "POST", "/v1/features", image)
             except ConnectionRefusedError:
                 self.responses["refused"] += 1  # The node is being upgraded.
                 continue
             except OSError as error:
-                self.errors.append(f"n{index + 1} dropped the connection: {error!r}")
+                if isinstance(error, Unread) and node in self.stopped_nodes:
+                    self.responses["refused"] += 1
+                else:
+                    self.errors.append(f"n{index + 1} dropped the connection: {error!r}")
                 continue
             if response.status == 404 and by_hash:
                 self.responses["not here"] += 1
@@ -74,27 +118,34 @@ class Load:
                 self.errors.append(f"n{index + 1} returned features that do not match {encoder}")
 
 
+@pytest.fixture(autouse=True)
+def _run_in_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+
+
 def start(nodes: Nodes, index: int, version: str, *flags: str) -> RunningNode:
     return nodes.start(
         "--name", f"n{index + 1}", "--data-dir", str(nodes.directory / f"n{index + 1}"), "--encoder",
-        versioned.SPEC, *flags, environment={versioned.VARIABLE: version, "PYTHONPATH": str(ROOT)},
+        versioned.SPEC, *flags, environment={versioned.VARIABLE: version},
     )  # fmt: skip
 
 
-@pytest.mark.timeout(400)  # ten starts of a process, one after another: 20 s, and minutes on a busy machine
+@pytest.mark.timeout(400)  # Ten nodes start one after another.
 def test_rolling_upgrade_has_no_stale_response_or_failed_request(nodes: Nodes) -> None:
     running = [start(nodes, index, "1") for index in range(5)]
     for node in running:
         node.until_members(5)
     with Load(list(running), ["1"] * 5) as load:
-        time.sleep(0.5)
+        until(lambda: load.responses[f"{versioned.NAME}@1"] > 20, "responses for version 1")
         for index in range(5):
             load.versions[index] = ""
+            load.stopped_nodes.append(load.nodes[index])
             assert load.nodes[index].terminate() == 0
             node = start(nodes, index, "2", "--listen", load.nodes[index].url.removeprefix("http://"))
             node.until_members(5)
             load.nodes[index], load.versions[index] = node, "2"
-        time.sleep(0.5)
+            load.wait_for_requests(30)
+        until(lambda: load.responses[f"{versioned.NAME}@2"] > 20, "responses for version 2")
         result = edgecache("invalidate", "--encoder", versioned.NAME, "--version", "2", url=load.nodes[0].url)
         assert result.returncode == 0, result.stderr
         time.sleep(0.5)
