@@ -102,6 +102,9 @@ class Load:
                 else:
                     self.errors.append(f"n{index + 1} dropped the connection: {error!r}")
                 continue
+            if b"the node is stopping" in response.body and node in self.stopped_nodes:
+                self.responses["refused"] += 1
+                continue
             if response.status == 404 and by_hash:
                 self.responses["not here"] += 1
                 continue

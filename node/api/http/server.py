@@ -1,9 +1,10 @@
-"""Extends aiohttp's server with a connection limit, a first-request timeout and the fast path."""
+"""Extends aiohttp's server with a connection limit, a first-request timeout, a graceful stop and the fast path."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Any
 
@@ -13,6 +14,7 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import HttpProcessingError
 
 from ....common import system
+from ....compat import aio
 from .fast_path import FAST_PATH, REQUEST_PREFIXES, HttpFastPath, RawResponse
 from .problems import Problem, add_common_headers
 
@@ -91,7 +93,7 @@ class _Runner(web.AppRunner):
 
 
 class _Server(web.Server):
-    """Wraps the application's aiohttp server to limit connections and close those that never send a request."""
+    """Wraps the application's aiohttp server to limit connections, close silent ones and let uploads finish."""
 
     def __init__(self, server: web.Server, fast_path: HttpFastPath | None, connections_max: int, **kwargs: Any) -> None:
         super().__init__(self._dispatch, request_factory=server.request_factory, **kwargs)
@@ -100,6 +102,9 @@ class _Server(web.Server):
         self._fast_path = fast_path
         self._connections_max = connections_max
         self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
+        self._uploads: dict[web.RequestHandler, asyncio.Event] = {}
+        """The connections whose request began before its body had arrived. Each event is set when it ends."""
+        self._is_stopping = False
 
     def __call__(self) -> web.RequestHandler:
         """Create the protocol for a new connection."""
@@ -124,8 +129,36 @@ class _Server(web.Server):
 
     async def _dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
         """Cancel the connection's first-request timeout and pass `request` to the application."""
-        self.cancel_timeout(request.protocol)
-        return await self._handle(request)
+        handler = request.protocol
+        self.cancel_timeout(handler)
+        if request.content.is_eof():
+            return await self._handle(request)
+        if self._is_stopping:
+            return _closing_response(Problem(503, "the node is stopping", headers={hdrs.RETRY_AFTER: "1"}))
+        self._uploads[handler] = asyncio.Event()
+        try:
+            return await self._handle(request)
+        finally:
+            self._uploads.pop(handler).set()
+            if self._is_stopping:
+                handler.close()
+
+    def pre_shutdown(self) -> None:
+        """Stop reading from connections, except those with an upload, whose remaining bytes would be discarded."""
+        self._is_stopping = True
+        for handler in self.connections:
+            if handler not in self._uploads:
+                handler.close()
+
+    async def shutdown(self, timeout: float | None = None) -> None:
+        """Give the uploads and then all other requests a total of `timeout` seconds to finish."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + (timeout or SHUTDOWN_TIMEOUT_S)
+        with suppress(TimeoutError):
+            async with aio.timeout_at(deadline):
+                for is_done in list(self._uploads.values()):
+                    await is_done.wait()
+        await super().shutdown(max(deadline - now(), 0.001))  # aiohttp takes 0 to mean no limit.
 
     def cancel_timeout(self, handler: web.RequestHandler) -> None:
         """Cancel the first-request timeout of a connection that has sent a request or closed."""
@@ -142,6 +175,14 @@ def serialize_refusal(status: int, detail: str) -> bytes:
         f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: application/problem+json\r\n{retry}"
         f"Connection: close\r\nContent-Length: {len(body)}\r\n\r\n"
     ).encode() + body
+
+
+def _closing_response(problem: Problem) -> web.Response:
+    """Return a response that does not come from the application, and after which the connection closes."""
+    response = problem.to_response()
+    add_common_headers(response)
+    response.force_close()
+    return response
 
 
 class _Connection(web.RequestHandler):
@@ -162,10 +203,7 @@ class _Connection(web.RequestHandler):
         problem = Problem(
             status, f"malformed HTTP request: {reason[:QUOTED_CHARS_MAX]}" if reason else "internal error"
         )
-        response = problem.to_response()
-        add_common_headers(response)
-        response.force_close()
-        return response
+        return _closing_response(problem)
 
 
 class _FastPathConnection(_Connection):

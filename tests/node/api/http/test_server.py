@@ -1,4 +1,4 @@
-"""Tests for connection limits, timeouts and malformed HTTP."""
+"""Tests for connection limits, timeouts, stopping and malformed HTTP."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
 REQUEST = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+UPLOAD = b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n"
 
 
 @pytest.fixture
@@ -150,3 +151,56 @@ async def test_disconnect_before_response_logs_no_traceback(
         for _ in range(5):  # Let the server try to respond.
             assert await status_line(*other) == b"HTTP/1.1 200 OK"
     assert "Traceback" not in caplog.text
+
+
+@pytest.fixture
+async def upload() -> AsyncIterator[tuple[web.AppRunner, asyncio.StreamReader, asyncio.StreamWriter]]:
+    """A server that echoes a body, and a connection on which it is waiting for the four bytes of one."""
+
+    async def echo(request: web.Request) -> web.Response:
+        return web.Response(body=await request.read())
+
+    app = web.Application()
+    app.router.add_post("/", echo)
+    runner = http_server.http_runner(app)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    reader, writer = await asyncio.open_connection(*runner.addresses[0][:2])
+    writer.write(UPLOAD)
+    assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+    yield runner, reader, writer
+    writer.close()
+
+
+async def test_upload_finishes_while_the_server_stops(upload) -> None:
+    runner, reader, writer = upload
+    idle_reader, idle_writer = await asyncio.open_connection(*runner.addresses[0][:2])
+    idle_writer.write(UPLOAD + b"idle")
+    await idle_reader.readuntil(b"idle")
+    stopping = asyncio.create_task(runner.cleanup())
+    for _ in range(20):  # The server is now waiting for its connections.
+        await asyncio.sleep(0)
+    writer.write(b"body")
+    assert (await reader.read()).endswith(b"\r\n\r\nbody")
+    assert await idle_reader.read() == b""
+    await stopping
+    idle_writer.close()
+
+
+async def test_stalled_upload_does_not_keep_the_server_running(upload) -> None:
+    runner, reader, _ = upload
+    await runner.server.shutdown(0.02)
+    assert await reader.read() == b""
+    await runner.cleanup()
+
+
+async def test_upload_that_begins_while_the_server_stops_is_refused(upload) -> None:
+    runner, _, writer = upload
+    runner.server.pre_shutdown()
+    late_reader, late_writer = await asyncio.open_connection(*runner.addresses[0][:2])
+    late_writer.write(UPLOAD)
+    head = await late_reader.readuntil(b"\r\n\r\n")
+    assert (head.startswith(b"HTTP/1.1 503 "), b"Retry-After: 1" in head) == (True, True)
+    late_writer.close()
+    writer.close()
+    await runner.cleanup()
