@@ -16,6 +16,7 @@ from edgecache.encoder.native import kernels
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 from edgecache.protocol.texts import wrap_text
 
+from tests import forks
 from tests.encoder.models.test_huggingface import photograph, saved, update_config
 from tests.encoder.models.test_projected import with_texts
 
@@ -131,5 +132,6 @@ def test_unwritable_cache_is_only_logged(spec, trials, tmp_path, caplog):
     assert "the next start will compare the runtimes again" in caplog.text
 
 
-def test_trial_runs_in_a_subprocess(spec, tmp_path):
+def test_trial_runs_in_a_subprocess(spec, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "executable", forks.TORCH.python)
     assert runtime_choice._run_trial(tmp_path / "vit").worst_cosine >= 0.9999

@@ -226,6 +226,13 @@ def test_progress_shows_fraction_done_and_time_left(capsys: pytest.CaptureFixtur
 
 BUILD = "import sys; from edgecache.encoder.workbench.cli import main; sys.exit(main(sys.argv[1:]))"
 
+# Each spawned worker would import torch by itself.
+SHARE_IMPORTS = """
+import multiprocessing
+context = multiprocessing.get_context("forkserver")
+context.set_forkserver_preload(["edgecache.encoder.workbench.library", "edgecache.encoder.models.tiny"])
+multiprocessing.get_context = lambda method: context
+"""
 
 # The command keeps two batches in flight, so it submits the third only after it has collected the first.
 SLOW_ENCODER = """
@@ -246,7 +253,7 @@ class Encoder:
 
 
 def command(*arguments: object) -> subprocess.CompletedProcess[str]:
-    argv = [sys.executable, "-c", BUILD, "library", "build", *map(str, arguments)]
+    argv = [sys.executable, "-c", SHARE_IMPORTS + BUILD, "library", "build", *map(str, arguments)]
     return subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.workbench import candidates, cli, trials, workload
 from edgecache.encoder.worker.worker import EncoderWorker
 
+from ... import forks
 from ..conftest import PHOTOS
 from ..small_vit import DIM, make_small_vit
 
@@ -81,7 +83,10 @@ def test_unreachable_target_is_an_error(inputs: list[str], tmp_path: Path, capsy
     assert "--images" in capsys.readouterr().err
 
 
-def test_a_bench_prints_every_column_of_every_row(inputs: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_bench_prints_every_column_of_every_row(
+    inputs: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "executable", forks.TORCH.python)  # The memory column then describes a launcher.
     assert cli.main(["bench", *inputs]) == 0
     table = capsys.readouterr().out.splitlines()
     assert len(table) == 2 + 4

@@ -1,7 +1,7 @@
 """Tests for encoding side by side, with a scripted encoder whose images wait for files instead of for time."""
 
 import asyncio
-import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +11,7 @@ from edgecache.encoder.worker import process, worker
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, UndecodableImage
 
+from tests import forks
 from tests.cluster import wait_until
 
 ENCODER = """
@@ -48,7 +49,7 @@ class Encoder:
 def _module(tmp_path, monkeypatch):
     (tmp_path / "lanes.py").write_text(ENCODER)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(sys, "executable", forks.EDGECACHE.python)
 
 
 @pytest_asyncio.fixture

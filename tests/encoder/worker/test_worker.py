@@ -1,7 +1,7 @@
 """Tests for request handling and crash recovery in `EncoderWorker`.
 
-Most tests use a scripted encoder that treats each image as a command. It needs no torch, starts in 0.2 s and fails on
-demand.
+Most tests use a scripted encoder that treats each image as a command. It needs no torch and fails on demand. Workers
+are forks unless a test asks for `new_interpreters`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import io
 import os
 import signal
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -24,7 +25,10 @@ from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue, UndecodableImage
 from PIL import Image
 
+from tests import forks
 from tests.cluster import wait_until
+
+INTERPRETER = sys.executable
 
 SCRIPTED_ENCODER = """
 import os, pathlib, signal, time
@@ -92,6 +96,13 @@ def make_after_failing():
 def _module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "scripted.py").write_text(SCRIPTED_ENCODER)
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "executable", forks.EDGECACHE.python)
+
+
+@pytest.fixture
+def new_interpreters(_module: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests of the worker's process, signals or environment. A launcher stands between a node and a fork."""
+    monkeypatch.setattr(sys, "executable", INTERPRETER)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
 
 
@@ -118,7 +129,9 @@ def is_running(pid: int) -> bool:
     return False
 
 
-async def test_bundled_encoder_encodes_photograph() -> None:
+async def test_bundled_encoder_encodes_photograph(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", INTERPRETER)  # It starts the fork server.
+    monkeypatch.setattr(sys, "executable", forks.TORCH.python)
     file = io.BytesIO()
     Image.new("RGB", (64, 48), (200, 100, 50)).save(file, "JPEG")
     encoder = EncoderWorker("edgecache/tiny", threads=1)
@@ -166,6 +179,7 @@ async def test_invalid_image_fails_only_its_request(scripted: EncoderWorker) -> 
     assert await pid_of(scripted) == pid
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_requests_survive_worker_kill(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
     encoding = asyncio.create_task(scripted.encode(b"sleep 0.5"))
@@ -220,6 +234,7 @@ async def test_always_crashing_encoder_is_unavailable(scripted: EncoderWorker, m
         await scripted.encode(b"abort 3")
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_a_process_killed_while_idle_is_replaced_unnoticed(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
     os.kill(pid, signal.SIGKILL)
@@ -297,6 +312,7 @@ async def test_changed_weights_are_rejected(monkeypatch: pytest.MonkeyPatch) -> 
         await encoder.close()
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_a_worker_that_hangs_is_killed(monkeypatch: pytest.MonkeyPatch, scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
     monkeypatch.setattr(process, "ENCODE_TIMEOUT_S", 0.2)
@@ -346,6 +362,7 @@ async def test_cancellation_does_not_affect_other_requests(scripted: EncoderWork
     assert await pid_of(scripted) == pid
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_abandoned_batch_is_canceled_promptly(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
     await scripted.encode(b"sleep 0.5")
@@ -371,6 +388,7 @@ async def test_batch_continues_while_any_caller_waits(scripted: EncoderWorker) -
     assert batch_sizes() == [1, 1, 2]
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_slow_cancellation_is_detected(scripted: EncoderWorker) -> None:
     await scripted.encode(b"warm up")
     for _ in range(2):
@@ -384,11 +402,13 @@ async def test_slow_cancellation_is_detected(scripted: EncoderWorker) -> None:
     assert is_finishing
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_encoder_stdout_does_not_corrupt_frames(scripted: EncoderWorker) -> None:
     assert (await scripted.encode(b"print"))[0, 0] == 5
     assert (await scripted.encode(b"fine"))[0, 0] == 4
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_threads_are_bounded_and_do_not_spin() -> None:
     encoder = EncoderWorker("module:scripted:Encoder", threads=3)
     try:
@@ -398,6 +418,7 @@ async def test_threads_are_bounded_and_do_not_spin() -> None:
         await encoder.close()
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_close_stops_worker_and_fails_pending_requests(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
     callers = [asyncio.create_task(scripted.encode(command)) for command in (b"sleep 60", b"waits")]
@@ -424,6 +445,7 @@ async def test_download_is_shown_in_the_status(step: str, state: str) -> None:
         await encoder.close()
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_close_during_load() -> None:
     encoder = EncoderWorker("module:scripted:Encoder")
     caller = asyncio.create_task(encoder.encode(b"image"))
@@ -433,6 +455,7 @@ async def test_close_during_load() -> None:
         await caller
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_starts_without_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
@@ -444,11 +467,13 @@ async def test_starts_without_working_directory(tmp_path: Path, monkeypatch: pyt
         await started.kill()
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_ctrl_c_does_not_reach_worker(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
     assert os.getpgid(pid) != os.getpgid(0)
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_idle_worker_exits_and_the_next_request_reloads_it() -> None:
     encoder = EncoderWorker("module:scripted:Encoder", idle_s=0.01)
     try:
@@ -475,6 +500,7 @@ async def test_request_that_arrives_during_unloading_is_served() -> None:
         await encoder.close()
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_on_demand_worker_stays_loaded_only_for_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "DESCRIBED_IDLE_S", 0)
     encoder = EncoderWorker("module:scripted:Encoder", is_on_demand=True)
