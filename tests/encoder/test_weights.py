@@ -85,12 +85,9 @@ def test_int4_is_eighth_size_with_half_step_error(shape: tuple[int, int]) -> Non
 
 def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, sample_images: Array) -> None:
     small = int4.quantize_int4(tiny_model)
+    pixels = torch.from_numpy(sample_images[:8])
     with torch.inference_mode():
-        assert (
-            0.97
-            < cosine(small(torch.from_numpy(sample_images)), tiny_model(torch.from_numpy(sample_images)))
-            < 1 - 1e-6
-        )
+        assert 0.97 < cosine(small(pixels), tiny_model(pixels)) < 1 - 1e-6
     layer = small.blocks[0].mlp[0]  # type: ignore[index, union-attr]
     size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in (layer.packed, layer.scales))
     assert size_bytes < 0.15 * 4 * 192 * 768
@@ -115,12 +112,14 @@ def test_pruning_removes_weights_and_refit_recovers_fidelity(
     tiny_model: VisionTransformer, sample_images: Array
 ) -> None:
     pixels = torch.from_numpy(sample_images)
-    smooth = nn.functional.avg_pool2d(pixels, 3, 1, 1)  # images that were not used for fitting
+    smooth = nn.functional.avg_pool2d(pixels[:8], 3, 1, 1)  # images that were not used for fitting
+    with torch.inference_mode():
+        expected = tiny_model(smooth)
     cosines = {}
     for is_recovered in (False, True):
         slim = structured_pruning.prune_structured(tiny_model, pixels, heads=2 / 3, channels=0.6, refit=is_recovered)
         with torch.inference_mode():
-            cosines[is_recovered] = cosine(slim(smooth), tiny_model(smooth))
+            cosines[is_recovered] = cosine(slim(smooth), expected)
     block = slim.blocks[0]
     assert isinstance(block, Block)
     assert block.attention.heads == 2

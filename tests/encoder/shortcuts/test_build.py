@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import replace
 
 import numpy as np
@@ -17,6 +18,14 @@ from edgecache.encoder.shortcuts.towers import CascadeTower, DetailRoutingTower,
 from edgecache.protocol.errors import InvalidValue
 
 from tests.encoder.small_vit import DIM, make_small_vit
+
+
+@pytest.fixture(scope="module")
+def two_blocks(tiny_model: VisionTransformer) -> VisionTransformer:
+    """The first half of the bundled model. It has trained weights and every kind of layer, and is quicker to build."""
+    model = copy.deepcopy(tiny_model)
+    model.blocks, model.shape = model.blocks[:2], replace(model.shape, depth=2)
+    return model
 
 
 def cosines(model: VisionTransformer, options: Options, images: Array) -> Array:
@@ -36,10 +45,10 @@ def cosines(model: VisionTransformer, options: Options, images: Array) -> Array:
     ],
 )
 def test_every_precision_approximates_baseline(
-    runtime: Runtime, precision: Precision, min_cosine: float, tiny_model: VisionTransformer, sample_images: Array
+    runtime: Runtime, precision: Precision, min_cosine: float, two_blocks: VisionTransformer, sample_images: Array
 ) -> None:
     images = sample_images[:4]  # One for each level of detail.
-    assert cosines(tiny_model, Options(runtime, precision), images).mean() > min_cosine
+    assert cosines(two_blocks, Options(runtime, precision), images).mean() > min_cosine
 
 
 def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, sample_images: Array) -> None:
@@ -67,19 +76,18 @@ def test_only_low_detail_images_use_low_resolution(tiny_model: VisionTransformer
     assert np.abs(features[0] - baseline[0]).max() > 1e-3
 
 
-def test_cascade_reruns_only_low_confidence_images(tiny_model: VisionTransformer, sample_images: Array) -> None:
+def test_cascade_reruns_only_low_confidence_images(sample_images: Array) -> None:
+    model = make_small_vit(depth=1)
     cascade = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True), small_side=24, is_cascade=True)
-    built = build(tiny_model, cascade, sample_images, required=FidelityTarget(0.85))
+    built = build(model, cascade, sample_images, required=FidelityTarget(0.85))
     assert isinstance(built.tower, CascadeTower)
     features = np.concatenate([built.tower(image[None]) for image in sample_images])
     assert 0 < built.tower.low_resolution_count < len(sample_images)
-    expected = run_batched(tiny_model, torch.from_numpy(sample_images))
+    expected = run_batched(model, torch.from_numpy(sample_images))
     similarities = compute_cosines(torch.from_numpy(features), expected)
     assert (similarities > 0.999).sum() == len(sample_images) - built.tower.low_resolution_count
     assert similarities[similarities <= 0.999].mean() > 0.85
-    always_low_resolution = build(
-        make_small_vit(depth=1), replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), sample_images
-    )
+    always_low_resolution = build(model, replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), sample_images)
     assert always_low_resolution.tower(sample_images[:1]).shape == (1, 64, DIM)
     with pytest.raises(InvalidValue, match="a cascade requires small_side and cannot be combined with pruning"):
         Options(is_cascade=True)

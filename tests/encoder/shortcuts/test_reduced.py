@@ -48,8 +48,8 @@ def test_default_shortcuts_match_baseline(shape: VitShape) -> None:
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("shortcuts", SHORTCUTS, ids=str)
 def test_features_keep_their_shape_and_export(shape: VitShape, shortcuts: Shortcuts) -> None:
-    if shortcuts.merge:  # Merging is slow to export, and every block after the second repeats the same steps.
-        shape = replace(shape, depth=2)
+    if not shortcuts.skip:  # Blocks are slow to export, and further ones would repeat the same steps.
+        shape = replace(shape, depth=max(2, len(shortcuts.prune)))
     model, pixels = make_model(shape), torch.randn(2, 3, 32, 32)
     reduced = ReducedVit(model, shortcuts).eval()
     reduced.bridge = torch.nn.Linear(24, 24)

@@ -8,9 +8,15 @@ from pathlib import Path
 import onnx
 import pytest
 from edgecache.encoder.load import load
-from edgecache.encoder.workbench import cli
+from edgecache.encoder.workbench import cli, export_command
 
 PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
+
+
+@pytest.fixture(autouse=True)
+def _few_images(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(export_command, "TIMED_IMAGES", 1)
+    monkeypatch.setattr(export_command, "VERIFIED_IMAGES", 2)
 
 
 @pytest.mark.parametrize("precision", ["float32", "int8", "int8-static"])

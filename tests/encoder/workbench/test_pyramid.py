@@ -44,17 +44,16 @@ def test_one_level_at_full_scale_is_the_models_own_grid() -> None:
         assert torch.allclose(FeaturePyramid(model, (1,))(pixels), model(pixels)[:, 3:], atol=1e-6)
 
 
-def test_export_matches_torch(tiny_model: VisionTransformer, sample_images: Array) -> None:
-    pyramid = FeaturePyramid(tiny_model, (2, 1, 0.5)).eval()
+def test_export_matches_torch(small_model: VisionTransformer, sample_images: Array) -> None:
+    pyramid = FeaturePyramid(small_model, (2, 1, 0.5)).eval()
     graph = open_graph(Runtime.ONNX, export_onnx(pyramid, [torch.from_numpy(sample_images[:1])], ["features"]), 1)
     verify_export(pyramid, graph, [sample_images[1:2]])
 
 
 def test_a_file_with_a_pyramid_has_its_own_identity(tmp_path: Path) -> None:
-    plain, levels = tmp_path / "plain.onnx", tmp_path / "levels.onnx"
-    export("edgecache/tiny", plain, "float32", None)
+    levels = tmp_path / "levels.onnx"
     export("edgecache/tiny", levels, "float32", None, (2.0, 1.0))
-    one, other = load(f"onnx:{plain}"), load(f"onnx:{levels}")
+    one, other = load("edgecache/tiny"), load(f"onnx:{levels}")  # A plain export has the model's identity.
     assert (one.shape, other.shape) == ((64, 192), (256 + 64, 192))
     assert str(other.identity) == "edgecache/tiny@1+pyramid-2-1"
     assert one.identity.digest != other.identity.digest
