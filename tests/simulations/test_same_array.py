@@ -13,6 +13,8 @@ from edgecache.simulations.machines.virtual_time import run
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.seeds import examples
+
 NODES = 4
 IMAGES = st.lists(st.binary(min_size=1, max_size=40), min_size=1, max_size=4, unique=True)
 REQUESTS = st.lists(
@@ -20,7 +22,7 @@ REQUESTS = st.lists(
 )
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(
     images=IMAGES, requests=REQUESTS, shape=st.tuples(st.integers(1, 5), st.integers(1, 70)), seed=st.integers(0, 99)
 )

@@ -1,5 +1,7 @@
 """Random histories keep the write guarantees, and the checker notices when they do not."""
 
+import functools
+
 import pytest
 from edgecache.node.ordering.history import History
 from edgecache.node.ordering.stamp_clock import StampClock
@@ -12,6 +14,7 @@ from edgecache.node.writes import coordinator, deleter
 from edgecache.node.writes.local_writer import LocalWriter
 from edgecache.node.writes.recent_requests import RecentRequests
 from edgecache.protocol.fences import WriteClock
+from edgecache.simulations.consistency import checker
 from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.consistency.workload import Workload
 from edgecache.simulations.world import InvariantViolation
@@ -35,15 +38,20 @@ def test_guarantees_hold_while_sweeps_are_slow(monkeypatch, seed):
     check_history(seed, rounds=2)
 
 
+@functools.cache
+def events_through(fault, seed):
+    return check_history(seed, rounds=1, faults=[fault])
+
+
 @pytest.mark.parametrize("fault", ["pause", "burst", "full disk", "failing disk", "clock jump", "move"])
 @pytest.mark.parametrize("seed", [18, *soaked([6])])
 def test_guarantees_hold_through_each_fault(fault, seed):
-    events = check_history(seed, rounds=1, faults=[fault])
+    events = events_through(fault, seed)
     assert min(events[name] for name in (fault, "fill", "overtaken fill", "abandoned attempt")) > 0
 
 
 def test_seed_determines_the_history():
-    assert check_history(18, rounds=1) == check_history(18, rounds=1)
+    assert check_history(18, rounds=1, faults=["move"]) == events_through("move", 18)
 
 
 def unstamped_version(*_, cls=coordinator.EntryVersion):
@@ -51,11 +59,13 @@ def unstamped_version(*_, cls=coordinator.EntryVersion):
 
 
 def stop_load_after_a_violation(monkeypatch):
-    """Only the first violation is raised, so any further sessions would be wasted."""
+    """Only the first violation is raised, so any further sessions and the time to settle would be wasted."""
     run_session = Workload._run_session
 
     async def run_unless_violated(self, *arguments):
-        if not self.violations:
+        if self.violations:
+            monkeypatch.setattr(checker, "SETTLE_S", 0)
+        else:
             await run_session(self, *arguments)
 
     monkeypatch.setattr(Workload, "_run_session", run_unless_violated)

@@ -3,22 +3,40 @@
 from __future__ import annotations
 
 import gc
+import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
+from edgecache.simulations.machines import process_memory
 from edgecache.simulations.machines.process_memory import freeze_heap, reduce_gc_frequency
+
+FREEZE_BUFFERS = """
+from pathlib import Path
+from edgecache.simulations.machines.process_memory import freeze_heap, reduce_gc_frequency
+
+def read_resident_bytes():
+    (line,) = (line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("VmRSS:"))
+    return int(line.split()[1]) * 1024
+
+buffers = [bytes([number]) * 100_000 for number in range(200)]
+before = read_resident_bytes()
+with reduce_gc_frequency():
+    freeze_heap()
+assert all(part == bytes([number]) * 100_000 for number, part in enumerate(buffers))
+assert read_resident_bytes() < 1.5 * before  # A mostly used region is rounded up to whole 2 MB pages.
+"""
 
 
 @pytest.fixture(autouse=True)
 def _freeze_again() -> Iterator[None]:
-    """These tests undo the `gc.freeze()` of conftest.py, which would slow down every later full collection."""
+    """`reduce_gc_frequency` undoes the `gc.freeze()` of conftest.py, which would slow down every later full collection."""
     yield
     gc.freeze()
 
 
-def test_run_restores_gc_settings() -> None:
+def test_run_restores_gc_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_memory, "_use_huge_pages", lambda: None)
     before = gc.get_threshold()
     with reduce_gc_frequency():
         freeze_heap()
@@ -30,15 +48,5 @@ def test_run_restores_gc_settings() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this call")
 def test_freeze_heap_preserves_memory_contents() -> None:
-    buffers = [bytes([number]) * 100_000 for number in range(200)]
-    before = _resident_bytes()
-    with reduce_gc_frequency():
-        freeze_heap()
-    assert all(part == bytes([number]) * 100_000 for number, part in enumerate(buffers))
-    # A mostly used region is rounded up to whole 2 MB pages.
-    assert _resident_bytes() < 1.5 * before
-
-
-def _resident_bytes() -> int:
-    (line,) = (line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("VmRSS:"))
-    return int(line.split()[1]) * 1024
+    """This runs in a small process, since moving the heap of pytest to huge pages takes more than a second."""
+    subprocess.run([sys.executable, "-c", FREEZE_BUFFERS], check=True)

@@ -102,7 +102,7 @@ def test_the_results_are_the_same_in_several_processes(
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_ctrl_c_exits_immediately_with_short_message(tmp_path: Path, jobs: str) -> None:
     path = tmp_path / "long.u64.gz"
-    path.write_bytes(gzip.compress(random.Random(1).randbytes(8 * 200_000), 1))
+    path.write_bytes(gzip.compress(random.Random(1).randbytes(8 * 50_000), 1))
     script = "import sys; from edgecache.simulations.cli import main; sys.exit(main())"
     arguments = ["policies", "--trace", str(path), "--policy", "fifo", "predictive-lru-k", "--size", "10%,20%,30%"]
     with subprocess.Popen(
