@@ -52,8 +52,12 @@ def build_wheel(out: Path, **environment: str) -> Path:
     tree = out / "tree"  # A copy, without the artifacts of earlier builds.
     others = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "*.so", "__pycache__")
     shutil.copytree(ROOT, tree, ignore=others)
+    return run_pip_wheel(tree, out, **environment)
+
+
+def run_pip_wheel(source: Path | str, out: Path, **environment: str) -> Path:
     subprocess.run(
-        [*PIP, "wheel", *WITHOUT_INDEX, "--wheel-dir", out, tree],
+        [*PIP, "wheel", *WITHOUT_INDEX, "--wheel-dir", out, source],
         check=True, capture_output=True, cwd=out, env={**os.environ, **environment},
     )  # fmt: skip
     (output,) = out.glob("*.whl")
@@ -70,12 +74,20 @@ def wheel_paths(files: Iterable[str]) -> set[str]:
     return {f"edgecache/{file}" for file in parts if file.endswith(SUFFIXES) and file != "setup.py"}
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def repository() -> str:
     """The URL from which pip installs this commit."""
-    if not git("rev-parse", "HEAD"):
-        pytest.skip("needs git and a clone")
+    # pip makes a partial clone. From a shallow repository, git 2.39 then starts fetches without end.
+    if git("rev-parse", "--is-shallow-repository") != ["false"]:
+        pytest.skip("needs git and a full clone")
     return f"git+file://{ROOT}"
+
+
+@pytest.fixture(scope="module")
+def wheel_from_git(repository: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A wheel of this commit, which pip fetches with git and builds without a compiler."""
+    out = tmp_path_factory.mktemp("git")
+    return run_pip_wheel(repository, out, CC=str(out / "cc"))
 
 
 def test_build_leaves_the_source_tree_clean(wheel: Path) -> None:
@@ -91,12 +103,11 @@ def test_wheel_contains_every_module_and_data_file(wheel: Path) -> None:
     assert files_in(wheel) - NATIVE == wheel_paths(files)
 
 
-def test_wheel_tag_depends_on_the_c_extension(wheel: Path, tmp_path: Path) -> None:
+def test_wheel_tag_depends_on_the_c_extension(wheel: Path, wheel_from_git: Path) -> None:
     tag = f"-{ABI}-linux_" if files_in(wheel) >= NATIVE else "-py3-none-any"
     assert tag in wheel.name
-    without_compiler = build_wheel(tmp_path, CC=str(tmp_path / "cc"))
-    assert not NATIVE & files_in(without_compiler)
-    assert without_compiler.name.endswith("-py3-none-any.whl")
+    assert not NATIVE & files_in(wheel_from_git)
+    assert wheel_from_git.name.endswith("-py3-none-any.whl")
 
 
 def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
@@ -113,12 +124,8 @@ def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
     assert archived >= needed | in_c | {"pyproject.toml", "setup.py"}
 
 
-def test_install_from_git_contains_every_file(repository: str, tmp_path: Path) -> None:
-    command = [*PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", tmp_path, repository]
-    without_compiler = {**os.environ, "CC": str(tmp_path / "cc")}  # Compiling takes most of the time.
-    subprocess.run(command, check=True, capture_output=True, env=without_compiler)
-    files = {str(path.relative_to(tmp_path)) for path in (tmp_path / "edgecache").rglob("*") if path.is_file()}
-    assert files == wheel_paths(git("ls-tree", "-r", "--name-only", "HEAD"))
+def test_install_from_git_contains_every_file(wheel_from_git: Path) -> None:
+    assert files_in(wheel_from_git) == wheel_paths(git("ls-tree", "-r", "--name-only", "HEAD"))
 
 
 def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_path: Path) -> None:
