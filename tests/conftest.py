@@ -24,6 +24,9 @@ os.environ["EDGECACHE_TRUST_TIMESTAMPS"] = "0"
 # Tests run in parallel, and thread pools that compete for cores are many times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# Tests compare messages in English, and argparse would search for a translation of each one.
+os.environ["LANGUAGE"] = "C"
+
 # Tests start hundreds of commands, and each would compile all of edgecache without a bytecode cache.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
