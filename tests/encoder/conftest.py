@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -34,6 +36,14 @@ def one_thread() -> None:
 def tiny_model() -> VisionTransformer:
     torch.set_num_threads(1)
     return vit_file.deserialize_model(TINY_WEIGHTS.read_bytes())
+
+
+@pytest.fixture(scope="session")
+def two_blocks(tiny_model: VisionTransformer) -> VisionTransformer:
+    """The first half of the bundled model. It has trained weights and every kind of layer, and is quicker to build."""
+    model = copy.deepcopy(tiny_model)
+    model.blocks, model.shape = model.blocks[:2], replace(model.shape, depth=2)
+    return model
 
 
 @pytest.fixture(scope="session")

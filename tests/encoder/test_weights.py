@@ -109,15 +109,15 @@ def test_masks_keep_largest_weights() -> None:
 
 
 def test_pruning_removes_weights_and_refit_recovers_fidelity(
-    tiny_model: VisionTransformer, sample_images: Array
+    two_blocks: VisionTransformer, sample_images: Array
 ) -> None:
     pixels = torch.from_numpy(sample_images)
     smooth = nn.functional.avg_pool2d(pixels[:8], 3, 1, 1)  # images that were not used for fitting
     with torch.inference_mode():
-        expected = tiny_model(smooth)
+        expected = two_blocks(smooth)
     cosines = {}
     for is_recovered in (False, True):
-        slim = structured_pruning.prune_structured(tiny_model, pixels, heads=2 / 3, channels=0.6, refit=is_recovered)
+        slim = structured_pruning.prune_structured(two_blocks, pixels, heads=2 / 3, channels=0.6, refit=is_recovered)
         with torch.inference_mode():
             cosines[is_recovered] = cosine(slim(smooth), expected)
     block = slim.blocks[0]

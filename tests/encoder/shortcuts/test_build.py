@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from dataclasses import replace
 
 import numpy as np
@@ -18,14 +17,6 @@ from edgecache.encoder.shortcuts.towers import CascadeTower, DetailRoutingTower,
 from edgecache.protocol.errors import InvalidValue
 
 from tests.encoder.small_vit import DIM, make_small_vit
-
-
-@pytest.fixture(scope="module")
-def two_blocks(tiny_model: VisionTransformer) -> VisionTransformer:
-    """The first half of the bundled model. It has trained weights and every kind of layer, and is quicker to build."""
-    model = copy.deepcopy(tiny_model)
-    model.blocks, model.shape = model.blocks[:2], replace(model.shape, depth=2)
-    return model
 
 
 def cosines(model: VisionTransformer, options: Options, images: Array) -> Array:
