@@ -32,8 +32,9 @@ def events_of(seed: int) -> dict[str, int]:
     return soak.soak(seed, MINUTES)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 12))])
+@pytest.mark.parametrize("seed", [1, 21, *soaked([0, *range(2, 12)])])
 def test_soak_violates_no_invariant(seed: int) -> None:
+    """Seeds 1 and 21 have three devices, which run fastest. Only the second has disks."""
     events = events_of(seed)
     assert events["get"] > 100
     assert len(events) > 7
@@ -67,6 +68,6 @@ def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_command_prints_the_events(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    assert cli.main(["soak", "--seeds", "1", "--first", "12", "--minutes", "0.2", "--quiet"]) == 0
+    assert cli.main(["soak", "--seeds", "1", "--first", "18", "--minutes", "0.2", "--quiet"]) == 0
     assert "1 seeds of 0.2 virtual minutes, no invariant violated: " in capsys.readouterr().out
     assert cli.main(["soak", "--seeds", "0"]) == 2

@@ -22,7 +22,7 @@ from edgecache.simulations.world import InvariantViolation
 from tests.seeds import soaked
 
 
-@pytest.mark.parametrize("seed", [1, *soaked([0, 2, 8, 9])])
+@pytest.mark.parametrize("seed", [49, *soaked([0, 1, 2, 8, 9])])
 def test_random_history_keeps_the_guarantees(seed):
     events = check_history(seed, rounds=2)
     assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20

@@ -30,7 +30,7 @@ assert read_resident_bytes() < 1.5 * before  # A mostly used region is rounded u
 
 @pytest.fixture(autouse=True)
 def _freeze_again() -> Iterator[None]:
-    """`reduce_gc_frequency` undoes the `gc.freeze()` of conftest.py, which would slow down every later full collection."""
+    """These tests undo the `gc.freeze()` of conftest.py, which would slow down every later full collection."""
     yield
     gc.freeze()
 

@@ -169,7 +169,9 @@ def test_parquet_output_matches_csv(grid: Path, tmp_path: Path, monkeypatch: pyt
 def test_dask_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
     distributed = importlib.import_module("distributed")
     scenarios = sweep.load_grid(grid)[:2]
-    with distributed.LocalCluster(n_workers=1, threads_per_worker=1, dashboard_address=None) as cluster:
+    with distributed.LocalCluster(
+        n_workers=1, threads_per_worker=1, processes=False, dashboard_address=None, protocol="tcp"
+    ) as cluster:
         dask_results = dict(sweep.run(scenarios, tmp_path / "dask.csv", 1, cluster.scheduler_address))
     assert dask_results == dict(sweep.run(scenarios, tmp_path / "here.csv", 1, None))
 

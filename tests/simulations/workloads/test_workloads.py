@@ -26,7 +26,7 @@ def shared_fraction(requests: Requests) -> float:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_requests_come_in_order_from_existing_devices(name: str) -> None:
-    requests = generate(name)
+    requests = generate(name, frames_per_s=0.2) if name == "video" else generate(name)
     assert len(requests) > 1000
     assert (np.diff(requests.times) >= 0).all()
     assert 0 <= requests.times[0] <= requests.times[-1] < 3 * 3600 + 10
@@ -45,7 +45,7 @@ def test_workloads_are_deterministic(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_higher_overlap_shares_more_images(name: str) -> None:
-    recorded = {"novel": 0.2, "hours": 1.0} if name == "video" else {}  # Live frames are never shared.
+    recorded = {"novel": 0.2, "hours": 0.3} if name == "video" else {}  # Live frames are never shared.
     less, more = (shared_fraction(generate(name, overlap=overlap, **recorded)) for overlap in (0.1, 0.9))
     assert more > less + 0.2
 
