@@ -21,6 +21,8 @@ from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol import messages
 from edgecache.protocol.keys import digest_of, format_digest
 
+from tests.tables import for_each
+
 HOSTILE = '=1+1 \x1b[2J\n<b>"é"</b>.jpg'
 COUNT = 12
 DIGESTS = [format_digest(digest_of(b"%d" % number)) for number in range(COUNT)]
@@ -105,7 +107,7 @@ async def test_entries_select_encoders_in_both_clients(run, node, cache):
         cache.entries(since="soon")
 
 
-@pytest.mark.parametrize("query", ["limit=0", "limit=1001", "cursor=", "cursor=00", f"cursor={'ff' * 56}", "k=1"])
+@for_each("query", ["limit=0", "limit=1001", "cursor=", "cursor=00", f"cursor={'ff' * 56}", "k=1"])
 async def test_a_malformed_listing_request_names_the_parameter(client, query):
     response = await client.get(f"/v1/entries?{query}")
     assert (response.status, query.partition("=")[0] in (await response.json())["detail"]) == (400, True)
@@ -291,7 +293,7 @@ async def test_parquet_and_npz_hold_the_vectors_that_search_compares(run, cache)
     assert (arrays["label_names"][~is_frame].tolist(), arrays["encoder"]) == ([HOSTILE], "mine@1")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("arguments", "message"),
     [
         (["export", "v.parquet"], "takes one encoder, but there are mine@1, yours@2"),

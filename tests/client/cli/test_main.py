@@ -28,6 +28,7 @@ from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from safetensors.numpy import load_file
 
 from tests import forks
+from tests.tables import for_each
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
@@ -244,7 +245,7 @@ async def test_status_reports_disk_and_cloud(node: LocalNode) -> None:
 
 
 async def test_full_disk_on_stdout_is_reported_in_one_line(node: LocalNode, run: Run) -> None:
-    command = f"{sys.executable} -m edgecache.client.cli.main status --url {node.url} > /dev/full"
+    command = f"{forks.EDGECACHE.python} -m edgecache.client.cli.main status --url {node.url} > /dev/full"
     result = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
     assert (result.returncode, result.stderr) == (2, "edgecache: No space left on device\n")
 
@@ -257,7 +258,7 @@ async def test_options_may_precede_the_command(run: Run) -> None:
 # -- errors -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("arguments", "message"),
     [
         (["put", "/nowhere/missing.jpg"], "/nowhere/missing.jpg: No such file or directory"),
@@ -325,7 +326,7 @@ async def test_a_new_key_is_written_once_and_its_token_is_printed_for_curl(run: 
         assert (status, output, errors.count("\n")) == (2, "", 1)
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("typed", "completed"),
     [
         ("edgecache si", {"similar"}),
@@ -408,7 +409,7 @@ async def test_top_fits_the_terminal_and_quits_on_q(node: LocalNode, run: Run) -
     )
     environment = {name: value for name, value in os.environ.items() if name != "COLUMNS"}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, stdin=device, stdout=device, stderr=device, env=environment
+        forks.EDGECACHE.python, "-c", code, stdin=device, stdout=device, stderr=device, env=environment
     )
     os.close(device)
     shown = b""

@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.tables import for_each
+
 Image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
 
 from edgecache.client.images.pillow import (  # noqa: E402
@@ -277,8 +279,8 @@ def test_closed_image_raises_undecodable_image() -> None:
             copy_image(image)
 
 
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("transparency", [None, -1, 300, 2.5, "7", (1,), (1, 2, 3, 4), b"", b"\0" * 999, [1, 2], {}])
+@for_each("mode", MODES)
+@for_each("transparency", [None, -1, 300, 2.5, "7", (1,), (1, 2, 3, 4), b"", b"\0" * 999, [1, 2], {}])
 def test_arbitrary_metadata_raises_only_edgecache_errors(mode: str, transparency: Any) -> None:
     image = with_info(random_image(mode), transparency=transparency)
     assert key_bytes(image)

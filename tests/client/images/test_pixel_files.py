@@ -13,6 +13,8 @@ from edgecache.client.images.pixel_files import TIFF_FORMATS, TiffFormat, encode
 from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 
+from tests.tables import for_each
+
 SIZES = [(1, 1), (2, 3), (5, 4), (7, 2), (33, 17)]
 
 
@@ -54,8 +56,8 @@ def test_tiff_bytes_are_stable() -> None:
     assert sha256(tiff(data, TIFF_FORMATS["L"])).hexdigest() == expected
 
 
-@pytest.mark.parametrize("mode", TIFF_FORMATS)
-@pytest.mark.parametrize(("height", "width"), SIZES)
+@for_each("mode", TIFF_FORMATS)
+@for_each(("height", "width"), SIZES)
 def test_tiff_round_trip_in_every_mode(mode: str, height: int, width: int) -> None:
     tiff_format = TIFF_FORMATS[mode]
     data = random_pixels(height, -(-width * sum(tiff_format.bits) // 8), 1)[:, :, 0]
@@ -86,8 +88,8 @@ def test_tiff_records_extra_properties_in_its_description() -> None:
     assert open_image(described).tobytes() == open_image(plain).tobytes()
 
 
-@pytest.mark.parametrize("shape", [(5,), (2, 3), (480, 640), (3, 4, 5, 3), (1, 2, 3, 4, 5, 6, 7), (1,) * 12])
-@pytest.mark.parametrize("kind", ["?", "u1", "<f2", ">f4", ">u2", "<i8", ">c16"])
+@for_each("shape", [(5,), (2, 3), (480, 640), (3, 4, 5, 3), (1, 2, 3, 4, 5, 6, 7), (1,) * 12])
+@for_each("kind", ["?", "u1", "<f2", ">f4", ">u2", "<i8", ">c16"])
 def test_npy_matches_numpy_save(kind: str, shape: tuple[int, ...]) -> None:
     array = (np.arange(np.prod(shape)) % 251).reshape(shape).astype(kind)
     file = io.BytesIO()

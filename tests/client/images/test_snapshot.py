@@ -17,6 +17,8 @@ from edgecache.client.images.snapshot import ImageSnapshot, take_snapshot
 from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 
+from tests.tables import for_each
+
 LARGE = (700, 700)  # Too large to hash inline, so taking the snapshot yields to the event loop.
 
 
@@ -275,14 +277,13 @@ class Tensor:
         return np.zeros(self.shape, np.float32)
 
 
-@pytest.mark.parametrize(
+@for_each(
     "image",
     [7, None, [1, 2], [[[1, 2, 3]]], Tensor(), np.uint8(7), np.array(7, np.uint8), np.zeros((0, 2, 3), np.uint8),
      np.zeros((2, 2, 3), object), np.zeros((2, 2), "U3"), np.zeros((2, 2), "M8[s]"), np.zeros(2, [("a", "u1")]),
      np.zeros((2, 2), np.longdouble)],
-    ids=lambda image: f"{type(image).__name__} {getattr(image, 'dtype', '')}",
 )  # fmt: skip
-@pytest.mark.parametrize("for_node", [True, False])
+@for_each("for_node", [True, False])
 async def test_non_image_is_rejected(image: Any, for_node: bool) -> None:
     with pytest.raises(InvalidValue, match="expected"):
         await take_snapshot(image, for_node=for_node)

@@ -19,6 +19,8 @@ from edgecache.common.discovery.candidates import (
 from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.protocol.errors import InvalidValue
 
+from tests.tables import for_each
+
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.0.2.20", 24)
 ID, BOOT = "1" * 32, "b" * 32
@@ -73,7 +75,7 @@ def test_malformed_announcement_is_ignored(record: bytes) -> None:
     assert parse_service_record(record, 7441, ["192.0.2.30"], ETH) is IgnoreReason.MALFORMED
 
 
-@pytest.mark.parametrize("cut", range(len(txt())))
+@for_each("cut", range(len(txt())))
 def test_truncated_announcement_is_ignored_or_lacks_only_name(cut: int) -> None:
     service = parse_service_record(txt()[:cut], 7441, ["192.0.2.30"], ETH)
     assert service is IgnoreReason.MALFORMED or (

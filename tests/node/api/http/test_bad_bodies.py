@@ -15,6 +15,8 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import DeadlyImage, ImageTooLarge, UndecodableImage, UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
+from tests.tables import for_each
+
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Serve
@@ -31,7 +33,7 @@ async def test_oversized_content_length_is_rejected_before_reading(client: Clien
     assert (await raw(client, request)).startswith(b"HTTP/1.1 413 ")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("query", "headers", "status"),
     [
         ("", "Content-Length: 2147483648", b"413"),
@@ -114,13 +116,13 @@ async def test_a_body_that_does_not_arrive_is_408(client: Client, monkeypatch: p
     assert (await raw(client, request)).startswith(b"HTTP/1.1 408 ")
 
 
-@pytest.mark.parametrize("body", [b"zz\r\n", b"ffffffffffffffffff\r\n", b"-1\r\n"])
+@for_each("body", [b"zz\r\n", b"ffffffffffffffffff\r\n", b"-1\r\n"])
 async def test_malformed_chunks_are_400(client: Client, body: bytes) -> None:
     head = b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     assert b" 400 " in await raw(client, head + body)
 
 
-@pytest.mark.parametrize(
+@for_each(
     "kind",
     [
         "text/plain",
@@ -144,7 +146,7 @@ async def test_image_format_is_detected_from_content(client: Client, kind: str) 
     assert (await client.post("/v1/features", data=PHOTO, headers={"Content-Type": kind})).status == 200
 
 
-@pytest.mark.parametrize("image", [b"%PDF-1.7", b"\0\0\0\x0cJXL ", b"8BPS", b"<svg>"])
+@for_each("image", [b"%PDF-1.7", b"\0\0\0\x0cJXL ", b"8BPS", b"<svg>"])
 async def test_an_unsupported_image_format_is_415_before_any_lookup(
     client: Client, node: LocalNode, image: bytes
 ) -> None:
@@ -213,10 +215,10 @@ HOSTILE_NPY = {
 }
 
 
-@pytest.mark.parametrize("body", HOSTILE_NPY.values(), ids=HOSTILE_NPY.keys())
-@pytest.mark.parametrize("kind", ["application/x-npy", "application/octet-stream"])
-async def test_a_hostile_npy_is_422(client: Client, node: LocalNode, kind: str, body: bytes) -> None:
-    response = await client.put(URL, data=body, params=MINE, headers={"Content-Type": kind})
+@for_each("name", HOSTILE_NPY)
+@for_each("kind", ["application/x-npy", "application/octet-stream"])
+async def test_a_hostile_npy_is_422(client: Client, node: LocalNode, kind: str, name: str) -> None:
+    response = await client.put(URL, data=HOSTILE_NPY[name], params=MINE, headers={"Content-Type": kind})
     await problem(response, 422)
     assert len(node.store.memory) == 0
 
@@ -244,10 +246,10 @@ HOSTILE_SAFETENSORS = {
 }
 
 
-@pytest.mark.parametrize("body", HOSTILE_SAFETENSORS.values(), ids=HOSTILE_SAFETENSORS.keys())
-async def test_a_hostile_safetensors_is_422(client: Client, node: LocalNode, body: bytes) -> None:
+@for_each("name", HOSTILE_SAFETENSORS)
+async def test_a_hostile_safetensors_is_422(client: Client, node: LocalNode, name: str) -> None:
     headers = {"Content-Type": "application/vnd.safetensors"}
-    await problem(await client.put(URL, data=body, params=MINE, headers=headers), 422)
+    await problem(await client.put(URL, data=HOSTILE_SAFETENSORS[name], params=MINE, headers=headers), 422)
     assert len(node.store.memory) == 0
 
 
@@ -275,6 +277,6 @@ async def test_mismatched_or_corrupt_payload_returns_422(client: Client, node: L
     assert len(node.store.memory) == 0
 
 
-@pytest.mark.parametrize("kind", ["text/plain", "application/json", "image/png", "multipart/form-data; boundary=x"])
+@for_each("kind", ["text/plain", "application/json", "image/png", "multipart/form-data; boundary=x"])
 async def test_unsupported_tensor_media_type_returns_415(client: Client, kind: str) -> None:
     await problem(await client.put(URL, data=npy(ARRAY), params=MINE, headers={"Content-Type": kind}), 415)

@@ -9,6 +9,7 @@ from edgecache.common.network.cluster_key import READ_ONLY_PREFIX
 from edgecache.node.api.http.fast_path import FAST_PATH
 
 from tests.browser import CHROMIUM, launch, open_page
+from tests.tables import for_each
 
 ORIGIN, TOKEN, READER = "https://app.example", "token", f"{READ_ONLY_PREFIX}token"
 PREFLIGHT = {"Access-Control-Request-Method": "PUT", "Access-Control-Request-Headers": "authorization"}
@@ -47,11 +48,11 @@ async def test_preflight_needs_no_token_and_changes_nothing(client, node):
     assert not node.encoder.images
 
 
-@pytest.mark.parametrize(
+@for_each(
     "origins",
     [["http://app.example"], [f"{ORIGIN}:8443"], [f"{ORIGIN}.other.example"], ["null"], [ORIGIN, "https://b.example"]],
 )
-@pytest.mark.parametrize("method", ["OPTIONS", "POST"])
+@for_each("method", ["OPTIONS", "POST"])
 async def test_other_origins_are_still_rejected(client, method, origins):
     headers = [*PREFLIGHT.items(), *(("Origin", origin) for origin in origins)]
     response = await client.request(method, "/v1/features", headers=headers, data=b"an image")

@@ -14,6 +14,7 @@ from edgecache.protocol.texts import unwrap_text, wrap_text
 
 from tests.cluster import LocalNode
 from tests.fakes import features_of
+from tests.tables import for_each
 
 from .test_errors import npy
 
@@ -173,7 +174,7 @@ async def test_encoder_error_names_the_input_index(client: Client, node: LocalNo
     assert "input 0: a text, and this encoder knows" in await refusal(client, input=["a cat"])
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("body", "message"),
     [
         ({}, "input 0: expected a text, or an image as data:"),

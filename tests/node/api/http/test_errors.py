@@ -15,6 +15,7 @@ from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 
 from tests.fakes import FakeEncoder, features_of
+from tests.tables import for_each
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
@@ -61,12 +62,12 @@ def npy(array: Any) -> bytes:
 # -- 400 --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
+@for_each(
     "digest",
     ["", "abc", "0" * 63, "0" * 65, "g" * 64, "..%2F..%2Fetc%2Fpasswd", "%00" * 64, "sha256:" + "0" * 63,
      "0" * 64 + "%0A", "md5:" + "0" * 64, "a/b", "%D9%A0" * 64],
 )  # fmt: skip
-@pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
+@for_each("method", ["GET", "PUT", "DELETE"])
 async def test_a_malformed_digest_is_400(client: Client, digest: str, method: str) -> None:
     from yarl import URL as Url
 
@@ -79,7 +80,7 @@ async def test_a_path_with_dots_is_400_and_not_resolved(client: Client) -> None:
     assert response.startswith(b"HTTP/1.1 400 ")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("query", "named"),
     [
         ("source=near", "local, cluster, any"),
@@ -101,7 +102,7 @@ async def test_a_path_with_dots_is_400_and_not_resolved(client: Client) -> None:
         ("url=file%3A%2F%2F%2Fetc%2Fpasswd", "expected encoder, version"),
     ],
 )
-@pytest.mark.parametrize("method", ["GET", "PUT"])
+@for_each("method", ["GET", "PUT"])
 async def test_a_query_parameter_out_of_range_is_400(client: Client, query: str, named: str, method: str) -> None:
     from yarl import URL as Url
 
@@ -110,14 +111,13 @@ async def test_a_query_parameter_out_of_range_is_400(client: Client, query: str,
     assert named in await problem(response, 400)
 
 
-@pytest.mark.parametrize(
+@for_each(
     "body",
     [b"", b"{", b"[]", b"null", b"{}", b'{"digests": []}', b'{"digests": "abc"}', b'{"digests": [1]}',
      b'{"digests": ["abc"]}', b'{"url": "http://127.0.0.1:1/"}', b'{"digests": ["http://127.0.0.1:1/a.jpg"]}',
      b'{"digests": ["\xff"]}', b"[" * 100_000, b'{"digests": ' + json.dumps(["0" * 64] * 1025).encode() + b"}"],
-    ids=lambda body: body[:24],
 )  # fmt: skip
-@pytest.mark.parametrize("path", ["/v1/features:batchGet", "/v1/invalidations"])
+@for_each("path", ["/v1/features:batchGet", "/v1/invalidations"])
 async def test_unexpected_json_is_400(client: Client, path: str, body: bytes) -> None:
     response = await client.post(path, data=body, headers={"Content-Type": "application/json"})
     await problem(response, 400)
@@ -128,7 +128,7 @@ async def test_too_many_digests_error_states_the_limit(client: Client) -> None:
     assert "1024" in await problem(response, 400)
 
 
-@pytest.mark.parametrize(
+@for_each(
     "body",
     [
         {"encoder": "a", "digests": ["0" * 64]},
@@ -144,17 +144,17 @@ async def test_an_invalidation_names_an_encoder_or_digests(client: Client, body:
 # -- 403 --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
+@for_each(
     "host",
     ["evil.example", "evil.example:7440", "localhost.evil.example", "127.0.0.1.evil.example", "localhost:port", "[::1",
      "[evil]", "", "camera-1:99999", "a@localhost"],
 )  # fmt: skip
-@pytest.mark.parametrize("path", ["/", "/v1/stats", "/metrics", URL, "/nowhere"])
+@for_each("path", ["/", "/v1/stats", "/metrics", URL, "/nowhere"])
 async def test_a_foreign_host_is_refused(client: Client, host: str, path: str) -> None:
     assert "--host-name" in await problem(await client.get(path, headers={"Host": host}), 403)
 
 
-@pytest.mark.parametrize(
+@for_each(
     "host",
     ["localhost", "LOCALHOST:7440", "127.0.0.1:80", "192.168.1.7", "[::1]:7440", "[fe80::1]", "camera-1", "kiosk-3",
      "Camera-1.local:7440"],
@@ -179,10 +179,8 @@ async def test_http_1_0_needs_no_host(client: Client) -> None:
     assert b" 200 " in await raw(client, b"GET /v1/stats HTTP/1.0\r\n\r\n")
 
 
-@pytest.mark.parametrize(
-    "origin", ["http://evil.example", "null", "https://localhost:7440", "http://localhost:1", "file://"]
-)
-@pytest.mark.parametrize(
+@for_each("origin", ["http://evil.example", "null", "https://localhost:7440", "http://localhost:1", "file://"])
+@for_each(
     ("method", "path"),
     [
         ("GET", "/v1/stats"),
@@ -210,12 +208,12 @@ async def test_same_origin_requests_are_accepted(client: Client) -> None:
 # -- 404, 405, 409 ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("path", [URL, f"{URL}?encoder=unheard-of&version=1", "/v1/nothing", "/favicon.ico", "/v1"])
+@for_each("path", [URL, f"{URL}?encoder=unheard-of&version=1", "/v1/nothing", "/favicon.ico", "/v1"])
 async def test_missing_features_are_404(client: Client, path: str) -> None:
     await problem(await client.get(path), 404)
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("method", "path", "allowed"),
     [("PATCH", URL, "DELETE, GET, HEAD, PUT"), ("GET", "/v1/features", "POST"), ("POST", "/v1/cluster", "GET, HEAD"),
      ("OPTIONS", "/v1/features", "POST")],

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeEncoder, FakeTier, features_of
+from tests.tables import for_each
 
 if TYPE_CHECKING:
     from tests.fixtures import Serve
@@ -97,9 +98,7 @@ async def test_the_media_type_is_the_one_that_accept_prefers(client: Client, acc
     assert (response.status, response.headers["Content-Type"]) == (200, expected)
 
 
-@pytest.mark.parametrize(
-    "accept", ["text/html", "application/x-npy;q=0", "*/*;q=0", "image/*", "application/x-npy;q=x"]
-)
+@for_each("accept", ["text/html", "application/x-npy;q=0", "*/*;q=0", "image/*", "application/x-npy;q=x"])
 async def test_without_an_acceptable_media_type_it_is_406(client: Client, accept: str) -> None:
     response = await client.post("/v1/features", data=PHOTO, headers={"Accept": accept})
     assert response.status == 406
@@ -271,7 +270,7 @@ async def test_durable_waits_for_the_disk_or_gets_507(cluster, serve: Serve) -> 
         assert "disk" in (await response.json())["detail"]
 
 
-@pytest.mark.parametrize("text", ["1", "yes", "", "True"])
+@for_each("text", ["1", "yes", "", "True"])
 async def test_durable_is_true_or_false(client: Client, text: str) -> None:
     response = await client.put(f"{URL}?encoder=mine&version=1&durable={text}", data=npy(ARRAY))
     assert response.status == 400

@@ -11,6 +11,8 @@ from urllib.parse import quote, urlencode
 import numpy as np
 import pytest
 
+from tests.tables import for_each
+
 from .test_errors import MINE, PHOTO, URL, npy, problem
 
 if TYPE_CHECKING:
@@ -27,7 +29,7 @@ def works(client: Client) -> str:
     return f"curl --data-binary @photo.jpg http://127.0.0.1:{client.port}/v1/features"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("kind", "body"),
     [
         ("multipart/form-data; boundary=x", FORM),
@@ -41,7 +43,7 @@ async def test_wrong_media_type_is_rejected_with_a_hint(client: Client, kind: st
     assert works(client) in await problem(response, 415)
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("body", "what"),
     [
         (FORM, "a form"),

@@ -17,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.cluster import LocalNode
 from tests.fakes import FakeTier
 from tests.fixtures import Serve
+from tests.tables import for_each
 
 if TYPE_CHECKING:
     Client = Any  # aiohttp's TestClient
@@ -89,7 +90,7 @@ async def test_health_and_readiness_have_their_own_paths(cluster, serve: Serve) 
     assert (await not_ready.json())["parts"] == parts | {"node": "leaving", "disk": "degraded: it is full"}
 
 
-@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/", "/v1/stats", "/v1/nothing"])
+@for_each("path", ["/healthz", "/readyz", "/metrics", "/", "/v1/stats", "/v1/nothing"])
 async def test_every_response_has_server_and_nosniff_headers(client: Client, path: str) -> None:
     headers = (await client.get(path)).headers
     assert headers["X-Content-Type-Options"] == "nosniff"
@@ -160,7 +161,7 @@ async def test_openapi_describes_exactly_the_existing_routes(client: Client, nod
     assert described["openapi"].startswith("3.1.")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("name", "text"),
     [
         *(

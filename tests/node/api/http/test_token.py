@@ -9,6 +9,8 @@ from unittest.mock import ANY
 import pytest
 from aiohttp import web
 
+from tests.tables import for_each
+
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Serve
@@ -40,7 +42,7 @@ async def test_local_clients_need_no_token(address: str, client: Client, monkeyp
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-@pytest.mark.parametrize("path", PATHS)
+@for_each("path", PATHS)
 async def test_other_machines_need_the_token_for_every_call(path: str, client: Client) -> None:
     response = await client.get(path)
     problem = await response.json()
@@ -86,7 +88,7 @@ async def test_a_request_with_the_token_may_use_any_host_name(headers: dict[str,
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-@pytest.mark.parametrize(
+@for_each(
     "given",
     ["", TOKEN, f"Basic {TOKEN}", "Bearer", "Bearer ", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN}x", "Bearer \xff", "é"],
 )
@@ -119,7 +121,7 @@ async def test_a_request_with_two_tokens_is_refused(client: Client) -> None:
     assert (await client.get("/v1/cluster", headers=headers)).status == 401
 
 
-@pytest.mark.parametrize("header", ["X-Forwarded-For", "Forwarded", "Via", "X-Real-IP"])
+@for_each("header", ["X-Forwarded-For", "Forwarded", "Via", "X-Real-IP"])
 async def test_a_proxy_on_this_machine_needs_the_token(header: str, client: Client) -> None:
     headers = {header: "10.0.0.7"}
     assert (await client.get("/v1/cluster", headers=headers)).status == 401

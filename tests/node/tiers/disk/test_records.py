@@ -7,6 +7,8 @@ import random
 import pytest
 from edgecache.node.tiers.disk.records import ERASED_HEADER, HEADER_BYTES, Header, pack_header, read_data, read_header
 
+from tests.tables import for_each
+
 KEY = bytes(range(64))
 DATA = b"features" * 20
 
@@ -22,7 +24,7 @@ def test_record_round_trip() -> None:
     assert bytes(read_data(record(), KEY, 7) or b"") == DATA
 
 
-@pytest.mark.parametrize("position", range(HEADER_BYTES + len(DATA)))
+@for_each("position", range(HEADER_BYTES + len(DATA)))
 def test_any_flipped_bit_is_detected(position: int) -> None:
     damaged = bytearray(record())
     damaged[position] ^= 1 << random.Random(position).randrange(8)
