@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -67,12 +68,9 @@ def is_each_alone() -> bool:
     return False
 
 
-@pytest.fixture
-async def serve(cluster: LocalCluster, is_each_alone: bool) -> AsyncIterator[Serve]:
-    """Provide `await serve(node, **limits)`, which serves `node` on loopback and returns an HTTP client.
-
-    A node's first server listens at `node.url`. Depending on `cluster` makes the servers stop before the nodes.
-    """
+@asynccontextmanager
+async def _http_servers(is_each_alone: bool = False) -> AsyncIterator[Serve]:
+    """Implement `serve`. `connect` and `run` have their own clients, so they need not depend on `is_each_alone`."""
     clients: list[TestClient[Any, Any]] = []
 
     async def start(node: LocalNode, **limits: Any) -> TestClient[Any, Any]:
@@ -90,6 +88,16 @@ async def serve(cluster: LocalCluster, is_each_alone: bool) -> AsyncIterator[Ser
 
 
 @pytest.fixture
+async def serve(cluster: LocalCluster, is_each_alone: bool) -> AsyncIterator[Serve]:
+    """Provide `await serve(node, **limits)`, which serves `node` on loopback and returns an HTTP client.
+
+    A node's first server listens at `node.url`. Depending on `cluster` makes the servers stop before the nodes.
+    """
+    async with _http_servers(is_each_alone) as start:
+        yield start
+
+
+@pytest.fixture
 async def client(node: LocalNode, serve: Serve) -> Any:
     """An HTTP client of `node`."""
     return await serve(node)
@@ -99,7 +107,7 @@ Connect = Callable[..., Awaitable[Client]]
 
 
 @pytest.fixture
-async def connect(cluster: LocalCluster, serve: Serve) -> AsyncIterator[Connect]:
+async def connect(cluster: LocalCluster) -> AsyncIterator[Connect]:
     """Provide `await connect(*nodes, **options)`, which joins and serves `nodes` and returns a client of the first."""
     clients: list[Client] = []
 
@@ -109,18 +117,20 @@ async def connect(cluster: LocalCluster, serve: Serve) -> AsyncIterator[Connect]
         clients.append(Client(urls[0], **options))
         return clients[-1]
 
-    yield start
-    for client in clients:
-        await client.close()
+    async with _http_servers() as serve:
+        yield start
+        for client in clients:
+            await client.close()
 
 
 Run = Callable[..., Awaitable[tuple[int, str, str]]]
 
 
 @pytest.fixture
-async def run(node: LocalNode, serve: Serve, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
+async def run(
+    node: LocalNode, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Run]:
     """Provide `await run(*arguments)`, which runs the CLI and returns its exit status, stdout and stderr."""
-    monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")).rstrip("/"))
 
     async def call(*arguments: object) -> tuple[int, str, str]:
         try:
@@ -130,4 +140,6 @@ async def run(node: LocalNode, serve: Serve, capfd: pytest.CaptureFixture[str], 
         output, errors = capfd.readouterr()
         return status, output, errors
 
-    return call
+    async with _http_servers() as serve:
+        monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")).rstrip("/"))
+        yield call

@@ -1,4 +1,4 @@
-"""Every test of the HTTP interface runs twice: with one connection for all requests, and with one for each."""
+"""Every test that uses `serve` runs twice: with one connection for all requests, and with one for each."""
 
 from __future__ import annotations
 
