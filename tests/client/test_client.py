@@ -53,7 +53,10 @@ async def test_image_is_encoded_once_then_found_by_digest(connect: Connect, node
     assert node.encoder.images == [PHOTO]
 
 
-async def test_cached_large_image_is_not_uploaded(node: LocalNode, serve: Serve) -> None:
+async def test_cached_large_image_is_not_uploaded(
+    node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("edgecache.node.api.http.server.SHUTDOWN_TIMEOUT_S", 0.05)  # The refused body stalls.
     image = PHOTO + bytes(2_000_000)
     async with Client(str((await serve(node)).make_url("/"))) as cache:
         assert (await cache.encode(image)).source is Source.ENCODER

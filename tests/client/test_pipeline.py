@@ -77,7 +77,7 @@ def limit_transports(monkeypatch, fastest):
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
-    processes = Processes(tmp_path_factory.mktemp("pipeline"))
+    processes = Processes(tmp_path_factory.mktemp("pipeline"), is_forked=True)
     try:
         yield processes.start("--no-encoder", "--no-mdns").url
     finally:

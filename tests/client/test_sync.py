@@ -19,6 +19,8 @@ from edgecache import Client, NoNodeAnswers, SyncClient
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import digest_of
 
+from tests import forks
+
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Serve
@@ -175,7 +177,7 @@ with SyncClient({url!r}) as cache:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     assert cache.has({DIGEST!r})
 """
-    child = await asyncio.create_subprocess_exec(sys.executable, "-c", scenario)
+    child = await asyncio.create_subprocess_exec(forks.EDGECACHE.python, "-c", scenario)
     assert await child.wait() == 0
 
 

@@ -3,13 +3,14 @@
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import edgecache
 import pytest
 from edgecache.common.variables import NAMES, describe_unknown_variables, warn_about_unknown_variables
 from edgecache.node.daemon.user_settings.parsers import PARSERS
+
+from tests import forks
 
 ROOT = Path(__file__).parents[2]
 
@@ -81,7 +82,7 @@ def test_clients_warn_once(monkeypatch, caplog):
     ],
 )
 def test_every_command_warns(tmp_path, entry_point, arguments):
-    command = [sys.executable, "-c", f"from edgecache.{entry_point} as run; run()", *arguments.split()]
+    command = [forks.EDGECACHE.python, "-c", f"from edgecache.{entry_point} as run; run()", *arguments.split()]
     environment = os.environ | {"EDGECACHE_MEMROY": "1GiB"}
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert result.stderr.count("did you mean EDGECACHE_MEMORY?") == 1, result.stderr

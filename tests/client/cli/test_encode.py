@@ -19,6 +19,7 @@ import pytest
 from edgecache.protocol.errors import UndecodableImage
 from edgecache.protocol.keys import digest_of, format_digest
 
+from tests import forks
 from tests.fakes import FakeEncoder, features_of
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from tests.fixtures import Run, Serve
 
 NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
-COMMAND = [sys.executable, "-m", "edgecache.client.cli.main"]
+COMMAND = ["-m", "edgecache.client.cli.main"]
 
 
 def photo(name: str) -> bytes:
@@ -202,7 +203,7 @@ async def test_unwritable_output_is_reported_in_one_line(run: Run, folder: Path)
 
 @pytest.mark.usefixtures("run")
 async def test_image_is_read_from_standard_input(node: LocalNode) -> None:
-    command = [*COMMAND, "encode", "-", "-o", "-", "--url", node.url]
+    command = [forks.EDGECACHE.python, *COMMAND, "encode", "-", "-o", "-", "--url", node.url]
     done = await asyncio.to_thread(subprocess.run, command, input=photo("1.jpg"), capture_output=True)
     assert (done.returncode, done.stderr) == (0, b"")
     assert np.allclose(np.load(io.BytesIO(done.stdout)), features_of(photo("1.jpg")), atol=0.05)
@@ -213,18 +214,19 @@ async def test_ctrl_c_prints_the_totals(selective: SelectiveEncoder, node: Local
     selective.gate.clear()
     (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
     command = [*COMMAND, "put", "photos/deep", "--url", node.url]
-    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    process = forks.EDGECACHE.start(command, bufsize=0, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None
-    assert digests((await process.stdout.readline()).decode()) == [GOOD[2]]
+    assert digests((await asyncio.to_thread(process.stdout.readline)).decode()) == [GOOD[2]]
     process.send_signal(signal.SIGINT)
-    output, errors = await process.communicate()
+    output, errors = await asyncio.to_thread(process.communicate)
+    selective.gate.set()  # Otherwise, the server would wait for the slow request when it stops.
     assert (process.returncode, output, errors) == (130, b"", b"edgecache: interrupted: 1 image done\n")
 
 
 @pytest.mark.usefixtures("run", "selective", "folder")
 async def test_progress_bar_is_shown_on_a_terminal(node: LocalNode) -> None:
     ours, terminal = pty.openpty()
-    command = [*COMMAND, "put", "photos", "--url", node.url]
+    command = [forks.EDGECACHE.python, *COMMAND, "put", "photos", "--url", node.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=terminal)
     os.close(terminal)
     output, _ = await process.communicate()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ import pytest
 from edgecache.client.cli.json_lines import JsonLinesWriter
 
 from benchmarks.scenes import expose
+from tests import forks
 from tests.client.video.films import CORRIDOR, film
 from tests.client.video.web_camera import REFUSING
 
@@ -83,8 +83,8 @@ async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: LocalNode, ser
     Image.fromarray(CORRIDOR).save(tmp_path / "shots" / "1.png")
 
     def scenario() -> tuple[int, str]:
-        command = [sys.executable, "-m", "edgecache.client.cli.main", "--url", url, "watch"]
-        with subprocess.Popen([*command, str(tmp_path / "shots"), "--out", str(out)], stderr=subprocess.PIPE) as watch:
+        command = ["-m", "edgecache.client.cli.main", "--url", url, "watch", str(tmp_path / "shots"), "--out", str(out)]
+        with forks.EDGECACHE.start(command, stderr=subprocess.PIPE) as watch:
             while not (out.exists() and out.read_text()):
                 time.sleep(0.05)
             watch.send_signal(signal.SIGINT)

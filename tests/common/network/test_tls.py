@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
@@ -39,9 +40,12 @@ OTHER_KEY = ClusterKey.from_secret(b"the key of another cluster".ljust(32))
 Scenario = Callable[[Node], Awaitable[None]]
 
 
+_cached_contexts = functools.cache(create_tls_contexts)
+
+
 def _tls(node: str, *keys: ClusterKey, stats: Stats | None = None) -> TlsNetwork:
     keys = keys or (KEY,)
-    return TlsNetwork(create_tls_contexts(keys, node), [key.datagrams for key in keys], stats or Stats())
+    return TlsNetwork(_cached_contexts(keys, node), [key.datagrams for key in keys], stats or Stats())
 
 
 async def _start_node(name: str, network: Network, stats: Stats, *seeds: Address) -> Node:

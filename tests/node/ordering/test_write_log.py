@@ -15,6 +15,8 @@ from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
+from tests.seeds import soaked
+
 
 def opened(directory, legacy=None):
     order, log = WriteOrder(random.Random(1), has_cloud=True), WriteLog(lambda: directory, InlineExecutor(), legacy)
@@ -59,7 +61,7 @@ def test_changes_survive_a_kill_without_a_save():
     assert after.issue([], 0).stamp > order.clock
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [*range(2), *soaked(range(2, 5))])
 async def test_saved_changes_survive_a_power_cut_at_any_step_of_a_compaction(monkeypatch, seed):
     monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 1500)
     rng, saved = random.Random(seed), {}

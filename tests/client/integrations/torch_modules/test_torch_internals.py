@@ -1,6 +1,7 @@
 """Tests that a private torch API that is missing or has changed causes a bypass, never a crash or a wrong result."""
 
-import subprocess
+import importlib
+import os
 import sys
 import threading
 import warnings
@@ -13,6 +14,7 @@ from edgecache.client.integrations.torch_modules import random_draws, torch_inte
 from torch import nn
 from torch.utils import _python_dispatch, _pytree
 
+from tests.client.forked import in_a_process
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.torch_modules.test_modules import Net, images
 
@@ -136,13 +138,14 @@ def test_missing_dispatch_mode(monkeypatch, caplog):
 
 
 def test_importing_needs_no_private_module():
-    code = (
-        "import sys, torch\n"
-        "sys.modules['torch.utils._pytree'] = sys.modules['torch.utils._python_dispatch'] = None\n"
-        "import edgecache.client.integrations.plain_functions.model_arguments\n"
-        "import edgecache.client.integrations.torch_modules.methods"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True)
+    def import_again():
+        for name in [name for name in sys.modules if name.partition(".")[0] == "edgecache"]:
+            del sys.modules[name]
+        sys.modules["torch.utils._pytree"] = sys.modules["torch.utils._python_dispatch"] = None
+        importlib.import_module("edgecache.client.integrations.plain_functions.model_arguments")
+        assert importlib.import_module("edgecache.client.integrations.torch_modules.methods") is not modules
+
+    assert os.waitpid(in_a_process(import_again), 0)[1] == 0
 
 
 @pytest.mark.parametrize("is_missing", [True, False])

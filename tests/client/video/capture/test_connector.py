@@ -48,17 +48,22 @@ def make_old_identity(directory, cipher="AES256-SHA", version="TLSv1_2", subject
     return SimpleNamespace(file=str(directory / "cert.pem"), context=context)
 
 
+@pytest.fixture(scope="module")
+def identities(tmp_path_factory):
+    return {name: make_identity(tmp_path_factory.mktemp(name)) for name in ("own", "other")}
+
+
 @pytest.fixture
-def own(request, tmp_path_factory):
+def own(request, tmp_path_factory, identities):
     if hasattr(request, "param"):
         return make_old_identity(tmp_path_factory.mktemp("own"), **request.param)
-    return make_identity(tmp_path_factory.mktemp("own"))
+    return identities["own"]
 
 
 @pytest.fixture(autouse=True)
-def other(tmp_path_factory, monkeypatch):
+def other(identities, monkeypatch):
     """An unrelated certificate, which stands in for the system's store."""
-    identity = make_identity(tmp_path_factory.mktemp("other"))
+    identity = identities["other"]
     monkeypatch.setattr(tls, "_SYSTEM_BUNDLES", [identity.file])
     for name in ("SSL_CERT_FILE", "http_proxy", "no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)

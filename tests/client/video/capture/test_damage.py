@@ -21,6 +21,8 @@ DOCS = Path(__file__).parents[4] / "docs"
 FRAMES, GROUP, TS_BYTES, VIDEO_PID = 30, 10, 188, 0x100
 GRAIN = np.random.default_rng(1).integers(0, 64, (FRAMES, *CORRIDOR.shape), np.uint8)
 SCENES = [np.roll(CORRIDOR // 2, 3 * index, 1) + GRAIN[index] for index in range(FRAMES)]
+# These change how hard the encoder searches, not the structure of the stream.
+QUICK = {"libx264": "me=dia:subme=1:trellis=0", "libx265": "me=dia:subme=0:rd=2"}
 
 
 def record(path, codec="libx264", params="bframes=0", scenes=SCENES, **options):
@@ -34,10 +36,14 @@ def read(path):
     return [frame.digest() for frame in read_video(parse_source(path), 100)]
 
 
+@functools.cache
+def index_frames(whole):
+    return {digest: index for index, digest in enumerate(read(whole))}
+
+
 def delivered(damaged, whole):
     """Return the index of each delivered frame in the intact video, or None if it is smeared."""
-    indexes = {digest: index for index, digest in enumerate(read(whole))}
-    return [indexes.get(digest) for digest in read(damaged)]
+    return [index_frames(whole).get(digest) for digest in read(damaged)]
 
 
 def rewrite(whole, position, edit):
@@ -71,7 +77,7 @@ def intact(tmp_path_factory):
 
     @functools.cache
     def record_once(suffix, codec="libx264", params="bframes=0"):
-        return record(tmp_path_factory.mktemp("video") / f"whole.{suffix}", codec, params)
+        return record(tmp_path_factory.mktemp("video") / f"whole.{suffix}", codec, f"{params}:{QUICK[codec]}")
 
     return record_once
 
@@ -156,7 +162,7 @@ CUSTOM_MATRIX = "cqm4=" + ",".join(map(str, range(8, 24)))
     ],
 )
 def test_intact_h264_loses_nothing_and_its_gaps_are_found(tmp_path, caplog, params, options, suffix):
-    whole = record(tmp_path / f"whole.{suffix}", params=params, **options)
+    whole = record(tmp_path / f"whole.{suffix}", params=f"{params}:{QUICK['libx264']}", **options)
     assert len(read(whole)) == FRAMES
     assert not caplog.text
     with av.open(str(whole)) as container:

@@ -22,6 +22,7 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 from tests.python_calls import calls_of
+from tests.seeds import soaked
 
 CALLS_MAX = 30, 65  # Python calls for one hit and for a batch of 32.
 DIGEST = bytes(32)
@@ -126,7 +127,7 @@ def frames(*requests: tuple[int, messages.Message]) -> bytes:
     return b"".join(writer.take(1 << 20))
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(3), *soaked(range(3, 10))])
 async def test_fast_path_matches_the_regular_response(cluster, seed: int, monkeypatch) -> None:
     rng, digests = random.Random(seed), [bytes([number]) * 32 for number in range(8)]
     node = await cluster.start(memory_bytes=1 << 24)

@@ -9,6 +9,12 @@ PATH = "/v1/features:batchPut?encoder=mine&version=1"
 HEADERS = {"Content-Type": UNBOUND_BATCH}
 
 
+@pytest.fixture(autouse=True)
+def _stop_quickly(monkeypatch):
+    """A refused body never completes, and the server would wait for it when it stops."""
+    monkeypatch.setattr("edgecache.node.api.http.server.SHUTDOWN_TIMEOUT_S", 0.05)
+
+
 def features(dim=8):
     return bytes(payload.encode(np.ones((1, dim), np.float32), UNBOUND_KEY).data)
 

@@ -23,6 +23,7 @@ from edgecache.protocol.keys import FeatureKey, digest_of
 
 from tests.cluster import LocalNode
 from tests.fakes import OWN
+from tests.seeds import soaked
 
 from .test_errors import npy
 
@@ -203,7 +204,7 @@ async def test_fast_path_resumes_after_slow_path_requests(streams, start_server:
     assert streams == [*["127.0.0.1"] * 4, "last"]  # Batches are not reported.
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(4), *soaked(range(4, 20))])
 async def test_responses_do_not_depend_on_packet_boundaries(start_server: Open, seed: int) -> None:
     rng = random.Random(seed)
     sent = b"".join(rng.choices([get().encode(), POST, get(digest=UNKNOWN).encode()], k=6)) + END.encode()

@@ -7,7 +7,6 @@ import io
 import json
 import os
 import pty
-import sys
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,6 +20,7 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey, digest_of, format_digest
 from edgecache.protocol.texts import wrap_text
 
+from tests import forks
 from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 
@@ -236,7 +236,17 @@ async def test_terminal_output_names_images_in_the_same_folder(node: LocalNode, 
     for name in NAMES:
         (tmp_path / f"{name}.jpg").write_text(name)
     controller, device = pty.openpty()
-    command = [sys.executable, "-m", "edgecache.client.cli.main", "similar", "cat.jpg", "-k", "1", "--url", node.url]
+    command = [
+        forks.EDGECACHE.python,
+        "-m",
+        "edgecache.client.cli.main",
+        "similar",
+        "cat.jpg",
+        "-k",
+        "1",
+        "--url",
+        node.url,
+    ]
     process = await asyncio.create_subprocess_exec(*command, stdout=device, cwd=tmp_path)
     assert await process.wait() == 0
     row = os.read(controller, 4096).decode().splitlines()[1]

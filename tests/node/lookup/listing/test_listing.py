@@ -26,6 +26,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from tests.cluster import LocalCluster
 from tests.fakes import FakeTier
 from tests.node.tiers.disk.test_disk_store import open_store
+from tests.seeds import soaked
 
 ENCODERS = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("yours", "1")
 LISTING_IDS = itertools.count(100)
@@ -53,7 +54,7 @@ def keys_of(pages):
     return sorted(entry.key.packed for page in pages for entry in page.entries)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, 3, 4, 5, *soaked([2])])  # Seed 2 draws the same sizes as seed 1.
 @in_virtual_time
 async def test_each_entry_is_listed_once_however_it_is_spread(seed, monkeypatch):
     rng = random.Random(seed)

@@ -8,6 +8,8 @@ import pytest
 from edgecache.node.tiers.cloud.queue import DELETE_BATCH_MAX, PUT_ATTEMPTS_MAX, CloudChange, WriteKind, WriteQueue
 from edgecache.protocol.keys import digest_of
 
+from tests.seeds import soaked
+
 
 def key(image: int, encoder: int = 0) -> bytes:
     return digest_of(b"image %d" % image) + digest_of(b"encoder %d" % encoder)
@@ -201,7 +203,7 @@ def test_pending_returns_effective_write() -> None:
     assert write_queue.pending(key(2)) is None
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(4), *soaked(range(4, 20))])
 def test_invariants_hold_after_random_operations(seed: int) -> None:
     rng = random.Random(seed)
     write_queue, in_flight = make_queue(puts_bytes_max=1000, removals_max=5), []

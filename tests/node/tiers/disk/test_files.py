@@ -6,7 +6,6 @@ import errno
 import os
 import random
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.tiers.disk.executors import ThreadedExecutor
 from edgecache.node.tiers.disk.files import RealDirectory
 
+from tests import forks
 from tests.seeds import soaked
 
 from .test_disk_store import MIB, data, get_if_intact, key
@@ -196,7 +196,7 @@ asyncio.run(main())
 
 def test_an_exhausted_disk_quota_does_no_harm(tmp_path: Path) -> None:
     result = subprocess.run(
-        [sys.executable, "-c", _FULL, str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
+        [forks.EDGECACHE.python, "-c", _FULL, str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
     )
     assert result.returncode == 0, result.stderr
     assert "the disk store cannot grow: File too large" in result.stdout
