@@ -42,7 +42,8 @@ def test_file_without_end_marker_has_the_same_pixels(kind, mode, decode):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_file_truncated_at_any_offset_is_refused(kind):
-    whole = save(**KINDS[kind])
+    whole = save(PHOTO.resize((24, 24)), **KINDS[kind])
+    assert (b"\xff\xd0" in whole) == ("restarts" in kind)
     for end in range(len(whole) - 2):
         with pytest.raises(UndecodableImage):
             decode_image(whole[:end])

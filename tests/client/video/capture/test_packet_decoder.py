@@ -113,7 +113,7 @@ def test_group_beyond_a_bound_is_decoded(tmp_path, decoded, monkeypatch, bound, 
 
 @pytest.mark.parametrize("lost", [10, 14])
 def test_loss_among_skipped_packets_smears_nothing(tmp_path, lost):
-    whole = test_damage.record(tmp_path / "whole.ts")
+    whole = test_damage.record(tmp_path / "whole.ts", params=f"bframes=0:{test_damage.QUICK['libx264']}")
     damaged = test_damage.rewrite(whole, lost, test_damage.EDITS["lost"])
     intact = test_damage.read(whole)
     numbers = [intact.index(frame.digest()) for frame in read_video(parse_source(damaged), 1)]

@@ -66,7 +66,7 @@ async def test_work_that_outlives_its_request_blocks_only_large_requests() -> No
 
 @pytest.mark.parametrize("ensure_ascii", [True, False])
 def test_wide_characters_are_limited_only_in_long_strings(ensure_ascii: bool) -> None:
-    inputs = ['a "😀"', "A+\n" * MIB]
+    inputs = ['a "😀"', "A+\n" * (MIB // 3)]
     body = json.dumps({"input": inputs}, ensure_ascii=ensure_ascii).replace("+", "\\u002B")
     assert parse_json(body.encode(), api.Inputs).input == inputs
     with pytest.raises(Problem, match="non-ASCII string"):

@@ -264,7 +264,7 @@ async def test_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @in_virtual_time
-@pytest.mark.parametrize("seed", [*range(6), *soaked(range(6, 30))])
+@pytest.mark.parametrize("seed", [*range(3), *soaked(range(3, 30))])
 async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
     """Cut the power at a random point during puts, overwrites, deletes, evictions and moves."""
     rng = random.Random(seed)
