@@ -24,7 +24,7 @@ TIMEOUT_S = 30.0
 _FLAGS = (
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync", "--hide-scrollbars",
     "--disable-background-networking", "--disable-component-update", "--disable-dev-shm-usage",
-    "--remote-debugging-port=0",
+    "--disable-extensions", "--disable-software-rasterizer", "--remote-debugging-port=0",
 )  # fmt: skip
 
 

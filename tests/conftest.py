@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import gc
+import logging
 import os
 import signal
 import sys
@@ -52,6 +53,10 @@ def _clean_up_after_file():
     # Code under test sets variables, and some of them would make `tests/forks.py` start new interpreters.
     for name in os.environ.keys() - environment.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]
+    # pytest visits every logger six times per test, and these two libraries create hundreds. They keep their own.
+    loggers = logging.root.manager.loggerDict
+    for name in [name for name in loggers if name.startswith(("torch.", "transformers."))]:
+        del loggers[name]
     gc.collect()
     gc.freeze()  # What survives is mostly modules that were imported late.
 

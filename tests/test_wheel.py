@@ -141,7 +141,9 @@ def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_pa
             cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(location)}, capture_output=True, text=True, check=True,
         ).stdout  # fmt: skip
 
-    assert Path(run("-c", "import edgecache; print(edgecache.__file__)")).is_relative_to(location)
+    # This also writes the bytecode, which each node would otherwise compile for itself.
+    imported = run("-c", "import edgecache.node.daemon.process as module; print(module.__file__)")
+    assert Path(imported).is_relative_to(location)
     shown = run("-m", "edgecache.client.cli.demo", "--exit", "--photos", str(photos))
     assert "2 of 2 lookups by digest returned bit-identical features" in shown
 

@@ -13,6 +13,7 @@ from edgecache import SyncClient
 from edgecache.client.integrations import shared_clients
 from edgecache.client.transports import http as http_transport
 
+from tests import forks
 from tests.client.integrations.fake_client import settled
 from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
@@ -47,7 +48,7 @@ edgecache.cached(model, client=edgecache.SyncClient(sys.argv[1]))
 with torch.no_grad():
     model(**inputs)
 """
-    run = subprocess.run([sys.executable, "-c", script, node.url], capture_output=True, text=True, check=False)
+    run = subprocess.run([forks.TORCH.python, "-c", script, node.url], capture_output=True, text=True, check=False)
     assert (run.returncode, run.stderr) == (0, "")
     assert node.get("/v1/stats").json()["items"] == 1
 
