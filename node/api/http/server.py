@@ -1,4 +1,4 @@
-"""Extends aiohttp's server with a connection limit, a first-request timeout, a graceful stop and the fast path."""
+"""Extends aiohttp's server with a connection limit, a first-request timeout, graceful shutdown and the fast path."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class _Runner(web.AppRunner):
 
 
 class _Server(web.Server):
-    """Wraps the application's aiohttp server to limit connections, close silent ones and let uploads finish."""
+    """Wraps aiohttp's server to limit connections, time out unused ones and drain uploads at shutdown."""
 
     def __init__(self, server: web.Server, fast_path: HttpFastPath | None, connections_max: int, **kwargs: Any) -> None:
         super().__init__(self._dispatch, request_factory=server.request_factory, **kwargs)
@@ -103,7 +103,7 @@ class _Server(web.Server):
         self._connections_max = connections_max
         self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
         self._uploads: dict[web.RequestHandler, asyncio.Event] = {}
-        """The connections whose request began before its body had arrived. Each event is set when it ends."""
+        """Connections with an upload in progress. Each event is set when its handler returns."""
         self._is_stopping = False
 
     def __call__(self) -> web.RequestHandler:
@@ -144,14 +144,14 @@ class _Server(web.Server):
                 handler.close()
 
     def pre_shutdown(self) -> None:
-        """Stop reading from connections, except those with an upload, whose remaining bytes would be discarded."""
+        """Close connections that are not uploading. aiohttp discards data received after `close`."""
         self._is_stopping = True
         for handler in self.connections:
             if handler not in self._uploads:
                 handler.close()
 
     async def shutdown(self, timeout: float | None = None) -> None:
-        """Give the uploads and then all other requests a total of `timeout` seconds to finish."""
+        """Wait up to `timeout` seconds for in-flight requests, then close all connections."""
         now = asyncio.get_running_loop().time
         deadline = now() + (timeout or SHUTDOWN_TIMEOUT_S)
         with suppress(TimeoutError):
@@ -178,7 +178,7 @@ def serialize_refusal(status: int, detail: str) -> bytes:
 
 
 def _closing_response(problem: Problem) -> web.Response:
-    """Return a response that does not come from the application, and after which the connection closes."""
+    """Return `problem` as a response that closes the connection."""
     response = problem.to_response()
     add_common_headers(response)
     response.force_close()
