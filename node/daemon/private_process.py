@@ -25,7 +25,6 @@ from ..tiers.disk.disk_store import DiskStore
 from ..tiers.identity import Identity
 from .private_node.budget import capacity_for, choose_budget
 from .private_node.directories import claim_directory, dismiss_request, is_requested, measure_segments
-from .private_node.eviction import AccessReporter, limit_demotions
 from .private_node.lock import remove_stale_run_directories
 from .private_node.merging import DirectoryMerger
 from .private_node.versions import VersionEvictor
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from ...common.network.base import Address
-    from ...protocol.keys import EncoderIdentity
     from .user_settings.config import Config
 
 MEMORY_BYTES_MAX: Final = 256 * 1024**2
@@ -142,14 +140,8 @@ async def _keep_house(stack: AsyncExitStack, node: Node, config: Config, data_di
     """Start the tasks that only a private node has, and give the first merge some time to finish."""
     background: TaskSet[None] = TaskSet()
     stack.push_async_callback(background.close)
-    limit_demotions(node.store)
-    reporter, evictor = AccessReporter(node.store), VersionEvictor(node)
-
-    def handle_put(encoder: EncoderIdentity) -> None:
-        reporter.record_put()
-        evictor.handle_put(encoder)
-
-    node.versions.registry.on_put = handle_put
+    evictor = VersionEvictor(node)
+    node.versions.registry.on_put = evictor.handle_put
     background.start(evictor.restore())
     background.start(trim_heap_periodically())
 

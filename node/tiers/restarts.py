@@ -16,8 +16,6 @@ from .tiered_store import QUEUED_BYTES_MAX, TieredStore
 
 # At startup, this many entries of an encoder are read in search of one that may be served.
 SAMPLES_MAX = 256
-# Demotion at shutdown takes several rounds, because each round may evict other hot entries from disk.
-DEMOTE_ROUNDS_MAX = 4
 ERASURE_REPORT_S = 2.0
 
 _log = logging.getLogger(__name__)
@@ -108,21 +106,14 @@ async def demote_all(store: TieredStore, timeout_s: float) -> None:
     if store.disk is None:
         return
     store.report_accesses()  # Otherwise these writes would evict hot entries from disk.
+    while store.has_unreported_accesses:
+        store.report_accesses()
     if store.doorkeeper is not None:
-        while store.has_unreported_accesses:
-            store.report_accesses()
         return
     with contextlib.suppress(TimeoutError):
         async with aio.timeout(timeout_s):
-            # Repeat, because each write may evict the disk copy of another entry in memory. The disk's policy
-            # favors entries that return soon after eviction.
-            for _ in range(DEMOTE_ROUNDS_MAX):
-                memory_only = [cached for cached in store.memory if cached.key.packed not in store.disk.tier]
-                for payload in memory_only:
-                    store.demote(payload)
-                    store.disk.tier.touch(payload.key.packed)  # The memory policy considered it worth keeping.
-                    if store.disk.tier.queued_bytes > QUEUED_BYTES_MAX // 8:
-                        await store.disk.tier.flush()
-                if not memory_only:
-                    break
-                await store.disk.tier.flush()
+            for payload in list(filter(store.should_demote, store.memory)):
+                store.demote(payload)
+                if store.disk.tier.queued_bytes > QUEUED_BYTES_MAX // 8:
+                    await store.disk.tier.flush()
+            await store.disk.tier.flush()

@@ -135,11 +135,12 @@ class TieredStore:
         self._disk_readable.set()
         self._on_change: Callable[[bytes], None] | None = None
         self._pending_accesses: dict[bytes, None] = {}  # Memory accesses not yet reported to the disk.
+        self._unwritten: set[bytes] = set()  # Keys in memory whose latest put or hit found no place on disk.
         # Bind these directly so that this class adds no overhead to a memory hit.
         self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
         if self.disk is not None:
             self.disk.on_rejected = self._remove_rejected
-            memory.on_evict = self.demote
+            memory.on_evict = self._on_memory_eviction
             memory.accesses.on_flush = lambda keys: self._pending_accesses.update(dict.fromkeys(keys))
 
     def add_change_listener(self, listener: Callable[[bytes], None]) -> None:
@@ -150,11 +151,11 @@ class TieredStore:
         if self.disk is not None:
             self.disk.tier.on_drop = listener
 
-    def set_reprieve(self, reprieve: Callable[[bytes], bool]) -> None:
-        """Ask `reprieve` before evicting a key's last local copy. It must not keep every victim."""
-        self.memory.reprieve = lambda key: not self.is_on_disk(key) and reprieve(key)
+    def set_reprieve(self, *, in_memory: Callable[[bytes], bool], on_disk: Callable[[bytes], bool]) -> None:
+        """Ask these functions before evicting a key's last local copy. `in_memory` must not keep every victim."""
+        self.memory.reprieve = lambda key: not self.is_on_disk(key) and in_memory(key)
         if self.disk is not None:
-            self.disk.tier.reprieve = reprieve
+            self.disk.tier.reprieve = on_disk
 
     @property
     def switched_off_count(self) -> int:
@@ -312,6 +313,7 @@ class TieredStore:
                 self.demote(cached)
             del self._pending_accesses[key]
             self.disk.tier.touch(key)
+            self._note_if_unwritten(key)
 
     # Reads and promotion
 
@@ -381,7 +383,8 @@ class TieredStore:
 
         The read latency, `elapsed_s`, becomes the cost in the eviction `hints`.
         """
-        self._pending_accesses[payload.key.packed] = None
+        assert self.disk is not None
+        self.disk.tier.touch(payload.key.packed)
         if (newer := self.memory.peek(payload.key.packed)) is not None:
             return newer
         self._put_in_memory(payload, hints._replace(cost_ms=1000 * elapsed_s))
@@ -453,6 +456,7 @@ class TieredStore:
         if self.disk is not None and (is_durable or not skip_disk):
             self.disk.counters.puts += 1
             is_stored = self._write(self.disk, payload) or is_stored
+            self._note_if_unwritten(key)
         # An old value must not return when a disk is switched on again. Features that were only recomputed can stay.
         off = self.erasable_disk if self.disk is None else None
         if off is not None and not (is_new and off.entry_version_of(key) == payload.entry_version):
@@ -503,6 +507,26 @@ class TieredStore:
         if self.doorkeeper is None or self.doorkeeper.test_and_add(key):
             return False
         return self.disk is None or key not in self.disk.tier  # An older value on disk must be overwritten now.
+
+    def _note_if_unwritten(self, key: bytes) -> None:
+        assert self.disk is not None
+        if key not in self.disk.tier and key in self.memory:
+            self._unwritten.add(key)
+
+    def should_demote(self, payload: Payload) -> bool:
+        """Return whether an entry in memory needs a place on disk.
+
+        One that has aged out of the disk unread must not return, because it would displace a newer one.
+        """
+        key = payload.key.packed
+        if self.disk is None or key in self.disk.tier:
+            return False
+        return not self.disk.tier.evictions or key in self._unwritten or key in self._pending_accesses
+
+    def _on_memory_eviction(self, payload: Payload) -> None:
+        if self.should_demote(payload):
+            self.demote(payload)
+        self._unwritten.discard(payload.key.packed)
 
     def demote(self, payload: Payload) -> None:
         """Write a payload from memory to disk if it is missing there. With a `Doorkeeper`, skip unaccessed ones."""
@@ -560,6 +584,7 @@ class TieredStore:
 
     def _remove_local(self, key: bytes, reason: str) -> bool:
         was_present = self.memory.remove(key, reason)
+        self._unwritten.discard(key)
         if self.disk is not None:
             self.disk.invalidate_reads(key)
         if self.erasable_disk is not None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from ....protocol.keys import EncoderIdentity
 
-# Each eviction pays for a few reprieves, so a tier that is full of needed labels still makes progress.
+# Each eviction pays for a few reprieves, so a memory tier that is full of needed labels still makes progress.
 REPRIEVES_PER_EVICTION, REPRIEVES_MAX = 4, 1024
 
 
@@ -30,11 +30,15 @@ class LabelRetention:
         self._is_stored = is_stored
         self._reprieves = REPRIEVES_MAX
 
-    def reprieve(self, key: bytes) -> bool:
-        """Return True to keep the victim `key`. False counts as an eviction."""
+    def is_needed(self, key: bytes) -> bool:
+        """Return whether `key` is a label record whose features some member holds."""
         encoder = self._find_encoder(key[DIGEST_BYTES:])
         labeled = None if encoder is None else labeled_encoder(encoder)
-        if labeled is not None and self._reprieves and self._is_stored(key[:DIGEST_BYTES] + labeled):
+        return labeled is not None and self._is_stored(key[:DIGEST_BYTES] + labeled)
+
+    def reprieve(self, key: bytes) -> bool:
+        """Return True to keep `key`, a victim of the memory tier. False counts as an eviction."""
+        if self._reprieves and self.is_needed(key):
             self._reprieves -= 1
             return True
         self._reprieves = min(self._reprieves + REPRIEVES_PER_EVICTION, REPRIEVES_MAX)

@@ -32,8 +32,6 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-import xxhash
-
 from ....common.tasks import INLINE_BYTES_MAX
 from ....compat import aio
 from ....protocol.errors import CorruptPayload
@@ -47,8 +45,9 @@ from .index import DiskIndex, IndexLimits
 from .queue import PutQueue
 from .records import HEADER_BYTES
 from .recovery import recover
+from .saved_order import ORDER_BYTES_MAX
 from .scrubber import Scrubber
-from .segments import DiskWrite, SegmentFiles, is_disk_full
+from .segments import HISTORY_FILE, ORDER_FILE, DiskWrite, SegmentFiles, is_disk_full
 from .slots import SEGMENT_HEADER_BYTES, segment_bytes_for, slot_bytes_for
 
 if TYPE_CHECKING:
@@ -67,8 +66,10 @@ QUEUE_BYTES_MAX = 32 * 1024 * 1024
 READS_MAX = 4  # SD cards and eMMC serve two to four concurrent requests, and callers wait for reads.
 RETRY_S = 30.0
 ENTRY_SHARE_MAX = 4  # One entry may use at most 1/4 of the capacity.
-HISTORY_SHARE = 64  # The old and new access history files together use at most 1/64 of the capacity.
+HISTORY_SHARE = 64  # The access history, the eviction order and a temporary copy of either share 1/64 of the capacity.
 SAVE_HISTORY_S = 300.0
+# The eviction order can take megabytes, so it is saved only after this many ticks per entry, and at shutdown.
+SAVE_ORDER_TICKS = 1 / 8
 
 _log = logging.getLogger(__name__)
 
@@ -113,7 +114,8 @@ class DiskStore:
         self._allocator: SlotAllocator | None = None
         self._scrubber: Scrubber | None = None
         history_bytes = capacity_bytes // HISTORY_SHARE
-        accesses_max = history_bytes // (2 * ACCESS_BYTES_MAX)
+        self._state_bytes_max = min(history_bytes // 3, ORDER_BYTES_MAX)
+        accesses_max = self._state_bytes_max // ACCESS_BYTES_MAX
         self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
         self._index = DiskIndex(self._limits._replace(entries_max=0))  # A placeholder until the disk has been read.
         self.reprieve: Callable[[bytes], bool] = lambda key: False
@@ -128,8 +130,8 @@ class DiskStore:
         self._synced_at = 0.0
         self._waiters: list[_SyncWaiter] = []
         self._saved_at = 0.0
-        self._history_bytes = 0
-        self._history_digest = b""
+        self._state_bytes: dict[str, int] = {}  # By file name.
+        self._saved_ticks: dict[str, int] = {}
         self._is_loaded = asyncio.Event()
         self._retry_at = 0.0
         self._is_full = False  # The disk has no space for another segment, but existing segments still accept entries.
@@ -176,6 +178,7 @@ class DiskStore:
         )  # fmt: skip
         self._scrubber = Scrubber(self._index, files, self._threads)
         self._files, self.last_error = files, None
+        self._saved_ticks = dict.fromkeys((HISTORY_FILE, ORDER_FILE), self._index.tick)
         self._index.on_drop, self._counts = self._on_index_drop, self._index.entries.counts.copy()
         self._index.reprieve = lambda key: self.reprieve(key)
         if self.capacity_bytes:
@@ -199,7 +202,7 @@ class DiskStore:
     def file_bytes(self) -> int:
         """The total size of the store's files, including their free slots."""
         quarantined_bytes = self._allocator.quarantined_bytes if self._allocator is not None else 0
-        return self._index.slots.allocated_bytes + quarantined_bytes + self._history_bytes
+        return self._index.slots.allocated_bytes + quarantined_bytes + sum(self._state_bytes.values())
 
     @property
     def written_bytes(self) -> int:
@@ -294,8 +297,6 @@ class DiskStore:
 
     def touch(self, key: bytes) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
-        if (put := self._queue.get(key)) is not None:
-            put.was_accessed = True  # The policy does not know the key yet.
         self._index.touch(key, self._now())
 
     # Reads
@@ -491,7 +492,7 @@ class DiskStore:
             await self._erase_step()
             self._has_progressed.set()
             if self._now() - self._saved_at >= SAVE_HISTORY_S or (self._is_closing and not self._has_work):
-                await self._save_history()
+                await self._save_eviction_state()
 
     async def _sync_if_due(self) -> None:
         """Sync if a waiter is ready, `SYNC_S` have passed or nothing else delays closing, and wake those waiters."""
@@ -528,22 +529,28 @@ class DiskStore:
             return []
         return self._index.slots.empty_segments()[SPARE_SEGMENTS if self.capacity_bytes else 0 :]
 
-    async def _save_history(self) -> None:
-        """Persist the access history if it has changed."""
-        self._saved_at = self._now()
+    async def _save_eviction_state(self) -> None:
+        """Persist the access history and the eviction order if they have changed, so that an idle disk can sleep."""
+        self._saved_at, index = self._now(), self._index
         if self._files is None or not self.capacity_bytes:
             return
-        packed = await self._threads.write(self._index.history.copy().pack)
-        if (digest := xxhash.xxh3_64_digest(packed)) == self._history_digest:
-            return  # Let the disk of an idle node sleep.
+        if index.tick > self._saved_ticks[HISTORY_FILE]:
+            await self._save_state(HISTORY_FILE, index.history.copy().pack)
+        tolerated_ticks = 0 if self._is_closing else SAVE_ORDER_TICKS * len(self)
+        if index.tick > self._saved_ticks[ORDER_FILE] + tolerated_ticks:
+            await self._save_state(ORDER_FILE, index.prepare_order_file(self._state_bytes_max))
+
+    async def _save_state(self, name: str, pack: Callable[[], bytes]) -> None:
+        assert self._files is not None
+        tick = self._index.tick
+        packed = await self._threads.write(pack)
         try:
-            await self._threads.write(self._files.save_history, packed)
+            await self._threads.write(self._files.save_state, name, packed)
         except OSError as error:
-            if not is_disk_full(error):  # On a full disk, only the history is lost.
+            if not is_disk_full(error):  # On a full disk, only this file is lost.
                 self._record_failure("be written to", error)
         else:
-            self._history_bytes = len(packed)
-            self._history_digest = digest
+            self._state_bytes[name], self._saved_ticks[name] = len(packed), tick
 
     @property
     def _can_overwrite(self) -> bool:
@@ -643,8 +650,6 @@ class DiskStore:
                 self._index.admit(key, entry, self._now())
         stored = dict(batch)
         for key, put in pending:
-            if put.was_accessed:
-                self._index.touch(key, self._now())
             self._queue.mark_done(key, put)
             if put.data is not None and key not in stored:
                 self._on_index_drop(key)

@@ -50,7 +50,7 @@ class EntryTable:
         self.segments = reserve_column("I", length)
         self.sequences = reserve_column("Q", length)
         self._slots = reserve_column("I", length)
-        self._data_bytes = reserve_column("I", length)
+        self.data_bytes = reserve_column("I", length)
         self._stamps = reserve_column("Q", length)
         self._created_s = reserve_column("I", length)
         self._digests = reserve_bytes(length * DIGEST_BYTES)
@@ -96,7 +96,7 @@ class EntryTable:
         return SlotLocation(self.segments[row], self._slots[row])
 
     def entry_at(self, row: int) -> Entry:
-        return Entry(self.location_at(row), self._data_bytes[row], self.sequences[row], self.entry_version_at(row))
+        return Entry(self.location_at(row), self.data_bytes[row], self.sequences[row], self.entry_version_at(row))
 
     def add(self, key: bytes) -> int:
         """Allocate and return a row for a new key. The caller must `update` it."""
@@ -112,7 +112,7 @@ class EntryTable:
 
     def update(self, row: int, entry: Entry) -> None:
         self.segments[row], self._slots[row] = entry.location
-        self._data_bytes[row], self.sequences[row] = entry.data_bytes, entry.sequence
+        self.data_bytes[row], self.sequences[row] = entry.data_bytes, entry.sequence
         self._stamps[row], self._created_s[row] = entry.entry_version
 
     def remove(self, row: int) -> None:
@@ -147,7 +147,7 @@ class EntryTable:
         return rows
 
     def extents_at(self, rows: Rows) -> Extents:
-        columns = self.segments, self._slots, self._data_bytes
+        columns = self.segments, self._slots, self.data_bytes
         return np.stack([np.asarray(column).take(rows) for column in columns], axis=1).astype(np.int64)
 
     def rows(self, mask: NDArray[np.bool_] | None = None) -> Rows:
@@ -173,7 +173,7 @@ class EntryTable:
 
     def scan_sizes(self, skipped: Rows) -> Iterator[EntrySizes]:
         """Yield the entries in batches, except the `skipped` rows. The table may change between batches."""
-        digests, sizes = to_words(memoryview(self._digests)), np.asarray(self._data_bytes)
+        digests, sizes = to_words(memoryview(self._digests)), np.asarray(self.data_bytes)
         for start in range(1, self.end, WINDOW_ROWS):
             ids = np.array(self._encoder_ids[start : min(start + WINDOW_ROWS, self.end)])
             ids[skipped[(skipped >= start) & (skipped < start + len(ids))] - start] = 0
@@ -200,7 +200,7 @@ class EntryTable:
             (self._encoder_ids, ids),
             (self.segments, segment),
             (self._slots, slots),
-            (self._data_bytes, records["data_bytes"]),
+            (self.data_bytes, records["data_bytes"]),
             (self.sequences, records["sequence"]),
             (self._stamps, records["stamp"]),
             (self._created_s, records["created_s"]),

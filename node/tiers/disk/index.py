@@ -7,21 +7,23 @@ the background. This includes evicted entries, because a later delete could no l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from .columns import Rows
-from .entry_table import ROW_BYTES, Entry, EntryTable
-from .eviction_queues import GHOST_ROW_BYTES, QUEUE_ROW_BYTES, EvictionQueues
+from .entry_table import ROW_BYTES, WINDOW_ROWS, Entry, EntryTable
+from .eviction_order import ORDER_ROW_BYTES, EvictionOrder
 from .history import AccessHistory
+from .loop_detector import Ghost, LoopDetector
+from .saved_order import SavedOrder, pack_order, pack_table, unpack_table
 from .slots import SLOT_BYTES_MIN, SlotLocation, SlotTable
 
-_INDEX_ROW_BYTES = ROW_BYTES + QUEUE_ROW_BYTES + 1  # The slot table has one byte per slot.
-ENTRY_MEMORY_BYTES = _INDEX_ROW_BYTES + GHOST_ROW_BYTES
-"""The memory per entry of a large, full store."""
+ENTRY_MEMORY_BYTES = ROW_BYTES + ORDER_ROW_BYTES + 1  # The slot table has one byte per slot.
 
 
 class IndexLimits(NamedTuple):
@@ -42,48 +44,79 @@ class DiskIndex:
         """Create an empty index that can load `rows_min` records, even if that exceeds the limit."""
         self.limits = limits
         rows_max = max(rows_min, min(limits.entries_max, limits.capacity_bytes // SLOT_BYTES_MIN))
-        self.entries = entries = EntryTable(rows_max)
-        self.slots = slots = SlotTable(limits.capacity_bytes)
+        self.entries = EntryTable(rows_max)
+        self.slots = SlotTable(limits.capacity_bytes)
         self.history = AccessHistory(accesses_max=limits.accesses_max)
         self.evictions = 0
         self.on_drop: Callable[[bytes], None] | None = None
         """Called with each key that is evicted or dropped."""
         self.reprieve: Callable[[bytes], bool] = lambda key: False
-        """Called with the key of each eviction victim. If it returns True, the entry moves to the main queue."""
+        """Called with the key of each eviction victim. If it returns True, the entry stays for now."""
         self.to_erase: list[SlotLocation] = []
         """Free slots whose headers must still be wiped."""
         self.to_zero: dict[SlotLocation, int] = {}
         """Free slots that still contain data, each with the value of `freed` when it was added."""
         self.freed = 0
         """The number of slots that have been scheduled for erasure."""
-        self._queues = EvictionQueues(
-            limits.capacity_bytes, rows_max, lambda row: slots.layout(entries.segments[row]).slot_bytes, entries.key_at
-        )
-        self._sequence = 0
+        self.tick = 0
+        """Counts writes and hits. A new record takes the next tick as its sequence number."""
+        self._loops = LoopDetector(limits.capacity_bytes)
+        self._order = EvictionOrder(self.entries, limits.capacity_bytes, self._loops)
         self._synced_sequence = 0
         self._replaced: dict[bytes, list[SlotLocation]] = {}  # Records whose replacements are not synced yet.
 
-    def finish_loading(self, accesses: Iterable[int]) -> None:
-        """Queue the loaded entries by age, replay the saved `accesses` and evict any excess."""
+    # Restarts
+
+    def finish_loading(self, accesses: Iterable[int], saved: SavedOrder) -> None:
+        """Restore the eviction order of the loaded entries, and evict any excess."""
+        self.tick = self._synced_sequence = saved.tick
         if not len(self.entries):
             return
-        rows = self._rows_by_age()
-        accessed = self._find_accessed(rows, AccessHistory(accesses, self.limits.accesses_max))
-        sequences = np.asarray(self.entries.sequences)[accessed]
+        rows, history = self._rows_by_age(), AccessHistory(accesses, self.limits.accesses_max)
+        self._restore_last_uses(rows, history, saved)
+        self._order.load(rows)
+        self._loops.restore(map(Ghost._make, unpack_table(saved.ghosts, len(Ghost._fields)).tolist()), saved.averages)
+        sequences = np.asarray(self.entries.sequences)[self._find_accessed(rows, history)]
         self.history = AccessHistory(sequences.tolist(), self.limits.accesses_max)
-        hits = accessed[1:][sequences[1:] <= np.maximum.accumulate(sequences)[:-1]]  # A new maximum is a write.
-        numbers, slot_bytes = np.array([segment[:2] for segment in self.slots.segments()], np.uint32).T
-        self._queues.load(rows, slot_bytes[np.searchsorted(numbers, np.asarray(self.entries.segments)[rows])], hits)
-        self._sequence = self._synced_sequence = self.entries.sequences[rows[-1]]
+        latest_use = int(np.asarray(self._order.last_used)[: self.entries.end].max())
+        self.tick = self._synced_sequence = max(saved.tick, latest_use, self.entries.sequences[rows[-1]])
         while len(self.entries) > self.limits.entries_max:
             self.evict()
+
+    def _restore_last_uses(self, rows_by_age: Rows, history: AccessHistory, saved: SavedOrder) -> None:
+        last_used = np.asarray(self._order.last_used)
+        last_used[rows_by_age] = sequences = np.asarray(self.entries.sequences)[rows_by_age]
+        for table in saved.uses:
+            used, ticks = unpack_table(table, 2).astype(np.uint64).T
+            last_used[_find_rows(rows_by_age, sequences, used)] = ticks
+        # After a crash, the history is more recent. Each hit in it came after the newest record that precedes it.
+        used = history.sequences()
+        ticks = np.maximum.accumulate(used)
+        is_hit = used < ticks
+        np.maximum.at(last_used, _find_rows(rows_by_age, sequences, used[is_hit]), ticks[is_hit] + np.uint64(1))
+
+    def prepare_order_file(self, limit_bytes: int) -> Callable[[], bytes]:
+        """Return a function that serializes the eviction order, and that may run on the writer thread."""
+        ghosts = pack_table(np.array(self._loops.ghosts(), np.int64))
+        order = SavedOrder(self.tick, dict(self._loops.averages), ghosts)
+        return partial(pack_order, order, self._scan_last_uses(), limit_bytes)
+
+    def _scan_last_uses(self) -> Iterator[NDArray[np.int64]]:
+        """Yield tables with the sequence number and last use of each entry for which the two differ."""
+        end = self.entries.end
+        sequences, last_used = np.asarray(self.entries.sequences[:end]), np.asarray(self._order.last_used[:end])
+        used = self.entries.rows(sequences != last_used)
+        for start in range(0, len(used), WINDOW_ROWS):
+            rows = used[start : start + WINDOW_ROWS]
+            rows = rows[np.argsort(sequences[rows])]
+            yield np.stack([sequences[rows], last_used[rows]], axis=1).astype(np.int64)
 
     # Queries
 
     @property
     def nbytes(self) -> int:
         """The memory used by the index. Freed rows are reused, but are not returned to the OS."""
-        return self.entries.end * _INDEX_ROW_BYTES + self._queues.ghost_bytes
+        return self.entries.end * ENTRY_MEMORY_BYTES
 
     def is_synced(self, key: bytes) -> bool:
         """Return whether `key` is on disk and synced."""
@@ -125,33 +158,32 @@ class DiskIndex:
     def _find_accessed(self, rows_by_age: Rows, history: AccessHistory) -> Rows:
         if not len(rows_by_age):
             return rows_by_age
-        sequences, wanted = np.asarray(self.entries.sequences), history.sequences()
-        nearest = rows_by_age.take(np.searchsorted(sequences[rows_by_age], wanted), mode="clip")
-        found: Rows = nearest[sequences[nearest] == wanted]
-        return found
+        rows = _find_rows(rows_by_age, np.asarray(self.entries.sequences)[rows_by_age], history.sequences())
+        return rows[rows > 0]
 
     # Updates
 
     def touch(self, key: bytes, now: float) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
         if row := self.entries.find(key):
-            self._queues.hit(row)
+            self._order.touch(row, self.next_sequence())
             self.history.record(self.entries.sequences[row], now)
 
     def next_sequence(self) -> int:
         """Allocate and return the next record sequence number."""
-        self._sequence += 1
-        return self._sequence
+        self.tick += 1
+        return self.tick
 
     def admit(self, key: bytes, entry: Entry, now: float) -> None:
         """Index a newly written record. Any previous record keeps its slot until the next sync."""
         if row := self.entries.find(key):
-            self._queues.remove(row)
             self._replaced.setdefault(key, []).append(self.entries.location_at(row))
+            self._order.touch(row, entry.sequence)
+            self.entries.update(row, entry)
         else:
             row = self.entries.add(key)
-        self.entries.update(row, entry)
-        self._queues.admit(row)
+            self.entries.update(row, entry)
+            self._order.admit(row)
         self.history.record(entry.sequence, now)
 
     def move(self, key: bytes, location: SlotLocation) -> None:
@@ -165,7 +197,7 @@ class DiskIndex:
         """Do a bounded amount of eviction work, which usually frees one entry. Returns False if the index is empty."""
         if not len(self.entries):
             return False
-        if row := self._queues.try_evict(self.reprieve):
+        if row := self._order.try_evict(self.reprieve):
             self._remove_entry(self.entries.key_at(row), row)
             self.evictions += 1
         return True
@@ -173,7 +205,7 @@ class DiskIndex:
     def drop(self, key: bytes) -> None:
         """Remove `key` if it is present, schedule the erasure of its slots and call `on_drop`."""
         if row := self.entries.find(key):
-            self._queues.remove(row)
+            self._order.remove(row)
             self._remove_entry(key, row)
 
     def release(self, locations: Iterable[SlotLocation]) -> None:
@@ -227,10 +259,10 @@ class DiskIndex:
             for row in self.entries.rows(is_unsynced).tolist():
                 self.drop(self.entries.key_at(row))
         self.release(location for locations in self._replaced.values() for location in locations)
-        self._replaced, self._synced_sequence = {}, self._sequence
+        self._replaced, self._synced_sequence = {}, self.tick
 
     def _remove_entry(self, key: bytes, row: int) -> None:
-        """Remove `key`, free all its slots and call `on_drop`. The caller updates the eviction queues."""
+        """Remove `key`, free all its slots and call `on_drop`. The caller updates the eviction order."""
         self.release([self.entries.location_at(row), *self._replaced.pop(key, ())])
         self.entries.remove(row)
         if self.on_drop is not None:
@@ -241,8 +273,14 @@ class DiskIndex:
         rows = self.entries.rows().tolist()
         assert len(rows) <= self.limits.entries_max
         self.entries.check()
-        self._queues.check(rows)
+        self._order.check(rows)
         self.slots.check()
         occupied = [location for segment in self.slots.segments() for location in self.slots.occupied(segment.number)]
         replaced = [location for locations in self._replaced.values() for location in locations]
         assert occupied == sorted([*map(self.entries.location_at, rows), *replaced])
+
+
+def _find_rows(rows_by_age: Rows, sequences: NDArray[np.uint64], wanted: NDArray[np.uint64]) -> Rows:
+    """Return the row of each `wanted` sequence number, or 0. `sequences` are those of `rows_by_age`."""
+    nearest = np.searchsorted(sequences, wanted).clip(max=len(sequences) - 1)
+    return np.where(sequences[nearest] == wanted, rows_by_age[nearest], np.uint32(0))

@@ -17,8 +17,6 @@ class PendingWrite:
 
     data: memoryview | None
     number: int
-    was_accessed: bool = False
-    """Whether the entry was accessed while queued."""
     is_started: bool = False
 
     @property

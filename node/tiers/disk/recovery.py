@@ -53,7 +53,7 @@ def _build_index(files: SegmentFiles, limits: IndexLimits) -> DiskIndex:
         index.release(map(index.entries.location_at, rows))
         for row in rows:
             index.entries.remove(row)
-    index.finish_loading(files.load_history())
+    index.finish_loading(files.load_history(), files.load_order())
     return index
 
 

@@ -11,9 +11,9 @@ import errno
 import logging
 import re
 import struct
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import xxhash
@@ -24,6 +24,7 @@ from .entry_table import Entry, Extents
 from .files import Directory, File
 from .history import ACCESS_BYTES_MAX, ACCESSES_MAX, unpack_history
 from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, pack_header, read_data, read_prefixes, verify_headers
+from .saved_order import ORDER_BYTES_MAX, SavedOrder, unpack_order
 from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Segment, SlotLocation
 
 _HEADER = struct.Struct("<8sIIQ")
@@ -32,7 +33,8 @@ _MAGIC = b"ECSEG001"
 _NAME = re.compile(r"segment-([0-9a-f]{8})", re.ASCII)
 _CORRUPT = "segment.corrupt"
 _PROBE = "probe"
-_HISTORY, _NEW_HISTORY = "history", "history.new"
+HISTORY_FILE, ORDER_FILE = "history", "order"
+_TEMPORARY_FILE = "history.new"
 # Small records share pages, so their segments are read in full. Otherwise only the headers are read.
 _SCAN_WHOLE_SLOT_BYTES_MAX = 8192
 _SCAN_CHUNK_BYTES = 240 * 1024  # Larger buffers are mapped, and faulted in, for each read (`tune_allocator`).
@@ -40,6 +42,7 @@ _SCAN_SLOTS = _SCAN_CHUNK_BYTES // PREFIX_BYTES
 _RUN_RECORDS_MAX = 256  # A record has three parts, and pwritev accepts 1,024.
 _ZERO_CHUNK_BYTES = 1024 * 1024
 
+_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -135,28 +138,35 @@ class SegmentFiles:
         else:
             _log.warning("%s cannot be used (%s) and was renamed to %s.", name, reason, _CORRUPT)
 
-    # Access history
+    # Eviction state
 
     def load_history(self) -> list[int]:
         """Return the saved access history, or an empty list if it is missing or unreadable."""
-        try:
-            if (nbytes := self._directory.size(_HISTORY)) > ACCESSES_MAX * ACCESS_BYTES_MAX:
-                raise ValueError(f"the file has {nbytes} bytes; the limit is {ACCESSES_MAX * ACCESS_BYTES_MAX}")
-            return unpack_history(self._directory.open(_HISTORY).read(nbytes, 0))
-        except FileNotFoundError:
-            return []
-        except (OSError, ValueError) as error:
-            _log.warning("Ignoring the unreadable access history: %s", error)
-            return []
+        return self._load_state(HISTORY_FILE, ACCESSES_MAX * ACCESS_BYTES_MAX, unpack_history) or []
 
-    def save_history(self, packed: bytes) -> None:
-        """Replace the access history file atomically and durably. Raises `OSError` on failure."""
+    def load_order(self) -> SavedOrder:
+        """Return the saved eviction order, or an empty one if it is missing or unreadable."""
+        return self._load_state(ORDER_FILE, ORDER_BYTES_MAX, unpack_order) or SavedOrder()
+
+    def _load_state(self, name: str, limit_bytes: int, unpack: Callable[[bytes], _T]) -> _T | None:
+        try:
+            if (nbytes := self._directory.size(name)) > limit_bytes:
+                raise ValueError(f"the file has {nbytes} bytes; the limit is {limit_bytes}")
+            return unpack(self._directory.open(name).read(nbytes, 0))
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError) as error:
+            _log.warning("Ignoring the unreadable access %s: %s", name, error)
+            return None
+
+    def save_state(self, name: str, packed: bytes) -> None:
+        """Replace `HISTORY_FILE` or `ORDER_FILE` atomically and durably. Raises `OSError` on failure."""
         with contextlib.suppress(FileNotFoundError):
-            self._directory.remove(_NEW_HISTORY)
-        file = self._directory.create(_NEW_HISTORY, len(packed))
+            self._directory.remove(_TEMPORARY_FILE)
+        file = self._directory.create(_TEMPORARY_FILE, len(packed))
         self._write(file, [packed], 0)
         file.sync()
-        self._directory.rename(_NEW_HISTORY, _HISTORY)
+        self._directory.rename(_TEMPORARY_FILE, name)
         self._directory.sync()
 
     # Segments

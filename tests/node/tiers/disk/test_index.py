@@ -1,4 +1,4 @@
-"""The columnar index behaves like a dictionary with S3-FIFO eviction, and recovers safely."""
+"""The columnar index behaves like a dictionary, and recovers safely."""
 
 import asyncio
 import errno
@@ -7,11 +7,7 @@ import random
 import sys
 
 import pytest
-from edgecache.node.eviction.reuse_clock import ReuseClock
-from edgecache.node.eviction.s3_fifo import S3FIFO
 from edgecache.node.tiers.disk import disk_store, entry_table, segments
-from edgecache.node.tiers.disk.entry_table import EntryTable
-from edgecache.node.tiers.disk.eviction_queues import EvictionQueues
 from edgecache.node.tiers.disk.files import RealDirectory
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -19,31 +15,6 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from ..test_tiered_store import MINE, OTHER, payload
 from .test_disk_store import MIB, data, key, open_store, wait_until_written
-
-
-def test_evictions_match_the_reference_policy_unless_the_workload_is_cyclic(monkeypatch):
-    monkeypatch.setattr(ReuseClock, "is_cyclic", False)
-    rng, table, reference, sizes = random.Random(0), EntryTable(300), S3FIFO(300), {}
-    queues = EvictionQueues(300, 300, sizes.__getitem__, table.key_at)
-    for _ in range(10_000):
-        name = int(1000 * rng.random() ** 3).to_bytes(32, "big") + rng.choice((MINE, OTHER)).digest
-        row = table.find(name)
-        assert bool(row) == (name in reference)
-        if row:
-            queues.hit(row)
-            reference.hit(name)
-            continue
-        size = rng.randint(1, 3)
-        while sum(sizes.values()) + size > 300:
-            if victim := queues.try_evict():
-                assert table.key_at(victim) == reference.evict()
-                table.remove(victim)
-                del sizes[victim]
-        sizes[row := table.add(name)] = size
-        queues.admit(row)
-        reference.admit(name, size)
-    table.check()
-    queues.check(sorted(sizes))
 
 
 @in_virtual_time

@@ -1,0 +1,107 @@
+"""Recognizes repeated passes over more data than the disk holds, in which nearly every miss was evicted recently.
+
+A *ghost* is the hash of an evicted key. Ghosts for several disks of data would outweigh the index, so keys are sampled
+by hash, in proportion to their size. A key outside the sample is assumed to behave like the others of its encoder.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from ....protocol.keys import DIGEST_BYTES
+
+GHOSTS_MAX = 4096  # About 1 MB.
+ENCODERS_MAX = 64
+# Ghosts cover this many times the capacity. A longer loop would gain little, and more old albums would pass for one.
+HORIZON = 5
+RETURNING_SHARE_MIN = 0.9
+# The averages cover the misses of this share of the capacity. About twice as much is lost before a loop is recognized.
+WINDOW_SHARE = 0.01
+
+_HASHES = 2**32
+
+
+class Ghost(NamedTuple):
+    key_hash: int
+    weight_bytes: int
+    """The size of the entries that this one stands for."""
+    last_used: int
+
+
+class MissAverages(NamedTuple):
+    """Moving averages over an encoder's sampled misses."""
+
+    returning_share: float = 0.0
+    period: float = 0.0
+    """The ticks since the previous use of the keys that returned."""
+
+
+class LoopDetector:
+    """Compares the keys that enter a store with those that it has evicted."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self.averages: dict[bytes, MissAverages] = {}
+        """By encoder digest, so that one program's loop does not turn away the frames of a camera."""
+        self._ghosts: OrderedDict[int, Ghost] = OrderedDict()
+        self._ghost_bytes = 0
+        self._horizon_bytes = HORIZON * capacity_bytes
+        self._sample_bytes = self._horizon_bytes // GHOSTS_MAX + 1
+        self._window_bytes = WINDOW_SHARE * capacity_bytes
+
+    def ghosts(self) -> list[Ghost]:
+        """Return the ghosts, oldest first."""
+        return list(self._ghosts.values())
+
+    def restore(self, ghosts: Iterable[Ghost], averages: dict[bytes, MissAverages]) -> None:
+        self.averages = averages
+        for ghost in ghosts:
+            self._add(ghost)
+
+    def record_eviction(self, key: bytes, size: int, last_used: int) -> None:
+        if (key_hash := self._sample(key, size)) is not None:
+            self._add(Ghost(key_hash, max(size, self._sample_bytes), last_used))
+
+    def record_miss(self, key: bytes, size: int, tick: int) -> float:
+        """Record that `key` enters the store. Return the period of its loop in ticks, or 0 if it is not in one."""
+        encoder = key[DIGEST_BYTES:]
+        if (key_hash := self._sample(key, size)) is not None:
+            ghost = self._pop(key_hash)
+            self._update_averages(encoder, max(size, self._sample_bytes), ghost, tick)
+            if ghost is None:
+                return 0
+        averages = self.averages.get(encoder)
+        if averages is None or averages.returning_share < RETURNING_SHARE_MIN:
+            return 0
+        return averages.period
+
+    def _update_averages(self, encoder: bytes, weight_bytes: int, ghost: Ghost | None, tick: int) -> None:
+        share, period = self.averages.pop(encoder, MissAverages())
+        gain = weight_bytes / (weight_bytes + self._window_bytes)
+        share += gain * ((ghost is not None) - share)
+        if ghost is not None:
+            period += gain * (tick - ghost.last_used - period)
+        self.averages[encoder] = MissAverages(share, period)
+        if len(self.averages) > ENCODERS_MAX:
+            del self.averages[next(iter(self.averages))]
+
+    def _sample(self, key: bytes, size: int) -> int | None:
+        """Return the hash of `key` if it belongs to the sample."""
+        draw, key_hash = divmod(xxh3_64_intdigest(key), _HASHES)
+        return key_hash if draw * self._sample_bytes < size * _HASHES else None
+
+    def _add(self, ghost: Ghost) -> None:
+        self._pop(ghost.key_hash)
+        self._ghosts[ghost.key_hash] = ghost
+        self._ghost_bytes += ghost.weight_bytes
+        while self._ghost_bytes > self._horizon_bytes or len(self._ghosts) > GHOSTS_MAX:
+            self._pop(next(iter(self._ghosts)))
+
+    def _pop(self, key_hash: int) -> Ghost | None:
+        ghost = self._ghosts.pop(key_hash, None)
+        if ghost is not None:
+            self._ghost_bytes -= ghost.weight_bytes
+        return ghost

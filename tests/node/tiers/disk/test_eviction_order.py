@@ -1,0 +1,181 @@
+"""A full disk ages out old entries, keeps a steady share of a loop, and remembers its order across a restart."""
+
+import asyncio
+import random
+from collections import OrderedDict
+
+import numpy as np
+import pytest
+from edgecache.node.tiers.disk import disk_store, loop_detector
+from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
+from edgecache.node.tiers.disk.eviction_order import REPRIEVED_SHARE_MAX, EvictionOrder
+from edgecache.node.tiers.disk.loop_detector import LoopDetector
+from edgecache.node.tiers.disk.saved_order import SavedOrder, pack_order, unpack_order, unpack_table
+from edgecache.node.tiers.disk.slots import SlotLocation
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time, run
+
+from benchmarks import full_disk
+
+from .test_disk_store import MIB, open_store
+
+ENTRIES, SIZE = 500, 1000
+ARCHIVE = range(10**6, 10**6 + ENTRIES)
+
+
+def key(number, encoder=0):
+    return number.to_bytes(32, "big") + bytes([encoder]) * 32
+
+
+class Cache:
+    """The policy alone, full of an archive of which two thirds were popular."""
+
+    def __init__(self):
+        self.table, self.loops, self.needed, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), set(), 0
+        self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops)
+        self.run_pass([*ARCHIVE, *3 * list(ARCHIVE[ENTRIES // 3 :])])
+
+    def request(self, name):
+        self._tick += 1
+        if row := self.table.find(name):
+            self.order.touch(row, self._tick)
+            return True
+        while len(self.table) == ENTRIES:
+            if victim := self.order.try_evict(self.needed.__contains__):
+                self.table.remove(victim)
+        row = self.table.add(name)
+        self.table.update(row, Entry(SlotLocation(0, 0), 1, self._tick, EntryVersion(0, 0)))
+        self.order.admit(row)
+        return False
+
+    def run_pass(self, numbers):
+        hits = sum(self.request(key(number)) for number in numbers)
+        self.order.check(self.table.rows().tolist())
+        return hits / len(numbers)
+
+    def count(self, numbers, encoder=0):
+        return sum(self.table.find(key(number, encoder)) > 0 for number in numbers)
+
+
+@pytest.fixture(params=[4096, 600], ids=["every ghost", "sampled ghosts"])
+def cache(request, monkeypatch):
+    monkeypatch.setattr(loop_detector, "GHOSTS_MAX", request.param)
+    return Cache()
+
+
+def test_policy_is_lru_outside_loops():
+    cache, rng, reference = Cache(), random.Random(0), OrderedDict.fromkeys(ARCHIVE)
+    for _ in range(5000):
+        number = int(10**5 * rng.random() ** 12)
+        assert cache.request(key(number)) == (number in reference)
+        reference[number] = None
+        reference.move_to_end(number)
+        if len(reference) > ENTRIES:
+            reference.popitem(last=False)
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+@pytest.mark.parametrize("fraction", [0.9, 0.5, 0.25])
+def test_every_pass_over_each_new_data_set_hits_most_of_what_fits(cache, fraction, shuffles):
+    rng = random.Random(0)
+    for first in (0, 10_000):
+        numbers, ratios = list(range(first, first + round(ENTRIES / fraction))), []
+        for _ in range(5):
+            if shuffles:
+                rng.shuffle(numbers)
+            ratios.append(cache.run_pass(numbers))
+        assert min(ratios[1:]) >= 0.85 * fraction
+
+
+def test_new_album_displaces_an_abandoned_loop(cache):
+    cache.run_pass(3 * list(range(1000)))
+    cache.run_pass(range(5000, 5400))
+    assert cache.count(range(5000, 5400)) >= 380
+
+
+def test_evicted_album_returns_by_its_second_pass(cache):
+    cache.run_pass(range(1000))
+    assert [cache.run_pass(range(250)) for _ in range(3)][-1] >= 0.9
+
+
+def test_loop_does_not_turn_away_the_frames_of_another_encoder(cache):
+    cache.run_pass(range(1000))
+    for frame in range(50):
+        cache.run_pass(range(20 * frame, 20 * frame + 20))
+        cache.request(key(frame, encoder=1))
+    assert cache.count(range(50), encoder=1) == 50
+    assert cache.run_pass(range(1000)) >= 0.35
+
+
+def test_ghosts_and_averages_are_bounded(cache):
+    for number in range(10 * ENTRIES):
+        cache.request(key(number, encoder=number % 256))
+    assert 0 < len(cache.loops.ghosts()) <= min(loop_detector.GHOSTS_MAX, loop_detector.HORIZON * ENTRIES)
+    assert len(cache.loops.averages) == loop_detector.ENCODERS_MAX
+
+
+def test_needed_entries_stay_and_then_go_before_any_other(cache):
+    cache.needed.update(map(key, ARCHIVE[:300]))
+    cache.run_pass(range(2000))
+    assert cache.count(ARCHIVE) == 300
+    cache.needed.clear()
+    cache.run_pass(range(2000, 2300))
+    assert cache.count(range(1800, 2300)) == ENTRIES
+
+
+def test_disk_full_of_needed_entries_takes_new_ones(cache):
+    cache.needed.update(map(key, ARCHIVE))
+    cache.run_pass(range(1000))
+    assert cache.count(ARCHIVE) == REPRIEVED_SHARE_MAX * ENTRIES
+    assert cache.count(range(900, 1000)) == 100
+
+
+@pytest.mark.parametrize("lost", ["history", "order", "damaged order"])
+@pytest.mark.parametrize("is_killed", [False, True])
+@in_virtual_time
+async def test_hits_outlast_a_restart_with_either_file(lost, is_killed):
+    async def put(numbers):
+        for number in numbers:
+            store.put(key(number), memoryview(bytes(20_000)))
+            await store.flush()
+
+    directory = MemoryDirectory()
+    store = await open_store(directory, 4 * MIB)
+    await put(range(150))
+    await asyncio.sleep(2)
+    for number in range(50):
+        store.touch(key(number))
+    if is_killed:
+        await asyncio.sleep(disk_store.SAVE_HISTORY_S + 1)
+        directory = directory.after_process_crash()
+    await store.close()
+    if lost == "damaged order":
+        directory.open("order").content[-1] ^= 1
+    else:
+        directory.remove(lost)
+    store = await open_store(directory, 4 * MIB)
+    await put(range(150, 250))
+    assert store.evictions > 40
+    assert set(store) == set(map(key, [*range(50), *range(50 + store.evictions, 250)]))
+    await store.close()
+
+
+def test_saved_order_stays_within_its_limit():
+    tables = list(np.random.default_rng(0).integers(0, 2**40, (10, 100, 2)))
+    packed = pack_order(SavedOrder(7, ghosts=bytes(6000)), tables, 5000)
+    order = unpack_order(packed)
+    assert (order.tick, len(packed) <= 5000, len(order.uses)) == (7, True, 3)
+    assert np.array_equal([unpack_table(table, 2) for table in order.uses], tables[:3])
+
+
+@pytest.mark.parametrize(("kind", "disk_mib", "memory_share"), [("token", 16, 16), ("token", 16, 4), ("pooled", 3, 4)])
+@pytest.mark.parametrize("disks", [0.5, 2], ids=["album", "camera"])
+def test_tiers_keep_the_newest_images_with_their_labels(kind, disk_mib, memory_share, disks):
+    assert run(full_disk.measure_recent(full_disk.Cache(kind, disk_mib * MIB, memory_share), disks)) == 1
+
+
+@pytest.mark.parametrize(("fraction", "shuffles", "restarts"), [(0.5, True, False), (0.25, False, True)])
+def test_neither_demotions_nor_restarts_disturb_the_passes(fraction, shuffles, restarts):
+    cache = full_disk.Cache("token", 32 * MIB, 4)
+    assert run(full_disk.measure_passes(cache, fraction, shuffles=shuffles, restarts=restarts, passes=3)) >= 0.8
