@@ -26,8 +26,6 @@ ORDER_ROW_BYTES = 16
 STEPS_MAX = 32  # Reprieves per call, so that a long run of labels does not block the event loop.
 RECHECKS = 2  # Per eviction.
 REPRIEVED_SHARE_MAX = 0.8  # A disk that is full of needed labels must still take new entries.
-# In shuffled passes, an entry may wait for up to two passes, and the first reuses underestimate even one.
-OVERDUE_PERIODS = 2.5
 
 _SENTINEL = 0
 _REPRIEVED = 0  # Takes the place of a tick.
@@ -61,8 +59,8 @@ class EvictionOrder:
     def admit(self, row: int) -> None:
         """Add the row of a new key. In a loop, it displaces only an entry that the loop no longer reads."""
         tick, oldest = self._entries.sequences[row], self._newer[_SENTINEL]
-        period = self._loops.record_miss(self._entries.key_at(row), self._size_of(row), tick)
-        if period and oldest and tick - self.last_used[oldest] < OVERDUE_PERIODS * period:
+        timeout = self._loops.record_miss(self._entries.key_at(row), self._size_of(row), tick)
+        if timeout and oldest and tick - self.last_used[oldest] < timeout:
             self._link(row, _SENTINEL, max(self.last_used[oldest] - 1, 1))
         else:
             self._link(row, self._older[_SENTINEL], tick)

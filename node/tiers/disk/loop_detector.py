@@ -21,6 +21,8 @@ HORIZON = 5
 RETURNING_SHARE_MIN = 0.9
 # The averages cover the misses of this share of the capacity. About twice as much is lost before a loop is recognized.
 WINDOW_SHARE = 0.01
+# The timeout is computed like TCP's. The deviation covers shuffled passes, in which an entry may wait for two periods.
+TIMEOUT_PERIODS, TIMEOUT_DEVIATIONS = 1.5, 5
 
 _HASHES = 2**32
 
@@ -38,6 +40,7 @@ class MissAverages(NamedTuple):
     returning_share: float = 0.0
     period: float = 0.0
     """The ticks since the previous use of the keys that returned."""
+    deviation: float = 0.0
 
 
 class LoopDetector:
@@ -66,7 +69,10 @@ class LoopDetector:
             self._add(Ghost(key_hash, max(size, self._sample_bytes), last_used))
 
     def record_miss(self, key: bytes, size: int, tick: int) -> float:
-        """Record that `key` enters the store. Return the period of its loop in ticks, or 0 if it is not in one."""
+        """Record that `key` enters the store.
+
+        If it is part of a loop, return the ticks within which that loop reads each of its entries. Otherwise return 0.
+        """
         encoder = key[DIGEST_BYTES:]
         if (key_hash := self._sample(key, size)) is not None:
             ghost = self._pop(key_hash)
@@ -76,15 +82,17 @@ class LoopDetector:
         averages = self.averages.get(encoder)
         if averages is None or averages.returning_share < RETURNING_SHARE_MIN:
             return 0
-        return averages.period
+        return TIMEOUT_PERIODS * averages.period + TIMEOUT_DEVIATIONS * averages.deviation
 
     def _update_averages(self, encoder: bytes, weight_bytes: int, ghost: Ghost | None, tick: int) -> None:
-        share, period = self.averages.pop(encoder, MissAverages())
+        share, period, deviation = self.averages.pop(encoder, MissAverages())
         gain = weight_bytes / (weight_bytes + self._window_bytes)
         share += gain * ((ghost is not None) - share)
         if ghost is not None:
-            period += gain * (tick - ghost.last_used - period)
-        self.averages[encoder] = MissAverages(share, period)
+            error = tick - ghost.last_used - period
+            period += gain * error
+            deviation += gain * (abs(error) - deviation)
+        self.averages[encoder] = MissAverages(share, period, deviation)
         if len(self.averages) > ENCODERS_MAX:
             del self.averages[next(iter(self.averages))]
 

@@ -198,29 +198,26 @@ async def test_memory_only_entries_are_demoted_at_shutdown(harness: Harness) -> 
     await demote_all(harness.tiers, 1.0)
     assert harness.disk.entries.keys() == {one.key.packed, two.key.packed}
     assert harness.on_disk.demotions == 1
-    assert harness.disk.touched == [one.key.packed]
     await demote_all(TieredStore(harness.tiers.memory), 1.0)  # Without a disk, this does nothing.
 
 
-async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
-    entries = {entry.key.packed: entry for entry in map(payload, range(4))}
-    first, *_ = entries
-
-    class FullTier(FakeTier):
-        """Evict `first` once to make space for another entry."""
-
-        def put(self, key: bytes, data: memoryview) -> bool:
-            if key != first and not self.evictions:
-                self.evictions = int(self.entries.pop(first, None) is not None)
-            return super().put(key, data)
-
-    disk = FullTier()
+@pytest.mark.parametrize("is_shutdown", [False, True])
+async def test_entry_that_aged_out_of_the_disk_is_demoted_only_after_a_hit(is_shutdown) -> None:
+    disk = FakeTier()
     tiers = TieredStore(MemoryStore(4 * SIZE, LRU()), disk=disk)
-    for entry in entries.values():
-        tiers.memory.put(entry)
-    await demote_all(tiers, 1.0)
-    assert disk.evictions == 1
-    assert disk.entries == {key: bytes(entry.data) for key, entry in entries.items()}
+    unread, read, refused = entries = list(map(payload, range(3)))
+    for entry in entries:
+        disk.accepts_writes = entry is not refused
+        tiers.put(entry)
+    disk.entries, disk.evictions, disk.accepts_writes = {}, 2, True
+    tiers.get(read.key.packed)
+    tiers.report_accesses()
+    if is_shutdown:
+        await demote_all(tiers, 1.0)
+    else:
+        for number in range(10, 20):
+            tiers.put(payload(number))
+    assert [entry.key.packed in disk for entry in (unread, read, refused)] == [False, True, True]
 
 
 async def test_memory_demotes_what_the_disk_has_lost(harness: Harness) -> None:
