@@ -10,7 +10,7 @@ decrease, so their gaps are stored in unary: the i-th number sets bit (high part
 to l + 3 bits per number: 18.3 at 50,000 keys, half a bit above the information-theoretic minimum.
 
 **False positives.** An absent key collides with one of n fingerprints with probability n / 2^32. That is 0.0012% at
-50,000 keys, and 0.04% across 32 such sets.
+50,000 keys, and 0.04% across 32 such sets. At 4 million keys, it is 0.09%.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from .errors import RemoteProtocolError
 FINGERPRINT_BITS = 32
 FINGERPRINT_BYTES = 4
 _SPACE = 1 << FINGERPRINT_BITS
+_CHUNK = 8192  # Long lists are coded in pieces, because the intermediate arrays have a byte per bit.
 
 
 def fingerprint(key: bytes) -> int:
@@ -60,17 +61,21 @@ def pack(fingerprints: array[int]) -> bytes:
     if not count:
         return b""
     low_bits, high_bits = _layout(count)
-    values = np.frombuffer(fingerprints, np.uint32)
-    low = np.empty((count, low_bits), np.uint8)
-    for bit in range(low_bits):
-        low[:, bit] = (values >> np.uint32(bit)) & np.uint32(1)
-    high = np.zeros(high_bits, np.uint8)
-    high[(values >> np.uint32(low_bits)).astype(np.int64) + np.arange(count)] = 1
-    return np.packbits(low.reshape(-1), bitorder="little").tobytes() + np.packbits(high, bitorder="little").tobytes()
+    low, high = bytearray(), np.zeros(-(-high_bits // 8), np.uint8)
+    for start in range(0, count, _CHUNK):
+        values = np.array(fingerprints[start : start + _CHUNK], "<u4")
+        bits = np.unpackbits(values.view(np.uint8), bitorder="little").reshape(-1, FINGERPRINT_BITS)
+        low += np.packbits(bits[:, :low_bits], bitorder="little").tobytes()
+        positions = (values >> np.uint32(low_bits)).astype(np.int64) + np.arange(start, start + len(values))
+        first, last = positions[0] // 8, positions[-1] // 8
+        ones = np.zeros(8 * (last - first + 1), np.uint8)
+        ones[positions - 8 * first] = 1
+        high[first : last + 1] |= np.packbits(ones, bitorder="little")
+    return b"".join((low, high.data))
 
 
 def unpack(count: int, data: bytes | memoryview) -> array[int]:
-    """Decode `count` Elias-Fano encoded fingerprints, allocating about 16 times the size of `data`.
+    """Decode `count` Elias-Fano encoded fingerprints.
 
     Raises `RemoteProtocolError` if the size does not match `count` or the values are not strictly increasing.
     """
@@ -81,18 +86,24 @@ def unpack(count: int, data: bytes | memoryview) -> array[int]:
     low_bits, high_bits = _layout(count)
     low_bytes = -(-count * low_bits // 8)
     raw = np.frombuffer(data, np.uint8)
-    bits = np.unpackbits(raw[:low_bytes], count=count * low_bits, bitorder="little").reshape(count, low_bits)
-    low = np.zeros(count, np.uint32)
-    for bit in range(low_bits):
-        low |= bits[:, bit].astype(np.uint32) << np.uint32(bit)
-    positions = np.flatnonzero(np.unpackbits(raw[low_bytes:], count=high_bits, bitorder="little"))
-    if len(positions) != count:
-        raise RemoteProtocolError(f"{len(positions)} fingerprints where {count} were announced")
-    values = ((positions - np.arange(count)).astype(np.uint32) << np.uint32(low_bits)) | low
-    if count > 1 and not bool((values[1:] > values[:-1]).all()):
+    fingerprints = array("I", [0]) * count
+    values, found = np.frombuffer(fingerprints, np.uint32), 0
+    for start in range(0, high_bits, _CHUNK):
+        bits = np.unpackbits(raw[low_bytes + start // 8 :], count=min(_CHUNK, high_bits - start), bitorder="little")
+        positions = start + np.flatnonzero(bits.view(np.bool_))
+        first, found = found, found + len(positions)
+        if found <= count:
+            values[first:found] = (positions - np.arange(first, found)) << low_bits
+    if found != count:
+        raise RemoteProtocolError(f"{found} fingerprints where {count} were announced")
+    for start in range(0, count, _CHUNK):
+        part = values[start : start + _CHUNK]
+        bits = np.unpackbits(raw[start * low_bits // 8 :], count=len(part) * low_bits, bitorder="little")
+        words = np.zeros((len(part), FINGERPRINT_BITS), np.uint8)
+        words[:, :low_bits] = bits.reshape(-1, low_bits)
+        part |= np.packbits(words, bitorder="little").view("<u4")
+    if not (values[1:] > values[:-1]).all():
         raise RemoteProtocolError("fingerprints are not strictly increasing")
-    fingerprints = array("I")
-    fingerprints.frombytes(values.tobytes())
     return fingerprints
 
 

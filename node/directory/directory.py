@@ -6,11 +6,13 @@ two nodes exchange datagrams, each states the version that it has of the other's
 Scuttlebutt, a node never relays third-party lists, so updates are first-hand and message size is independent of cluster
 size. `directory_sync.py` describes how updates are delivered.
 
-**Stale entries are harmless.** Requesting a key that a peer no longer has costs one hop, and the miss corrects the
-directory (`record_miss`).
+**Stale entries are harmless.** Requesting a key that a peer no longer has costs one hop, and that peer is not
+asked again (`record_miss`).
 
 **Memory is bounded.** A node tracks up to 64 peers, as many as it would otherwise query individually. In a larger
-cluster it samples them by a hash of both node IDs. The directory holds at most 4 million keys, which take 16 MB.
+cluster it samples them by a hash of both node IDs. The lists take 4 bytes per key, within a share of the node's memory.
+
+**A departed peer's list is kept** while there is room, because it shows which entries the cluster is missing.
 """
 
 from __future__ import annotations
@@ -22,11 +24,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
 from ...protocol import fingerprints as codes
 from ...protocol.datagrams import DirectoryUpdate
 from ...protocol.errors import RemoteProtocolError
-from ...protocol.messages import HOLDINGS_MAX, Keys
+from ...protocol.messages import Keys
 from .fingerprint_set import FingerprintSet
 from .journal import INCOMPLETE, Journal, boot_of
 
@@ -35,33 +38,45 @@ if TYPE_CHECKING:
 
 
 TRACKED_MAX = 64
-ENTRIES_MAX = 4_000_000
-# Older releases truncate their lists without marking them, so a nearly full list counts as partial too.
-COMPLETE_KEYS_MAX = HOLDINGS_MAX * 15 // 16
+MEMORY_SHARE = 4  # The lists may take a quarter of the memory budget, or this many keys if that is more.
+ENTRIES_MIN = 4_000_000
+MISSED_MAX = 256  # Per peer.
 
 
 class _PeerKeyList:
     """The local replica of a peer's key list, with its version."""
 
-    __slots__ = ("is_partial", "keys", "version")
+    __slots__ = ("announced", "is_partial", "keys", "missed", "uncovered", "version")
 
     def __init__(self) -> None:
         self.keys = FingerprintSet()
         self.version = 0
+        self.announced = 0
+        """The latest version that the peer is known to have reached."""
         self.is_partial = False
+        self.missed: tuple[int, ...] = ()
+        """Listed keys for which the peer has reported a miss since its last update."""
+        self.uncovered: NDArray[np.uint32] = np.empty(0, np.uint32)
+        """A key that no other member had at the last check. While that is still so, the rest need no check."""
+
+    def announce(self, version: int) -> None:
+        if version > self.announced or boot_of(version) != boot_of(self.announced):
+            self.announced = version
 
 
 class Directory:
     """Holds replicas of the peers' key lists, and tracks which version of the local list each peer has."""
 
-    def __init__(self, me: NodeId, journal: Journal) -> None:
+    def __init__(self, me: NodeId, journal: Journal, memory_bytes: int = 0) -> None:
         self.journal = journal
         self.entries = 0
-        """The total number of keys in all tracked lists."""
+        """The total number of keys in all lists, including those of departed peers."""
         self.changes = 0
         """Incremented whenever a list is first received, is dropped, or becomes partial or complete."""
         self._me = me
         self._key_lists: dict[NodeId, _PeerKeyList] = {}
+        self._departed: dict[NodeId, _PeerKeyList] = {}
+        self._entries_max = max(ENTRIES_MIN, memory_bytes // MEMORY_SHARE // codes.FINGERPRINT_BYTES)
         self._over_capacity: dict[NodeId, None] = {}
         self._sampled: dict[NodeId, bool] = {}  # Cached sampling decisions for a cluster of `_sampled_for_size`.
         self._sampled_for_size = 0
@@ -69,10 +84,21 @@ class Directory:
 
     # Queries
 
+    @property
+    def nbytes(self) -> int:
+        """The memory used by all key lists, including this node's own."""
+        return self.entries * codes.FINGERPRINT_BYTES + self.journal.nbytes
+
+    def is_held(self, key: bytes) -> bool:
+        """Return whether any peer lists `key`, even one that is away."""
+        fingerprint = codes.fingerprint(key)
+        return any(fingerprint in key_list.keys for key_list in (*self._key_lists.values(), *self._departed.values()))
+
     def holders(self, key: bytes) -> list[NodeId]:
         """Return the peers whose key lists contain the fingerprint of `key`, unordered. The lists may be stale."""
         fingerprint = codes.fingerprint(key)
-        return [node for node, key_list in self._key_lists.items() if fingerprint in key_list.keys]
+        key_lists = self._key_lists.items()
+        return [node for node, listed in key_lists if fingerprint in listed.keys and fingerprint not in listed.missed]
 
     def lists_any(self, keys: Sequence[bytes]) -> bool:
         """Return whether some peer's key list contains any of `keys`."""
@@ -89,21 +115,9 @@ class Directory:
         return [*(node for node, key_list in self._key_lists.items() if key_list.is_partial), *self._over_capacity]
 
     def fingerprints(self, node: NodeId) -> array[int]:
-        """Return the sorted fingerprints in the key list of `node`. The caller must not modify the array."""
+        """Return the sorted fingerprints in the key list of `node`."""
         key_list = self._key_lists.get(node)
         return key_list.keys.fingerprints() if key_list is not None else array("I")
-
-    def is_covered(self, node: NodeId, others: Sequence[NodeId]) -> bool:
-        """Return whether the whole key list of `node` is known, and this node or one of `others` has each key."""
-        key_list = self._key_lists.get(node)
-        if key_list is None or not key_list.version or key_list.is_partial:
-            return False
-        remaining = np.array(key_list.keys.fingerprints(), np.uint32)
-        for listed in chain([self.journal.fingerprints()], map(self.fingerprints, others)):
-            if listed and len(remaining):
-                held = np.array(listed, np.uint32)
-                remaining = remaining[held.take(np.searchsorted(held, remaining), mode="clip") != remaining]
-        return not len(remaining)
 
     def is_tracked(self, node: NodeId, cluster_size: int) -> bool:
         """Return whether this node should replicate the key list of `node` in a cluster of the given size."""
@@ -149,12 +163,15 @@ class Directory:
         key_list = self._key_lists.get(node)
         if key_list is None:
             key_list = self._key_lists[node] = _PeerKeyList()
+        key_list.announce(update.version)
         if (changes := update.changes) is not None:
             added, removed = codes.decode_list(changes.added), codes.decode_list(changes.removed)
             if changes.since:
                 self._apply_delta(node, changes.since, update.version, added, removed)
             else:
                 self._apply_snapshot(node, array("I", sorted(set(added))), update.version)
+        if key_list.version == update.version:
+            key_list.missed = ()
         return key_list.version != update.version
 
     # Updates over TCP
@@ -183,7 +200,7 @@ class Directory:
             return
         if self._admit_or_drop(node, len(added)):
             self.entries += key_list.keys.update(added, removed)
-            self._set_version(key_list, until)
+            self._set_version(node, until)
 
     def _apply_snapshot(self, node: NodeId, snapshot: array[int], version: int) -> None:
         """Replace the key list of `node` with `snapshot`, unless the replica is already at `version` or newer."""
@@ -194,17 +211,26 @@ class Directory:
             self.changes += not key_list.version
             self.entries += len(snapshot) - len(key_list.keys)
             key_list.keys.replace(snapshot)
-            self._set_version(key_list, version)
+            self._set_version(node, version)
 
-    def _set_version(self, key_list: _PeerKeyList, version: int) -> None:
-        """Record that `key_list` has been updated to `version`."""
-        is_partial = INCOMPLETE in key_list.keys or len(key_list.keys) > COMPLETE_KEYS_MAX
+    def _set_version(self, node: NodeId, version: int) -> None:
+        """Record that the key list of `node` has been updated to `version`."""
+        key_list = self._key_lists[node]
+        is_partial = INCOMPLETE in key_list.keys
         self.changes += is_partial != key_list.is_partial
         key_list.version, key_list.is_partial = version, is_partial
+        key_list.announce(version)
+        key_list.missed = ()
+        if not is_partial:
+            self.forget_departed(node)
 
     def _admit_or_drop(self, node: NodeId, count: int) -> bool:
         """Return whether `count` more keys fit in the directory. If they do not, stop tracking `node`."""
-        if self.entries + count <= ENTRIES_MAX:
+        if self.entries + count > self._entries_max:
+            live = sum(len(key_list.keys) for key_list in self._key_lists.values())
+            while live + count <= self._entries_max < self.entries + count:
+                self.forget_departed(node if node in self._departed else next(iter(self._departed)))
+        if self.entries + count <= self._entries_max:
             return True
         self._over_capacity[node] = None
         self._drop(node)
@@ -219,21 +245,56 @@ class Directory:
     # Corrections
 
     def record_miss(self, node: NodeId, key: bytes) -> None:
-        """Remove `key` from the key list of `node` after that peer reported a miss."""
-        key_list = self._key_lists.get(node)
-        if key_list is not None and key_list.keys.discard(codes.fingerprint(key)):
-            self.entries -= 1
+        """Stop reporting `node` as a holder of `key` until its next update.
+
+        The list itself stays intact, because the miss may be older than it, or another key may have that fingerprint.
+        """
+        key_list, fingerprint = self._key_lists.get(node), codes.fingerprint(key)
+        if key_list is not None and fingerprint in key_list.keys:
+            key_list.missed = (fingerprint, *key_list.missed[: MISSED_MAX - 1])
+
+    # Departed peers
 
     def remove_peer(self, node: NodeId) -> None:
-        """Discard all state for `node`, which has died or left."""
+        """Stop tracking `node`, which has died or left, and set its list aside."""
         self._peer_versions.pop(node, None)
         if node in self._key_lists or node in self._over_capacity:
-            self._drop(node)
             self._over_capacity.clear()  # Lists that did not fit before may fit now.
+            self.changes += 1
+        if node in self._key_lists:
+            self.forget_departed(node)
+            self._departed[node] = self._key_lists.pop(node)
+            if len(self._departed) > TRACKED_MAX:
+                self.forget_departed(next(iter(self._departed)))
+
+    def forget_departed(self, node: NodeId) -> None:
+        if (key_list := self._departed.pop(node, None)) is not None:
+            self.entries -= len(key_list.keys)
+
+    def last_version_of(self, node: NodeId) -> int:
+        """Return the last list version that the departed `node` announced, or 0 if its list is not here."""
+        key_list = self._departed.get(node)
+        return key_list.announced if key_list is not None else 0
+
+    def check_coverage(self, node: NodeId, version: int, others: Sequence[NodeId]) -> bool:
+        """Return whether this node and `others` list each key that the departed `node` had at `version`."""
+        key_list = self._departed.get(node)
+        if key_list is None or not version or key_list.version != version or key_list.is_partial:
+            return False
+        held = [self._key_lists[other].keys for other in others if other in self._key_lists]
+        for shard in chain([key_list.uncovered], key_list.keys.scan()):
+            remaining = self.journal.select_missing(shard)
+            for keys in held:
+                remaining = keys.select_missing(remaining)
+            if len(remaining):
+                key_list.uncovered = remaining[:1].copy()
+                return False
+        return True
 
     def check(self) -> None:
         """Assert the internal invariants."""
         self.journal.check()
-        assert self.entries == sum(len(key_list.keys) for key_list in self._key_lists.values()) <= ENTRIES_MAX
-        for key_list in self._key_lists.values():
+        key_lists = [*self._key_lists.values(), *self._departed.values()]
+        assert self.entries == sum(len(key_list.keys) for key_list in key_lists) <= self._entries_max
+        for key_list in key_lists:
             key_list.keys.check()

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from ..discovery.node_id import NodeId
 
 
-# A starting node fetches 0.1 MB from each peer. Two fetches run concurrently so that one slow link cannot block the
+# A starting node fetches the list of each peer. Two fetches run concurrently so that one slow link cannot block the
 # rest.
 FETCHES_MAX = 2
 FETCH_TIMEOUT_S = 5.0
@@ -136,7 +136,8 @@ class DirectorySync:
             connection = await self._connections.connect(node, FETCH_TIMEOUT_S)
             if connection is None:
                 return
-            response = await connection.request(messages.GetKeys(self.directory.version_of(node)), FETCH_TIMEOUT_S)
+            request = messages.GetKeys(self.directory.version_of(node), messages.HOLDINGS_MAX)
+            response = await connection.request(request, FETCH_TIMEOUT_S)
             if response is None or not isinstance(response.response, messages.Keys):
                 return
             try:

@@ -4,143 +4,127 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Any, Literal
 
 import numpy as np
+from numpy.typing import NDArray
 
-# An in-place change takes 0.7 µs with 1,000 keys and 1.2 µs with 16,000. A buffered change takes 2 µs in both cases.
-_IN_PLACE_MAX = 16_384
-_BUFFER_MIN = 64
-_BUFFER_DIVISOR = 64
-_SEARCHED_TOGETHER_MIN = 16
+# On average. An insertion takes 0.7 µs with 1,000 keys and 1.2 µs with 16,000.
+SHARD_KEYS_MAX = 16_384
+_SEARCHED_TOGETHER_MIN = 16  # Per shard.
 
 
 class FingerprintSet:
-    """A set of 4-byte key fingerprints, stored as a sorted array for binary search.
+    """A set of uniform hashes of 4 or 8 bytes, stored in sorted arrays for binary search.
 
-    A short array is modified in place. Changes to a long array are buffered, and merged once they exceed both 64
-    entries and 1/64 of its length. Each change thus costs about 64 copied entries, without spikes in memory or CPU
-    time.
+    The upper bits of a hash select its array, or *shard*. The shards are split as the set grows, so that no change
+    copies millions of keys.
     """
 
-    __slots__ = ("_buffer", "_count", "_sorted")
+    __slots__ = ("_count", "_shards", "_shift")
 
-    def __init__(self) -> None:
-        self._sorted = array("I")
-        self._buffer: dict[int, bool] = {}  # Buffered changes to `_sorted`: True if added, False if removed.
-        self._count = 0
+    def __init__(self, typecode: Literal["I", "Q"] = "I") -> None:
+        self.replace(array(typecode))
 
     def __len__(self) -> int:
         return self._count
 
     def __contains__(self, fingerprint: int) -> bool:
-        buffered = self._buffer.get(fingerprint)
-        if buffered is not None:
-            return buffered
-        ordered = self._sorted  # `_array_contains` is inlined because each request runs this for every tracked peer.
-        index = bisect_left(ordered, fingerprint)
-        return index < len(ordered) and ordered[index] == fingerprint
+        shard = self._shards[fingerprint >> self._shift]
+        index = bisect_left(shard, fingerprint)
+        return index < len(shard) and shard[index] == fingerprint
+
+    @property
+    def nbytes(self) -> int:
+        return self._count * self._shards[0].itemsize
 
     def contains_any(self, fingerprints: Sequence[int]) -> bool:
         """Return whether any of `fingerprints` is in the set, at a fraction of the cost of testing each."""
-        if len(fingerprints) < _SEARCHED_TOGETHER_MIN or not self._sorted:
+        if len(fingerprints) < _SEARCHED_TOGETHER_MIN * len(self._shards):
             return any(map(self.__contains__, fingerprints))
-        ordered, wanted = np.frombuffer(self._sorted, np.uint32), np.array(fingerprints, np.uint32)
-        listed = wanted[ordered.take(ordered.searchsorted(wanted), mode="clip") == wanted]
-        return any(map(self._buffer.get, fingerprints)) or any(map(self.__contains__, listed.tolist()))
+        wanted = np.sort(np.array(fingerprints, self._shards[0].typecode))
+        return len(self.select_missing(wanted)) < len(wanted)
+
+    def has_prefix(self, prefix: int, low_bits: int) -> bool:
+        """Return whether some hash consists of `prefix` and `low_bits` further bits."""
+        shard = self._shards[prefix << low_bits >> self._shift]
+        index = bisect_left(shard, prefix << low_bits)
+        return index < len(shard) and shard[index] >> low_bits == prefix
+
+    def select_missing(self, prefixes: NDArray[Any], low_bits: int = 0) -> NDArray[Any]:
+        """Return those of the sorted `prefixes` for which `has_prefix` is false."""
+        if not len(prefixes):
+            return prefixes
+        shift, missing = self._shift - low_bits, []
+        numbers = np.arange(int(prefixes[0]) >> shift, (int(prefixes[-1]) >> shift) + 1, dtype=np.int64)
+        for number, wanted in zip(
+            numbers, np.split(prefixes, prefixes.searchsorted(numbers[1:] << shift)), strict=True
+        ):
+            held = np.asarray(self._shards[number])
+            if len(held):
+                lowest = wanted.astype(held.dtype) << low_bits
+                missing.append(wanted[held.take(held.searchsorted(lowest), mode="clip") >> low_bits != wanted])
+            else:
+                missing.append(wanted)
+        return np.concatenate(missing)
 
     def add(self, fingerprint: int) -> bool:
         """Add `fingerprint` and return whether it was new."""
-        changed = self._set_present(fingerprint, True)
-        self._merge_if_needed()
-        return changed
+        return self.update((fingerprint,), ()) > 0
 
     def discard(self, fingerprint: int) -> bool:
         """Remove `fingerprint` and return whether it was present."""
-        changed = self._set_present(fingerprint, False)
-        self._merge_if_needed()
-        return changed
+        return self.update((), (fingerprint,)) < 0
 
     def update(self, added: Sequence[int], removed: Sequence[int]) -> int:
         """Apply the additions, then the removals, and return the net change in size."""
-        before = self._count
-        if not self._buffer and before + len(added) <= _IN_PLACE_MAX:
-            # `_set_present` is inlined because this runs for every change of every tracked peer.
-            ordered = self._sorted
-            for fingerprint in added:
-                index = bisect_left(ordered, fingerprint)
-                if index == len(ordered) or ordered[index] != fingerprint:
-                    ordered.insert(index, fingerprint)
-            for fingerprint in removed:
-                index = bisect_left(ordered, fingerprint)
-                if index < len(ordered) and ordered[index] == fingerprint:
-                    del ordered[index]
-            self._count = len(ordered)
-            return self._count - before
+        shards, shift, change = self._shards, self._shift, 0
         for fingerprint in added:
-            self._set_present(fingerprint, True)
+            shard = shards[fingerprint >> shift]
+            index = bisect_left(shard, fingerprint)
+            if index == len(shard) or shard[index] != fingerprint:
+                shard.insert(index, fingerprint)
+                change += 1
         for fingerprint in removed:
-            self._set_present(fingerprint, False)
-        self._merge_if_needed()
-        return self._count - before
+            shard = shards[fingerprint >> shift]
+            index = bisect_left(shard, fingerprint)
+            if index < len(shard) and shard[index] == fingerprint:
+                del shard[index]
+                change -= 1
+        self._count += change
+        self._split_if_needed()
+        return change
 
     def replace(self, fingerprints: array[int]) -> None:
-        """Replace the contents with `fingerprints`, which must be sorted and unique. The array is not copied."""
-        self._sorted, self._buffer, self._count = fingerprints, {}, len(fingerprints)
+        """Replace the contents with `fingerprints`, which must be sorted and unique. The set may keep the array."""
+        self._shards = [fingerprints]
+        self._shift: int = 8 * fingerprints.itemsize
+        self._count: int = len(fingerprints)
+        self._split_if_needed()
+
+    def scan(self) -> Iterator[NDArray[Any]]:
+        """Yield a copy of each shard in order. The set must not change meanwhile."""
+        return map(np.array, self._shards)
 
     def fingerprints(self) -> array[int]:
-        """Return all fingerprints in sorted order. The caller must not modify the array."""
-        self._merge()
-        return self._sorted
+        """Return a copy of all fingerprints in sorted order."""
+        return array(self._shards[0].typecode, b"".join(self._shards))
 
     def check(self) -> None:
         """Assert the internal invariants."""
-        assert all(self._array_contains(fingerprint) is not present for fingerprint, present in self._buffer.items())
-        gained = sum(1 if present else -1 for present in self._buffer.values())
-        assert self._count == len(self._sorted) + gained
-        assert len(self._buffer) <= max(_BUFFER_MIN, len(self._sorted) // _BUFFER_DIVISOR)
+        assert self._count == sum(map(len, self._shards)) <= SHARD_KEYS_MAX * len(self._shards)
+        for number, shard in enumerate(self._shards):
+            assert not shard or shard[0] >> self._shift == shard[-1] >> self._shift == number
 
-    def _set_present(self, fingerprint: int, present: bool) -> bool:
-        """Add `fingerprint` if `present` is true and remove it otherwise. Return whether the set changed."""
-        buffer, ordered = self._buffer, self._sorted
-        buffered = buffer.get(fingerprint)
-        if buffered is None:
-            index = bisect_left(ordered, fingerprint)
-            if (index < len(ordered) and ordered[index] == fingerprint) is present:
-                return False
-            if buffer or len(ordered) > _IN_PLACE_MAX:
-                buffer[fingerprint] = present
-            elif present:
-                ordered.insert(index, fingerprint)
-            else:
-                del ordered[index]
-        elif buffered is present:
-            return False
-        else:  # This undoes a buffered change.
-            del buffer[fingerprint]
-        self._count += 1 if present else -1
-        return True
-
-    def _merge_if_needed(self) -> None:
-        """Merge the buffered changes if the buffer has outgrown its limit."""
-        buffered = len(self._buffer)
-        if buffered > _BUFFER_MIN and buffered > len(self._sorted) // _BUFFER_DIVISOR:
-            self._merge()
-
-    def _array_contains(self, fingerprint: int) -> bool:
-        """Return whether `fingerprint` is in the sorted array, ignoring buffered changes."""
-        ordered = self._sorted
-        index = bisect_left(ordered, fingerprint)
-        return index < len(ordered) and ordered[index] == fingerprint
-
-    def _merge(self) -> None:
-        """Merge the buffered changes into the sorted array."""
-        if not self._buffer:
+    def _split_if_needed(self) -> None:
+        if self._count <= SHARD_KEYS_MAX * len(self._shards):
             return
-        existing = np.frombuffer(self._sorted, np.uint32)
-        added = np.array(sorted(fp for fp, present in self._buffer.items() if present), np.uint32)
-        removed = np.array(sorted(fp for fp, present in self._buffer.items() if not present), np.uint32)
-        kept = np.delete(existing, np.searchsorted(existing, removed))
-        merged = np.insert(kept, np.searchsorted(kept, added), added)
-        self._sorted, self._buffer = array("I"), {}
-        self._sorted.frombytes(merged.tobytes())
+        bits = ((self._count - 1) // (SHARD_KEYS_MAX * len(self._shards))).bit_length()
+        whole, self._shards = self._shards, []
+        self._shift -= bits
+        while whole:
+            shard, first = whole.pop(0), len(self._shards)
+            bounds = [bisect_left(shard, (first + part) << self._shift) for part in range(2**bits + 1)]
+            self._shards += [shard[start:end] for start, end in pairwise(bounds)]

@@ -5,15 +5,20 @@ replica, receives a snapshot. The upper bits of a version identify the boot, so 
 confused.
 
 A list that omits keys, because it is full or the disk has not been listed yet, contains the fingerprint `INCOMPLETE`.
-Peers then ask this node before they report a miss. Older releases take the marker for an ordinary key.
+Peers then ask this node before they report a miss.
+
+Among a million keys, a hundred pairs share a fingerprint. The journal extends each with a second hash, so that evicting
+one key of such a pair does not unlist the other.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
+import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
 from ...protocol import fingerprints, messages
 from ...protocol.datagrams import Changes
@@ -22,6 +27,7 @@ from .fingerprint_set import FingerprintSet
 
 INCOMPLETE = 0
 _COUNT_BITS = 40
+_EXTRA_BITS = 32
 # Each log entry takes 5 bytes. A peer that has missed more changes receives a snapshot.
 LOG_MAX = messages.CHANGES_MAX
 # Dirty keys are checked in batches of up to this size. A key that is put repeatedly, or moves from memory to disk,
@@ -38,6 +44,15 @@ def boot_of(version: int) -> int:
     return version >> _COUNT_BITS
 
 
+def hash_boot(boot: str) -> int:
+    """Return what `boot_of` gives for the list versions of a node with this boot ID."""
+    return (xxhash.xxh32_intdigest(boot.encode()) & 0x7FFFFE) | 1
+
+
+def _hash_key(key: bytes) -> int:
+    return fingerprints.fingerprint(key) << _EXTRA_BITS | xxhash.xxh3_64_intdigest(key) >> _EXTRA_BITS
+
+
 class Journal:
     """The fingerprints of the locally stored keys, with a log of recent changes."""
 
@@ -47,20 +62,24 @@ class Journal:
         """Whether a key was left out since the last `begin_listing`."""
         self._is_stored = is_stored
         self._dirty: dict[bytes, None] = {}
-        self._fingerprints = FingerprintSet()
-        self._boot = ((xxhash.xxh32_intdigest(boot.encode()) & 0x7FFFFE) | 1) << _COUNT_BITS
+        self._hashes = FingerprintSet("Q")
+        self._boot = hash_boot(boot) << _COUNT_BITS
         self._count = 1  # Version 0 means that the list is unknown.
         self._log = array("I")
         self._added = bytearray()  # One flag per log entry: 1 if added, 0 if removed.
         self._snapshot: tuple[int, int, bytes] | None = None  # (change count, key count, packed fingerprints)
 
     def __len__(self) -> int:
-        return len(self._fingerprints)
+        return len(self._hashes)
 
-    def fingerprints(self) -> array[int]:
-        """Return the sorted fingerprints of the stored keys. The caller must not modify the array."""
+    @property
+    def nbytes(self) -> int:
+        return self._hashes.nbytes + (len(self._snapshot[2]) if self._snapshot is not None else 0)
+
+    def select_missing(self, wanted: NDArray[np.uint32]) -> NDArray[np.uint32]:
+        """Return those of the sorted fingerprints that no stored key has."""
         self.flush()
-        return self._fingerprints.fingerprints()
+        return self._hashes.select_missing(wanted, _EXTRA_BITS)
 
     def mark_dirty(self, key: bytes) -> None:
         """Mark `key` as possibly added or removed, so that the next `flush` checks it."""
@@ -69,21 +88,30 @@ class Journal:
             self.flush()
 
     def begin_listing(self) -> None:
-        """Mark the list as incomplete until the caller has passed every stored key to `mark_dirty`."""
+        """Mark the list as incomplete until the caller has passed every stored key to `list_keys`."""
         self.has_overflowed = False
         self._add(INCOMPLETE)
 
+    def list_keys(self, keys: Iterable[bytes]) -> None:
+        """Add the stored ones among `keys` without logging them, because a large disk would overrun the log."""
+        for hashed in map(_hash_key, filter(self._is_stored, keys)):
+            if self._admit(hashed):
+                self._hashes.add(hashed)
+
     def finish_listing(self) -> None:
-        """Mark the list as complete, unless some keys did not fit."""
+        """Mark the list as complete, unless some keys did not fit, and make every peer fetch a snapshot."""
         self.flush()
-        if not self.has_overflowed and self._fingerprints.discard(INCOMPLETE):
-            self._append(INCOMPLETE, 0)
+        if not self.has_overflowed:
+            self._hashes.discard(INCOMPLETE)
+        del self._log[:], self._added[:]
+        self._snapshot = None
+        self._count += 1
 
     def record_miss(self, key: bytes) -> None:
         """Recheck `key` if it is still listed although a peer's request for it missed."""
-        if fingerprints.fingerprint(key) in self._fingerprints:
+        if self._is_listed(fingerprints.fingerprint(key)):
             self.mark_dirty(key)
-            self.flush()  # The peer has dropped the key. Log the removal now so that a later put is logged too.
+            self.flush()
 
     def flush(self) -> int:
         """Log the additions and removals among the dirty keys, and return the current version."""
@@ -91,15 +119,12 @@ class Journal:
             return self._boot + self._count
         dirty, self._dirty = self._dirty, {}
         for key in dirty:
-            fingerprint = fingerprints.fingerprint(key)
+            hashed = _hash_key(key)
             if not self._is_stored(key):
-                if fingerprint != INCOMPLETE and self._fingerprints.discard(fingerprint):
-                    self._append(fingerprint, 0)
-            elif len(self._fingerprints) < messages.HOLDINGS_MAX - 1:
-                self._add(fingerprint)
-            elif not self.has_overflowed and fingerprint not in self._fingerprints:
-                self.has_overflowed = True
-                self._add(INCOMPLETE)
+                if self._hashes.discard(hashed) and not self._is_listed(hashed >> _EXTRA_BITS):
+                    self._append(hashed >> _EXTRA_BITS, 0)
+            elif self._admit(hashed):
+                self._add(hashed)
         return self._boot + self._count
 
     def changes(self, since: int) -> Changes | None:
@@ -111,13 +136,13 @@ class Journal:
         if behind == 0:
             return None
         if behind < 0 and len(self) <= DATAGRAM_CHANGES_MAX:
-            return Changes(0, fingerprints.encode_list(self._fingerprints.fingerprints()), b"")
+            return Changes(0, fingerprints.encode_list(self._collect(len(self))), b"")
         if not 0 < behind <= DATAGRAM_CHANGES_MAX:
             return None
         added, removed = self._net_changes(behind)
         return Changes(since, fingerprints.encode_list(added), fingerprints.encode_list(removed))
 
-    def build_response(self, peer_version: int) -> tuple[Keys, bytes]:
+    def build_response(self, peer_version: int, keys_max: int = messages.HOLDINGS_MAX) -> tuple[Keys, bytes]:
         """Return the response and blob for a peer at `peer_version`: the smaller of a delta and a snapshot."""
         version = self.flush()
         behind = self._count_changes_since(peer_version)
@@ -125,18 +150,23 @@ class Journal:
             added, removed = self._net_changes(behind)
             blob = fingerprints.encode_list(added) + fingerprints.encode_list(removed)
             return Keys(peer_version, version, len(added), len(removed)), blob
-        if self._snapshot is None or (self._count - self._snapshot[0]) * _SNAPSHOT_STALENESS_DIVISOR > len(self):
-            stored = self._fingerprints.fingerprints()
+        if len(self) > keys_max:
+            first = self._collect(keys_max)
+            first[0] = INCOMPLETE
+            return Keys(0, version, len(first), 0), fingerprints.pack(first)
+        changes_max = min(len(self) // _SNAPSHOT_STALENESS_DIVISOR, LOG_MAX // 4)
+        if self._snapshot is None or self._count - self._snapshot[0] > changes_max or self._snapshot[1] > keys_max:
+            stored = self._collect(len(self))
             self._snapshot = self._count, len(stored), fingerprints.pack(stored)
         change_count, key_count, blob = self._snapshot
         return Keys(0, self._boot + change_count, key_count, 0), blob
 
     def check(self) -> None:
         """Assert that the log is consistent with the key list."""
-        self._fingerprints.check()
+        self._hashes.check()
         assert len(self._log) == len(self._added) <= min(LOG_MAX, self._count - 1)
         for fingerprint, added in dict(zip(self._log, self._added, strict=True)).items():
-            assert (fingerprint in self._fingerprints) is bool(added)
+            assert self._is_listed(fingerprint) is bool(added)
 
     def _count_changes_since(self, version: int) -> int:
         """Return the number of changes since `version`, or -1 if the log does not cover that version."""
@@ -146,14 +176,36 @@ class Journal:
     def _net_changes(self, count: int) -> tuple[Sequence[int], Sequence[int]]:
         """Return the (added, removed) fingerprints of the last `count` log entries. Each key's last change wins."""
         start = len(self._log) - count
-        if self._added.find(0, start) < 0:  # Without removals there can be no duplicates.
+        if self._added.find(0, start) < 0:  # Without removals, the order does not matter.
             return self._log[start:], ()
         last = dict(zip(self._log[start:], self._added[start:], strict=True))
         return [fp for fp, added in last.items() if added], [fp for fp, added in last.items() if not added]
 
-    def _add(self, fingerprint: int) -> None:
-        if self._fingerprints.add(fingerprint):
-            self._append(fingerprint, 1)
+    def _is_listed(self, fingerprint: int) -> bool:
+        return self._hashes.has_prefix(fingerprint, _EXTRA_BITS)
+
+    def _collect(self, count: int) -> array[int]:
+        """Return the lowest `count` distinct fingerprints in order."""
+        listed = array("I")
+        for hashes in self._hashes.scan():
+            if len(listed) >= count:
+                break
+            prefixes = (hashes >> _EXTRA_BITS).astype(np.int64)
+            listed.frombytes(prefixes[np.diff(prefixes, prepend=-1) > 0].astype(np.uint32).tobytes())
+        del listed[count:]
+        return listed
+
+    def _admit(self, hashed: int) -> bool:
+        """Return whether the list has room for a key. If not, mark it as incomplete."""
+        if len(self._hashes) < messages.HOLDINGS_MAX - 1 or hashed in self._hashes:
+            return True
+        self.has_overflowed = True
+        self._add(INCOMPLETE)
+        return False
+
+    def _add(self, hashed: int) -> None:
+        if self._hashes.add(hashed):
+            self._append(hashed >> _EXTRA_BITS, 1)
 
     def _append(self, fingerprint: int, added: int) -> None:
         """Log an addition (`added` is 1) or removal (0), first dropping the older half of the log if it is full."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from ...protocol import messages
@@ -13,11 +15,17 @@ if TYPE_CHECKING:
     from .journal import Journal
 
 RECHECK_S = 60.0
+HIDDEN_POLL_S = 1.0
+SLICE_KEYS = 512
 
 
-async def list_keys_forever(journal: Journal, store: TieredStore) -> None:
-    """Keep `journal` complete whenever the contents of `store` fit in it."""
-    if store.disk is not None:
+async def list_keys_forever(journal: Journal, store: TieredStore, has_hidden_entries: Callable[[], bool]) -> None:
+    """Keep `journal` complete whenever the contents of `store` fit in it and none of them is hidden."""
+    if store.erasable_disk is not None or has_hidden_entries():
+        journal.begin_listing()
+        await store.wait_disk_readable(None)
+        while has_hidden_entries() or store.is_withheld is not None:  # noqa: ASYNC110
+            await asyncio.sleep(HIDDEN_POLL_S)
         await _list_keys(journal, store)
     while True:
         await asyncio.sleep(RECHECK_S)
@@ -29,10 +37,8 @@ async def list_keys_forever(journal: Journal, store: TieredStore) -> None:
 async def _list_keys(journal: Journal, store: TieredStore) -> None:
     journal.begin_listing()
     await store.wait_disk_readable(None)
-    for keys in store.scan_keys():
-        for key in keys:
-            journal.mark_dirty(key)
-        if journal.has_overflowed:
-            break
+    keys = chain.from_iterable(store.scan_keys())
+    while not journal.has_overflowed and (batch := list(islice(keys, SLICE_KEYS))):
+        journal.list_keys(batch)
         await asyncio.sleep(PAUSE_S)
     journal.finish_listing()

@@ -2,6 +2,9 @@
 
 The membership table forgets a member an hour after it has died or left, and at every restart. The address book keeps it
 until a user retires it. Members exchange these records with the cluster state, so a new node learns who is away.
+
+A member is missed only for the keys in its list that nobody else has. Each verdict names the version of that list, and
+the latest wins. A node without the list thus adopts any verdict, and one that was cut off earlier overrules nobody.
 """
 
 from __future__ import annotations
@@ -14,9 +17,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ...common.discovery.address_book import SavedPeer
-from ...protocol.messages import ABSENCES_MAX, SAFEKEEPING, TEMPORARY_ID, Absence, Presence
+from ...protocol.messages import ABSENCES_MAX, SAFEKEEPING, TEMPORARY_ID, Absence, Leave, Presence
+from ..directory.journal import boot_of, hash_boot
 from ..discovery.membership import MemberState
-from ..ring.ring import SIMILAR_CAPACITY_FACTOR
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
 # because a replacement may start long before the devices that remember its predecessor.
 NEWCOMER_S = 10.0
 SHARED_NAME_CHARS_MAX = 64
+_FINAL_VERSION = 2**63 - 1  # A member that has handed over all of its entries knows better than any list.
 
 
 class KnownMembers:
@@ -43,16 +47,12 @@ class KnownMembers:
         directory: Directory,
         *,
         is_healthy: Callable[[NodeId], bool],
-        capacity_bytes: int,
-        replicas: int,
         now: Callable[[], float],
     ) -> None:
         self._book = book
         self._membership = membership
         self._directory = directory
         self._is_healthy = is_healthy
-        self._capacity_bytes = capacity_bytes
-        self._replicas = replicas
         self._now = now
         self._newcomer_until = now() + NEWCOMER_S if book.peers() else math.inf
 
@@ -72,6 +72,11 @@ class KnownMembers:
         """Return the names of the `absent` nodes and of the members that are not responding."""
         silent = [member for member in self._membership.in_ring() if not self._is_healthy(member.id)]
         return self.absent() | {member.id: member.name for member in silent}
+
+    def has_unconfirmed_departure(self) -> bool:
+        """Return whether a member is not missed on the evidence of its key list, which lacks its last few seconds."""
+        replicated = (peer for peer in self._departed() if peer.presence is Presence.REPLICATED)
+        return any(0 < peer.list_version < _FINAL_VERSION for peer in replicated)
 
     def is_retired(self, node: NodeId) -> bool:
         peer = self._book.get(node)
@@ -98,29 +103,36 @@ class KnownMembers:
         with suppress(ValueError):  # A peer with an unprintable name is not saved.
             self._book.add(SavedPeer(member.id, member.name, member.peer, member.boot, member.incarnation, presence))
 
-    def record_departure(self, member: Member, *, is_replicated: bool | None = None) -> None:
-        """Record that `member` has died or left. Call this before the directory drops its key list.
-
-        `is_replicated` is what the member itself has said, if anything.
-        """
-        if is_replicated is None:
-            will_tell = member.state is MemberState.LEFT and (member.capabilities or 0) & SAFEKEEPING
-            is_replicated = not will_tell and self._seems_replicated(member)
-        presence = Presence.REPLICATED if is_replicated else Presence.AWAY
+    def record_departure(self, member: Member, leave: Leave | None = None) -> None:
+        """Record that `member` has died or left, with its `leave` message if any. Tell the directory first."""
+        version = self._directory.last_version_of(member.id)
+        if boot_of(version) != hash_boot(member.boot):
+            version = 0
+        presence = Presence.AWAY
         if _is_temporary(member):  # Its data directory, if it has one, is remembered under the ID that is stored there.
             presence = Presence.RETIRED
-        self._raise_to(Absence(member.id, member.boot, member.name, *member.peer, member.incarnation, presence))
+        elif leave is not None and leave.is_replicated:
+            presence, version = Presence.REPLICATED, _FINAL_VERSION
+        elif leave is not None:
+            version = leave.list_version
+        elif member.state is MemberState.LEFT and (member.capabilities or 0) & SAFEKEEPING:
+            version = 0  # Its `Leave` will tell whether this node has the final list.
+        self._raise_to(
+            Absence(member.id, member.boot, member.name, *member.peer, member.incarnation, presence, version)
+        )
+        if (peer := self._book.get(member.id)) is not None:
+            self._judge(peer)
 
-    def _seems_replicated(self, member: Member) -> bool:
-        """Return whether the other members have every entry of `member`.
+    def review(self) -> None:
+        """Stop missing the departed members whose entries the others are now known to have."""
+        for peer in self._departed():
+            self._judge(peer)
 
-        The directory lacks the entries of the last few seconds. Those have replicas if a member of similar size exists.
-        """
-        others = [other for other in self._membership.in_ring() if self._is_healthy(other.id)]
-        largest_bytes = max([self._capacity_bytes, *(other.capacity_bytes for other in others)])
-        if self._replicas < 2 or member.capacity_bytes > SIMILAR_CAPACITY_FACTOR * largest_bytes:
-            return False
-        return self._directory.is_covered(member.id, [other.id for other in others])
+    def _judge(self, peer: SavedPeer) -> None:
+        if peer.presence is Presence.AWAY and peer.list_version:
+            others = list(filter(self._is_healthy, self._membership.in_ring_ids))
+            if self._directory.check_coverage(peer.id, peer.list_version, others):
+                self._raise_to(replace(_to_absence(peer), presence=Presence.REPLICATED))
 
     def retire(self, name: str) -> list[Absence]:
         """Retire the departed nodes with this name or ID, and return the records to send to the members."""
@@ -159,13 +171,21 @@ class KnownMembers:
 
     def _raise_to(self, absence: Absence) -> None:
         """Save `absence`, unless the book knows of a later departure or more about this one."""
-        rank, saved = (absence.boot, absence.incarnation, absence.presence), self._book.get(absence.id)
-        if saved is None or rank > (saved.boot, saved.incarnation, saved.presence):
-            name, address = absence.name, (absence.peer_host, absence.peer_port)
-            if saved is not None:
-                name, address = saved.name, saved.address
-            with suppress(ValueError):
-                self._book.add(SavedPeer(absence.id, name, address, *rank))
+        saved = self._book.get(absence.id)
+        if saved is not None and _rank(absence) <= _rank(saved):
+            return
+        name, address = absence.name, (absence.peer_host, absence.peer_port)
+        if saved is not None:
+            name, address = saved.name, saved.address
+        verdict = absence.boot, absence.incarnation, absence.presence, absence.list_version
+        with suppress(ValueError):
+            self._book.add(SavedPeer(absence.id, name, address, *verdict))
+        if absence.presence >= Presence.REPLICATED:
+            self._directory.forget_departed(absence.id)
+
+
+def _rank(report: Absence | SavedPeer) -> tuple[str, int, bool, int, Presence]:
+    return report.boot, report.incarnation, report.presence is Presence.RETIRED, report.list_version, report.presence
 
 
 def _is_temporary(member: Member) -> bool:
@@ -174,4 +194,4 @@ def _is_temporary(member: Member) -> bool:
 
 def _to_absence(peer: SavedPeer) -> Absence:
     name = peer.name[:SHARED_NAME_CHARS_MAX]
-    return Absence(peer.id, peer.boot or "0", name, *peer.address, peer.incarnation, peer.presence)
+    return Absence(peer.id, peer.boot or "0", name, *peer.address, peer.incarnation, peer.presence, peer.list_version)

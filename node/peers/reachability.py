@@ -54,6 +54,10 @@ class Reachability:
             names[self._roster.membership.me] = self.name
         return names
 
+    def may_miss_a_put(self) -> bool:
+        """Return whether a node that cannot be reached may have the only copy of a put, however recent."""
+        return bool(self.unanswered()) or self._roster.known.has_unconfirmed_departure()
+
     def unlistable(self) -> dict[NodeId, str]:
         """Return the names of the nodes whose entries a listing, an export or a search may lack.
 
@@ -74,7 +78,7 @@ class Reachability:
         if too_old := self._roster.membership.refused(self._now()):
             advice.append(f"Upgrade edgecache on {list_names(too_old.values())}.")
         if away := self._away():
-            advice.append(_advise_on_absence(away))
+            advice.append(_advise_on_absence(away, self.running_names()))
         return " ".join(advice)
 
     def issues(self, reported: Collection[NodeId]) -> list[Issue]:
@@ -83,12 +87,16 @@ class Reachability:
         if away := self._away(reported):
             cause = f"{list_names(away)} may hold the only copy of some entries, so listings and exports are incomplete"
             summary = "A member is away" if len(away) == 1 else f"{len(away)} members are away"
-            issues.append(_issue(summary, cause, _advise_on_absence(away)))
+            issues.append(_issue(summary, cause, _advise_on_absence(away, self.running_names())))
         if too_old := self._roster.membership.refused(self._now()):
             names = list_names(too_old.values())
             remedy = f"Upgrade edgecache on {names} and restart it. Its stored entries are kept."
             issues.append(_issue("A node is too old to join", f"{names} runs a release before bf5bd3b", remedy))
         return issues
+
+    def running_names(self) -> set[str]:
+        """Return the names of the current members. A reflashed device has its old name under a new ID."""
+        return {self.name, *(member.name for member in self._roster.membership.in_ring())}
 
     def _away(self, excluded: Collection[NodeId] = ()) -> list[str]:
         skipped = {*excluded, *self._roster.membership.refused(self._now())}
@@ -114,9 +122,16 @@ class Reachability:
         return None
 
 
-def _advise_on_absence(names: Collection[str]) -> str:
-    command = f"edgecache retire {shlex.quote(min(names))}"
-    return f"Start {list_names(names)}. If a device is gone for good, forget it with: {command}"
+def _advise_on_absence(names: Collection[str], running: set[str]) -> str:
+    """Return the remedy for absent members. It ends with one command, so that a user can paste it."""
+    stopped = [name for name in names if name not in running]
+    start = f"Start {list_names(stopped)}. " if stopped else ""
+    if replaced := running.intersection(names):
+        name = min(replaced)
+        advice = f"A new node has taken the name {name}. After restoring any backup, forget the old one"
+    else:
+        name, advice = min(stopped), "If a device is gone for good, forget it"
+    return f"{start}{advice} with: edgecache retire {shlex.quote(name)}"
 
 
 def _issue(summary: str, cause: str, remedy: str) -> Issue:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
@@ -32,6 +33,7 @@ from ..discovery.isolation_detector import IsolationDetector
 from ..discovery.membership import Membership, MemberState
 from ..discovery.rumor_queue import RumorQueue
 from ..ring.ring import precompute_points
+from .absence_review import AbsenceReviewer
 from .known_members import KnownMembers
 from .swim_driver import SwimDriver
 from .write_sync import WriteSync
@@ -87,7 +89,7 @@ class Roster:
         listener: RosterListener,
         stats: Stats,
         address_book: AddressBook,
-        replicas: int,
+        has_hidden_entries: Callable[[], bool],
         seed: str,
         gossip_loopback: bool,
         is_cloud: bool,
@@ -140,18 +142,20 @@ class Roster:
         self.journal = Journal(boot, store.__contains__)
         store.add_change_listener(self.journal.mark_dirty)
         self._store = store
+        self._has_hidden_entries = has_hidden_entries
         self._tasks: TaskSet[None] = TaskSet()
-        self.directory = Directory(me, self.journal)
+        self.directory = Directory(me, self.journal, store.memory.capacity_bytes)
+        store.memory.add_overhead(lambda: self.directory.nbytes)
         self.directory_sync = DirectorySync(self.directory, self.membership, self.connections)
         self.known = KnownMembers(
             address_book,
             self.membership,
             self.directory,
             is_healthy=self.connections.is_healthy,
-            capacity_bytes=store.capacity_bytes,
-            replicas=replicas,
             now=asyncio.get_running_loop().time,
         )
+        rng = random.Random(f"{seed}:{me}:absences")
+        self._reviewer = AbsenceReviewer(self.known, self.membership, self.connections, rng)
         self.gossip.absences = self.known.absences
         self.isolation = IsolationDetector(self.membership)
         self._swim = SwimDriver(
@@ -175,7 +179,8 @@ class Roster:
     async def listen(self, address: Address) -> None:
         """Start the membership protocol on `address`. Raises `OSError` if the port is in use."""
         await self._swim.start(self._network, address)
-        self._tasks.start(list_keys_forever(self.journal, self._store))
+        self._tasks.start(list_keys_forever(self.journal, self._store, self._has_hidden_entries))
+        self._tasks.start(self._reviewer.run())
 
     def announce(self) -> None:
         """Start gossiping that this node is alive. Call this once it is listening."""
@@ -207,7 +212,7 @@ class Roster:
         self._swim.broadcast_leave()
         with suppress(TimeoutError):
             async with aio.timeout(2 * LEAVE_TIMEOUT_S):
-                message = messages.Leave(is_replicated)
+                message = messages.Leave(is_replicated, self.journal.flush())
                 await self.connections.broadcast(message, LEAVE_TIMEOUT_S, open_only=not is_replicated)
 
     async def retire(self, name: str) -> int:
@@ -297,8 +302,8 @@ class Roster:
         now = asyncio.get_running_loop().time()
         self._on_members_changed(self.membership.handle_leave(now, sender.id, sender.boot))
         member = self.membership.get(sender.id)
-        if leave.is_replicated and member is not None and member.boot == sender.boot:
-            self.known.record_departure(member, is_replicated=True)
+        if member is not None and member.boot == sender.boot:
+            self.known.record_departure(member, leave)
 
     def merge_state(self, state: messages.State) -> None:
         """Merge the cluster state that a peer pushed. Raises `RemoteProtocolError` if it is invalid."""
@@ -358,7 +363,8 @@ class Roster:
                 precompute_points(member.id, member.capacity_bytes)
                 self.connections.disconnect_if_moved(member)
             else:
-                self.known.record_departure(member)
                 self.directory.remove_peer(member.id)
+                self.known.record_departure(member)
+                self._reviewer.record_departure()
         if any(not member.is_in_ring for member in members):
             self.connections.prune(asyncio.get_running_loop().time())

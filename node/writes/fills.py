@@ -89,14 +89,16 @@ class FillGate:
         return bool(peers.peer_ids()) and self._order.scopes.last_put(key) > listed_up_to
 
     def _may_be_elsewhere(self, key: bytes) -> bool:
-        """Return whether an unopened disk, another node or the cloud may hold a value of `key`."""
+        """Return whether an unopened disk, another node or the cloud may hold a value that was put under `key`."""
         peers, rings = self._selector.peers, self._selector.rings
-        if not self._store.is_disk_readable or peers.reported_holders(key) or self._reachability.unanswered():
+        if not self._store.is_disk_readable:
+            return True
+        if is_delete_writer(self._order.tombstones.writer_of(key)):
+            return False  # Any put that this node has missed has a higher stamp, and will replace the fill.
+        if peers.reported_holders(key) or self._reachability.may_miss_a_put():
             return True
         holders = {*rings.ring().holders(key), *rings.previous_holders(key)} - {self._selector.me}
         if not all(map(peers.is_healthy, holders)):
             return True
-        if is_delete_writer(self._order.tombstones.writer_of(key)):
-            return False
         is_settling = bool(peers.peer_ids()) and self._order.tombstones.get(key) > self._clocks[0]
         return is_settling or not self._store.is_missing_from_cloud(key)

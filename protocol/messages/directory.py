@@ -8,8 +8,9 @@ from msgspec import Meta
 
 from .base import Message, Trait
 
-# The limit on one node's fingerprints: a 0.5 MB response, or 40 GB of features at 151 KB each.
-HOLDINGS_MAX = 262_144
+# The limit on one node's fingerprints: a 12 MB response, or a disk of 4 GiB with entries of 512 bytes.
+HOLDINGS_MAX = 8_388_608
+SHORT_LIST_KEYS_MAX = 262_144  # Nodes up to 0.2.0 reject a longer snapshot.
 CHANGES_MAX = 65_536  # per response
 CHANGES_BYTES_MAX = 640  # Per datagram, which leaves space for rumors.
 
@@ -24,6 +25,8 @@ class GetKeys(Message, frozen=True, array_like=True):
     traits = Trait.REQUEST
 
     has: ListVersion
+    keys_max: Annotated[int, Meta(ge=1)] = SHORT_LIST_KEYS_MAX
+    """The longest snapshot that the sender accepts. A longer list is truncated and marked as incomplete."""
 
 
 class Keys(Message, frozen=True, array_like=True):

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from .base import Host, Id, Message, Name, Port, Stamp, Trait, Version
+from .directory import ListVersion
 
 MEMBERS_MAX = 1024
 ENCODERS_MAX = 64
@@ -82,7 +83,7 @@ class CurrentVersion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Presence(enum.IntEnum):
-    """What is known about a member that may not be running. Of two reports about one departure, the greater wins."""
+    """What is known about a member that may not be running. Of two reports about one key list, the greater wins."""
 
     SEEN = 0
     """It was alive when the node last heard of it."""
@@ -104,6 +105,8 @@ class Absence(msgspec.Struct, frozen=True, array_like=True):
     peer_port: Port
     incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)]
     presence: Presence
+    list_version: ListVersion = 0
+    """The version of the member's key list on which `presence` is based, or 0 if the list is unknown."""
 
 
 class GetState(Message, frozen=True, array_like=True):
@@ -139,3 +142,5 @@ class Leave(Message, frozen=True, array_like=True):
 
     is_replicated: bool = False
     """Whether other members hold all of the sender's entries."""
+    list_version: ListVersion = 0
+    """The final version of the sender's key list."""

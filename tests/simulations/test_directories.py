@@ -186,7 +186,8 @@ def test_new_node_queries_peers_without_synced_directory() -> None:
 @pytest.mark.parametrize("limit", ["the sender's list", "the receiver's directory"])
 def test_truncated_key_list_causes_no_false_miss(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     is_sender = limit == "the sender's list"
-    monkeypatch.setattr(*((messages, "HOLDINGS_MAX") if is_sender else (directory, "ENTRIES_MAX")), 20)
+    monkeypatch.setattr(*((messages, "HOLDINGS_MAX") if is_sender else (directory, "ENTRIES_MIN")), 20)
+    monkeypatch.setattr(directory, "MEMORY_SHARE", 2**40)
 
     async def day() -> None:
         async with Cluster(5) as cluster:

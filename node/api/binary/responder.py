@@ -183,7 +183,7 @@ class Responder:
                 is_invalidation = not request.members and not request.encoders
                 return self._save_invalidation() if is_invalidation else PeerResponse(messages.Done(1))
             case messages.GetKeys():
-                listing, encoded_keys = self._journal.build_response(request.has)
+                listing, encoded_keys = self._journal.build_response(request.has, request.keys_max)
                 return PeerResponse(listing, (encoded_keys,), len(encoded_keys))
             case messages.GetActivity():
                 return self._report_by_encoder() if request.by_encoder else PeerResponse(self._activity())

@@ -47,11 +47,20 @@ class Handover:
 
     async def run(self) -> bool:
         """Send the entries, memory before disk, and return whether other members now have all of them."""
-        keys = chain.from_iterable(self._store.scan_keys())
-        while batch := list(islice(keys, BATCH_KEYS)):
-            if self._now() >= self._deadline or self._unusable.issuperset(self._ring.nodes):
-                return False
-            await self._place(await self._find_unreplicated(batch))
+        # The time may not suffice to ask about every key, so start with those that no member lists.
+        placed: set[bytes] = set()
+        for is_first_pass in True, False:
+            keys = chain.from_iterable(self._store.scan_keys())
+            while batch := list(islice(keys, BATCH_KEYS)):
+                if self._now() >= self._deadline or self._unusable.issuperset(self._ring.nodes):
+                    return False
+                if is_first_pass:
+                    batch = [key for key in batch if not self._peers.reported_holders(key)]
+                    placed.update(batch)
+                else:
+                    batch = [key for key in batch if key not in placed]
+                await self._place(await self._find_unreplicated(batch))
+                await asyncio.sleep(0)
         return self._is_complete
 
     async def _find_unreplicated(self, batch: list[bytes]) -> list[bytes]:

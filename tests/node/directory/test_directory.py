@@ -7,7 +7,7 @@ from array import array
 import pytest
 from edgecache.node.directory import directory as limits
 from edgecache.node.directory.directory import TRACKED_MAX, Directory
-from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, Journal, boot_of
+from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, INCOMPLETE, Journal, boot_of
 from edgecache.protocol import datagrams, fingerprints, messages
 from edgecache.protocol.datagrams import Changes, DirectoryUpdate
 from edgecache.protocol.errors import RemoteProtocolError
@@ -124,7 +124,9 @@ def test_departed_node_is_not_a_holder() -> None:
     remote.put(1)
     local.probe_peer(remote)
     local.directory.remove_peer("b")
-    assert (local.holders_of(1), local.directory.version_of("b"), local.directory.entries) == ([], 0, 0)
+    assert (local.holders_of(1), local.directory.version_of("b"), local.directory.is_held(key(1))) == ([], 0, True)
+    local.directory.forget_departed("b")
+    assert (local.directory.entries, local.directory.is_held(key(1))) == (0, False)
     local.probe_peer(remote)
     assert local.holders_of(1) == ["b"]
 
@@ -146,7 +148,7 @@ def test_large_cluster_tracks_a_sample_of_peers() -> None:
 
 
 def test_the_directory_never_exceeds_its_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "ENTRIES_MAX", 100)
+    monkeypatch.setattr(limits, "ENTRIES_MIN", 100)
     local, remote, third = Node("a"), Node("b"), Node("c")
     remote.put(*range(90))
     third.put(*range(20))
@@ -158,6 +160,65 @@ def test_the_directory_never_exceeds_its_limits(monkeypatch: pytest.MonkeyPatch)
     local.probe_peer(third)
     local.probe_peer(third)
     assert local.directory.entries == 20
+
+
+def test_memory_budget_sets_the_limit(monkeypatch):
+    monkeypatch.setattr(limits, "ENTRIES_MIN", 0)
+    local, remote = Node("a"), Node("b")
+    local.directory = Directory("a", _journal(), memory_bytes=1600)
+    remote.put(*range(100))
+    local.probe_peer(remote)
+    assert (local.directory.nbytes, local.directory.partial_peers()) == (400, [])
+    remote.put(100)
+    local.probe_peer(remote)
+    assert (local.directory.nbytes, local.directory.partial_peers()) == (0, ["b"])
+
+
+def test_long_list_is_whole_unless_an_older_release_asks():
+    local, remote = Node("a"), Node("b")
+    remote.put(*range(270_000))
+    local.probe_peer(remote)
+    assert list(local.directory.fingerprints("b")) == sorted(set(map(fingerprints.fingerprint, remote.stored)))
+    assert not local.directory.partial_peers()
+    request = messages.decode(messages.GetKeys.kind, b"\x91\x00")
+    keys, blob = remote.directory.journal.build_response(request.has, request.keys_max)
+    assert (keys.added, fingerprints.unpack(keys.added, blob)[0]) == (262_144, INCOMPLETE)
+
+
+def test_key_stays_listed_when_another_with_its_fingerprint_is_evicted_or_missed(monkeypatch):
+    monkeypatch.setattr(fingerprints, "fingerprint", lambda key: 7)
+    local, remote = Node("a"), Node("b")
+    remote.put(1, 2)
+    local.probe_peer(remote)
+    remote.remove(2)
+    local.probe_peer(remote)
+    assert local.holders_of(1) == ["b"]
+    remote.directory.journal.record_miss(key(3))
+    local.directory.record_miss("b", key(3))
+    local.probe_peer(remote)
+    assert local.holders_of(1) == ["b"]
+    remote.remove(1)
+    local.probe_peer(remote)
+    assert local.holders_of(1) == []
+
+
+@pytest.mark.parametrize("flaw", [None, "single copy", "incomplete", "behind"])
+def test_only_a_complete_and_current_list_can_be_covered(flaw):
+    local, departed, other = map(Node, NAMES)
+    departed.put(*range(11 if flaw == "single copy" else 10))
+    local.put(*range(5))
+    other.put(*range(5, 10))
+    if flaw == "incomplete":
+        departed.directory.journal.begin_listing()
+    local.probe_peer(departed)
+    local.probe_peer(other)
+    if flaw == "behind":
+        departed.put(*range(1000))
+        local.directory.apply_update("b", departed.directory.build_update("a", 3), 3)
+    local.directory.remove_peer("b")
+    version = local.directory.last_version_of("b")
+    assert not local.directory.check_coverage("b", version, [])
+    assert local.directory.check_coverage("b", version, ["c"]) == (flaw is None)
 
 
 def _journal() -> Journal:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from array import array
 
+import numpy as np
+import pytest
+from edgecache.node.directory import fingerprint_set
 from edgecache.node.directory.fingerprint_set import FingerprintSet
 from hypothesis import given
 from hypothesis import strategies as st
@@ -28,18 +32,19 @@ def test_matches_builtin_set(first: set[int], steps: list[tuple[bool, int]]) -> 
     actual.check()
 
 
-def test_buffered_changes_match_in_place_changes() -> None:
-    actual, expected = FingerprintSet(), set(range(0, 60_000, 3))
-    actual.replace(array("I", sorted(expected)))
-    for fingerprint in range(0, 3_000):
-        is_added = fingerprint % 2 == 0
-        assert (actual.add if is_added else actual.discard)(fingerprint) is ((fingerprint in expected) is not is_added)
-        (expected.add if is_added else expected.discard)(fingerprint)
-        assert (fingerprint in actual) is is_added
+@pytest.mark.parametrize(("typecode", "low_bits"), [("I", 0), ("Q", 32)])
+def test_shards_split_without_changing_the_contents(monkeypatch, typecode, low_bits):
+    monkeypatch.setattr(fingerprint_set, "SHARD_KEYS_MAX", 4)
+    rng, actual = random.Random(0), FingerprintSet(typecode)
+    values = [0, 2 ** (32 + low_bits) - 1, *(rng.getrandbits(32 + low_bits) for _ in range(1000))]
+    actual.replace(array(typecode, sorted(values[:100])))
+    assert all(map(actual.add, values[100:]))
+    assert all(map(actual.discard, values[300:]))
     actual.check()
-    for start in 1, 2, 2961, 3001, 3003:  # Some of these changes are still buffered.
-        assert actual.contains_any(wanted := range(start, start + 120, 6)) is not expected.isdisjoint(wanted)
-    assert list(actual.fingerprints()) == sorted(expected)
+    assert list(actual.fingerprints()) == sorted(values[:300])
+    prefixes = [value >> low_bits for value in values]
+    assert [prefix for prefix in prefixes if actual.has_prefix(prefix, low_bits)] == prefixes[:300]
+    assert actual.select_missing(np.array(sorted(prefixes), np.uint32), low_bits).tolist() == sorted(prefixes[300:])
 
 
 @given(st.sets(st.integers(0, 400), max_size=300), st.lists(st.tuples(*2 * [st.lists(st.integers(0, 400))])))

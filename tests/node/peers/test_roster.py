@@ -88,7 +88,7 @@ class RosterHarness:
             listener=self.listener,
             stats=Stats(),
             address_book=AddressBook(None),
-            replicas=2,
+            has_hidden_entries=lambda: False,
             seed="0",
             gossip_loopback=False,
             is_cloud=is_cloud,

@@ -1,0 +1,170 @@
+"""A member is missed for what it holds, and its absence stops only what it must."""
+
+import asyncio
+
+import pytest
+from edgecache.node import node as nodes
+from edgecache.node.directory import directory
+from edgecache.node.peers.absence_review import INTERVAL_S
+from edgecache.node.peers.replication import handover
+from edgecache.protocol.label_records import pack_record
+from edgecache.protocol.labels import ImageLabel
+from edgecache.simulations import cluster as clusters
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import SERVER, list_all, load, server_and_cameras, token_payload
+
+
+async def missed_by(*members):
+    return [(await list_all(node))[1] for node in members]
+
+
+async def store_on(node, numbers):
+    for number in numbers:
+        node.store.put(token_payload(number))
+        await node.store.flush()
+
+
+@pytest.mark.parametrize("how", ["kill", "shut_down"])
+@pytest.mark.parametrize("has_single_copy", [False, True])
+@in_virtual_time
+async def test_large_member_without_a_handover_is_judged_by_its_keys(how, has_single_copy, monkeypatch):
+    monkeypatch.setattr(nodes, "HANDOVER_TIMEOUT_S", 0.0)
+    async with (fleet := server_and_cameras()).cluster as cluster:
+        server, *cameras = cluster.nodes
+        await load(server, range(8))
+        await asyncio.sleep(30)
+        await store_on(server, [8] * has_single_copy)
+        await asyncio.sleep(5 if how == "kill" else 0)
+        await getattr(fleet, how)(SERVER)
+        await asyncio.sleep(30)
+        assert await missed_by(*cameras) == [{"n0"} if has_single_copy else set()] * 2
+
+
+@in_virtual_time
+async def test_member_is_no_longer_missed_once_its_entries_are_elsewhere():
+    async with (fleet := server_and_cameras()).cluster as cluster:
+        server, *cameras = cluster.nodes
+        await asyncio.sleep(30)
+        await store_on(server, range(2))
+        await asyncio.sleep(5)
+        await fleet.kill(SERVER)
+        for number, expected in enumerate([{"n0"}, set()]):
+            await store_on(cameras[0], [number])
+            await asyncio.sleep(2 * INTERVAL_S)
+            assert await missed_by(*cameras) == [expected] * 2
+
+
+@pytest.mark.parametrize("has_witness", [True, False])
+@in_virtual_time
+async def test_device_without_room_for_the_list_adopts_a_verdict(has_witness, monkeypatch):
+    monkeypatch.setattr(directory, "MEMORY_SHARE", 2**40)
+    monkeypatch.setattr(directory, "ENTRIES_MIN", 1000 if has_witness else 3)
+    async with (fleet := Fleet(2, remembers_peers=True)).cluster as cluster:
+        await load(cluster.nodes[0], range(8))
+        monkeypatch.setattr(directory, "ENTRIES_MIN", 3)
+        small = await cluster.join()
+        await asyncio.sleep(30)
+        assert len(small.directory.partial_peers()) == 2
+        await fleet.kill(0)
+        await asyncio.sleep(30)
+        assert await missed_by(small) == [set() if has_witness else {"n0"}]
+
+
+@in_virtual_time
+async def test_verdict_of_a_device_that_was_cut_off_earlier_does_not_prevail():
+    async with (fleet := server_and_cameras()).cluster as cluster:
+        server, *cameras = cluster.nodes
+        await asyncio.sleep(30)
+        fleet.partition(2)
+        await asyncio.sleep(30)
+        assert not cameras[1].roster.known.absent()
+        await load(server, range(60))
+        await asyncio.sleep(5)
+        await fleet.kill(SERVER)
+        await asyncio.sleep(30)
+        cluster.network.heal()
+        await asyncio.sleep(120)
+        assert await missed_by(*cameras) == [{"n0"}] * 2
+
+
+@in_virtual_time
+async def test_member_that_dies_with_its_disk_switched_off_is_missed():
+    async with (fleet := server_and_cameras()).cluster as cluster:
+        await load(cluster.nodes[SERVER], range(60))
+        await fleet.shut_down(SERVER)
+        fleet.disk_bytes[SERVER] = 0
+        await cluster.restart(SERVER)
+        await asyncio.sleep(8)
+        await fleet.kill(SERVER)
+        await asyncio.sleep(30)
+        assert await missed_by(*cluster.nodes[1:]) == [{"n0"}] * 2
+
+
+@in_virtual_time
+async def test_handover_starts_with_the_single_copies(monkeypatch):
+    monkeypatch.setattr(handover, "BATCH_KEYS", 1)
+    async with (fleet := Fleet(2)).cluster as cluster:
+        leaving, staying = cluster.nodes
+        await load(leaving, range(20))
+        await asyncio.sleep(30)
+        await store_on(leaving, [20])
+        has = leaving.peers.has
+
+        async def has_slowly(*arguments, **options):
+            await asyncio.sleep(3)
+            return await has(*arguments, **options)
+
+        monkeypatch.setattr(leaving.peers, "has", has_slowly)
+        await fleet.shut_down(0)
+        assert await list_all(staying) == (set(range(21)), set())
+
+
+@pytest.mark.parametrize("away_s", [0, 60])
+@in_virtual_time
+async def test_fill_after_a_delete_is_stored_while_a_member_is_away(away_s):
+    async with (fleet := server_and_cameras()).cluster as cluster:
+        camera, key = cluster.nodes[1], token_payload(59).key
+        await load(cluster.nodes[SERVER], range(60))
+        await asyncio.sleep(5)
+        await fleet.kill(SERVER)
+        await asyncio.sleep(away_s)
+        await camera.writes.delete([key.packed])
+        await load(camera, [59], is_fill=True)
+        assert await cluster.nodes[2].lookup.get(key)
+
+
+@in_virtual_time
+async def test_label_stays_on_a_full_disk_while_its_features_are_away():
+    async with (fleet := Fleet(2, memory_bytes=100_000, disk_bytes={1: 1 << 20})).cluster as cluster:
+        server, camera = cluster.nodes
+        await asyncio.sleep(30)
+        await store_on(server, [0])
+        labels = [pack_record(token_payload(number), [ImageLabel("photo.jpg")]) for number in (0, 1)]
+        await camera.encoders.announce(labels[0].key.encoder)
+        for label in labels:
+            await camera.writes.put(label)
+        await asyncio.sleep(5)
+        await fleet.kill(0)
+        await asyncio.sleep(30)
+        await store_on(camera, range(2, 150))
+        assert [camera.store.is_on_disk(label.key.packed) for label in labels] == [True, False]
+
+
+@pytest.mark.parametrize("how", ["kill", "shut_down"])
+@in_virtual_time
+async def test_reflashed_device_is_only_advised_to_be_retired(how, monkeypatch):
+    async with (fleet := server_and_cameras()).cluster as cluster:
+        await load(cluster.nodes[SERVER], range(60))
+        await asyncio.sleep(5)
+        await getattr(fleet, how)(SERVER)
+        settings = clusters.Settings
+        monkeypatch.setattr(clusters, "Settings", lambda **fields: settings(**fields | {"name": "n0"}))
+        await cluster.join()
+        await asyncio.sleep(30)
+        for node in cluster.nodes[1:]:
+            (issue,) = node.cluster()["node"]["issues"]
+            assert issue["remedy"] == node.reachability.advise()
+            assert issue["remedy"].startswith("A new node has taken the name n0.")
+            assert issue["remedy"].endswith("edgecache retire n0")
