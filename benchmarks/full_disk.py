@@ -44,10 +44,10 @@ from . import report
 
 MIB = 1024**2
 SHAPES = {"token": (257, 384), "pooled": (1, 768)}
-DISK_MIB = {"token": 64, "pooled": 8}
+DISK_MIB = {"token": 64, "pooled": 4}
 FRACTIONS = 0.9, 0.5, 0.25
 REQUESTS_PER_S, REQUESTS_PER_PAUSE = 50, 5
-TRACE_REQUESTS = 500_000
+TRACE_REQUESTS = 100_000
 ENCODER = EncoderIdentity.declared("model", "1")
 LABELS = [ImageLabel(camera="door", time=1.7e9)]
 ARCHIVE = 10**9
@@ -141,7 +141,7 @@ async def measure_recent(cache: Cache, disks: float) -> float:
     return statistics.fmean(kept)
 
 
-async def measure_passes(cache: Cache, fraction: float, *, shuffles: bool, restarts: bool, passes: int = 5) -> float:
+async def measure_passes(cache: Cache, fraction: float, *, shuffles: bool, restarts: bool, passes: int) -> float:
     """Return the lowest hit ratio of the passes after the first, divided by the `fraction` of the data that fits."""
     await cache.start_full()
     images, rng, ratios = list(range(round(cache.count_fitting() / fraction))), random.Random(0), []
@@ -194,11 +194,11 @@ def print_traces(paths: Sequence[Path], memory_shares: Sequence[int]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=["recent", "passes"])
-    parser.add_argument("--disk-mib", type=int, help="default: 64 for token entries and 8 for pooled ones")
+    parser.add_argument("--disk-mib", type=int, help="default: 64 for token entries and 4 for pooled ones")
     parser.add_argument("--entries", nargs="+", choices=SHAPES, default=list(SHAPES))
     parser.add_argument("--memory-share", nargs="+", type=int, default=[16, 4], help="the disk divided by the memory")
     parser.add_argument("--fractions", nargs="+", type=float, default=FRACTIONS, help="of the data that fits")
-    parser.add_argument("--passes", type=int, default=5)
+    parser.add_argument("--passes", type=int, default=4)
     parser.add_argument("--traces", nargs="+", type=Path, metavar="FILE")
     arguments = parser.parse_args()
     if arguments.traces:

@@ -57,5 +57,6 @@ class FitCheck:
         pooled = ", or store one vector per image, as with edgecache-node --encoder 'siglip2-base?output=pooled'"
         return (
             f"the images do not fit in the cache: {amount} of {self._count:,} were evicted, and search will miss them. "
-            f"Increase the node's --disk{pooled if self._has_tokens else ' or add a node'}."
+            f"Increase the node's --disk{pooled if self._has_tokens else ' or add a node'}. "
+            "If they do fit but had been cached and evicted before, run the command again."
         )

@@ -1,10 +1,20 @@
 from __future__ import annotations
 
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
 from tests.system.scenarios.devices import Site
+
+
+@pytest.fixture(scope="session")
+def downloaded_model(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("models")
+    download = [Path(sys.executable).with_name("edgecache-encoder"), "download", "dinov2-small", "--to", directory]
+    subprocess.run(download, check=True, capture_output=True)
+    return directory
 
 
 @pytest.fixture

@@ -67,6 +67,8 @@ class Device:
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.home], check=True)
         (self.home / "docs").symlink_to(ROOT / "docs")
         (self.home / "photos").symlink_to(site.directory / "photos")
+        if site.models is not None:
+            shutil.copytree(site.models, self.home / "models")
 
     def spawn(self, command, **options):
         """Start `command` in the background. It is killed when the test ends."""
@@ -91,6 +93,9 @@ class Device:
 
     def write(self, name, text):
         (self.home / name).write_text(text)
+
+    def copy_key_to(self, device):
+        shutil.copy2(self.home / "cluster.key", device.home)
 
     def start_node(self, command=None):
         """Start a node with `command`, or as last time, and wait until it is ready."""
@@ -129,6 +134,8 @@ class Site:
     def __init__(self, lan, directory):
         self.lan, self.directory = lan, directory
         self.devices, self.processes = [], []
+        self.models = None
+        """A directory of downloaded models for the devices that are added from now on, which cannot reach the Hub."""
         (directory / "photos").mkdir()
         (directory / "python").mkdir()
         (directory / "python" / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
@@ -144,7 +151,7 @@ class Site:
         first, *others = devices or self.devices
         first.succeed(guide("quickstart.md", "edgecache key new"))
         for device in others:
-            shutil.copy2(first.home / "cluster.key", device.home)
+            first.copy_key_to(device)
 
     def add_photos(self, folder, count):
         """Write `count` new crops of real photographs to `photos/FOLDER`, and return that path."""

@@ -11,7 +11,7 @@ from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.texts import is_text
 
-PRODUCTS, FACES = (f"module:{__name__}:{name}" for name in ("Products", "Faces"))
+PRODUCTS, FACES, PATCHES = (f"module:{__name__}:{name}" for name in ("Products", "Faces", "Patches"))
 SECONDS_VARIABLE = "MODEL_SECONDS"
 
 
@@ -32,6 +32,15 @@ class _Model:
 
 class Products(_Model):
     """Embeds images and texts."""
+
+
+class Patches(_Model):
+    """Has entries of about the size of `dinov2-small`'s."""
+
+    shape = (3000, 32)
+
+    def encode(self, file):
+        return super().encode(file).repeat(self.shape[0], axis=0)
 
 
 class Faces(_Model):

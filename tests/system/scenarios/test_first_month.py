@@ -5,15 +5,12 @@ After each step, the results are complete and from the intended model, or else t
 
 from __future__ import annotations
 
-import shutil
 import signal
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from tests.system.nodes import until
+from tests.system.scenarios.aging import age, sizes_of
 from tests.system.scenarios.devices import finish, guide, models_in, read_lines, readme_example
 from tests.system.scenarios.models import FACES, PRODUCTS, SECONDS_VARIABLE
 
@@ -43,15 +40,18 @@ def node_with(model):
     return JOIN.replace("--encoder dinov2-small", flags)
 
 
-def start_fleet(site, *commands):
-    """Start a server and one or two cameras with these commands, and wait until they have found each other."""
-    devices = [site.add(name) for name in ("server", "camera-1", "camera-2")[: len(commands)]]
+def start_fleet(site, *commands, is_aged=False):
+    """Start a server and some cameras with these commands, and wait until they have found each other."""
+    devices = [site.add(f"camera-{number}" if number else "server") for number in range(len(commands))]
     site.share_key()
-    for device, command, memory in zip(devices, commands, ("256MiB", "32MiB", "32MiB"), strict=False):
+    for device, command in zip(devices, commands, strict=True):
         device.environment[SECONDS_VARIABLE] = "0.1"
-        device.start_node(f"{command} --memory {memory}")
+        memory = "--memory 256MiB" if device.name == "server" else "--memory 32MiB"
+        device.start_node(f"{command} {sizes_of(device) if is_aged else memory}")
     for device in devices:
         device.wait_for_members(len(devices))
+    if is_aged:
+        age(site, devices)
     return devices
 
 
@@ -84,7 +84,7 @@ def test_command_keeps_its_model_while_its_node_restarts(high_priority, site):
 @pytest.mark.soak
 @pytest.mark.parametrize("key", [KEY, ""], ids=["with the key", "without the key"])
 def test_each_device_restarts_during_a_long_command(site, key):
-    devices = start_fleet(site, node_with(PRODUCTS), node_with("--no-encoder"), node_with("--no-encoder"))
+    devices = start_fleet(site, node_with(PRODUCTS), *[node_with("--no-encoder")] * 2, is_aged=True)
     for restarted in devices:
         for how in (signal.SIGTERM, signal.SIGKILL):
             folder = site.add_photos(f"{restarted.name}-{how}", 30)
@@ -109,7 +109,7 @@ def test_slow_model_is_waited_for_without_a_key(site):
 
 @pytest.mark.soak
 def test_default_model_changes(site):
-    server, camera, other = start_fleet(site, node_with(FACES), node_with("--no-encoder"), node_with("--no-encoder"))
+    server, camera, other = start_fleet(site, node_with(FACES), *[node_with("--no-encoder")] * 2, is_aged=True)
     folder = site.add_photos("all", 40)
     done = put_during_restart(camera, f"--label {folder}", server, node_with(PRODUCTS))
     assert (done.returncode, set(models_in(done.stdout))) == (1, {"faces@1"})
@@ -134,7 +134,7 @@ def test_default_model_changes(site):
 
 @pytest.mark.soak
 def test_three_versions_of_a_function_roll_out(site):
-    devices = start_fleet(site, *[guide("own-model.md", "edgecache-node")] * 3)
+    devices = start_fleet(site, *[guide("own-model.md", "edgecache-node")] * 3, is_aged=True)
     server, camera, other = devices
     site.add_photos("all", 5)
 
@@ -149,7 +149,7 @@ def test_three_versions_of_a_function_roll_out(site):
     other.start_node()
     other.wait_for_members(3)
     assert [misses(camera, 3), misses(other, 3), misses(other, 2)] == [5, 0, 0]
-    assert {entry["version"][0] for entry in other.json("edgecache ls")} == {"2", "3"}
+    assert {entry["version"][0] for entry in other.json("edgecache ls") if entry["encoder"] != "archive"} == {"2", "3"}
     server.succeed(f"{free_version_1.replace('--version 1', '--version 2')} --yes")
     for device in devices:
         device.restart_node()
@@ -199,19 +199,10 @@ def test_laptop_without_the_key(site):
     assert server.json("edgecache ls") == []
 
 
-@pytest.fixture(scope="module")
-def downloaded_model(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("models")
-    download = [Path(sys.executable).with_name("edgecache-encoder"), "download", "dinov2-small", "--to", directory]
-    subprocess.run(download, check=True, capture_output=True)
-    return directory
-
-
 @pytest.mark.soak
 def test_plain_nodes_index_photographs_while_each_restarts(site, downloaded_model):
+    site.models = downloaded_model
     devices = start_fleet(site, *[node_with("")] * 3)
-    for device in devices:
-        shutil.copytree(downloaded_model, device.home / "models")  # The devices cannot reach the Hub.
     devices[0].write("program.py", PROGRAM)
     site.add_photos("all", 2)
     devices[0].succeed("python program.py 1")
