@@ -2,8 +2,8 @@
 
     python -m benchmarks.memory_budget [--memory-mib N] [ENTRIES]
 
-The entries are random vectors of shape (1, 768), stored as fills with two replicas. Each figure is the largest of the
-three nodes, after the pause in which they return free memory to the system.
+The entries are random vectors of shape (1, 768), stored as fills with two replicas. Each row is for the node with the
+highest peak, after the pause in which it returns free memory to the system.
 """
 
 import argparse
@@ -25,14 +25,22 @@ def read_mib(node, field):
     return int(Path(f"/proc/{node.process.pid}/status").read_text().split(f"{field}:")[1].split()[0]) / 1024
 
 
+def read_budget_mib(node):
+    """Apply the formula in docs/storage.md."""
+    with SyncClient(node.url) as cache:
+        stats = cache.stats()
+    return 80 + (1.25 * stats["given_bytes"] + stats["index_bytes"]) / 2**20
+
+
 def print_row(phase, members):
     time.sleep(TRIM_INTERVAL_S + 2)
-    resident, peak = (max(read_mib(node, field) for node in members) for field in ("VmRSS", "VmHWM"))
-    print(f"| {phase} | {resident:.0f} MiB | {peak:.0f} MiB |", flush=True)
+    node = max(members, key=lambda member: read_mib(member, "VmHWM"))
+    figures = read_mib(node, "VmRSS"), read_mib(node, "VmHWM"), read_budget_mib(node)
+    print(f"| {phase} |", *(f"{figure:.0f} MiB |" for figure in figures), flush=True)
 
 
 def measure(members, count):
-    print("| After | RSS | Peak so far |\n|---|--:|--:|")
+    print("| After | RSS | Peak so far | Budget |\n|---|--:|--:|--:|")
     print_row("Startup", members)
     with SyncClient(members[0].url, timeout_s=TIMEOUT_S, encoder=ENCODER, version="1") as cache:
         for start in range(0, count, BATCH):
@@ -44,7 +52,7 @@ def measure(members, count):
         print_row("Reading every twentieth", members)
         assert sum(1 for _ in cache.entries()) == count
         print_row("Listing all", members)
-        assert cache.similar(digest(0))
+        assert not cache.similar(digest(0)).warning
         print_row("Searching", members)
 
 
