@@ -1,6 +1,9 @@
 """Measures the time and peak memory of `edgecache import`, `ls` and `export` on one node.
 
     python -m benchmarks.exports 100000 1000000
+    python -m benchmarks.exports --questions 400000
+
+With `--questions`, it measures the CPU time that three nodes spend on short digests, listings and searches instead.
 
 The entries are random vectors of shape (1, 768), and every tenth has a label. A million need 7 GB in the temporary
 directory. The page cache is not dropped.
@@ -22,10 +25,15 @@ from edgecache.protocol.keys import EncoderIdentity, SearchableKey, digest_of
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel
 
-from .capacity import ENCODER, Run
+from tests.system.nodes import Nodes
+
+from .capacity import ENCODER, Run, digest, polls
 from .report import processor
 
 HEADINGS = "Command", "Entries", "Time", "Command's peak RSS", "Node's peak RSS", "Node's longest stall"
+QUESTION_HEADINGS = "Command", "Entries", "Time", "CPU time of three nodes"
+MEMBER_FLAGS = "--memory", "128MiB", "--disk", "4GiB", "--no-encoder", "--no-mdns", "--peer-listen", "127.0.0.1:0"
+IDLE_CPU_S = 0.05  # Between two polls.
 # The high-water mark in /proc starts afresh at exec, whereas `ru_maxrss` inherits the parent's.
 CLIENT = """
 import sys
@@ -81,14 +89,59 @@ def measure(directory, count):
                 path.unlink()
 
 
+def measure_questions(directory, count):
+    """Print a row for each command on a cluster of three nodes, checking that it succeeded."""
+    write_source(directory / "source", count)
+    nodes = Nodes(directory)
+    try:
+        first = nodes.start(*MEMBER_FLAGS)
+        members = [first, *(nodes.start(*MEMBER_FLAGS, "--seed", first.peer) for _ in range(2))]
+        for member in members:
+            member.until_members(3)
+
+        def run(command):
+            program = [sys.executable, "-c", CLIENT, *command.split(), "--url", first.url]
+            result = subprocess.run(program, cwd=directory, capture_output=True, text=True, check=False)
+            assert result.returncode == 0, result.stderr
+
+        def cpu_s():
+            return sum(sum(psutil.Process(member.process.pid).cpu_times()[:2]) for member in members)
+
+        run("import source")
+        shorts = [digest(number)[:12] for number in range(min(count, 1000))]
+        for name, command in (
+            ("`get` by whole digest", f"get {digest(0)}"),
+            ("`get` by short digest", f"get {shorts[0]}"),
+            (f"`get` by {len(shorts):,} short digests", f"get {' '.join(shorts)}"),
+            ("`ls`", "ls -q"),
+            ("`ls --added-since 1s`", "ls -q --added-since 1s"),
+            ("First `similar`", f"similar {digest(0)}"),
+            ("First `similar --since`", f"similar {digest(0)} --since 2020-01-01"),
+        ):
+            before_s = 0.0
+            for _ in polls():  # Wait for background work to end.
+                earlier_s, before_s = before_s, cpu_s()
+                if before_s - earlier_s < IDLE_CPU_S:
+                    break
+            started = time.monotonic()
+            run(f"{command} --encoder {ENCODER}")
+            print(
+                f"| {name} | {count:,} | {time.monotonic() - started:.1f} s | {cpu_s() - before_s:.2f} s |", flush=True
+            )
+    finally:
+        nodes.kill_all()
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("entries", type=int, nargs="*", default=[100_000])
-    sizes = parser.parse_args().entries
-    print(f"{processor()}\n\n|", " | ".join(HEADINGS), "|\n|---" + "|--:" * (len(HEADINGS) - 1) + "|")
-    for count in sizes:
+    parser.add_argument("--questions", action="store_true", help="measure the CPU time of three nodes")
+    arguments = parser.parse_args()
+    headings, print_rows = (QUESTION_HEADINGS, measure_questions) if arguments.questions else (HEADINGS, measure)
+    print(f"{processor()}\n\n|", " | ".join(headings), "|\n|---" + "|--:" * (len(headings) - 1) + "|")
+    for count in arguments.entries:
         with tempfile.TemporaryDirectory() as directory:
-            measure(Path(directory), count)
+            print_rows(Path(directory), count)
 
 
 if __name__ == "__main__":

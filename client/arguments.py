@@ -90,7 +90,7 @@ def parse_digests(digests: Iterable[DigestT]) -> tuple[list[DigestT], list[bytes
     return keys, [digest_bytes(key) for key in keys]
 
 
-def batches(digests: list[bytes], size: int = BATCH_DIGESTS_MAX) -> list[list[bytes]]:
+def batches(digests: list[DigestT], size: int = BATCH_DIGESTS_MAX) -> list[list[DigestT]]:
     """Split `digests` into batches of at most `size`, which by default is as many as fit in one request."""
     if 0 < len(digests) <= size:
         return [digests]

@@ -7,6 +7,7 @@ namespace, which would give access to it.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Annotated, NamedTuple
@@ -25,12 +26,18 @@ PAGE_ENTRIES_MAX = 1000
 # A page with payloads, or a batch to import, ends at this size. A larger entry travels alone.
 PAGE_BYTES_MAX = 4 * 1024 * 1024
 IMPORT_ENTRIES_MAX = 256
+# A listing can select digests by their first bytes. The length is fixed, because a client could otherwise work out a
+# hidden digest one digit at a time. This many prefixes fit in an HTTP request line of 8 KiB.
+PREFIX_BYTES, PREFIXES_MAX = 4, 512
+PREFIX_DIGITS = 2 * PREFIX_BYTES
 
 Position = Annotated[int, Meta(ge=0, le=POSITION_END)]
+Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
 _Count = Annotated[int, Meta(ge=0)]
 
 _CURSOR = struct.Struct(f">q{DIGEST_BYTES}sQQ")
 _LENGTH = struct.Struct("<I")
+_PREFIX = re.compile(f"[0-9a-fA-F]{{{PREFIX_DIGITS}}}")
 
 
 class ListingMediaType(StrEnum):
@@ -138,6 +145,15 @@ class Cursor(NamedTuple):
         if cursor is None or cursor.listing < 0 or cursor.start >= POSITION_END or not 0 < cursor.span <= POSITION_END:
             raise InvalidValue(f"cursor {text!a:.80}: expected the cursor of the previous page")
         return cursor
+
+
+def parse_prefixes(text: str) -> tuple[bytes, ...]:
+    """Parse hexadecimal digest prefixes that are separated by commas. Raises `InvalidValue` otherwise."""
+    parts = text.split(",")
+    if len(parts) > PREFIXES_MAX or not all(map(_PREFIX.fullmatch, parts)):
+        expected = f"the first {PREFIX_DIGITS} hexadecimal digits of up to {PREFIXES_MAX} digests, separated by commas"
+        raise InvalidValue(f"prefix {text!a:.80}: expected {expected}")
+    return tuple(map(bytes.fromhex, parts))
 
 
 def position_of(digest: bytes) -> int:

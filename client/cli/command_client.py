@@ -13,6 +13,8 @@ from ..member_models import has_absent_members, has_unidentified_models, list_ru
 from ..transports.default_encoder import EncoderName
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from ...protocol.features import Features
     from ..images.snapshot import ImageLike
 
@@ -47,9 +49,9 @@ class CommandClient(Client):
                 ) from None
             raise
 
-    def all_entries(self) -> Listing:
-        """Return a listing of every encoder, even if the command selects one."""
-        return Listing(self._http, {}, {})
+    def all_entries(self, prefixes: Sequence[str] = ()) -> Listing:
+        """Return a listing of every encoder, even if the command selects one. Any `prefixes` select its digests."""
+        return Listing(self._http, {"prefix": ",".join(prefixes)} if prefixes else {}, {})
 
     async def _find_successor(self, kept: EncoderName) -> str | None:
         """Return the default model that has replaced `kept`, or None if a member runs `kept` or may return with it."""

@@ -196,7 +196,7 @@ async def _expand_targets(
         return {}
     if arguments.namespace is not None:
         return dict.fromkeys(shorts, "a namespace cannot be listed, so pass the whole digest or the file")
-    expansions = await RetryPolicy(cache).run(lambda: expand_short_digests(cache.all_entries(), shorts))
+    expansions = await RetryPolicy(cache).run(lambda: expand_short_digests(cache, shorts))
     targets.update({name: expansion.digest for name, expansion in expansions.items()})
     return {name: expansion.problem for name, expansion in expansions.items() if expansion.problem}
 

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from ..labels import LabelQuery
-from ..listing import PAGE_ENTRIES_MAX, Position
+from ..listing import PAGE_ENTRIES_MAX, PREFIXES_MAX, Position, Prefix
 from .base import TIME_S_MAX, Count, DurationMs, Message, Stamp, Trait
 
 SIMILAR_RESULTS_MAX: Final = 1000
@@ -60,6 +60,8 @@ class ListEntries(Message, frozen=True, array_like=True):
     """Asks the receiver to mark the rows that it has had for longer than this."""
     exported: Stamp = 0
     """The stamp of an export. The receiver advances its clock to it, so that an import can tell what came later."""
+    prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)] = ()
+    """If there are any, the receiver may skip the digests that start with none of them. Release 0.2.0 skips nothing."""
 
 
 class Listed(Message, frozen=True, array_like=True):

@@ -26,6 +26,7 @@ from ....protocol.listing import (
     EntryPage,
     ListingMediaType,
     join_frames,
+    parse_prefixes,
 )
 from ...lookup.query import FeatureQuery, deadline
 from ...validity.versions.errors import UnknownEncoder
@@ -40,7 +41,8 @@ if TYPE_CHECKING:
     from .backend import Backend
     from .features import FeaturesApi
 
-LIST_PARAMETERS = ("encoder", "version", "camera", "since", "until", "added_since", "limit", "cursor", "timeout_ms")
+_FILTERS = ("encoder", "version", "camera", "since", "until", "added_since", "prefix")
+LIST_PARAMETERS = (*_FILTERS, "limit", "cursor", "timeout_ms")
 IMPORT_PARAMETERS = ("exported", "overwrite", "timeout_ms")
 
 
@@ -65,13 +67,14 @@ class EntriesApi:
         added_since = None
         if "added_since" in given:
             added_since = parse_time("added_since", given["added_since"], time.time())
+        prefixes = parse_prefixes(given["prefix"]) if "prefix" in given else ()
         limit = parse_positive_int("limit", given.get("limit", str(PAGE_ENTRIES_MAX)), PAGE_ENTRIES_MAX)
         cursor = Cursor.parse(given["cursor"]) if "cursor" in given else Cursor(secrets.randbits(63))
         lister, stamp = self._node.lister, self._node.writes.clock()
         async with deadline(query):
             encoders = await self._select_encoders(query, is_first_page="cursor" not in given)
             bytes_max, exported = (PAGE_BYTES_MAX, stamp) if has_payloads else (math.inf, 0)
-            page = await lister.list_page(encoders, cursor, limit, where, bytes_max, added_since, exported)
+            page = await lister.list_page(encoders, cursor, limit, where, bytes_max, added_since, exported, prefixes)
         if not has_payloads:
             body = msgspec.json.encode(self._describe(page, encoders, stamp))
             return web.Response(body=body, content_type=ListingMediaType.JSON)

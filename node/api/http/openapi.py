@@ -343,6 +343,7 @@ _PARAMETERS: _Json = {
             "camera": "Select only the frames, or remove only the labels, of this camera",
             "since": "Select only frames seen since this time: an age such as 1h, ISO 8601 or Unix seconds",
             "until": "Select only frames seen until this time, written like since",
+            "prefix": "Select only digests that start with one of these groups of 8 digits, separated by commas",
             "added_since": "Omit entries known to have been stored and labeled before this time, written like since",
         }.items()
     },

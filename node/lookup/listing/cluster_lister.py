@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from ....protocol import messages
 from ....protocol.label_records import record_key
-from ....protocol.listing import POSITION_END, Cursor
+from ....protocol.listing import POSITION_END, PREFIX_BYTES, Cursor
 from .merging import ListedEntry, MergedRange, merge_rows, truncate
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ class Page:
 
     cursor: Cursor | None
     exported: int = 0
+    prefixes: tuple[bytes, ...] = ()
     entries: list[ListedEntry] = field(default_factory=list)
     unlisted: int = 0
     unanswered: dict[NodeId, str] = field(default_factory=dict)
@@ -75,13 +76,15 @@ class ClusterLister:
         bytes_max: float = math.inf,
         added_since: float | None = None,
         exported: int = 0,
+        prefixes: tuple[bytes, ...] = (),
     ) -> Page:
         """Return the page at `cursor`, with up to `limit` entries of `encoders` and `bytes_max` of features.
 
         `added_since` is a Unix time. It omits the entries that are known to have been listable, unchanged, before it.
         For an export, `exported` is its stamp, which every later write will exceed even if some clocks are slow.
+        With `prefixes`, the page has only digests that start with one of them, and does not count hidden keys.
         """
-        now, page = asyncio.get_running_loop().time, Page(None, exported)
+        now, page = asyncio.get_running_loop().time, Page(None, exported, prefixes)
         deadline = now() + PAGE_S
         page.unanswered.update(self._reachability.unlistable())
         page.skipped.update(page.unanswered)
@@ -121,7 +124,15 @@ class ClusterLister:
                 # Members get an age, because their clocks may be wrong.
                 age_s = None if added_since is None else max(0.0, self._validity.retention.wall() - added_since)
                 request = messages.ListEntries(
-                    cursor.listing, encoder.digest, cursor.start, stop, limit, work_ms, age_s, page.exported
+                    cursor.listing,
+                    encoder.digest,
+                    cursor.start,
+                    stop,
+                    limit,
+                    work_ms,
+                    age_s,
+                    page.exported,
+                    page.prefixes,
                 )
                 if node == me:
                     rows = await self.local.list_rows(request)
@@ -136,7 +147,10 @@ class ClusterLister:
         await asyncio.gather(*(query_members() for _ in nodes[:CONCURRENT_MEMBERS_MAX]))
         page.unanswered.update({node: self._name_of(node) for node, rows in responses.items() if rows.is_partial})
         ordered = {node: responses[node] for node in nodes if node in responses}
-        return merge_rows(ordered, encoder, stop, self._validity.order.stamp_of, where)
+        entries, unlisted, end = merge_rows(ordered, encoder, stop, self._validity.order.stamp_of, where)
+        if prefixes := set(page.prefixes):
+            return [entry for entry in entries if entry.key.digest[:PREFIX_BYTES] in prefixes], set(), end
+        return entries, unlisted, end
 
     def _name_of(self, node: NodeId) -> str:
         return self._reachability.name if node == self._me else self._peers.name(node)

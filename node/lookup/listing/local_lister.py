@@ -66,9 +66,7 @@ class LocalLister:
         has_labels = bool(self._store.count_of(labels))
         if not has_labels and not self._store.count_of(encoder):
             return Rows(POSITION_END, [], [])
-        found, end = await self._windows.select(
-            request.listing, encoder, request.start, request.stop, request.limit, work_s
-        )
+        found, end = await self._windows.select(request, work_s)
         features: list[FeatureRow] = []
         records: list[LabelRow] = []
         label_bytes = 0

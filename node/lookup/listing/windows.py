@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,14 +16,18 @@ import numpy as np
 from ....common.tasks import TaskSet, offload_if_large
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.links import label_encoder
-from ....protocol.listing import POSITION_END, position_of
+from ....protocol.listing import POSITION_END, PREFIX_BYTES, position_of
+from ...tiers.tier import in_batches
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
     from numpy.typing import NDArray
 
+    from ....protocol.messages import ListEntries
     from ...tiers.tiered_store import TieredStore
 
-# The expected number of keys in a window, at 40 bytes each.
+# The expected number of keys in a window, at 40 bytes each. One that reaches twice as many is cut back to this.
 WINDOW_KEYS = 131_072
 WINDOWS_MAX = 8
 IDLE_S = 30.0
@@ -30,13 +35,15 @@ IDLE_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class SortedDigests:
-    """Digests in the order of their positions."""
+    """Digests in the order of their positions, up to the position `stop`."""
 
     positions: NDArray[np.int64]
     digests: NDArray[np.void]
+    stop: int
 
     def select(self, start: int, stop: int, limit: int) -> tuple[list[tuple[int, bytes]], int]:
         """Return about `limit` positions and digests from `start` to `stop`, and the position at which they end."""
+        stop = min(stop, self.stop)
         first, last = self.positions.searchsorted([start, stop]).tolist()
         if last - first > limit:
             stop = int(self.positions[first + limit - 1]) + 1
@@ -46,49 +53,50 @@ class SortedDigests:
 
 @dataclass(slots=True)
 class _Window:
-    encoder: bytes
+    subject: bytes | tuple[bytes, ...]
+    """An encoder digest, or else digest prefixes, for which one window serves all encoders."""
     start: int
-    stop: int
     scan: asyncio.Task[SortedDigests]
     timer: asyncio.TimerHandle | None = None
     is_read: bool = False
 
+    def contains(self, position: int) -> bool:
+        """Return whether `position` is in this window, whose end is known only after the scan."""
+        return position == self.start or (self.is_read and self.start < position < self.scan.result().stop)
+
 
 class KeyWindows:
-    """Finds the digests that have features or labels of an encoder on this node."""
+    """Finds the digests that have features or labels of an encoder on this node, or that have certain prefixes."""
 
     def __init__(self, store: TieredStore) -> None:
         self._store = store
         self._windows: dict[int, _Window] = {}  # By listing, in LRU order.
         self._tasks: TaskSet[SortedDigests] = TaskSet()
 
-    async def select(
-        self, listing: int, encoder: bytes, start: int, stop: int, limit: int, wait_s: float
-    ) -> tuple[list[tuple[int, bytes]], int]:
+    async def select(self, request: ListEntries, wait_s: float) -> tuple[list[tuple[int, bytes]], int]:
         """Do what `SortedDigests.select` does. The result ends at `start` if the keys take longer than `wait_s`."""
-        if (window := self._open(listing, encoder, start)) is None:
+        start = request.start
+        if (window := self._open(request)) is None:
             await asyncio.sleep(wait_s)
             return [], start
         await asyncio.wait([window.scan], timeout=wait_s)
         if not window.scan.done() or window.scan.cancelled():
             return [], start
         window.is_read = True
-        return window.scan.result().select(start, min(stop, window.stop), limit)
+        return window.scan.result().select(start, request.stop, request.limit)
 
-    def _open(self, listing: int, encoder: bytes, start: int) -> _Window | None:
-        """Return the window that contains `start`, or None if there is no room for another."""
+    def _open(self, request: ListEntries) -> _Window | None:
+        """Return the window that contains the requested start, or None if there is no room for another."""
+        listing, subject = request.listing, request.prefixes or request.encoder
         window = self._windows.get(listing)
         if window is None and len(self._windows) >= WINDOWS_MAX:
             # Dropping an unread window could keep every listing from making progress.
             if (victim := next((other for other, each in self._windows.items() if each.is_read), None)) is None:
                 return None
             self._drop(victim)
-        if window is None or window.encoder != encoder or not window.start <= start < window.stop:
+        if window is None or window.subject != subject or not window.contains(request.start):
             self._drop(listing)
-            encoders = encoder, label_encoder(encoder).digest
-            count = sum(map(self._store.count_of, encoders))
-            stop = min(POSITION_END, start + POSITION_END * WINDOW_KEYS // max(1, count))
-            window = _Window(encoder, start, stop, self._tasks.start(self._scan(encoders, start, stop)))
+            window = _Window(subject, request.start, self._tasks.start(self._scan(request)))
         elif window.timer is not None:
             window.timer.cancel()
         self._windows.pop(listing, None)
@@ -102,16 +110,27 @@ class KeyWindows:
             if window.timer is not None:
                 window.timer.cancel()
 
-    async def _scan(self, encoders: tuple[bytes, ...], start: int, stop: int) -> SortedDigests:
-        found, positions = bytearray(), bytearray()
-        for encoder in filter(self._store.count_of, encoders):
-            for keys in self._store.scan_keys(encoder):
-                for key in keys:
-                    if start <= (position := position_of(digest := key[:DIGEST_BYTES])) < stop:
-                        found += digest
-                        positions += position.to_bytes(8, "little")
-                await asyncio.sleep(0)
-        return await offload_if_large(len(found), _sort, positions, found)
+    async def _scan(self, request: ListEntries) -> SortedDigests:
+        if request.prefixes:
+            return await _collect(self._find_prefixes(request.prefixes), request.start, POSITION_END)
+        encoders = request.encoder, label_encoder(request.encoder).digest
+        count = sum(map(self._store.count_of, encoders))
+        stop = min(POSITION_END, request.start + POSITION_END * WINDOW_KEYS // max(1, count))
+        batches = chain.from_iterable(map(self._store.scan_keys, filter(self._store.count_of, encoders)))
+        return await _collect(batches, request.start, stop)
+
+    def _find_prefixes(self, prefixes: tuple[bytes, ...]) -> Iterator[list[bytes]]:
+        """Yield the digests with one of `prefixes` in batches, without creating an object for each key on disk."""
+        wanted, words = set(prefixes), np.sort(np.frombuffer(b"".join(prefixes), np.uint32))
+        disk = self._store.disk
+        # `scan_sizes` can miss a key whose write is queued. Those are what a scan for no encoder yields.
+        queued = () if disk is None else disk.tier.scan(encoders=())
+        for keys in chain(in_batches(self._store.memory.keys()), queued):
+            yield [key[:DIGEST_BYTES] for key in keys if key[:PREFIX_BYTES] in wanted]
+        for batch in () if disk is None else disk.tier.scan_sizes():
+            heads = batch.digests.view(np.uint32)[:, 0]  # (count, 4) of 64 bits to (count,) of 32
+            is_match = words.take(words.searchsorted(heads), mode="clip") == heads
+            yield [digest.tobytes() for digest in batch.digests[is_match]]
 
     async def close(self) -> None:
         for listing in tuple(self._windows):
@@ -119,7 +138,27 @@ class KeyWindows:
         await self._tasks.close()
 
 
-def _sort(packed_positions: bytearray, packed_digests: bytearray) -> SortedDigests:
+async def _collect(batches: Iterable[list[bytes]], start: int, stop: int) -> SortedDigests:
+    """Sort the digests in `batches` of keys or digests, from the position `start` to at most `stop`."""
+    found, positions = bytearray(), bytearray()
+    for keys in batches:
+        for key in keys:
+            if start <= (position := position_of(digest := key[:DIGEST_BYTES])) < stop:
+                found += digest
+                positions += position.to_bytes(8, "little")
+        if len(found) > 2 * WINDOW_KEYS * DIGEST_BYTES:  # Invented digests may all have the same prefix.
+            window = await offload_if_large(len(found), _sort, positions, found, stop)
+            if len(window.positions) > WINDOW_KEYS:
+                stop = int(window.positions[WINDOW_KEYS])
+            found, positions = (
+                bytearray(window.digests[:WINDOW_KEYS].data),
+                bytearray(window.positions[:WINDOW_KEYS].data),
+            )
+        await asyncio.sleep(0)
+    return await offload_if_large(len(found), _sort, positions, found, stop)
+
+
+def _sort(packed_positions: bytearray, packed_digests: bytearray, stop: int) -> SortedDigests:
     """Sort the digests and drop adjacent repeats."""
     positions = np.frombuffer(packed_positions, "<i8")
     order = positions.argsort()
@@ -127,4 +166,4 @@ def _sort(packed_positions: bytearray, packed_digests: bytearray) -> SortedDiges
     words = digests.view(np.uint64).reshape(-1, DIGEST_BYTES // 8)
     is_new = np.ones(len(order), bool)
     is_new[1:] = (words[1:] != words[:-1]).any(axis=1)
-    return SortedDigests(positions[order[is_new]], digests[is_new])
+    return SortedDigests(positions[order[is_new]], digests[is_new], stop)

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,8 +12,10 @@ from edgecache.client.cli.parser import build_parser
 from edgecache.client.cli.terminal import hide_internal_names
 from edgecache.client.video.frame_reuse.key_frames import KeyFrameStore
 from edgecache.common.columns import shorten, text_width, wrap_lines
+from edgecache.node.api.http import entries
 from edgecache.node.monitoring.health import check_cloud
 from edgecache.protocol.keys import digest_of
+from edgecache.protocol.listing import PREFIXES_MAX
 
 from tests.fakes import OWN
 
@@ -108,12 +111,30 @@ async def test_short_digest_is_ambiguous_across_encoders(terminal, node, command
     assert "several images have this short digest" in errors
 
 
-async def test_short_digest_is_refused_while_a_member_may_have_another_match(terminal, node, cluster):
+async def test_short_digest_needs_the_printed_digits_while_a_member_is_away(run, node, cluster):
     await store(node, TWINS[0], 1)
-    with cluster.refusing_connections(await cluster.add_peer(node)):
-        status, output, errors = await terminal("get", "abcdef12")
-    assert (status, output) == (1, "")
-    assert "pass the whole digest" in errors
+    await cluster.add_dead_peer(node)
+    for command in ("get", "has"):
+        assert (await run(command, TWINS[0][:12]))[::2] == (0, "")
+        for short, problem in {f"sha256:{TWINS[0][:11]}": "at least 12 digits", TWINS[1][:12]: "no reachable"}.items():
+            status, output, errors = await run(command, short)
+            assert (status, output, problem in errors, "reached: gone" in errors) == (1, "", True, True)
+
+
+@pytest.mark.parametrize(("is_older", "prefix_counts"), [(False, [PREFIXES_MAX, 1]), (True, [0])])
+async def test_short_digests_share_listings(run, node, monkeypatch, is_older, prefix_counts):
+    if is_older:
+        monkeypatch.setattr(entries, "LIST_PARAMETERS", ("cursor",))
+    await store(node, TWINS[0], 1)
+    node.lister.list_page = listed = Mock(wraps=node.lister.list_page)
+    output = (await run("has", TWINS[0][:12], *(f"{number:08x}" for number in range(PREFIXES_MAX)), "--json"))[1]
+    assert [row["found"] for row in json.loads(output)] == [True] + [False] * PREFIXES_MAX
+    assert [len(call.args[-1]) for call in listed.call_args_list] == prefix_counts
+
+
+async def test_prefixes_of_another_length_or_too_many_are_refused(client):
+    for prefix in ("", "abcdef", "abcdef1234", "abcdefgh", "abcdef12,", ",".join(["abcdef12"] * (PREFIXES_MAX + 1))):
+        assert (await client.get("/v1/entries", params={"prefix": prefix})).status == 400
 
 
 @pytest.mark.parametrize("command", [("rm", CAT), ("invalidate", "--encoder", "mine", "--version", "2")])

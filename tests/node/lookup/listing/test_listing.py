@@ -7,6 +7,7 @@ import itertools
 import math
 import random
 from hashlib import sha256
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from edgecache.protocol.listing import POSITION_END, Cursor, unpack_rows
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+from msgspec.structs import replace
 
 from tests.cluster import LocalCluster
 from tests.fakes import FakeTier
@@ -41,11 +43,12 @@ def bare_cluster(size, **options):
     return Cluster(size, encoder=lambda index: None, **options)
 
 
-async def list_pages(nodes, limit=1000, where=None, bytes_max=math.inf):
+async def list_pages(nodes, limit=1000, where=None, bytes_max=math.inf, prefixes=()):
     """Return all pages, asking the `nodes` in turn."""
     pages, cursor = [], Cursor(next(LISTING_IDS))
     while cursor is not None:
-        pages.append(await nodes[len(pages) % len(nodes)].lister.list_page(ENCODERS, cursor, limit, where, bytes_max))
+        lister = nodes[len(pages) % len(nodes)].lister
+        pages.append(await lister.list_page(ENCODERS, cursor, limit, where, bytes_max, prefixes=prefixes))
         cursor = pages[-1].cursor and Cursor.parse(pages[-1].cursor.format())
     return pages
 
@@ -180,6 +183,59 @@ async def test_ten_times_as_many_listings_as_windows_all_finish():
         assert len(held) == windows.WINDOWS_MAX
         await asyncio.sleep(windows.IDLE_S + 1)
         assert not held
+
+
+@pytest.mark.parametrize("ignores_prefixes", [False, True])
+@in_virtual_time
+async def test_prefixes_select_entries_in_one_pass_before_any_is_read(ignores_prefixes):
+    async with bare_cluster(2, disk=lambda index: FakeTier()) as cluster:
+        node, peer = cluster.nodes
+        entries = [payload(number << 224, ENCODERS[number % 2]) for number in range(100)]
+        for entry in [*entries, hidden := payload(100 << 224, kind=FeatureKey)]:
+            peer.store.put(entry)
+        for entry in entries[50:]:
+            peer.store.memory.remove(entry.key.packed)
+        node.store.put(pack_record(entries[70], [ImageLabel("a.jpg")]))
+        peer.store.read_many = reads = Mock(wraps=peer.store.read_many)
+        peer.store.memory.keys = passes = Mock(wraps=peer.store.memory.keys)
+        if ignores_prefixes:  # As release 0.2.0 does.
+            list_rows = peer.lister.local.list_rows
+            peer.lister.local.list_rows = lambda request: list_rows(replace(request, prefixes=()))
+        wanted = [entries[number].key for number in (99, 3, 70)]
+        prefixes = tuple(key.digest[:4] for key in [*wanted, hidden.key])
+        pages = await list_pages([node], limit=2, prefixes=prefixes)
+        assert keys_of(pages) == sorted(key.packed for key in wanted)
+        assert [label.name for page in pages for entry in page.entries for label in entry.labels] == ["a.jpg"]
+        assert not any(page.unlisted for page in pages)
+        if not ignores_prefixes:
+            assert {key[:4] for call in reads.call_args_list for key in call.args[0]} == set(prefixes)
+            assert passes.call_count == 1
+
+
+@in_virtual_time
+async def test_a_prefix_that_every_digest_has_is_listed_in_bounded_windows(monkeypatch):
+    monkeypatch.setattr(windows, "WINDOW_KEYS", 16)
+    async with bare_cluster(1, disk=lambda index: FakeTier()) as cluster:
+        await cluster.nodes[0].store.wait_disk_readable(None)
+        for number in range(200):
+            cluster.nodes[0].store.put(payload(number, ENCODERS[number % 2]))
+        assert [key[31] for key in keys_of(await list_pages(cluster.nodes, prefixes=(bytes(4),)))] == list(range(200))
+        (window,) = cluster.nodes[0].lister.local._windows._windows.values()
+        assert len(window.scan.result().digests) <= 32
+
+
+@pytest.mark.parametrize("batches_before", range(4))
+@in_virtual_time
+async def test_a_prefix_finds_an_entry_that_reaches_the_disk_during_the_scan(batches_before):
+    disk = await open_store(MemoryDirectory())
+    disk.put(payload(1).key.packed, payload(1).data)
+    await disk.flush()
+    disk.put(payload(2).key.packed, payload(2).data)
+    scan = windows.KeyWindows(Mock(memory=Mock(keys=list), disk=Mock(tier=disk)))._find_prefixes((bytes(4),))
+    batches = list(itertools.islice(scan, batches_before))
+    await disk.flush()
+    assert {digest[-1] for batch in [*batches, *scan] for digest in batch} == {1, 2}
+    await disk.close()
 
 
 async def test_a_listing_reads_only_headers_from_disk():
