@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..protocol.errors import InvalidValue
 from ..protocol.features import Features
+from ..protocol.http import TIMEOUT_HEADER
 from ..protocol.labels import Time, create_label, create_label_pattern, parse_label_query, parse_time
 from ..protocol.pooling import Pooling
 from ..protocol.texts import wrap_text
@@ -41,10 +42,10 @@ from .errors import Refused
 from .execution import ON_LOOP
 from .images.snapshot import ImageLike, hash_image
 from .listing import Listing, check_status
-from .models import BatchResult, FeatureLocation, RequestOptions
+from .models import BatchResult, FeatureLocation, RequestOptions, to_timeout_ms
 from .puts import FILL_HEADERS
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
-from .similarity import Similar, build_query, format_label_query, rank_candidates, warn_if_partial
+from .similarity import Similar, build_query, format_label_query, rank_candidates, wait_for_indexes, warn_if_partial
 from .transports.urls import list_members
 from .video.capture.sampling import FPS
 
@@ -335,6 +336,8 @@ class Client:
         in a namespace, because nodes cannot list a namespace's contents.
 
         `pooling` compares the `"mean"` of the tokens or the `"model"`'s pooled output, the default for presets.
+
+        The first search builds the members' indexes, and waits for as long as they advance, up to the client's timeout.
         A partial result logs a warning, which is also its `warning` attribute.
 
         Raises:
@@ -361,15 +364,19 @@ class Client:
         options = self._core.options.for_read(encoder, version)
         path = f"{features_path(digest_bytes(subject))}/similar"
         query = options.query() | build_query(k, pooling, where)
-        matches = await self._core.http.request(
+        search = partial(
+            self._core.http.request,
             "GET",
             path,
             responses.parse_similar,
             query=query,
-            headers=options.headers(),
+            headers=options.headers() | {TIMEOUT_HEADER: str(to_timeout_ms(self.timeout_s))},
             identify=responses.identify_encoder,
         )
-        return warn_if_partial(matches)
+        return warn_if_partial(await self._wait_for_indexes(search))
+
+    async def _wait_for_indexes(self, search: Callable[[], Awaitable[Similar]]) -> Similar:
+        return await wait_for_indexes(search, self.timeout_s)
 
     async def _encode_query(self, image: ImageLike, encoder: str | None, version: str | int | None) -> Features:
         options = replace(self._core.options.resolve(encoder, version), is_query=True)

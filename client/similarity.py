@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from heapq import nlargest
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from ..compat import aio
 from ..protocol.coverage import describe_gaps
 from ..protocol.names import is_name
 from ..protocol.pooling import Pooling, normalize, pool_array, resolve_pooling
@@ -26,6 +28,10 @@ if TYPE_CHECKING:
 
 # Batches are small because a large model's features take 4 MB per image.
 RANKING_BATCH_SIZE = 32
+# A search stops waiting for indexes that have not advanced for this long.
+STALL_S = 10.0
+# A member that is building an index holds a search for a second, so a quicker response means that none is.
+HELD_S_MIN = 0.5
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +64,7 @@ class Similar(list[SimilarMatch]):
     compared: int = 0
     """The number of images compared. An image counts once for each node that holds it."""
     unread: int = 0
-    """The number of images skipped because a node is still loading their features. Retry to include them."""
+    """The number of images skipped because a node could not index or read them in time."""
     asked: int = 0
     """The number of other members that should have taken part."""
     answered: int = 0
@@ -81,6 +87,32 @@ def format_label_query(where: LabelQuery | None) -> dict[str, str]:
         return {}
     period = {"since": f"{where.since:.3f}", "until": f"{where.until:.3f}"}
     return period | ({"camera": where.camera} if where.camera else {})
+
+
+async def wait_for_indexes(
+    search: Callable[[], Awaitable[Similar]], timeout_s: float | None, report: Callable[[int], None] = lambda _: None
+) -> Similar:
+    """Repeat `search` while the members' indexes advance, and return the last result that arrived within `timeout_s`.
+
+    `report` receives the number of unread images before each repeat. No pause is needed, because the members wait.
+    """
+    now = asyncio.get_running_loop().time
+    deadline = None if timeout_s is None else now() + timeout_s
+    matches = await search()
+    advanced_at, counts = now(), set[int]()
+    with suppress(TimeoutError):
+        async with aio.timeout_at(deadline):
+            while matches.unread:
+                report(matches.unread)
+                counts.add(matches.unread)
+                unread, sent_at = matches.unread, now()
+                matches = await search()
+                # The count rises when a member opens its disk, and swings back and forth if one is sometimes late.
+                if matches.unread < unread and matches.unread not in counts:
+                    advanced_at = now()
+                elif now() - sent_at < HELD_S_MIN or now() - advanced_at >= STALL_S:
+                    break
+    return matches
 
 
 def warn_if_partial(matches: Similar) -> Similar:

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from ...common.progress import ProgressBar
 from ...protocol.errors import EdgeCacheError
 from ..client import Client, get_core
 from ..errors import ModelGone, Refused
 from ..listing import Listing
 from ..member_models import has_absent_members, has_unidentified_models, list_running_models
+from ..similarity import Similar, wait_for_indexes
 from ..transports.default_encoder import EncoderName
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from ...protocol.features import Features
     from ..images.snapshot import ImageLike
 
 # A node responds with one of these to an image for an encoder that it does not know, has invalidated or cannot run.
 _UNAVAILABLE_STATUSES = (404, 409, 503)
+# A terminal shows that a search is running after this long, since the first count can take a node 10 s.
+SEARCH_NOTICE_S = 1.0
 
 
 class CommandClient(Client):
@@ -48,6 +53,20 @@ class CommandClient(Client):
                     f"Repeat the command to use {new}, or start a node with the earlier model"
                 ) from None
             raise
+
+    async def _wait_for_indexes(self, search: Callable[[], Awaitable[Similar]]) -> Similar:
+        """Show the progress instead of timing out, because the user can interrupt a command."""
+        with ProgressBar(total=None) as bar:
+            notice = asyncio.get_running_loop().call_later(SEARCH_NOTICE_S, bar.show_status, "Searching")
+
+            def report(unread: int) -> None:
+                notice.cancel()
+                bar.show_status(f"Building the search indexes: {unread:,} entries left")
+
+            try:
+                return await wait_for_indexes(search, None, report)
+            finally:
+                notice.cancel()
 
     def all_entries(self, prefixes: Sequence[str] = ()) -> Listing:
         """Return a listing of every encoder, even if the command selects one. Any `prefixes` select its digests."""

@@ -168,7 +168,8 @@ class _SpaceIndex:
         self._table_lock = asyncio.Lock()
         self._pending: dict[bytes, None] = {}  # Digests whose rows are missing or may be stale.
         self._failed: list[bytes] = []  # Digests that could not be read. The next query retries them.
-        self._in_round = 0
+        self._in_round = 0  # The number of digests that have left `_pending` but have not been read yet.
+        self._unscanned = 0  # The estimated number that a scan has yet to add to `_pending`.
         self._needs_scan = True
         self._is_scanning = False
         self._overflow = 0  # The number of entries that did not fit.
@@ -194,7 +195,11 @@ class _SpaceIndex:
             self._start_update()
 
     async def catch_up(self, wait_s: float) -> int:
-        """Spend up to `wait_s` indexing all earlier changes, and return the number of entries left out."""
+        """Spend up to `wait_s` indexing all earlier changes, and return the number of entries left out.
+
+        `rank` adds those of the current round. Clients wait while the sum falls, so it counts the entries still to be
+        read. The table's size would not do, because an entry may have no row or several.
+        """
         stored = self._store.count_of(self._space.encoder)
         self._needs_scan |= bool(self._overflow) and stored <= self._rows_when_full
         self._pending |= dict.fromkeys(self._failed)
@@ -207,7 +212,9 @@ class _SpaceIndex:
                 if not self._is_closed:
                     await asyncio.wait({self._start_update()})
                 is_current = not self._is_closed
-        if self._needs_scan or self._is_scanning or self._overflow:
+        if self._is_scanning:
+            return max(1, self._unscanned + len(self._pending) + len(self._failed) + self._overflow)
+        if self._needs_scan or self._overflow:
             return max(1, stored - len(self.table))
         return len(self._failed) + (0 if is_current else len(self._pending))
 
@@ -221,7 +228,9 @@ class _SpaceIndex:
             await self._store.wait_disk_readable(None)
             self._needs_scan, self._is_scanning, self._overflow = False, True, 0
             self.table, self._pending, self._failed = self._create_table(), {}, []
+            self._unscanned = self._store.count_of(self._space.encoder)
             for keys in self._store.scan_keys(self._space.encoder):
+                self._unscanned = max(0, self._unscanned - len(keys))
                 self._pending |= dict.fromkeys(key[:DIGEST_BYTES] for key in keys)
                 await (self._index_pending() if len(self._pending) >= ROUND_SIZE else asyncio.sleep(0))
         if self._pending:
@@ -235,12 +244,12 @@ class _SpaceIndex:
             self._in_round = len(changed)
             await self._run_in_slices(self.table.discard(changed))
         failed: list[bytes] = []
-        async for rows in self._read([digest for digest in changed if digest not in PROBE_DIGESTS], failed):
+        async for rows, entries in self._read([digest for digest in changed if digest not in PROBE_DIGESTS], failed):
             async with self._table_lock:
                 if rejected := len(rows.digests) - self.table.add(rows, self._make_room()):
                     self._overflow += rejected
                     self._rows_when_full = len(self.table)
-                self._in_round = max(1, self._in_round - len(rows.digests))
+                self._in_round = max(1, self._in_round - entries)
         self._failed += failed[: PENDING_MAX - len(self._failed)]
         self._needs_scan |= len(self._failed) >= PENDING_MAX
         self._in_round = 0
@@ -256,13 +265,16 @@ class _SpaceIndex:
         with suppress(TimeoutError):
             async with aio.timeout_at(deadline):
                 while batch := shortlist.take_batch(BATCH_SIZE):
-                    async for rows in self._read(batch, failed):
+                    async for rows, _ in self._read(batch, failed):
                         shortlist.record(rows.digests, rows.compare(query, select))
         found = [(digest, cosine) for digest, cosine in shortlist.best.items() if self._is_stored(digest)]
         return SimilarityResult(found, shortlist.compared, unread + len({*failed, *batch}))
 
-    async def _read(self, digests: list[bytes], failed: list[bytes]) -> AsyncIterator[Embeddings]:
-        """Yield the rows for `digests` in chunks, and add those that are stored but unreadable to `failed`."""
+    async def _read(self, digests: list[bytes], failed: list[bytes]) -> AsyncIterator[tuple[Embeddings, int]]:
+        """Yield the rows for `digests` in chunks, each with the number of entries that it covers.
+
+        Digests that are stored but unreadable are added to `failed`.
+        """
         encoder, done, size = self._space.encoder, 0, BATCH_SIZE
         while batch := digests[done : done + size]:
             results = await self._store.read_many([digest + encoder for digest in batch])
@@ -276,7 +288,8 @@ class _SpaceIndex:
             step = max(1, min(size, CHUNK_BYTES // (4 * self._space.dim)))
             for at in range(0, len(entries), step):
                 chunk = slice(at, at + step)
-                yield await offload_if_large(entry_bytes, self._space.extract, batch[chunk], entries[chunk])
+                rows = await offload_if_large(entry_bytes, self._space.extract, batch[chunk], entries[chunk])
+                yield rows, len(batch[chunk])
                 await self._pause_if_due()
             await self._pause_if_due()
 

@@ -1,6 +1,7 @@
 // Looks up a dropped image, and searches for similar images by image or by text.
 
 const LOOKUPS_MAX = 5, BAR_MIN = 0.1;
+const STALL_MS = 10000, HELD_MS_MIN = 500;  // See client/similarity.py.
 const TEXT_HEADER = "edgecache text\0";  // See protocol/texts.py.
 
 let subject = null;  // The name and digest of the image to search by.
@@ -83,6 +84,22 @@ function resetSearch(status) {
   return ++latestSearch;
 }
 
+/** Repeats the search `number` while the members' indexes advance, like wait_for_indexes in client/similarity.py. */
+async function waitForIndexes(number, path, parameters) {
+  const send = async () => (await request(path, parameters)).json(), counts = new Set();
+  let result = await send(), advancedAt = performance.now();
+  while (result.unread && number === latestSearch) {
+    const {unread} = result, sentAt = performance.now();
+    setStatus("search-status", `Building the search indexes: ${unread.toLocaleString()} entries left…`);
+    counts.add(unread);
+    result = await send();
+    const now = performance.now();
+    if (result.unread < unread && !counts.has(result.unread)) advancedAt = now;
+    else if (now - sentAt < HELD_MS_MIN || now - advancedAt >= STALL_MS) break;
+  }
+  return result;
+}
+
 async function search() {
   const text = byId("text").value.trim(), encoder = chosenEncoder();
   if (!text && !subject) return resetSearch("Type a text or drop an image first.");
@@ -91,7 +108,7 @@ async function search() {
     const time = id => byId(id).value && new Date(byId(id).value).toISOString();
     const filters = {camera: byId("camera").value.trim(), since: time("since"), until: time("until")};
     const {digest} = text ? await fetchFeatures(new Blob([TEXT_HEADER, text]), encoder) : subject;
-    const {similar, warning} = await (await request(`v1/features/${digest}/similar`, {...encoder, ...filters})).json();
+    const {similar, warning} = await waitForIndexes(number, `v1/features/${digest}/similar`, {...encoder, ...filters});
     if (number !== latestSearch) return;
     const summary = similar.length ? `Closest to ${name}, by cosine similarity. The bars compare these results with each other.` : `No other image matches ${name}.`;
     setStatus("search-status", warning ? `${summary} Note that ${warning}.` : summary);

@@ -23,6 +23,7 @@ from tests.browser import CHROMIUM, DESKTOP, PHONE, launch, open_page
 from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 from tests.fixtures import Serve
+from tests.node.api.http.test_similar import report_unread
 
 MARKUP = "<img src=x onerror=alert(1)>"
 PHOTOS = Path(__file__).parents[4] / "docs/photos"
@@ -168,6 +169,16 @@ async def test_search_by_image_or_text_shows_labels_and_applies_filters(browser:
         assert ("door" in text, MARKUP in text, node.encoder.images[-1]) == (True, False, wrap_text("a café"))
         await page.submit(since="2020-12-01T00:00")
         await page.wait_for("No other image matches")
+
+
+async def test_search_repeats_while_the_indexes_advance(browser: str, node: LocalNode, client) -> None:
+    report_unread(node, 30, 20, 0, 7, 7)
+    async with open_page(browser, client.make_url("/")) as page:
+        await page.wait_for("Healthy")
+        await page.submit(text="a cat")
+        assert "incomplete" not in await page.wait_for("Closest to “a cat”")
+        await page.submit(text="a dog")
+        await page.wait_for("7 are not indexed")
 
 
 async def test_read_only_token_shows_the_fleet_and_finds_cached_images(

@@ -8,6 +8,7 @@ import json
 import os
 import pty
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -306,3 +307,24 @@ async def test_presets_compare_the_pooled_output_by_default(
 async def test_unavailable_pooling_is_rejected(client: Client, pooling: str, message: str) -> None:
     response = await client.get(f"/v1/features/{digest('cat').hex()}/similar", params={"pooling": pooling})
     assert (response.status, message in await response.text()) == (400, True)
+
+
+def report_unread(node: LocalNode, *counts: int) -> AsyncMock:
+    """Make the next searches of `node` find a kitten and leave these numbers of images unread."""
+    results = [module.SimilarityResult([(digest("kitten"), 0.5)], 1, unread) for unread in counts]
+    node.similarity.index.search = AsyncMock(side_effect=results)
+    return node.similarity.index.search
+
+
+async def test_command_waits_for_an_index_with_progress_on_a_terminal(run: Run, node: LocalNode, monkeypatch) -> None:
+    for is_terminal in (False, True):
+        report_unread(node, 2000, 1000, 0)
+        monkeypatch.setattr("sys.stderr.isatty", Mock(return_value=is_terminal))
+        status, _, errors = await run("similar", digest("cat").hex(), "--since", "1h")
+        assert (status, "1,000 entries left" in errors) == (0, is_terminal)
+
+
+async def test_client_waits_for_an_index_and_tells_the_node_its_timeout(node: LocalNode, connect: Connect) -> None:
+    search = report_unread(node, 2000, 1000, 0)
+    assert not (await (await connect(node, timeout_s=8)).similar(digest("cat"))).warning
+    assert [call.args[3] for call in search.call_args_list] == [4] * 3

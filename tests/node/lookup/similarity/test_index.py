@@ -22,7 +22,7 @@ from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from edgecache.protocol.label_records import pack_record
-from edgecache.protocol.labels import ImageLabel
+from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.protocol.pooling import normalize
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -90,6 +90,33 @@ async def test_failed_or_slow_reads_are_reported_and_retried(
     await asyncio.sleep(delay_s)
     result = await library.search()
     assert (result.compared, result.unread) == (400, 0)
+
+
+@pytest.mark.parametrize("rows_each", [None, 0, 3])
+@in_virtual_time
+async def test_unread_falls_steadily_while_an_index_is_built(
+    monkeypatch: pytest.MonkeyPatch, rows_each: int | None
+) -> None:
+    monkeypatch.setattr(module, "ROUND_SIZE", 100)
+    monkeypatch.setattr(module, "BATCH_SIZE", 16)
+    monkeypatch.setattr(module, "MEMORY_SHARE", 10)
+    library, where = Library(), None
+    if rows_each is not None:
+        where = LabelQuery("camera 0")
+        labels = [ImageLabel("a.jpg"), *(ImageLabel("", f"camera {number}", 1, 1) for number in range(rows_each))]
+        for number in range(400):
+            library.store.put(pack_record(payloads.encode(VECTORS[None, number], key(number)), labels))
+    read_many, searcher, counts = library.store.read_many, asyncio.current_task(), [400]
+
+    async def read_slowly(keys: Sequence[bytes]) -> object:
+        await asyncio.sleep(0 if asyncio.current_task() is searcher else 0.9)
+        return await read_many(keys)
+
+    monkeypatch.setattr(library.store, "read_many", read_slowly)
+    while counts[-1]:
+        counts.append((await library.index.search(key(9999).packed, VECTORS[0], 1, 1, where=where)).unread)
+        assert counts[-1] < counts[-2]
+    assert len(counts) > 20
 
 
 @in_virtual_time
