@@ -42,7 +42,7 @@ from .errors import Refused
 from .execution import ON_LOOP
 from .images.snapshot import ImageLike, hash_image
 from .listing import Listing, check_status
-from .models import BatchResult, FeatureLocation, RequestOptions, to_timeout_ms
+from .models import BatchResult, FeatureLocation, to_timeout_ms
 from .puts import FILL_HEADERS
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, build_query, format_label_query, rank_candidates, wait_for_indexes, warn_if_partial
@@ -495,22 +495,16 @@ class Client:
         return Listing(self._core.http, query, options.headers())
 
     async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """Delete an image's features from every node, and return whether any node had them.
+        """Delete an image's features from every node, and return whether any reachable node had them.
 
         Features from all encoders are deleted unless you pass `encoder`. The client's defaults do not apply.
+        Whatever the result, a member that is away applies the delete when it returns.
 
         Raises:
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, even if the client has an `encode` function, since nothing was deleted.
         """
-        options = RequestOptions(encoder, normalize_version(version), None, self._core.options.namespace)
-        return await self._core.write(
-            "DELETE",
-            features_path(digest_bytes(digest)),
-            responses.parse_deleted,
-            query=options.query(),
-            headers=options.headers(),
-        )
+        return bool(await self._core.delete(digest, encoder, version))
 
     # -- frames -------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from .arguments import Digest, Encode, check_callable, digest_bytes, get_encoder
 from .encoding import LocalEncoding, NodeEncoding, SingleModelEncoding
 from .execution import ON_LOOP, Executor, TimeSlice
 from .images.snapshot import ImageLike, hash_image, take_snapshot
+from .models import RequestOptions
 from .options import OptionResolver, WarningLog
 from .pipeline import RequestPipeline
 from .puts import PutBatch, PutRequest
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
 
     from ..protocol.labels import ImageLabel
     from .bulk import Progress
-    from .models import RequestOptions
     from .tensors import FeaturesLike
 
 _T = TypeVar("_T")
@@ -157,6 +157,14 @@ class ClientCore:
         query = options.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
         stored = await self.write_for_encoder("PUT", path, responses.parse_stored, query=query, headers=headers)
         return stored.copies
+
+    async def delete(self, digest: Digest, encoder: str | None, version: str | int | None) -> bool | None:
+        """Do what `Client.forget` does, but return None if only unreachable storage may have the features."""
+        options = RequestOptions(encoder, normalize_version(version), None, self.options.namespace)
+        path = features_path(digest_bytes(digest))
+        return await self.write(
+            "DELETE", path, responses.parse_deleted, query=options.query(), headers=options.headers()
+        )
 
     async def write(self, method: str, path: str, parse: Callable[[HttpResponse], _T], **options: Any) -> _T:
         """Send a request that changes the cache. It takes effect at most once, and never after a later one."""

@@ -109,8 +109,10 @@ def parse_location(response: HttpResponse) -> FeatureLocation | None:
     )
 
 
-def parse_deleted(response: HttpResponse) -> bool:
-    """Return whether a DELETE response reports that any node had the features."""
+def parse_deleted(response: HttpResponse) -> bool | None:
+    """Return whether any node had the deleted features, or None if only unreachable storage may have them."""
+    if response.status == 204 and response.headers.get(api.DELETED_HEADER) == "0":
+        return None
     return _is_found(response, is_from_node=response.status == 204)
 
 

@@ -307,7 +307,7 @@ class SyncClient:
         return SyncListing(listing, self._runner.run_on_loop)
 
     def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """Delete an image's features from every node, and return whether any had them. See `Client.forget`."""
+        """Delete an image's features everywhere, and return whether a reachable node had any. See `Client.forget`."""
         return self._runner.run_on_loop(self._runner.get_client().forget(digest, encoder=encoder, version=version))
 
     def stream(

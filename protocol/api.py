@@ -24,6 +24,9 @@ from .labels import TEXT_CHARS_MAX, URI_CHARS_MAX, ImageLabel
 from .monitoring import STANDBY, Issue, ReplicaStatus
 from .names import NAME_CHARS_MAX, PREFIX
 
+# The number of copies that a DELETE dropped, which is 0 if it was only recorded for storage that cannot be reached.
+# It is not in a body, because clients of earlier releases require status 204.
+DELETED_HEADER = "EdgeCache-Deleted"
 DIGESTS_MAX = 1024
 EMBEDDING_INPUTS_MAX = 2048  # The same limit as OpenAI's API.
 TIERS = ("memory", "disk", "peer", "cloud")

@@ -18,11 +18,12 @@ from ...protocol.errors import InvalidValue
 from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX, is_legacy_function
 from ...protocol.keys import DIGEST_EXPECTED, is_digest, parse_digest
 from ...protocol.names import EXPECTED, is_name
+from ..client import get_core
 from ..images.files import STANDARD_INPUT, find_images, has_image_extension, is_file
 from ..integrations.plain_functions.image_arguments import hash_decoded_file
 from ..integrations.plain_functions.legacy_keys import hash_legacy_calls_of_file
 from ..models import BatchResult
-from .absent_members import warn_of_absent_members
+from .absent_members import name_absent_members, warn_of_absent_members
 from .concurrency import RetryPolicy, map_concurrently
 from .digest_lists import find_digests, parse_digest_list
 from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, features_to_dict, format_features
@@ -117,21 +118,27 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
     cluster = await RetryPolicy(cache).run(cache.cluster) if any(targets.values()) else {}
     encoders = [name.split("@", 1) for name in cluster.get("encoders", ())]
     files = {digest: name for name, digest in targets.items() if digest is not None and is_file(name)}
-    forget = partial(cache.forget, encoder=arguments.encoder, version=arguments.version)
+    forget = partial(get_core(cache).delete, encoder=arguments.encoder, version=arguments.version)
+    absent = name_absent_members(cluster) or "storage that cannot be reached"
+    recorded = f"no reachable member had it; the delete is recorded for {absent}"
 
-    async def delete(digest: str) -> bool:
-        is_deleted = await forget(digest)
+    async def delete(digest: str) -> set[bool | None]:
+        outcome = await forget(digest)
         related = await asyncio.to_thread(_find_related_digests, files[digest], encoders) if digest in files else ()
-        return any([is_deleted, *[await forget(each) for each in related]])
+        return {outcome, *[await forget(each) for each in related]}
 
     with Reporter(as_json=arguments.json, names=map(_shown_name, targets)) as reporter:
         async with aclosing(_request_each(cache, targets, delete)) as results:
-            async for name, is_deleted in results:
-                if is_deleted:
-                    row = Row(_shown_name(name), "" if is_name(name) else targets[name] or "", "forgotten")
+            async for name, outcomes in results:
+                row = Row(_shown_name(name), "" if is_name(name) else targets[name] or "", "forgotten")
+                if outcomes is None or outcomes == {False}:
+                    _report_failure(reporter, name, targets, "forgotten", "no features to delete", problems)
+                elif True in outcomes:
                     reporter.add_success({"asked": name, "forgotten": True}, f"{name}  forgotten", row)
                 else:
-                    _report_failure(reporter, name, targets, "forgotten", "no features to delete", problems)
+                    fields = {"asked": name, "forgotten": False, "recorded": True, "detail": recorded}
+                    reporter.add_success(fields, f"{name}  recorded", row._replace(detail="recorded"))
+                    reporter.add_note(name, recorded)
     warn_of_absent_members(cluster)
     modules = sorted({name for name, _ in encoders if name.startswith(MODULE_PREFIX)})
     if modules and arguments.encoder in (None, *modules):

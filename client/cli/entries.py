@@ -16,6 +16,7 @@ from ...protocol.errors import InvalidValue
 from ..exports.exporting import IncompleteExport, export_entries, has_vector, holds_vectors
 from ..exports.importing import Import
 from ..exports.manifest import read_manifest
+from .absent_members import report_incomplete
 from .fit_check import FitCheck
 from .formatting import NOT_FOUND, SUCCESS, fail, format_size
 from .label_text import NO_LABEL, describe_label, format_label
@@ -61,8 +62,8 @@ async def ls(cache: Client, arguments: argparse.Namespace) -> int:
     sys.stdout.flush()
     if not arguments.json and not arguments.quiet:
         echo(f"{_count_entries(count)}, {format_size(size_bytes)}", file=sys.stderr)
-    _report_gaps(listing, "listed")
-    return NOT_FOUND if listing.warning else SUCCESS
+    _report_unlisted(listing, "listed")
+    return report_incomplete(listing.warning, allow_partial=arguments.partial)
 
 
 async def export(cache: Client, arguments: argparse.Namespace) -> int:
@@ -87,11 +88,12 @@ async def export(cache: Client, arguments: argparse.Namespace) -> int:
             raise
     if arguments.json:
         totals = {"entries": summary.entries, "size_bytes": summary.size_bytes, "unlisted": listing.unlisted}
-        echo(json.dumps({"path": str(path), **totals, "warning": listing.warning}))
+        gaps = {"warning": listing.warning, "unanswered": sorted(listing.unanswered)}
+        echo(json.dumps({"path": str(path), **totals, **gaps}))
     else:
         say(escape_controls(f"exported {_count_entries(summary.entries)} to {path}"))
-    _report_gaps(listing, "exported")
-    return SUCCESS
+    _report_unlisted(listing, "exported")
+    return report_incomplete(listing.warning, allow_partial=arguments.partial)
 
 
 async def import_(cache: Client, arguments: argparse.Namespace) -> int:
@@ -172,12 +174,6 @@ def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
         more = f" and {len(entry.labels) - 1} more" if len(entry.labels) > 1 else ""
         labeled.append((describe_label(entry.labels[0], shows_file_time=shows_file_times) + more, *cells))
     return format_table([("FILE", "DIGEST", "SIZE", "ENCODER"), *sorted(labeled), *unlabeled], right_aligned=[2])
-
-
-def _report_gaps(listing: Listing, verb: str) -> None:
-    _report_unlisted(listing, verb)
-    if listing.warning:
-        fail(SUCCESS, listing.warning)
 
 
 def _report_unlisted(listing: Listing, verb: str) -> None:

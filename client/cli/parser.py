@@ -190,6 +190,7 @@ def _add_similar(commands: Commands) -> None:
     add("-k", dest="count", type=int, default=10, metavar="N", help="number of results (default: 10)")
     add("--sheet", metavar="FILE.png", help="draw the results' pictures, from the files that this device can read")
     add("--names", action="append", default=[], metavar="DIR", help="print the names of matching files in DIR")
+    add("--partial", action="store_true", help="succeed even if the results may be incomplete")
     add = similar.add_argument_group("filters").add_argument
     add("--camera", metavar="NAME", help="only frames from this camera")
     add("--since", metavar="TIME", help="only photos or frames since TIME: an age such as 1h, or an ISO 8601 time")
@@ -204,6 +205,7 @@ def _add_similar(commands: Commands) -> None:
 def _add_entries(commands: Commands) -> None:
     ls = _add_command(commands, "ls", "entries.ls", "list the entries of the cluster", "", "--camera door --since 1h")
     ls.add_argument("-q", "--quiet", action="store_true", help="print only digests")
+    ls.add_argument("--partial", action="store_true", help="succeed even if a member is away")
     summary = "write the entries of the cluster to files"
     export = _add_command(commands, "export", "entries.export", summary, "backup/", "vectors.parquet")
     export.add_argument(

@@ -24,6 +24,7 @@ from .. import similarity
 from ..arguments import digest_bytes
 from ..images.files import Unreadable, are_all_missing, find_images, is_file
 from ..transports.default_encoder import EncoderName
+from .absent_members import report_incomplete
 from .concurrency import RetryPolicy
 from .encode import attribute_errors_to
 from .formatting import NOT_FOUND, SUCCESS, fail
@@ -97,15 +98,15 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     has_unknown = any(not result.labels and result.digest not in names for result in results)
     if has_unknown and not arguments.json and not arguments.names and is_terminal():
         fail(SUCCESS, "to see file names, store images with put --label, or pass --names DIR")
-    if results.warning:
-        fail(SUCCESS, results.warning)
+    # A search without results fails even with --partial, so that is no remedy for it.
+    status = report_incomplete(results.warning, allow_partial=arguments.partial or not results)
     if not results:
         given = "".join(f" --{flag} {value}" for flag, value in filters.items() if value is not None)
         message = f"found no other images for {results.encoder or 'this encoder'}" + (given and f" with{given}")
         if others := [model for model in await OtherModels(cache).list_all() if _is_other(model, results.encoder)]:
             message += f"; the cluster also has {others[0]}, which you can search with {format_flags(others[0])}"
         return fail(NOT_FOUND, message)
-    return NOT_FOUND if results.warning else SUCCESS
+    return status
 
 
 def _is_other(model: EncoderName, searched: str) -> bool:

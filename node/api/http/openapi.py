@@ -80,7 +80,8 @@ def document() -> _Json:
                 ),
                 "delete": _operation(
                     "deleteFeatures", "Delete features on every node, for all encoders unless one is given",
-                    {"204": {"description": "Deleted"}}, (404, 409, 504, 507),
+                    {"204": {"description": f"Deleted, or only recorded if {api.DELETED_HEADER} is 0"}},
+                    (404, 409, 504, 507),
                 ),
             },
             "/v1/features/{digest}/similar": {

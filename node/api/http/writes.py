@@ -162,7 +162,7 @@ class WritesApi:
                 raise candidates.error or Problem(404, f"no node held features of {describe_image(request, digest)}")
             if not is_saved:
                 raise Problem(507, "The features were deleted, but this node's disk could not make that durable.")
-        return web.Response(status=204)
+        return web.Response(status=204, headers={api.DELETED_HEADER: str(dropped or 0)})
 
     async def invalidate(self, request: web.Request) -> web.StreamResponse:
         """Make an encoder version current, clear an encoder or delete a list of images, depending on the body."""

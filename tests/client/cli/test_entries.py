@@ -173,6 +173,9 @@ async def test_an_unresponsive_member_stops_an_export_unless_it_may_be_partial(r
     await cluster.add_dead_peer(node)
     status, output, errors = await run("ls", "-q")
     assert (status, len(output.split()), "cannot be reached: gone" in errors) == (1, COUNT, True)
+    warning, remedy = errors.splitlines(keepends=True)
+    assert "--partial" in remedy
+    assert await run("ls", "-q", "--partial") == (0, output, warning)
     for name in ("backup", "vectors.npz", "vectors.parquet"):
         status, _, errors = await run("export", name)
         assert (status, "--partial" in errors, list(tmp_path.iterdir())) == (1, True, [])

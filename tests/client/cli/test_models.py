@@ -192,6 +192,10 @@ async def test_search_that_a_member_missed_fails_with_its_results(run, cluster, 
     await cluster.add_dead_peer(node)
     status, output, errors = await run("similar", "a.jpg")
     assert (status, len(output.splitlines()), "may be incomplete" in errors) == (1, 2, True)
+    assert "--partial" in errors
+    status, accepted, errors = await run("similar", "a.jpg", "--partial")
+    assert (status, accepted, "may be incomplete" in errors, "--partial" in errors) == (0, output, True, False)
+    assert (await run("similar", "a.jpg", "--partial", "--camera", "none"))[0] == 1
 
 
 async def test_status_of_a_node_without_an_encoder_shows_that_of_its_server(run, cluster, serve):

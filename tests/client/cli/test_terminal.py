@@ -145,6 +145,20 @@ async def test_delete_names_the_members_that_it_did_not_reach(terminal, node, cl
     assert f"Not reached: {peer.name}." in (await terminal(*command))[2]
 
 
+async def test_delete_that_no_reachable_member_needed_is_only_recorded(terminal, run, node, cluster, connect):
+    for digest in TWINS:
+        await store(node, digest, 1)
+    await cluster.add_dead_peer(node)
+    status, output, errors = await run("rm", CAT, TWINS[0])
+    assert (status, output.split()) == (0, [CAT, "recorded", TWINS[0], "forgotten"])
+    assert f"{CAT}: no reachable member had it; the delete is recorded for gone" in errors
+    assert (await terminal("rm", "cat.jpg"))[1].split() == ["cat.jpg", CAT[:12], "recorded"]
+    (row,) = json.loads((await run("rm", CAT, "--json"))[1])
+    assert (row["forgotten"], row["recorded"]) == (False, True)
+    cache = await connect(node)
+    assert (await cache.forget(CAT), await cache.forget(TWINS[1])) == (False, True)
+
+
 async def test_short_digest_is_refused_in_a_namespace_and_for_a_delete(terminal, node, tmp_path):
     await store(node, TWINS[0], 1)
     (tmp_path / "secret").write_text("0123456789abcdef" * 4)
