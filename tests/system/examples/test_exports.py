@@ -1,6 +1,8 @@
-"""examples/warm_site.sh and examples/vector_database.py, on real nodes with real photographs."""
+"""The examples that export entries, on real nodes with real photographs."""
 
+import json
 import os
+import runpy
 import shlex
 import signal
 import subprocess
@@ -8,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from edgecache import SyncClient
 
 from tests import forks
 
@@ -81,3 +84,42 @@ def test_a_new_site_and_qdrant_find_the_same_neighbors(nodes, tmp_path, monkeypa
         other.process.send_signal(signal.SIGSTOP)
         assert "members cannot be reached: n2" in run(old, *warm, status=1)
         assert len(run(old, "sh", "-c", "edgecache ls -q || true").split()) == 6
+
+
+def write_backup(directory, day, entries, absent):
+    (backup := directory / f"2020-01-{day:02}T030000Z").mkdir(parents=True)
+    (backup / "nightly.json").write_text(json.dumps({"entries": entries, "unanswered": absent.split()}))
+    return backup
+
+
+@pytest.mark.parametrize(
+    ("nights", "kept"),
+    [
+        pytest.param([(100, ""), (97, "")] * 3, [5, 6], id="complete"),
+        pytest.param([(100, "")] * 2 + [(100, "camera")] * 4, [2, 5, 6], id="camera sleeps"),
+        pytest.param([(100, "camera")] * 2 + [(100, "camera server")] * 4, [2, 5, 6], id="server dies too"),
+        pytest.param([(100, "")] * 2 + [(10, "")] * 4, [2, 5, 6], id="server is wiped"),
+        pytest.param([(100, "")] + [(90, "camera")] * 4 + [(100, "")], [5, 6], id="camera wakes"),
+    ],
+)
+def test_nightly_job_keeps_the_last_good_backups(tmp_path, nights, kept):
+    prune = runpy.run_path(ROOT / "examples/nightly_backup.py")["prune"]
+    (unfinished := tmp_path / "2019-01-01T030000Z").mkdir()
+    for day, night in enumerate(nights, 1):
+        prune(write_backup(tmp_path, day, *night), keep=2)
+    assert sorted(int(path.name[8:10]) for path in tmp_path.glob("2020-*")) == kept
+    assert unfinished.exists()
+
+
+def test_nightly_job_succeeds_while_a_member_does_not_respond(nodes, tmp_path):
+    server, camera = start_site(nodes, "site", "--no-encoder")
+    complete, partial = (write_backup(tmp_path / "backups", day, 1, absent) for day, absent in [(1, ""), (2, "n2")])
+    job = sys.executable, "examples/nightly_backup.py", tmp_path / "backups", "--keep", "1"
+    assert "nothing was exported" in run(server, *job, status=1)
+    assert partial.exists()
+    with SyncClient(server.url) as cache:
+        cache.put(bytes(32), [1.0, 2.0], encoder="mine")
+    camera.kill()
+    backup = run(server, *job).split()[-1]
+    assert (complete.exists(), partial.exists()) == (True, False)
+    assert "1 already cached" in run(server, "edgecache", "import", backup)
