@@ -19,6 +19,8 @@ from . import system
 
 # The delay after a failed write. Each attempt creates and deletes a file, which wears flash storage.
 RETRY_S = 30.0
+# Decoding a damaged file raises these. msgspec lets invalid UTF-8 and deep nesting escape as the last two.
+DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 
 _T = TypeVar("_T")
 
@@ -84,7 +86,7 @@ def load_small_file(path: Path, bytes_max: int, decode: Callable[[bytes], _T]) -
         return None if content is None else decode(content)
     except PermissionError as error:
         _log.warning("%s cannot be read: %s", path, error)
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, *DECODE_ERRORS) as error:
         quarantine_file(path, error)
     return None
 

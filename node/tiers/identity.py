@@ -30,7 +30,7 @@ import msgspec
 
 from ...common import system
 from ...common.discovery.interfaces import is_virtual
-from ...common.files import quarantine_file, read_small_file, replace_small_file
+from ...common.files import DECODE_ERRORS, quarantine_file, read_small_file, replace_small_file
 from ...protocol.errors import InvalidValue
 
 # Only tests run more nodes than this on one machine, and they specify their directories.
@@ -338,7 +338,7 @@ def _read_node_file(directory: Path) -> _NodeFile | None:
     try:
         content = read_small_file(path, NODE_FILE_BYTES_MAX)
         return None if content is None else msgspec.json.decode(content, type=_NodeFile)
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, *DECODE_ERRORS) as error:
         quarantine_file(path, error)
         return None
 

@@ -21,6 +21,8 @@ import msgspec
 from ....common.files import load_small_file, replace_small_file
 from ....common.private_node import MARKER
 from ....protocol.errors import InvalidValue
+from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ....protocol.messages import Stamp, Writer
 from ...ordering.ordered_write import UNCHAINED, OrderedWrite
 from ...validity.versions.version_table import VersionRecord
 from .directories import is_requested, list_shared_directories, remove_directory, try_claim
@@ -42,9 +44,13 @@ _log = logging.getLogger(__name__)
 class Deletions(msgspec.Struct, frozen=True):
     """A message in an inbox."""
 
-    tombstones: list[tuple[bytes, int, int]] = []
+    tombstones: list[tuple[bytes, Stamp, Writer]] = []
     """Each has a name, a stamp and a writer."""
     versions: dict[str, VersionRecord] = {}
+
+    def __post_init__(self) -> None:
+        if any(len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) for name, _, _ in self.tombstones):
+            raise ValueError("a tombstone names neither an image nor a key")
 
 
 class DirectoryMerger:
