@@ -12,13 +12,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
 from pathlib import PurePath
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
 
 from ..bytecode import CACHE_ENTRIES_MAX, is_library, package_of
 from ..hashing import Unhashable, hash_value
+from .access_paths import EVERYTHING, AccessPaths, find_access_paths
 from .keys import describe_held_model
 
 WRAPPERS_MAX: Final = 32
@@ -30,6 +31,12 @@ OBJECTS_MAX: Final = 1024
 SAMPLE_VALUES: Final = 1024
 SAMPLE_WEIGHTS: Final = 4
 _LEAVES: Final = (type(None), int, float, str, bytes, type, FunctionType, ModuleType)
+# The fields of a result's note. Release 0.2.0 knows only the second, in which it also hashes what is never read, so
+# that field is written and compared only for functions that read everything.
+READ_SETTINGS: Final = "reads"
+ALL_SETTINGS: Final = "settings"
+
+_Member = tuple[str, Any, AccessPaths]
 
 
 def unwrap(function: Any) -> Iterator[Any]:
@@ -71,7 +78,7 @@ def list_functions(function: Any) -> list[FunctionType]:
                 *_, inner = unwrap(value)
                 if inspect.isfunction(inner) and inner not in functions:
                     functions.append(inner)
-    return functions[:1] + [each for each in functions[1:] if not is_library(each.__globals__.get("__name__"))]
+    return functions[:1] + [each for each in functions[1:] if _is_users(each)]
 
 
 def hash_models(instance: object) -> bytes | None:
@@ -94,41 +101,106 @@ def hash_models(instance: object) -> bytes | None:
     return hash_value(models) if models else None
 
 
-def hash_settings(function: Any, instance: object) -> str:
-    """Return a digest of the values in a function's closure, its partials and its `instance`, which no key covers.
+def hash_settings(function: Any, instance: object) -> dict[str, str]:
+    """Return a digest of what a function reads from its closure, its partials and its `instance`, which no key covers.
 
     It only serves a warning, so it leaves out what is expensive to read, and the variables and attributes that the
-    function assigns, such as a counter. The result is empty if nothing remains.
+    function assigns, such as a counter. The digest is returned as fields of a note, with none if nothing remains.
     """
-    functions = list_functions(function)
+    functions, sampler = list_functions(function), _Sampler()
     assigned = {name for each in functions for name in _find_assigned_names(each.__code__)}
-    variables = [item for each in functions for item in sorted(_read_closure(each).items())]
-    variables += [("*", each.args) for each in unwrap(function) if isinstance(each, functools.partial)]
+    variables: list[_Member] = []
+    for each in functions:
+        for name, value in sorted(_read_closure(each).items()):
+            variables.append((name, value, find_access_paths(each.__code__, name)))
+    for layer in unwrap(function):
+        if isinstance(layer, functools.partial):
+            variables.append(("*", layer.args, _find_partial_paths(layer)))
     if instance is not None:
-        variables += _list_members(instance)
-    sampler = _Sampler()
-    samples = [(name, sampler.sample(value, 0)) for name, value in variables if name not in assigned]
+        members = [member for member in _list_members(instance) if member[0] not in assigned]
+        variables += sampler.select(instance, members, _find_parameter_paths(function, 0))
+    samples = [(name, sampler.sample(value, 0, paths)) for name, value, paths in variables if name not in assigned]
     known = [(name, sample) for name, sample in samples if sample is not None]
-    return hash_value(known)[:8].hex() if known else ""
+    if not known:
+        return {}
+    fields = [READ_SETTINGS] if sampler.has_unread_members else [READ_SETTINGS, ALL_SETTINGS]
+    return dict.fromkeys(fields, hash_value(known)[:8].hex())
+
+
+def _find_parameter_paths(function: Any, position: int) -> AccessPaths:
+    """Return the paths by which a function, and the user's decorators around it, read a positional parameter."""
+    *wrappers, innermost = unwrap(function)
+    decorators = [each for each in filter(inspect.isfunction, wrappers) if _is_users(each)]
+    paths: AccessPaths = frozenset()
+    for each in (*decorators, innermost):
+        if not inspect.isfunction(each) or position >= each.__code__.co_argcount:
+            return EVERYTHING
+        paths |= find_access_paths(each.__code__, each.__code__.co_varnames[position])
+    return paths
+
+
+def _find_partial_paths(partial: functools.partial[Any]) -> AccessPaths:
+    """Return the paths by which the function of `partial` reads the tuple of its positional arguments."""
+    if not all(map(inspect.isfunction, unwrap(partial.func))):  # A binding shifts the positions.
+        return EVERYTHING
+    paths: set[tuple[str, ...]] = set()
+    for position in range(len(partial.args)):
+        paths.update((f"[{position}", *path) for path in _find_parameter_paths(partial.func, position))
+    return frozenset(paths)
+
+
+def _find_indirect_paths(value: Any, step: str) -> AccessPaths:
+    """Return what else one step reads from `value`, because it leads to a method, a property or other code."""
+    cls = type(value)
+    if step.startswith("["):
+        return frozenset() if cls in (dict, tuple) else EVERYTHING
+    if isinstance(value, type | list | tuple | dict):
+        return EVERYTHING
+    name = step.removeprefix(".")
+    try:
+        target = inspect.getattr_static(value, name)
+    except AttributeError:
+        return EVERYTHING if hasattr(cls, "__getattr__") else frozenset()
+    if name in getattr(value, "__dict__", ()) and not isinstance(target, property):  # A callback may refer to `value`.
+        return EVERYTHING if isinstance(target, FunctionType | MethodType | functools.partial) else frozenset()
+    if isinstance(target, staticmethod | classmethod | MemberDescriptorType) or not hasattr(type(target), "__get__"):
+        return frozenset()
+    return _find_parameter_paths(target.fget if isinstance(target, property) else target, 0)
 
 
 class _Sampler:
     """Hashes parts of at most `OBJECTS_MAX` values."""
 
     def __init__(self) -> None:
+        self.has_unread_members = False
         self._count = 0
 
-    def sample(self, value: Any, depth: int) -> bytes | None:
+    def select(self, value: Any, members: list[tuple[str, Any]], paths: AccessPaths) -> list[_Member]:
+        """Return the `members` of `value` that `paths` reach, each with the paths that continue inside it."""
+        tails: dict[str, set[tuple[str, ...]]] = {}
+        pending = list(paths)
+        for path in pending:
+            if not path:
+                return [(name, member, EVERYTHING) for name, member in members]
+            if path[0] not in tails:
+                pending += _find_indirect_paths(value, path[0])
+            tails.setdefault(path[0], set()).add(path[1:])
+        prefix = "[" if isinstance(value, tuple | dict) else "."
+        read = [(name, member, frozenset(tails[prefix + name])) for name, member in members if prefix + name in tails]
+        self.has_unread_members |= len(read) < len(members)
+        return read
+
+    def sample(self, value: Any, depth: int, paths: AccessPaths = EVERYTHING) -> bytes | None:
         """Return a digest that is the same in every process, or None if `value` is opaque."""
         self._count += 1
         if self._count > OBJECTS_MAX or depth > DEPTH_MAX:
             return None
         with suppress(Unhashable, RuntimeError, TypeError, ValueError):  # A tensor may be sparse or uninitialized.
-            if (description := self._describe(value, depth)) is not NotImplemented:
+            if (description := self._describe(value, depth, paths)) is not NotImplemented:
                 return hash_value(description)
         return None
 
-    def _describe(self, value: Any, depth: int) -> object:
+    def _describe(self, value: Any, depth: int, paths: AccessPaths) -> object:
         torch = sys.modules.get("torch")
         if value is None or isinstance(value, int | float | Enum | np.generic):
             return value
@@ -145,7 +217,8 @@ class _Sampler:
             return [self.sample(each, depth) for each in weights[:SAMPLE_WEIGHTS] + weights[-SAMPLE_WEIGHTS:]]
         is_record = isinstance(value, list | tuple | dict | argparse.Namespace | SimpleNamespace)
         if is_record or not (isinstance(value, _LEAVES) or is_library(type(value).__module__)):
-            return [(name, self.sample(member, depth + 1)) for name, member in _list_members(value)]
+            members = self.select(value, _list_members(value), paths)
+            return [(name, self.sample(member, depth + 1, inner)) for name, member, inner in members]
         return NotImplemented
 
 
@@ -160,6 +233,10 @@ def _read_closure(function: FunctionType) -> dict[str, Any]:
         with suppress(ValueError):  # The variable has not been assigned yet.
             variables[name] = cell.cell_contents
     return variables
+
+
+def _is_users(function: FunctionType) -> bool:
+    return not is_library(function.__globals__.get("__name__"))
 
 
 def _is_callable_object(value: object) -> bool:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ....protocol.errors import InvalidValue
 from ...read_through import AdaptiveTimeout
 from ..statistics import BreakEven
-from .bound_state import find_instance, hash_settings
+from .bound_state import ALL_SETTINGS, find_instance, hash_settings
 from .call import Call
 from .code_digests import digest_function
 from .parameters import Parameters
@@ -114,10 +114,12 @@ class CachedFunction:
         key: Callable[..., object] | None = None,
         ignore: Sequence[str] = (),
         check_code: bool = True,
-        settings: str | None = None,
+        settings: dict[str, str] | str | None = None,
     ) -> None:
         self.function, self.cache, self.name, self.version, self.batched = function, cache, name, version, batched
         self.key, self.ignore, self.check_code = key, ignore, check_code
+        if isinstance(settings, str):  # Release 0.2.0 pickled this wrapper.
+            settings = {ALL_SETTINGS: settings} if settings else {}
         self.code, self._settings = digest_function(function), settings
         self.instance = find_instance(function)
         if self.instance is not None and "self" in ignore:  # It is not among the parameters of a bound method.
@@ -173,14 +175,14 @@ class CachedFunction:
         return call.result
 
     @property
-    def settings(self) -> str:
-        """A digest of the values outside the key, as of the first call. Weights may be loaded after wrapping."""
+    def settings(self) -> dict[str, str]:
+        """The digests of the values outside the key, as of the first call. Weights may be loaded after wrapping."""
         if self._settings is None:
             try:
                 self._settings = hash_settings(self.function, self.instance)
             except Exception:  # Inspecting arbitrary objects can raise anything.
                 _log.debug("cannot read the settings of %s", self.name, exc_info=True)
-                self._settings = ""
+                self._settings = {}
         return self._settings
 
     def check_origins(self, hits: Iterable[Lookup]) -> None:
@@ -196,9 +198,9 @@ class CachedFunction:
             )  # fmt: skip
 
     def _has_other_origin(self, hit: Lookup) -> bool:
-        if self.code is not None and self.code.differs_from(hit.code):
+        if self.code is not None and self.code.differs_from(str(hit.note.get("code", ""))):
             return True
-        return bool(self.settings and hit.settings) and hit.settings != self.settings
+        return any(str(hit.note.get(field, digest)) != digest for field, digest in self.settings.items())
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind to an instance if the function would."""

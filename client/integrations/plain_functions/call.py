@@ -42,7 +42,7 @@ class Owner(Protocol):
     disabled_reason: str | None
 
     @property
-    def settings(self) -> str: ...
+    def settings(self) -> dict[str, str]: ...
 
     def check_origins(self, hits: Iterable[Lookup]) -> None: ...
 
@@ -296,7 +296,7 @@ class Call:
         if cacheable and all(key.is_current() for key in self._shared) and self._are_models_unchanged():
             unchanged = [index for index in cacheable if self._keys[index].is_current()]
         results = [(self._lookups[index], computed[index]) for index in unchanged]
-        self._owner.store.store(results, compute_s, str(self._owner.code or ""), self._settings)
+        self._owner.store.store(results, compute_s, code=str(self._owner.code or ""), **self._settings)
         if unchanged != cacheable:
             self._statistics.record_bypass("an argument or its file was modified during the call")
 

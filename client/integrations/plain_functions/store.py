@@ -60,10 +60,8 @@ class Lookup:
     path_types: str = ""
     """The types of the paths among the arguments, which a result that contains a path may repeat."""
     hit: CachedResult | None = None
-    code: str = field(default="", init=False)
-    """The digest of the code that computed `hit`. Earlier releases recorded none."""
-    settings: str = field(default="", init=False)
-    """The digest of that code's closure and instance, if it had any."""
+    note: Mapping[str, object] = field(default_factory=dict, init=False)
+    """The note of `hit`, with any digests of the code and the settings that computed it."""
     slot: Slot = field(init=False)
     """The slot that was searched last, and that receives the result after a miss."""
     depends_on_path: bool = False
@@ -148,13 +146,11 @@ class FunctionStore:
             if not (pending := self._search(pending, self._versions.calls, timeout_s)):
                 break
 
-    def store(
-        self, results: Iterable[tuple[Lookup, object]], compute_s: float, code: str = "", settings: str = ""
-    ) -> None:
+    def store(self, results: Iterable[tuple[Lookup, object]], compute_s: float, **digests: str) -> None:
         """Copy each result, which took `compute_s`, and store it in the background with the digests of its origin."""
         entries: dict[str, dict[bytes, PackedResult]] = {}
         failures = set()
-        origin = {name: digest for name, digest in (("code", code), ("settings", settings)) if digest}
+        origin = {name: digest for name, digest in digests.items() if digest}
         for lookup, result in results:
             version, digest, key = lookup.slot
             try:
@@ -233,8 +229,7 @@ class FunctionStore:
                     entry = unseal(entry, slot.key, exact=self._cache.exact)
                 if lookup.accepts(entry.note):
                     lookup.hit, lookup.positions = unpack(entry), str(entry.note.get("positions", ""))
-                    lookup.code = str(entry.note.get("code", ""))
-                    lookup.settings = str(entry.note.get("settings", ""))
+                    lookup.note = entry.note
                 else:
                     lookup.depends_on_path |= "paths" in entry.note and entry.note.get("call") == lookup.call.hex()
                     displaced.append(lookup)
