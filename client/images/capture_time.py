@@ -11,8 +11,9 @@ from datetime import datetime
 
 from ...protocol.labels import TIME_S_MAX
 
-# EXIF data is structured as a TIFF file. It follows these markers, at this distance, in JPEG and HEIF, PNG and WebP.
-_MARKERS = ((b"Exif\0\0", 6), (b"eXIf", 4), (b"EXIF", 8))
+# EXIF data is structured as a TIFF file. JPEG and most HEIF files announce it with the first marker, and elsewhere its
+# own header gives it away. Each marker comes with its distance from that header.
+_MARKERS = ((b"Exif\0\0", 6), (b"II*\0", 0), (b"MM\0*", 0))
 _BYTE_ORDERS = {b"II*\0": "<", b"MM\0*": ">"}
 _MARKER_MATCHES_MAX = 8  # HEIF also uses the marker as an item type.
 _EXIF_DIRECTORY_TAG = 0x8769
@@ -31,13 +32,16 @@ def find_capture_time(data: bytes) -> datetime | None:
 def choose_label_time(path: str, captured: datetime | None) -> float | None:
     """Return `captured` as a Unix time, or else the modification time of `path`.
 
-    An EXIF time without an offset is local. The result is None if labels cannot represent the time.
+    An EXIF time without an offset is local. A time that labels cannot represent becomes the nearest that they can, so
+    that a search by period still finds the image.
     """
+    if captured is not None and captured.year < 1970:  # Windows cannot convert these.
+        return 0.0
     try:
         time_s = os.stat(path).st_mtime if captured is None else captured.timestamp()
     except (OSError, OverflowError, ValueError):
         return None
-    return time_s if 0 <= time_s <= TIME_S_MAX else None
+    return float(min(max(time_s, 0), TIME_S_MAX))
 
 
 def _find_exif_times(data: bytes) -> Iterator[datetime]:

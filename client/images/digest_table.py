@@ -28,6 +28,8 @@ _TAG_BYTES, _CHECKSUM_BYTES = 7, 16
 _BODY: Final = struct.Struct("32s25s")  # The digest, and the capture time in ISO 8601.
 _RECORD_BYTES: Final = _TAG_BYTES + _BODY.size + _CHECKSUM_BYTES
 _NO_CAPTURE_TIME: Final = b"none"
+# Change this when `find_capture_time` learns to find more, so that the files in which it found nothing are read again.
+_TIME_SEARCH_VERSION: Final = b"2"
 
 _random: Final = random.SystemRandom()  # Unlike the default generator, it does not disturb a seeded program.
 
@@ -121,6 +123,8 @@ def _choose_slot(records: list[bytes], tag: bytes) -> int:
 
 
 def _checksum(state: FileState, body: bytes) -> bytes:
+    if _BODY.unpack(body)[1].startswith(_NO_CAPTURE_TIME):
+        body = _TIME_SEARCH_VERSION + body
     return blake2b(body + b"%d %d %d " % state[1:] + state.identity, digest_size=_CHECKSUM_BYTES).digest()
 
 

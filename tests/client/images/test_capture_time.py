@@ -40,7 +40,9 @@ def test_original_time_is_read_with_its_offset(tmp_path, suffix, endian):
         ({0x9003: "0000:00:00 00:00:00", 0x9004: TAKEN, 0x9012: "   :  "}, datetime(2020, 6, 1, 12).timestamp()),
         ({0x9003: "yesterday"}, MODIFIED_S),
         ({}, MODIFIED_S),
-        ({0x9003: "1950:01:01 00:00:00"}, None),
+        ({0x9003: "1950:01:01 00:00:00"}, 0),
+        ({0x9003: "1970:01:01 00:00:00", 0x9011: "+02:00"}, 0),
+        ({0x9003: "2200:01:01 00:00:00"}, 2**32),
     ],
 )
 def test_missing_and_invalid_times(tmp_path, tags, expected):
@@ -51,3 +53,10 @@ def test_truncated_or_damaged_exif_never_raises(tmp_path):
     path, data = save(tmp_path / "a.jpg", {0x9003: TAKEN})
     variants = [variant for at in range(150) for variant in (data[:at], data[:at] + b"\xff" + data[at + 1 :])]
     assert {read_capture_time(path, each) for each in variants} == {MODIFIED_S, datetime(2020, 6, 1, 12).timestamp()}
+
+
+@pytest.mark.parametrize("endian", "<>")
+def test_heif_item_needs_no_exif_marker(tmp_path, endian):
+    _, jpeg = save(tmp_path / "a.jpg", {0x9003: TAKEN}, endian)
+    heif = b"\0\0\0\x18ftypheic infe Exif\0\0 mdat" + bytes(4) + jpeg.partition(b"Exif\0\0")[2]
+    assert find_capture_time(heif) == datetime(2020, 6, 1, 12)

@@ -318,3 +318,12 @@ def test_forked_writers_never_mix_their_records(one_bucket):
     fill([0])
     run_forked(fill, range(300), range(300, 600), range(600, 900))
     assert count_hits(range(900)) == digest_table.BUCKET_RECORDS
+
+
+def test_only_files_in_which_an_earlier_release_found_no_time_are_read_again(monkeypatch):
+    records = [FileRecord(bytes(32)), FileRecord(bytes(32), True, datetime(2020, 6, 1)), FileRecord(bytes(32), True)]
+    with monkeypatch.context() as earlier:
+        earlier.setattr(digest_table, "_TIME_SEARCH_VERSION", b"")
+        for number, record in enumerate(records):
+            digest_table.put(state_of(number), record)
+    assert [digest_table.get(state_of(number)) for number in range(3)] == [*records[:2], None]
