@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...common.escaping import echo, escape_controls
+from ...common.skipped_files import SkippedFiles
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX
 from ...protocol.keys import digest_of, format_digest, is_digest, parse_digest
@@ -138,6 +139,7 @@ class _ImageBatch:
         self._files = files
         self._on_unreadable = on_unreadable
         self._sources: Counter[str] = Counter()
+        self._skipped = SkippedFiles()
 
     async def run(self) -> int:
         """Encode and report all images, and return the exit status."""
@@ -148,6 +150,8 @@ class _ImageBatch:
             reporter.finish()
             return fail(INTERRUPTED, f"interrupted: {reporter.summarize('image')}")
         reporter.finish()
+        if self._skipped.total:
+            say(self._skipped.summarize(), sys.stderr)
         if not reporter.done and not reporter.failed:
             return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
         self.is_complete = True
@@ -164,7 +168,7 @@ class _ImageBatch:
         find = partial(find_images, self._paths, exclude=self._exclude)
         count_task = asyncio.ensure_future(_count_images(find(), self._reporter))
         try:
-            async with aclosing(map_concurrently(self._encode_one, find())) as outcomes:
+            async with aclosing(map_concurrently(self._encode_one, find(skipped=self._skipped))) as outcomes:
                 async for image, result, ms in outcomes:
                     if source := _report_result(self._reporter, image, result, ms, self._files):
                         self._sources[source] += 1

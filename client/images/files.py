@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePath
 
 from ...common import system
+from ...common.netpbm import NETPBM_MAGIC, NETPBM_SUFFIXES
+from ...common.skipped_files import SkippedFiles
 from ...protocol.errors import EdgeCacheError
 
 STANDARD_INPUT = "-"
@@ -15,7 +17,7 @@ STANDARD_INPUT = "-"
 # so the user sees which images were not cached.
 _SUFFIXES = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".webp", ".bmp", ".dib", ".gif", ".tif", ".tiff"),
-    *(".heic", ".heif", ".hif", ".avif", ".jxl", ".jp2"),
+    *(".heic", ".heif", ".hif", ".avif", ".jxl", ".jp2", *NETPBM_SUFFIXES),
     *(".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".rw2", ".raf", ".pef", ".srw"),
 )
 # Magic numbers identify images that lack a known extension, such as files named by their digest.
@@ -48,19 +50,23 @@ class Unreadable(EdgeCacheError):
 
 
 def find_images(
-    paths: Iterable[str], extra_suffixes: tuple[str, ...] = (), exclude: Sequence[str] = ()
+    paths: Iterable[str],
+    extra_suffixes: tuple[str, ...] = (),
+    exclude: Sequence[str] = (),
+    skipped: SkippedFiles | None = None,
 ) -> Iterator[str | Unreadable]:
     """Yield the path of every image in `paths`, in a deterministic order.
 
     Files that are listed explicitly need not look like images. A directory yields its images by name, and then those of
     its subdirectories. Symlinks are followed, but no directory is visited twice. A directory that cannot be listed is
     yielded as an `Unreadable`. Files that end with one of the lowercase `extra_suffixes` count as images.
-    Files and directories that match one of the glob patterns in `exclude` are skipped.
+    Files and directories that match one of the glob patterns in `exclude` are left out, as are hidden ones. Any other
+    file that is not an image is added to `skipped`.
     """
     visited: set[str] = set()
     for name in dict.fromkeys(paths):
         if name != STANDARD_INPUT and os.path.isdir(name):
-            yield from _walk_folder(name, visited, extra_suffixes, exclude)
+            yield from _walk_folder(name, visited, extra_suffixes, exclude, skipped)
         elif name == STANDARD_INPUT or not is_excluded(name, exclude):
             yield name
 
@@ -85,7 +91,11 @@ def has_image_extension(name: str) -> bool:
 
 
 def _walk_folder(
-    folder: str, visited: set[str], extra_suffixes: tuple[str, ...], exclude: Sequence[str]
+    folder: str,
+    visited: set[str],
+    extra_suffixes: tuple[str, ...],
+    exclude: Sequence[str],
+    skipped: SkippedFiles | None,
 ) -> Iterator[str | Unreadable]:
     """Yield the images under `folder` depth first, skipping hidden entries and system or `visited` directories."""
     stack = [folder]
@@ -96,6 +106,8 @@ def _walk_folder(
         if not os.path.isdir(path):
             if (path.lower().endswith(extra_suffixes) and os.path.isfile(path)) or _is_image(path):
                 yield path
+            elif skipped is not None:
+                skipped.add(path)
             continue
         real_path = os.path.realpath(path)
         if real_path in visited:
@@ -131,4 +143,5 @@ def _has_image_magic(path: str) -> bool:
         or (start[:4], start[8:12]) == (b"RIFF", b"WEBP")
         or (start[:2], start[6:10]) == (b"BM", bytes(4))
         or (start[4:8] == b"ftyp" and start[8:12] in _HEIF_BRANDS)
+        or NETPBM_MAGIC.match(start) is not None
     )

@@ -19,6 +19,7 @@ from .deep_png import stretch_narrow_png
 from .draft import PIXELS_MAX, configure_draft, count_decoded_pixels
 from .formats import open_image
 from .metadata import strip_metadata
+from .netpbm import read_scaled_netpbm
 from .orientation import apply_orientation
 
 __all__ = ["PIXELS_MAX", "decode_image"]
@@ -55,6 +56,8 @@ def _decode_once(data: bytes, side_min: int | None, reserve: Callable[[int], Non
         exact_size = configure_draft(image, data, side_min)
         if reserve is not None:
             reserve(count_decoded_pixels(image, data, full_size))
+        if (rgb := read_scaled_netpbm(image, data)) is not None:
+            return rgb
         load_pixels(image)
         stretch_narrow_png(image, data)
         rgb = convert_to_rgb(image)

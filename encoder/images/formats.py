@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from PIL import Image, UnidentifiedImageError
 from PIL.TiffImagePlugin import TiffImageFile
 
+from ...common.netpbm import NETPBM_MAGIC
 from ...protocol.errors import UndecodableImage, UnsupportedImage
 from .heif import open_heif
 from .tiff import explain_unsupported_tiff, prepare_tiff
@@ -15,10 +16,9 @@ from .tiff import explain_unsupported_tiff, prepare_tiff
 if TYPE_CHECKING:
     from PIL.ImageFile import ImageFile
 
-FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "HEIC", "AVIF")
+FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "HEIC", "AVIF", "PPM", "PGM")
 _PILLOW_FORMATS = FORMATS[:6]
 
-_NETPBM = ("PBM", "PGM", "PPM", "PBM", "PGM", "PPM", "PAM")
 # These signatures distinguish unsupported formats from corrupt files without exposing Pillow's other decoders to
 # untrusted input.
 _UNSUPPORTED_SIGNATURES = {
@@ -42,7 +42,9 @@ _UNSUPPORTED_SIGNATURES = {
     "a camera's raw file (CR3)": (4, b"ftypcrx "),
     "MP4 or QuickTime video": (4, b"ftyp"),
     "YUV4MPEG video": (0, b"YUV4MPEG2"),
-    **{f"Netpbm ({kind})": (0, b"P%d" % number) for number, kind in enumerate(_NETPBM, 1)},
+    "Netpbm (plain PBM)": (0, b"P1"),
+    "Netpbm (PBM)": (0, b"P4"),
+    "Netpbm (PAM)": (0, b"P7"),
     "QOI": (0, b"qoif"),
     "DDS": (0, b"DDS "),
     "SGI": (0, b"\x01\xda"),
@@ -70,7 +72,7 @@ def open_image(data: bytes, pixels_max: int) -> ImageFile:
     if (image := open_heif(data)) is not None:
         return image
     try:
-        image = Image.open(io.BytesIO(data), formats=_PILLOW_FORMATS)
+        image = Image.open(io.BytesIO(data), formats=("PPM",) if NETPBM_MAGIC.match(data) else _PILLOW_FORMATS)
     except UnidentifiedImageError:
         raise _diagnose_format(data) from None
     return prepare_tiff(image, pixels_max) if isinstance(image, TiffImageFile) else image

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -9,11 +10,17 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from ...common.netpbm import NETPBM_SUFFIXES
+from ...common.skipped_files import SkippedFiles
 from ...protocol.errors import ImageError, InvalidValue
 from .decoding import decode_image
 from .preprocessing import Preprocessing, preprocess_image
 
-SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".heic", ".heif", ".avif")
+SUFFIXES = (
+    ".jpg", ".jpeg", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".heic", ".heif", ".avif", *NETPBM_SUFFIXES,
+)  # fmt: skip
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +71,23 @@ def read_files(path: Path, count_max: int, part: str = "test") -> tuple[list[byt
     return _read_npz(path, part, count_max) if path.suffix == ".npz" else _read_directory(path, count_max)
 
 
+def list_images(folder: Path) -> list[Path]:
+    """Return the sorted image files below `folder`, and warn about its other files unless they are hidden."""
+    images, skipped = [], SkippedFiles()
+    for file in filter(Path.is_file, sorted(folder.rglob("*"))):
+        if file.suffix.lower() in SUFFIXES:
+            images.append(file)
+        elif not any(name.startswith(".") for name in file.relative_to(folder).parts):
+            skipped.add(file)
+    if skipped.total:
+        _log.warning("%s", skipped.summarize())
+    return images
+
+
 def _read_directory(path: Path, count_max: int) -> tuple[list[bytes], NDArray[np.int64] | None]:
     if not path.is_dir():
         raise InvalidValue(f"{path} is neither a directory of images nor an npz")
-    paths = [file for file in sorted(path.rglob("*")) if file.suffix.lower() in SUFFIXES and file.is_file()]
+    paths = list_images(path)
     paths = [paths[index] for index in _sample_evenly(len(paths), count_max)]
     folders = sorted({file.parent for file in paths})
     # Folders are treated as classes if there are several and the root itself contains no images.

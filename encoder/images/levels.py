@@ -66,7 +66,8 @@ def _choose_range(
         finite = samples[np.isfinite(samples)]
         if finite.size:
             low, high = min(low, float(finite.min())), max(high, float(finite.max()))
-    fitting = [_WHITE_OF_16_BITS] if image.format == "PNG" else [end for end in white_levels if end / 2 < high <= end]
+    has_fixed_range = image.format in ("PNG", "PPM")
+    fitting = [_WHITE_OF_16_BITS] if has_fixed_range else [end for end in white_levels if end / 2 < high <= end]
     if low < 0 or not fitting:
         return low, high
     is_narrow = fitting[0] >= _WHITE_OF_12_BITS and 0 < high - low < NARROW_FRACTION * fitting[0]

@@ -25,7 +25,7 @@ from ...common.objectstore.pack_reader import read_index
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
 from ...protocol.keys import EncoderIdentity, SearchableKey, digest_of
-from ..images.image_set import SUFFIXES
+from ..images.image_set import SUFFIXES, list_images
 from ..load import Encoder, load
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def find_images(paths: Sequence[Path]) -> list[Path]:
     files: dict[Path, None] = {}
     for path in paths:
         if path.is_dir():
-            found = sorted(file for file in path.rglob("*") if file.suffix.lower() in SUFFIXES and file.is_file())
+            found = list_images(path)
             if not found:
                 raise InvalidValue(f"{path}: no image files ({', '.join(SUFFIXES)}) found")
             files.update(dict.fromkeys(found))

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ....common.skipped_files import SkippedFiles
 from ....protocol.errors import InvalidValue
 from ....protocol.http import UPLOAD_IMAGE_BYTES_MAX
 from ...images.files import Unreadable, find_images
@@ -34,6 +35,7 @@ class Folder:
 
     def __init__(self, path: str, fps: float) -> None:
         self._path, self._fps = path, fps
+        self._has_reported_skips = False
         # These tables hold only files that still exist.
         self._delivered: dict[str, _Version] = {}
         self._recordings: dict[str, Recording] = {}
@@ -59,9 +61,13 @@ class Folder:
 
     def _scan(self) -> None:
         """Find the files that have not been delivered in their current version, and forget deleted ones."""
-        found = find_images([self._path], extra_suffixes=VIDEO_SUFFIXES)
+        skipped = SkippedFiles()
+        found = find_images([self._path], extra_suffixes=VIDEO_SUFFIXES, skipped=skipped)
         # An unreadable directory may be unavailable only temporarily.
         current = {path: version for path in found if isinstance(path, str) and (version := _stat(path))}
+        if skipped.total and not self._has_reported_skips:
+            self._has_reported_skips = True
+            _log.warning("%s: %s", self._path, skipped.summarize())
         now = time.monotonic()
         self._delivered = {path: version for path, version in self._delivered.items() if path in current}
         self._recordings = {path: recording for path, recording in self._recordings.items() if path in current}

@@ -53,7 +53,7 @@ _DIGEST_OR_NAME = re.compile(r"[0-9a-fA-F]{64}|(?i:sha256):\S*|name:\S.*")
 _URL_OR_PATH = re.compile(
     r"[a-z][a-z0-9+.-]{1,20}://\S+|blob:\S+"
     r"|(?:/[^/\s]+/|~/|\.{1,2}[\\/]|[a-z]:[\\/]|\\\\)\S.*"
-    r"|.+\.(?:jpe?g|jfif|png|webp|gif|bmp|tiff?|hei[cf]|avif|jxl|svg|dng|cr[23]|nef|arw|mp4|mov)[\"']?",
+    r"|.+\.(?:jpe?g|jfif|png|webp|gif|bmp|tiff?|hei[cf]|avif|p[gnp]m|jxl|svg|dng|cr[23]|nef|arw|mp4|mov)[\"']?",
     re.IGNORECASE,
 )
 _REFERENCE_CHARS_MAX = 8192  # Twice the longest path on Linux.

@@ -6,12 +6,14 @@ import re
 
 from aiohttp import web
 
+from ....common.netpbm import NETPBM_MAGIC
 from .bodies import GENERIC_TYPES
 from .problems import Problem
 
 # Each encoder decides which formats it supports. Before the lookup, the node rejects formats that no encoder supports
 # and common mistakes, such as sending a file name instead of the file. The error shows how to send an image.
-IMAGE_TYPES = tuple(f"image/{kind}" for kind in ("jpeg", "png", "webp", "bmp", "gif", "tiff", "heic", "heif", "avif"))
+_KINDS = "jpeg", "png", "webp", "bmp", "gif", "tiff", "heic", "heif", "avif", "x-portable-pixmap", "x-portable-graymap"
+IMAGE_TYPES = tuple(f"image/{kind}" for kind in _KINDS)
 # Object stores send this for files of unknown type.
 _UNKNOWN_TYPE = "binary/octet-stream"
 
@@ -34,8 +36,10 @@ _MISTAKES = {
     rb"\s{0,99}<(!doctype )?html": "an HTML page",
     rb"(\xef\xbb\xbf)?\s{0,99}<(svg|\?xml|!doctype svg|!--)": "a drawing (SVG) or other XML",
     rb"\x93NUMPY": "an array: to store features made elsewhere, use PUT /v1/features/DIGEST",
-    rb"[^\0-\x1f]{1,500}\.(jpe?g|png|webp|bmp|gif|tiff?|hei[cf]|avif)\s?\Z": "a file's name, without the @ before it",
-    # A PNG starts with newlines and NUL bytes, and every other image format contains some early on.
+    rb"[^\0-\x1f]{1,500}\.(jpe?g|png|webp|bmp|gif|tiff?|hei[cf]|avif|p[gnp]m)\s?\Z": (
+        "a file's name, without the @ before it"
+    ),
+    # A PNG starts with newlines and NUL bytes, and every other binary header contains some early on.
     rb"\x89PNG\x1a|\xff\xd8\xff[^\0]{60}|(?=.{0,999}[\x80-\xff])[^\0\r\n]{1000}": (
         "an image without its NUL bytes and newlines, which curl -d removes"
     ),
@@ -61,7 +65,7 @@ def check_image_body(image: bytes, request: web.Request) -> None:
         if image.startswith(magic, start):
             raise Problem(415, f"the image looks like {name}, expected {', '.join(IMAGE_TYPES)}")
     beginning = image[:_SNIFF_BYTES]
-    for pattern, name in () if _is_jpeg(image) else _MISTAKE_PATTERNS:
+    for pattern, name in () if _is_jpeg(image) or NETPBM_MAGIC.match(image) else _MISTAKE_PATTERNS:
         if pattern.match(beginning):
             raise Problem(415, f"the body is {name}. {_upload_hint(request)}")
 
@@ -80,6 +84,6 @@ def _upload_hint(request: web.Request) -> str:
 
 def encode_hint(declared_type: str, body: bytes) -> str:
     """Return a hint to use POST if the body of a PUT is an image, or an empty string otherwise."""
-    if declared_type.startswith("image/") or _IMAGE_MAGIC.match(body):
+    if declared_type.startswith("image/") or _IMAGE_MAGIC.match(body) or NETPBM_MAGIC.match(body):
         return "; to encode an image, use POST: curl --data-binary @photo.jpg http://NODE/v1/features"
     return ""

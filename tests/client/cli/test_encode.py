@@ -79,6 +79,7 @@ FAULTS = """\
 edgecache: photos/broken.jpg: cut off (422)
 edgecache: photos/gone.jpg: broken symlink to /nowhere/gone.jpg
 edgecache: photos/nil.jpg: the file is empty
+skipped 1 file not recognized as an image: 1 .db
 edgecache: 3 images done, 3 failed
 """
 
@@ -239,7 +240,7 @@ async def test_progress_bar_is_shown_on_a_terminal(node: LocalNode) -> None:
     os.close(ours)
     assert digests(output.decode()) == GOOD
     assert b"| 1/6 [00:0" in received
-    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\redgecache: 3 images done, 3 failed", received)
+    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\rskipped .*\nedgecache: 3 images done", received)
 
 
 async def test_exact_features_are_lossless(run: Run, folder: Path) -> None:
@@ -271,3 +272,11 @@ async def test_label_requires_a_file_name(run, arguments):
     status, _, errors = await run("put", "--label", *arguments)
     assert status == 2
     assert "--label stores file names" in errors
+
+
+async def test_skipped_files_are_reported_once(run, folder, monkeypatch):
+    (folder / "photos/deep/a.livp").touch()
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)  # The progress bar walks the folder too.
+    for command in (["put"], ["put", "--json"], ["encode", "-o", "out"]):
+        status, _, errors = await run(*command, "photos/deep")
+        assert (status, errors.count("skipped 1 file not recognized as an image: 1 .livp\n")) == (0, 1)

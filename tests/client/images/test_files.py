@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 from edgecache.client.images.files import Unreadable, are_all_missing, find_images
+from edgecache.common import skipped_files
+from edgecache.common.skipped_files import SkippedFiles
 
 JPEG = b"\xff\xd8\xff and so on"
 
@@ -104,3 +106,25 @@ def test_paths_count_as_missing_only_if_none_exists(folder: Path) -> None:
     assert are_all_missing(["photos/*.jpg", "typo.jpg"])
     assert not are_all_missing(["typo.jpg", "gone.jpg"])
     assert not are_all_missing(["-"])
+
+
+def test_netpbm_is_found_by_extension_or_header(folder: Path) -> None:
+    for name, data in {"a.PPM": b"", "b.pgm": b"", "c": b"P6\n640 480\n255\n", "d": b"P2 is a priority"}.items():
+        (folder / name).write_bytes(data)
+    assert find(".") == ["./a.PPM", "./b.pgm", "./c"]
+
+
+def test_skipped_files_are_counted_unless_hidden_or_excluded(folder: Path) -> None:
+    for name in ("a.jpg", "README", "b.livp", "c.LIVP", ".hidden", "d.xmp"):
+        (folder / name).touch()
+    skipped = SkippedFiles()
+    assert list(find_images([".", str(folder)], exclude=["*.xmp"], skipped=skipped)) == ["./a.jpg"]
+    assert skipped.summarize() == "skipped 3 files not recognized as images: 2 .livp, 1 without an extension"
+
+
+def test_summary_of_skipped_files_is_short_and_printable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(skipped_files, "EXTENSIONS_MAX", 10)
+    skipped = SkippedFiles()
+    for extension in ("\x1b[2j\n", "x" * 200, *range(20), 19, 3):
+        skipped.add(f"a.{extension}")
+    assert skipped.summarize().endswith(r": 2 .3, 1 .\x1b[2j\x0a, 1 .xxx…xxxxxxxxxxx, 1 .0, 1 .1, 18 other")

@@ -143,7 +143,7 @@ def test_first_frame_is_decoded(format: str) -> None:
     assert (pixels_of(animation) == RED).all()
 
 
-@pytest.mark.parametrize("format", ["JPEG2000", "ICO", "PPM", "SGI", "DDS", "EPS"])
+@pytest.mark.parametrize("format", ["JPEG2000", "ICO", "SGI", "DDS", "EPS"])
 def test_other_formats_are_refused_by_name(format: str) -> None:
     with pytest.raises(UnsupportedImage, match=r"looks like .*expected JPEG, PNG, WEBP, BMP"):
         decode_image(saved(Image.new("RGB", (16, 16)), format))
@@ -157,7 +157,7 @@ def test_garbage_is_undecodable(garbage: bytes) -> None:
         decode_image(garbage)
 
 
-FORMATS = ["PNG", "JPEG", "WEBP", "BMP", "GIF", "TIFF", "AVIF"]
+FORMATS = ["PNG", "JPEG", "WEBP", "BMP", "GIF", "TIFF", "AVIF", "PPM"]
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow warns about malformed tags.

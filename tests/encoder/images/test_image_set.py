@@ -72,3 +72,10 @@ def test_a_path_without_images_is_refused(tmp_path: Path) -> None:
         read(tmp_path / "bad.npz")
     with pytest.raises(InvalidValue, match="0 images, at least 1"):
         read(tmp_path, 0)
+
+
+def test_other_files_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for name in ("a.pgm", "b.livp", ".hidden"):
+        (tmp_path / name).write_bytes(b"P5 1 1 255 x")
+    assert len(ImageSet.read(tmp_path, TINY_PREPROCESSING, 9).pixels) == 1
+    assert caplog.messages == ["skipped 1 file not recognized as an image: 1 .livp"]

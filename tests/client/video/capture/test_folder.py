@@ -78,3 +78,11 @@ def test_recording_resumes_if_it_grows_and_restarts_if_replaced(tmp_path: Path, 
         clock.now += 10
         offsets.append([frame.offset_s for frame in poll(watched)])
     assert offsets == [[0, 1], [2, 3], [0, 1, 2, 3, 4]]
+
+
+def test_skipped_files_are_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    watched = Folder(str(tmp_path), 5)
+    poll(watched)
+    (tmp_path / "a.livp").touch()
+    assert poll(watched) == poll(watched) == []
+    assert caplog.messages == [f"{tmp_path}: skipped 1 file not recognized as an image: 1 .livp"]

@@ -102,3 +102,8 @@ async def test_a_client_that_accepts_only_json_still_gets_the_error(client: Clie
     """`curl --json` sends this Accept header."""
     headers = {"Content-Type": "application/json", "Accept": "application/json"}
     assert works(client) in await problem(await client.post("/v1/features", data=b"{}", headers=headers), 415)
+
+
+async def test_netpbm_without_newlines_is_not_taken_for_a_mistake(client: Client) -> None:
+    body, headers = b"P5 40 40 255 " + b"\xc0" * 1600, {"Content-Type": "image/x-portable-graymap"}
+    assert (await client.post("/v1/features", data=body, headers=headers)).status == 200
