@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import logging
 
 from . import system
+from .heap import M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, mallopt, release_free_memory
 
 DESCRIPTORS = 8192
 # A full disk tier keeps a file open per segment, plus some for entries of unusual sizes. A small cluster, mDNS and the
 # encoder need about a hundred more. A lower limit may leave none for clients.
 DESCRIPTORS_MIN = 512
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
 # A trim takes 1 to 10 ms for a 40 MiB heap, and reusing a released page costs a page fault.
 TRIM_INTERVAL_S = 20.0
 
@@ -38,15 +37,11 @@ def tune_allocator() -> None:
     raised throughput from 16,300 to 33,000 received entries of 151 KB per second, for up to 8 MiB of extra memory.
     Blocks over 256 KiB are still released, because they wait for disk and cloud writes and would fragment the heap.
     """
-    try:
-        mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):  # not glibc
-        return
     # Each arena can retain that extra memory, and glibc creates up to eight per core when threads come and go. A
     # directory-backed cloud tier uses a hundred threads. Without this limit, a 48 MiB node grew by 33 MiB in an hour.
-    mallopt(_M_ARENA_MAX, 2)
-    mallopt(_M_TRIM_THRESHOLD, 8 * 1024 * 1024)
-    mallopt(_M_MMAP_THRESHOLD, 256 * 1024)
+    mallopt(M_ARENA_MAX, 2)
+    mallopt(M_TRIM_THRESHOLD, 8 * 1024 * 1024)
+    mallopt(M_MMAP_THRESHOLD, 256 * 1024)
 
 
 async def trim_heap_periodically() -> None:
@@ -55,10 +50,6 @@ async def trim_heap_periodically() -> None:
     Each load peak grows the heap, and one small live block at its end prevents it from shrinking. Without trimming, 24
     of 47 MiB were free but resident after two hours' worth of mixed load, and the heap was still growing.
     """
-    try:
-        malloc_trim = ctypes.CDLL(None).malloc_trim
-    except (OSError, AttributeError):  # not glibc
-        return
     while True:
         await asyncio.sleep(TRIM_INTERVAL_S)
-        await asyncio.to_thread(malloc_trim, 0)
+        await asyncio.to_thread(release_free_memory)

@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from ...common.heap import release_free_memory
 from ...protocol.errors import EncoderUnavailable, ImageError, UnsupportedImage
 from ..description import Description
 from ..hub.model_files import get_cache_directory
 from ..native.checkpoint import detect_family, find_weight_files, index_checkpoint, parse_shape, read_config
 from ..native.float_layers import Weights
 from ..native.heads import load_head
-from ..native.load import release_free_memory
 from ..native.text_tower import TextTower, count_positions
 from ..presets import PresetFile
 from ..runtimes import Array

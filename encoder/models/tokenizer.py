@@ -17,9 +17,9 @@ from typing import Any, Final
 import msgspec
 
 from ...common.extras import install_command
+from ...common.heap import release_free_memory
 from ...protocol.errors import ImageError, ImageTooLarge, InvalidValue, UnsupportedImage
 from ...protocol.texts import NO_TRUNCATION, read_truncation, unwrap_text
-from ..native.load import release_free_memory
 from ..presets import PresetFile
 from .gemma_tokenizer import GemmaTokenizer
 

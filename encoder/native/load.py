@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ...common.heap import release_free_memory
 from ...protocol.errors import InvalidValue
 from .calibration import draw_images
 from .checkpoint import Checkpoint
@@ -123,9 +123,3 @@ def _measure_worst_distance(features: Floats, exact: Floats) -> float:
     """Return the largest cosine distance between corresponding tokens."""
     a, b = features.astype(np.float64), exact.astype(np.float64)
     return float(1 - (sum_rows(a * b) / np.sqrt(sum_rows(a * a) * sum_rows(b * b))).min())
-
-
-def release_free_memory() -> None:
-    """Return freed temporary arrays to the system. glibc would keep them for the life of the process."""
-    with suppress(AttributeError, OSError):
-        ctypes.CDLL(None).malloc_trim(0)

@@ -9,11 +9,12 @@ from typing import Any
 
 import numpy as np
 
+from ...common.heap import release_free_memory
 from .checkpoint import TextCheckpoint, parse_activation
 from .float_layers import LayerNorm, Weights
 from .folding import read_block_layers
 from .layers import Bytes, Floats
-from .load import Emit, NeedsFloat, open_sections, pack_and_probe, release_free_memory
+from .load import Emit, NeedsFloat, open_sections, pack_and_probe
 from .packed_file import PackedFile
 from .packing import pack_layers
 from .plan import Plan

@@ -34,6 +34,7 @@ from ..hub.download_progress import report_downloads
 from ..hub.model_files import remember_digests
 from ..load import Encoder, load
 from . import wire
+from .idle_trimmer import IdleTrimmer
 from .lanes import Lanes, Response
 
 REASON_CHARS_MAX = 1000
@@ -93,7 +94,7 @@ def main() -> int:
     _exit_with_parent()
     os.nice(NICENESS)
     _raise_oom_score()
-    canceler = _CancelHandler()
+    canceler, trimmer = _CancelHandler(), IdleTrimmer()
     frames_in, output = sys.stdin.buffer, _Output(_claim_stdout())
     logging.basicConfig(format="%(message)s")  # The node adds the time when it forwards these lines.
     logging.getLogger("edgecache").setLevel(logging.INFO)
@@ -102,15 +103,17 @@ def main() -> int:
         device = sys.argv[3] if len(sys.argv) > 3 else "cpu"
         digests = json.loads(os.environ.pop(wire.DIGESTS_VARIABLE, "{}"))
         report = output.report_download
-        with report_downloads(report, on_wait=partial(report, 0, 0)), remember_digests(digests):
+        with report_downloads(report, on_wait=partial(report, 0, 0)), remember_digests(digests), trimmer.working():
             encoder = load(sys.argv[1], threads, device)
         is_thread_safe = getattr(encoder, "is_thread_safe", False) is True
         output.send((_make_ready_message(encoder, digests, lanes=threads if is_thread_safe else 0), []))
         if is_thread_safe:
-            _serve_side_by_side(encoder, frames_in, Lanes(threads, output.send))
+            _serve_side_by_side(encoder, frames_in, Lanes(threads, output.send), trimmer)
         else:
             while (frame := wire.read(frames_in)) is not None:
-                output.send(_encode(encoder, partial(canceler.encode_batch, encoder), *frame))
+                with trimmer.working():
+                    output.send(_encode(encoder, partial(canceler.encode_batch, encoder), *frame))
+                del frame  # The files would otherwise stay in memory until the next request.
     except BrokenPipeError:  # The node has exited.
         return 0
     except Exception as error:
@@ -119,10 +122,11 @@ def main() -> int:
     return 0
 
 
-def _serve_side_by_side(encoder: Encoder, frames_in: BinaryIO, lanes: Lanes) -> None:
+def _serve_side_by_side(encoder: Encoder, frames_in: BinaryIO, lanes: Lanes, trimmer: IdleTrimmer) -> None:
     def encode(request: wire.Encode, body: bytes) -> Response:
         try:
-            return _encode(encoder, encoder.encode_batch, request, body)
+            with trimmer.working():
+                return _encode(encoder, encoder.encode_batch, request, body)
         except BaseException as error:  # Even a Rust panic must reach the node, which then kills this process.
             return _describe_failure(error), []
 
@@ -133,6 +137,7 @@ def _serve_side_by_side(encoder: Encoder, frames_in: BinaryIO, lanes: Lanes) -> 
         else:
             assert isinstance(message, wire.Encode)
             lanes.start(message.request_id, partial(encode, message, body))
+        del frame, body  # The file would otherwise stay in memory until the next request.
 
 
 def _describe_failure(error: BaseException) -> wire.Failed:

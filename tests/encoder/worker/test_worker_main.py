@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import platform
 import subprocess
 import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from edgecache.compat import python_command
 from edgecache.encoder.worker import wire
@@ -115,3 +117,35 @@ def test_busy_worker_exits_when_parent_is_killed(tmp_path: Path) -> None:
             return
         time.sleep(0.01)
     pytest.fail(f"worker {pid} outlived its parent by 5 s")
+
+
+HOARDER = """
+import plain
+from edgecache.encoder.worker import idle_trimmer
+
+idle_trimmer.IDLE_S = 0.01
+
+class Serial(plain.Encoder):
+    def encode_batch(self, images):
+        self.pins = [b"x" * 50_000 for _ in range(1000)][::100]  # These keep the heap from shrinking by itself.
+        return super().encode_batch(images)
+
+class Parallel(Serial):
+    is_thread_safe = True
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's heap can be trimmed")
+@pytest.mark.parametrize("encoder", ["Serial", "Parallel"])
+def test_idle_worker_releases_its_pixels_and_its_last_file(tmp_path, encoder):
+    (tmp_path / "hoarder.py").write_text(HOARDER)
+    with start_worker(f"module:hoarder:{encoder}") as process:
+        wire.read(process.stdout)
+        memory_info = psutil.Process(process.pid).memory_info
+        limit_bytes, deadline = memory_info().rss + 10_000_000, time.monotonic() + 10
+        for _ in range(2):
+            wire.write(process.stdin, wire.Encode([20_000_000]), [bytes(20_000_000)])
+            assert isinstance(wire.read(process.stdout)[0], wire.Encoded)
+            while memory_info().rss > limit_bytes:
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
