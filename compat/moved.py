@@ -121,6 +121,7 @@ MOVED_MODULES = {
     "node.validity.history": "node.ordering.history",
     "node.validity.legacy": "node.ordering.legacy",
     "node.store.disk.eviction_queues": "node.tiers.disk.eviction_order",
+    "node.tiers.disk.eviction_queues": "node.tiers.disk.eviction_order",
     "node.validity.retention": "node.ordering.retention",
     "node.validity.scopes": "node.ordering.scopes",
     "node.validity.stamp_clock": "node.ordering.stamp_clock",

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from ...common.escaping import escape_controls
+from ...common.skipped_files import SkippedFiles
 from ...protocol.errors import InvalidValue
 from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX, is_legacy_function
 from ...protocol.keys import DIGEST_EXPECTED, is_digest, parse_digest
@@ -165,6 +166,7 @@ async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:
     """
     targets: dict[str, str | None] = {}
     found: list[str] = []
+    skipped = SkippedFiles()
     for name in arguments:
         if name == STANDARD_INPUT:
             targets |= {
@@ -177,7 +179,7 @@ async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:
             continue  # Skip the file name after a digest, as in `edgecache get $(sha256sum *.jpg)`.
         elif found := _find_digests_in_argument(name):
             targets |= {digest: digest for digest in found}
-        elif contents := [image for image in find_images([name]) if image != name]:
+        elif contents := [image for image in find_images([name], skipped=skipped) if image != name]:
             for image in contents:
                 if isinstance(image, str) and is_file(image):
                     targets[image] = await hash_file(image)
@@ -185,6 +187,8 @@ async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:
                     targets[image if isinstance(image, str) else image.path] = None
         else:
             targets[name] = await hash_file(name) if is_file(name) else None
+    if skipped.total:
+        say(skipped.summarize(), sys.stderr)
     if not targets:
         raise InvalidValue("standard input contains no digests")
     return targets

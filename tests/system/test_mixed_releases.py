@@ -18,10 +18,11 @@ from tests.system.test_released import RELEASES
 
 pytestmark = pytest.mark.soak
 
-PREVIOUS = "bf5bd3b"
-EARLIER = [release for release in RELEASES if release != PREVIOUS]
-with_previous = pytest.mark.parametrize("release", [PREVIOUS])
-with_every_release = pytest.mark.parametrize("release", [*EARLIER, PREVIOUS])
+PREVIOUS = "2cf4c9c"
+JOINING = ["bf5bd3b", PREVIOUS]
+EARLIER = [release for release in RELEASES if release not in JOINING]
+with_previous = pytest.mark.parametrize("release", JOINING)
+with_every_release = pytest.mark.parametrize("release", [*EARLIER, *JOINING])
 
 MINE = {"encoder": "mine", "version": "1"}
 BURST = 1500
