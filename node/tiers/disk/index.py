@@ -283,4 +283,5 @@ class DiskIndex:
 def _find_rows(rows_by_age: Rows, sequences: NDArray[np.uint64], wanted: NDArray[np.uint64]) -> Rows:
     """Return the row of each `wanted` sequence number, or 0. `sequences` are those of `rows_by_age`."""
     nearest = np.searchsorted(sequences, wanted).clip(max=len(sequences) - 1)
-    return np.where(sequences[nearest] == wanted, rows_by_age[nearest], np.uint32(0))
+    rows: Rows = np.where(sequences[nearest] == wanted, rows_by_age[nearest], np.uint32(0))
+    return rows

@@ -277,6 +277,6 @@ async def test_label_requires_a_file_name(run, arguments):
 async def test_skipped_files_are_reported_once(run, folder, monkeypatch):
     (folder / "photos/deep/a.livp").touch()
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)  # The progress bar walks the folder too.
-    for command in (["put"], ["put", "--json"], ["encode", "-o", "out"]):
+    for command in (["put"], ["put", "--json"], ["encode", "-o", "out"], ["has"], ["rm"]):
         status, _, errors = await run(*command, "photos/deep")
         assert (status, errors.count("skipped 1 file not recognized as an image: 1 .livp\n")) == (0, 1)
