@@ -44,7 +44,6 @@ class EvictionOrder:
         self._reprieved = sentinel = entries.rows_max + 1
         self._newer[sentinel] = self._older[sentinel] = sentinel
         self._reprieved_bytes = 0
-        self._reprieved_bytes_max = REPRIEVED_SHARE_MAX * capacity_bytes
         self._row_bytes = capacity_bytes // max(1, entries.rows_max)
 
     def load(self, rows: Rows) -> None:
@@ -65,6 +64,12 @@ class EvictionOrder:
         else:
             self._link(row, self._older[_SENTINEL], tick)
 
+    def record_hit(self, row: int, tick: int) -> None:
+        """Count a read, unless it closely follows a miss of a loop, as when a new image is labeled."""
+        written = self._entries.sequences[row]
+        if self.last_used[row] >= written or tick - written > len(self._entries):
+            self.touch(row, tick)
+
     def touch(self, row: int, tick: int) -> None:
         """Make `row` the most recently used."""
         self.remove(row)
@@ -76,10 +81,12 @@ class EvictionOrder:
         if self.last_used[row] == _REPRIEVED:
             self._reprieved_bytes -= self._size_of(row)
 
-    def try_evict(self, is_needed: Callable[[bytes], bool]) -> int:
+    def try_evict(self, is_needed: Callable[[bytes], bool], used_bytes: int) -> int:
         """Remove and return the next victim, or return 0 after `STEPS_MAX` reprieves. There must be an entry."""
+        # On a full file system, the store evicts long before it reaches its capacity.
+        reprieved_bytes_max = REPRIEVED_SHARE_MAX * max(used_bytes, len(self._entries) * self._row_bytes)
         for step in range(STEPS_MAX):
-            is_crowded = self._reprieved_bytes > self._reprieved_bytes_max or not self._newer[_SENTINEL]
+            is_crowded = self._reprieved_bytes > reprieved_bytes_max or not self._newer[_SENTINEL]
             is_recheck = is_crowded or (step < RECHECKS and self._reprieved_bytes > 0)
             row = self._newer[self._reprieved if is_recheck else _SENTINEL]
             key = self._entries.key_at(row)

@@ -166,7 +166,7 @@ class DiskIndex:
     def touch(self, key: bytes, now: float) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
         if row := self.entries.find(key):
-            self._order.touch(row, self.next_sequence())
+            self._order.record_hit(row, self.next_sequence())
             self.history.record(self.entries.sequences[row], now)
 
     def next_sequence(self) -> int:
@@ -197,7 +197,7 @@ class DiskIndex:
         """Do a bounded amount of eviction work, which usually frees one entry. Returns False if the index is empty."""
         if not len(self.entries):
             return False
-        if row := self._order.try_evict(self.reprieve):
+        if row := self._order.try_evict(self.reprieve, self.slots.occupied_bytes):
             self._remove_entry(self.entries.key_at(row), row)
             self.evictions += 1
         return True

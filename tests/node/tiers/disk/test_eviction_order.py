@@ -32,6 +32,7 @@ class Cache:
     """The policy alone, full of an archive of which two thirds were popular."""
 
     def __init__(self):
+        self.room = ENTRIES
         self.table, self.loops, self.needed, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), set(), 0
         self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops)
         self.run_pass([*ARCHIVE, *3 * list(ARCHIVE[ENTRIES // 3 :])])
@@ -39,10 +40,10 @@ class Cache:
     def request(self, name):
         self._tick += 1
         if row := self.table.find(name):
-            self.order.touch(row, self._tick)
+            self.order.record_hit(row, self._tick)
             return True
-        while len(self.table) == ENTRIES:
-            if victim := self.order.try_evict(self.needed.__contains__):
+        while len(self.table) >= self.room:
+            if victim := self.order.try_evict(self.needed.__contains__, self.room * SIZE):
                 self.table.remove(victim)
         row = self.table.add(name)
         self.table.update(row, Entry(SlotLocation(0, 0), 1, self._tick, EntryVersion(0, 0)))
@@ -88,6 +89,11 @@ def test_every_pass_over_each_new_data_set_hits_most_of_what_fits(cache, fractio
         assert min(ratios[1:]) >= 0.85 * fraction
 
 
+def test_loop_that_reads_each_image_twice_in_a_row_keeps_its_share(cache):
+    numbers = sorted(2 * list(range(1000)))
+    assert min([cache.run_pass(numbers) for _ in range(4)][1:]) >= 0.5 + 0.85 * 0.25
+
+
 def test_new_album_displaces_an_abandoned_loop(cache):
     cache.run_pass(3 * list(range(1000)))
     cache.run_pass(range(5000, 5400))
@@ -124,11 +130,13 @@ def test_needed_entries_stay_and_then_go_before_any_other(cache):
     assert cache.count(range(1800, 2300)) == ENTRIES
 
 
-def test_disk_full_of_needed_entries_takes_new_ones(cache):
+@pytest.mark.parametrize("room", [ENTRIES, ENTRIES // 2], ids=["full store", "full file system"])
+def test_disk_full_of_needed_entries_takes_new_ones(cache, room):
+    cache.room = room
     cache.needed.update(map(key, ARCHIVE))
     cache.run_pass(range(1000))
-    assert cache.count(ARCHIVE) == REPRIEVED_SHARE_MAX * ENTRIES
-    assert cache.count(range(900, 1000)) == 100
+    assert cache.count(ARCHIVE) == REPRIEVED_SHARE_MAX * room
+    assert cache.count(range(950, 1000)) == 50
 
 
 @pytest.mark.parametrize("lost", ["history", "order", "damaged order"])
