@@ -10,6 +10,7 @@ Throughout this module, `cluster` is either the node's response or a string that
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -394,9 +395,14 @@ def check_members(cluster: ClusterInfo | str) -> list[Check]:
     if isinstance(cluster, str):
         return []
     checks = []
+    running = {member.name for member in cluster.members if member.state == "alive"}
     for member in cluster.members:
         ok = {"alive": True, "left": None}.get(member.state, False)
         hint = f"check that {_sanitize(member.name)} is powered on and its node is running" if ok is False else ""
+        if member.state == "dead" and member.name in running:
+            hint = _sanitize(
+                f"a new node has this name; forget the old one: edgecache retire {shlex.quote(member.name)}"
+            )
         checks.append(Check(f"member {_sanitize(member.name)}", ok, _sanitize(f"{member.state}, {member.peer}"), hint))
     return checks
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _ENTRY_OVERHEAD_BYTES, _LABEL_OVERHEAD_BYTES = 288, 400
 _SLOT_PADDING = 1.02
 # The disk index may use half of a node's memory, at 97 bytes per entry.
-_MEMORY_BYTES_PER_DISK_ENTRY = 2 * 97
+_MEMORY_BYTES_PER_DISK_ENTRY = 2 * 91
 _BYTES_PER_VALUE = {"int8": 1, "float32": 4}
 _UNITS = ("days", 86_400), ("hours", 3600), ("minutes", 60)
 

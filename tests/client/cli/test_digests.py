@@ -58,7 +58,8 @@ async def test_directory_expands_to_its_images(run: Run, folder: Path) -> None:
     (folder / "more" / "gone.jpg").symlink_to("nowhere")
     (folder / "notes.txt").write_text("not an image")
     status, output, errors = await run("has", ".")
-    assert (status, errors) == (1, "edgecache: ./more/gone.jpg: No such file or directory\n")
+    skipped = "skipped 1 file not recognized as an image: 1 .txt\n"
+    assert (status, errors) == (1, skipped + "edgecache: ./more/gone.jpg: No such file or directory\n")
     assert output == "".join(f"./{n}.jpg  yes  {ROOT}\n" for n in (1, 2, 3)) + "./more/4.jpg  no\n"
     assert (await run("rm", "."))[1] == "".join(f"./{n}.jpg  forgotten\n" for n in (1, 2, 3))
 

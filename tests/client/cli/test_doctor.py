@@ -213,6 +213,12 @@ def test_reports_members_that_are_not_alive() -> None:
     assert "garage" in suspect.hint
 
 
+def test_reflashed_device_is_not_advised_to_be_powered_on() -> None:
+    members = [MemberInfo(state, "garage", state=state) for state in ("alive", "dead")]
+    new, old = check_members(ClusterInfo(BOTH.node, members))
+    assert (new.hint, old.hint) == ("", "a new node has this name; forget the old one: edgecache retire garage")
+
+
 def test_node_response_is_escaped_for_the_terminal() -> None:
     rogue = ClusterInfo(NodeInfo("1", "\x1b[2J", cluster="a\nb"), [MemberInfo("2", "\r", peer="\x07", state="\x1b")])
     checks = [check_node("http://here", rogue), *check_compatibility(rogue, []), *check_members(rogue)]

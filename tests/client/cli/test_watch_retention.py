@@ -36,7 +36,7 @@ def test_frame_size_matches_the_slots_on_disk(shape):
 
 def test_small_frames_are_limited_by_the_disk_index():
     assert watch_retention._MEMORY_BYTES_PER_DISK_ENTRY == INDEX_SHARE * ENTRY_MEMORY_BYTES
-    assert count_frames(node(GIB // 4, 4 * GIB), 1024, 2) == pytest.approx(690_000, rel=0.01)
+    assert count_frames(node(GIB // 4, 4 * GIB), 1024, 2) == pytest.approx(737_000, rel=0.01)
     assert count_frames(node(GIB, 0), 1024, 2) == 1 << 20
 
 
