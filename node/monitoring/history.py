@@ -36,7 +36,8 @@ class TrafficHistory:
 
 def _subtract(end: Traffic, start: Traffic) -> Traffic:
     return Traffic(
-        list(map(sub, end.lookups, start.lookups)),
+        # A miss becomes an encode when that ends, which may be in the next period. Peers reject a negative count.
+        [max(0, count) for count in map(sub, end.lookups, start.lookups)],
         list(map(sub, end.timed, start.timed)),
         list(map(sub, end.latency_us, start.latency_us)),
     )

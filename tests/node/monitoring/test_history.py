@@ -36,3 +36,10 @@ def test_largest_report_fits_in_a_message() -> None:
     activity = messages.Activity("x" * 512, *[2**60] * 7, Report(issues, 1, 1, times, series[0], series, series))
     assert len(head := messages.encode(activity)) < 2**16
     assert messages.decode(activity.kind, head) == activity
+
+
+def test_encode_that_ends_in_the_next_period_causes_no_negative_count():
+    history, zeros = TrafficHistory(0.0), [0] * 6
+    history.advance(FINE_STEP_S, Traffic([0, 0, 0, 0, 0, 1], zeros, zeros))
+    encoded = Traffic([0, 0, 0, 0, 1, 0], zeros, zeros)
+    assert history.series(encoded, FINE_STEP_S)[0] == encoded
