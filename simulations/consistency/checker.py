@@ -12,6 +12,7 @@ import math
 import random
 from collections.abc import Sequence
 
+from ...compat import aio
 from ...node.peers.inconclusive import InconclusiveMiss
 from ...protocol.keys import FeatureKey
 from ..machines import virtual_time
@@ -131,6 +132,9 @@ class HistoryChecker:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
         retainable = await asyncio.gather(*(self._check_key(workload, key) for key in workload.histories))
         current = {value for values in retainable for value in values}
+        for node in self._cluster.nodes:
+            if node.store.sweeps.active:  # A test may have slowed the sweeps down.
+                await aio.wait_for(node.store.sweeps.wait_until_erased(), SETTLE_S)
         for name, content in self._fleet.files():
             if replaced := values_in(content) - current:
                 write = next(write for write in workload.all_writes() if write.value in replaced)
