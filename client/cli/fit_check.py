@@ -58,5 +58,5 @@ class FitCheck:
         return (
             f"the images do not fit in the cache: {amount} of {self._count:,} were evicted, and search will miss them. "
             f"Increase the node's --disk{pooled if self._has_tokens else ' or add a node'}. "
-            "If they do fit but had been cached and evicted before, run the command again."
+            "If they should fit but had been evicted before, run the command again."
         )

@@ -467,7 +467,9 @@ class Lookup:
     async def fetch(self, key: FeatureKey, scope: LookupScope) -> Payload | None:
         """Return an entry for the node's own use, without counting a request. Raises `InconclusiveMiss`."""
         options = LookupOptions(Deadline(self._now, 0.0, FETCH_TIMEOUT_S), scope)
-        found = self.peek(key) or await self.find(key, options, allow_conversion=False)
+        if (payload := self._store.get(key.packed)) is not None:
+            return payload
+        found = await self.find(key, options, allow_conversion=False)
         return None if found is None else found.payload
 
     async def current_stamp(self, key: FeatureKey) -> int:

@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 
 LEAVE_TIMEOUT_S = 1.0
 RETIRE_TIMEOUT_S = 2.0
+# A member gets this long to start and list its disk. A key list that is still missing then may never arrive.
+LISTING_GRACE_S = 300.0
 
 _log = logging.getLogger(__name__)
 
@@ -107,6 +109,7 @@ class Roster:
         self._network = network
         self._versions = validity.versions
         self._has_state = False
+        self._last_arrival_at = asyncio.get_running_loop().time()
         self._next_merge: asyncio.Handle | None = None
         self._sweep = sweep
         self._listener = listener
@@ -173,6 +176,15 @@ class Roster:
             on_change=self._on_members_changed,
             on_round_trip=listener.on_round_trip,
         )
+
+    def may_be_held(self, key: bytes) -> bool:
+        """Return whether any member holds `key`, even one that is away, or it is too soon after a start to tell."""
+        if key in self._store or not self._store.is_disk_readable or self.directory.is_held(key):
+            return True
+        if asyncio.get_running_loop().time() > self._last_arrival_at + LISTING_GRACE_S:
+            return False
+        is_listed = self.directory.last_version_of
+        return bool(self.directory_sync.unsynced_peers()) or not all(map(is_listed, self.known.absent()))
 
     # Lifecycle
 
@@ -352,6 +364,7 @@ class Roster:
             if member.state is MemberState.ALIVE:
                 self.sync.mark_responsive(member.id)
                 self.known.record_arrival(member)
+                self._last_arrival_at = asyncio.get_running_loop().time()
                 self._listener.on_member_up(member)
             else:
                 self._listener.on_member_down(member)

@@ -443,6 +443,8 @@ class TieredStore:
             self.on_put(key)
         if is_unchanged:
             self.memory.touch(key)  # The lower tiers already have the same bytes.
+            if self.disk is not None:
+                self.disk.tier.touch(key)
             is_stored, skip_disk = True, self.is_on_disk(key) or self.doorkeeper is not None
         elif is_copy and key not in self:
             is_stored, skip_disk = self._put_copy(payload, hints), True
@@ -510,18 +512,22 @@ class TieredStore:
 
     def _note_if_unwritten(self, key: bytes) -> None:
         assert self.disk is not None
-        if key not in self.disk.tier and key in self.memory:
+        if key not in self.disk.tier and (payload := self.memory.peek(key)) is not None:
             self._unwritten.add(key)
+            if self.disk.tier.reprieve(key):  # A label whose features have returned must survive a crash again.
+                self.demote(payload)
 
     def should_demote(self, payload: Payload) -> bool:
         """Return whether an entry in memory needs a place on disk.
 
-        One that has aged out of the disk unread must not return, because it would displace a newer one.
+        One that has aged out of the disk unread must not return, because it would displace a newer one. A label
+        returns if it is needed again.
         """
         key = payload.key.packed
         if self.disk is None or key in self.disk.tier:
             return False
-        return not self.disk.tier.evictions or key in self._unwritten or key in self._pending_accesses
+        is_recent = key in self._unwritten or key in self._pending_accesses
+        return is_recent or not self.disk.tier.evictions or self.disk.tier.reprieve(key)
 
     def _on_memory_eviction(self, payload: Payload) -> None:
         if self.should_demote(payload):

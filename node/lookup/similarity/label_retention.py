@@ -23,9 +23,16 @@ class LabelRetention:
     """Decides whether an eviction victim gets a second chance."""
 
     def __init__(
-        self, find_encoder: Callable[[bytes], EncoderIdentity | None], is_stored: Callable[[bytes], bool]
+        self,
+        find_encoder: Callable[[bytes], EncoderIdentity | None],
+        is_stored: Callable[[bytes], bool],
+        knows_encoders: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`find_encoder` looks up an encoder digest, and `is_stored` tests whether any member holds a packed key."""
+        """`find_encoder` looks up an encoder digest, and `is_stored` tests whether any member holds a packed key.
+
+        Until a starting node `knows_encoders`, an entry of any unknown one may be a label.
+        """
+        self._knows_encoders = knows_encoders
         self._find_encoder = find_encoder
         self._is_stored = is_stored
         self._reprieves = REPRIEVES_MAX
@@ -33,7 +40,9 @@ class LabelRetention:
     def is_needed(self, key: bytes) -> bool:
         """Return whether `key` is a label record whose features some member holds."""
         encoder = self._find_encoder(key[DIGEST_BYTES:])
-        labeled = None if encoder is None else labeled_encoder(encoder)
+        if encoder is None:
+            return not self._knows_encoders()
+        labeled = labeled_encoder(encoder)
         return labeled is not None and self._is_stored(key[:DIGEST_BYTES] + labeled)
 
     def reprieve(self, key: bytes) -> bool:

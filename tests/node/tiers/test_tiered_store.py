@@ -220,6 +220,12 @@ async def test_entry_that_aged_out_of_the_disk_is_demoted_only_after_a_hit(is_sh
     assert [entry.key.packed in disk for entry in (unread, read, refused)] == [False, True, True]
 
 
+async def test_repeated_put_counts_as_a_use_on_disk(harness: Harness) -> None:
+    for _ in range(2):
+        harness.tiers.put(payload(1))
+    assert harness.disk.touched == [payload(1).key.packed]
+
+
 async def test_memory_demotes_what_the_disk_has_lost(harness: Harness) -> None:
     entries = [payload(image) for image in range(3)]
     harness.tiers.put(entries[0])

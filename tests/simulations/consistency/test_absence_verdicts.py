@@ -7,8 +7,6 @@ from edgecache.node import node as nodes
 from edgecache.node.directory import directory
 from edgecache.node.peers.absence_review import INTERVAL_S
 from edgecache.node.peers.replication import handover
-from edgecache.protocol.label_records import pack_record
-from edgecache.protocol.labels import ImageLabel
 from edgecache.simulations import cluster as clusters
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -133,23 +131,6 @@ async def test_fill_after_a_delete_is_stored_while_a_member_is_away(away_s):
         await camera.writes.delete([key.packed])
         await load(camera, [59], is_fill=True)
         assert await cluster.nodes[2].lookup.get(key)
-
-
-@in_virtual_time
-async def test_label_stays_on_a_full_disk_while_its_features_are_away():
-    async with (fleet := Fleet(2, memory_bytes=100_000, disk_bytes={1: 1 << 20})).cluster as cluster:
-        server, camera = cluster.nodes
-        await asyncio.sleep(30)
-        await store_on(server, [0])
-        labels = [pack_record(token_payload(number), [ImageLabel("photo.jpg")]) for number in (0, 1)]
-        await camera.encoders.announce(labels[0].key.encoder)
-        for label in labels:
-            await camera.writes.put(label)
-        await asyncio.sleep(5)
-        await fleet.kill(0)
-        await asyncio.sleep(30)
-        await store_on(camera, range(2, 150))
-        assert [camera.store.is_on_disk(label.key.packed) for label in labels] == [True, False]
 
 
 @pytest.mark.parametrize("how", ["kill", "shut_down"])

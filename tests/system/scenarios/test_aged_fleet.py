@@ -82,7 +82,7 @@ def test_device_with_single_copies_stops_only_complete_listings(site):
     for command in "edgecache ls", f"edgecache similar --encoder patches {folder}/0000.jpg":
         failed = camera.run(command)
         assert (failed.returncode, "--partial" in failed.stderr) == (1, True)
-        assert "server" in camera.succeed(f"{command} --partial").stderr
+        assert " may be " in camera.succeed(f"{command} --partial").stderr
     camera.succeed(f"sh -c '{guide('backup.md', 'edgecache export backup-')}'")
     assert "server" in camera.succeed(f"python {ROOT}/examples/nightly_backup.py backups").stderr
     assert camera.run("edgecache export complete --partial").returncode == 1
