@@ -113,6 +113,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         try:
             first = nodes.start("--name", "camera-1", *defaults, "--encoder", PRESET)
             nodes.start("--name", "camera-2", *defaults, "--no-encoder", "--seed", first.peer)
+            first.until_loaded()
             assert process.stdout is not None
             process.stdout.readline()
             yield Running(nodes, programs)
