@@ -296,7 +296,7 @@ class DiskStore:
         return index.entries.keys_at(await self._threads.read(index.accessed_rows, index.history.copy()))
 
     def touch(self, key: bytes) -> None:
-        """Record an access to `key` in any tier. Unknown keys are ignored."""
+        """Record an access to `key` in any tier."""
         self._index.touch(key, self._now())
 
     # Reads

@@ -65,9 +65,10 @@ class EvictionOrder:
             self._link(row, self._older[_SENTINEL], tick)
 
     def record_hit(self, row: int, tick: int) -> None:
-        """Count a read, unless it closely follows a miss of a loop, as when a new image is labeled."""
+        """Count a read, except the first that closely follows a miss of a loop, as when a new image is labeled."""
         written = self._entries.sequences[row]
-        if self.last_used[row] >= written or tick - written > len(self._entries):
+        follows_miss = self.last_used[row] < written and tick - written <= len(self._entries)
+        if not follows_miss or self._loops.record_hit(self._entries.key_at(row)):
             self.touch(row, tick)
 
     def touch(self, row: int, tick: int) -> None:

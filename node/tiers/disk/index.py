@@ -164,10 +164,12 @@ class DiskIndex:
     # Updates
 
     def touch(self, key: bytes, now: float) -> None:
-        """Record an access to `key` in any tier. Unknown keys are ignored."""
+        """Record an access to `key` in any tier."""
         if row := self.entries.find(key):
             self._order.record_hit(row, self.next_sequence())
             self.history.record(self.entries.sequences[row], now)
+        else:
+            self._loops.record_hit(key)
 
     def next_sequence(self) -> int:
         """Allocate and return the next record sequence number."""

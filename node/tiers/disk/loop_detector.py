@@ -15,7 +15,12 @@ from xxhash import xxh3_64_intdigest
 from ....protocol.keys import DIGEST_BYTES
 
 GHOSTS_MAX = 4096  # About 1 MB.
+# A store keeps one ghost per this much capacity, so that the ghosts of a tiny one still fit in its order file.
+CAPACITY_PER_GHOST_BYTES = 2048
 ENCODERS_MAX = 64
+# A loop may read a new entry once more, to label it. An entry that is read this often is popular instead.
+POPULAR_HITS_MIN = 2
+HIT_COUNTS_MAX = 4096
 # Ghosts cover this many times the capacity. A longer loop would gain little, and more old albums would pass for one.
 HORIZON = 5
 RETURNING_SHARE_MIN = 0.9
@@ -52,7 +57,9 @@ class LoopDetector:
         self._ghosts: OrderedDict[int, Ghost] = OrderedDict()
         self._ghost_bytes = 0
         self._horizon_bytes = HORIZON * capacity_bytes
-        self._sample_bytes = self._horizon_bytes // GHOSTS_MAX + 1
+        self._ghosts_max = min(GHOSTS_MAX, capacity_bytes // CAPACITY_PER_GHOST_BYTES + 1)
+        self._hit_counts: OrderedDict[int, int] = OrderedDict()
+        self._sample_bytes = self._horizon_bytes // self._ghosts_max + 1
         self._window_bytes = WINDOW_SHARE * capacity_bytes
 
     def ghosts(self) -> list[Ghost]:
@@ -68,11 +75,21 @@ class LoopDetector:
         if (key_hash := self._sample(key, size)) is not None:
             self._add(Ghost(key_hash, max(size, self._sample_bytes), last_used))
 
+    def record_hit(self, key: bytes) -> bool:
+        """Count a read of a key that the store lacks or is about to evict, and return whether the key is popular."""
+        key_hash = xxh3_64_intdigest(key)
+        self._hit_counts[key_hash] = hits = self._hit_counts.pop(key_hash, 0) + 1
+        if len(self._hit_counts) > HIT_COUNTS_MAX:
+            self._hit_counts.popitem(last=False)
+        return hits >= POPULAR_HITS_MIN
+
     def record_miss(self, key: bytes, size: int, tick: int) -> float:
         """Record that `key` enters the store.
 
         If it is part of a loop, return the ticks within which that loop reads each of its entries. Otherwise return 0.
         """
+        if self._hit_counts.pop(xxh3_64_intdigest(key), 0) >= POPULAR_HITS_MIN:
+            return 0
         encoder = key[DIGEST_BYTES:]
         if (key_hash := self._sample(key, size)) is not None:
             ghost = self._pop(key_hash)
@@ -105,7 +122,7 @@ class LoopDetector:
         self._pop(ghost.key_hash)
         self._ghosts[ghost.key_hash] = ghost
         self._ghost_bytes += ghost.weight_bytes
-        while self._ghost_bytes > self._horizon_bytes or len(self._ghosts) > GHOSTS_MAX:
+        while self._ghost_bytes > self._horizon_bytes or len(self._ghosts) > self._ghosts_max:
             self._pop(next(iter(self._ghosts)))
 
     def _pop(self, key_hash: int) -> Ghost | None:

@@ -20,7 +20,7 @@ from benchmarks import full_disk
 
 from .test_disk_store import MIB, open_store
 
-ENTRIES, SIZE = 500, 1000
+ENTRIES, SIZE = 500, 20_000
 ARCHIVE = range(10**6, 10**6 + ENTRIES)
 
 
@@ -92,6 +92,16 @@ def test_every_pass_over_each_new_data_set_hits_most_of_what_fits(cache, fractio
 def test_loop_that_reads_each_image_twice_in_a_row_keeps_its_share(cache):
     numbers = sorted(2 * list(range(1000)))
     assert min([cache.run_pass(numbers) for _ in range(4)][1:]) >= 0.5 + 0.85 * 0.25
+
+
+def test_popular_entries_get_a_place_during_a_loop(cache):
+    cache.run_pass(3 * list(range(1000)))
+    on_disk, in_memory, plain = [number for number in range(1000) if not cache.count([number])][:3]
+    cache.run_pass(3 * [on_disk])
+    for _ in range(2):
+        cache.loops.record_hit(key(in_memory))
+    cache.run_pass([in_memory, plain, *range(300, 400)])
+    assert [cache.count([number]) for number in (on_disk, in_memory, plain)] == [1, 1, 0]
 
 
 def test_new_album_displaces_an_abandoned_loop(cache):
