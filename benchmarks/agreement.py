@@ -27,6 +27,7 @@ import aiohttp
 import edgecache
 import numpy as np
 from edgecache.encoder.presets import PRESETS
+from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.protocol.keys import digest_of
 from edgecache.simulations.machines import virtual_time
 from edgecache.simulations.machines.devices import DEVICES, DeviceProfile
@@ -157,12 +158,13 @@ async def _calibrate(model: str, running: list[RunningNode], send: Send, images:
     message_s = max(0.0, statistics.median(peer) - response_s) / 4
     encode_s = statistics.median(encoder) - response_s - 4 * message_s
     return replace(DEVICES["x86-mini-pc"], name="this machine", encode_s={model: encode_s},
-                   answer_s=response_s, message_s=message_s)  # fmt: skip
+                   answer_s=response_s, message_s=message_s, cores=1)  # fmt: skip
 
 
 def simulated(record: RunRecord, ids: list[str], device: DeviceProfile) -> RunRecord:
     """Replay the requests of a real run on simulated nodes."""
-    return virtual_time.run(World(record.scenario, record.requests, device=device, ids=ids).run())
+    world = World(record.scenario, record.requests, device=device, ids=ids, delegate=DelegationPolicy.NEVER)
+    return virtual_time.run(world.run())
 
 
 def side(record: RunRecord) -> Side:

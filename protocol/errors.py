@@ -66,5 +66,9 @@ class EncoderUnavailable(EdgeCacheError):
         self.retry_after_s = retry_after_s
 
 
+class EncoderBusy(EncoderUnavailable):
+    """The encoder's queue has no room for the image."""
+
+
 class StaysHere(EncoderUnavailable):
     """This node cannot encode the image and is not allowed to forward it to another node."""

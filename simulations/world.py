@@ -111,8 +111,9 @@ class World:
         *,
         device: DeviceProfile | None = None,
         ids: Sequence[str] = (),
+        delegate: DelegationPolicy = DelegationPolicy.ALWAYS,
     ) -> None:
-        """Set up a simulation. Pass the `device` profile and `ids` of real nodes to compare it with a real cluster."""
+        """Set up a simulation. To compare it with real nodes, pass their `device` profile, `ids` and `delegate`."""
         if not len(requests):
             raise InvalidValue(f"{scenario.workload} has no request within {scenario.hours:g} h")
         self.devices = scenario.nodes
@@ -141,11 +142,11 @@ class World:
             disk=lambda index: self._disks[index] if scenario.disk_bytes else None,
             cloud=lambda index: self._create_cloud_tier(index) if scenario.cloud else None,
             pack=lambda index: self._model(self._versions[index]).pack,
-            delegate=DelegationPolicy.ALWAYS if scenario.helper else DelegationPolicy.NEVER,
+            delegate=delegate,
             standalone=scenario.standalone,
         )
-        # A simulated image is just its digest. Pad it to a realistic size if it may be sent to the helper.
-        self._image_padding = bytes(max(0, scenario.image_bytes - DIGEST_BYTES)) if scenario.helper else b""
+        # A simulated image is just its digest. Pad it to a realistic size if it may be delegated.
+        self._image_padding = b"" if scenario.standalone else bytes(max(0, scenario.image_bytes - DIGEST_BYTES))
         count = len(requests)
         self.record = RunRecord(scenario, requests, np.full(count, -1, np.int8), np.zeros(count))
         self._keys: dict[tuple[int, str], FeatureKey] = {}
@@ -322,7 +323,10 @@ class World:
         encode_s = self._device_profile(index).encode_s[self._scenario.timed_model]
         model = self._model(self._versions[index])
         times_s = sample_encode_times(encode_s, self._scenario.seed, index)
-        return DeviceEncoder(model, encode_s, lambda image: image[:DIGEST_BYTES], is_packed_later=True, times_s=times_s)
+        lanes = self._device_profile(index).lanes(self._scenario.timed_model)
+        return DeviceEncoder(
+            model, encode_s, lambda image: image[:DIGEST_BYTES], is_packed_later=True, times_s=times_s, lanes=lanes
+        )
 
     def _create_cloud_tier(self, index: int) -> CloudTier:
         return CloudTier(

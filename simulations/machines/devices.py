@@ -26,6 +26,7 @@ MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
         "siglip2-base": (197, 768),
     }
 )
+_PRESETS = "dinov2-small", "siglip-base", "siglip2-base"
 
 
 class Source(NamedTuple):
@@ -55,6 +56,13 @@ class DeviceProfile:
     """The CPU time to send or parse one peer message."""
     sources: Mapping[str, Source]
     """The source of each model's inference time, and of "encode_watts", "answer_ms", "message_ms" and "disk"."""
+    cores: int = 4
+    """How many images the CPU encodes at once."""
+    has_accelerator: bool = False
+    """Whether the models other than the presets run on a GPU or NPU, which takes one image at a time."""
+
+    def lanes(self, model: str) -> int:
+        return 1 if self.has_accelerator and model not in _PRESETS else self.cores
 
     def describe(self, model: str) -> dict[str, dict[str, Any]]:
         """Return the value and source of each figure that a simulation of `model` uses."""
@@ -166,6 +174,7 @@ _PROFILES = (
             "siglip-base": 0.322,
             "siglip2-base": 0.203,
         },
+        has_accelerator=True,
         encode_watts=8.0,
         memory_bytes=2 * _GIB,
         disk_seek_s=0.0001,
@@ -219,6 +228,7 @@ _PROFILES = (
             "siglip-base": 0.322,
             "siglip2-base": 0.203,
         },
+        has_accelerator=True,
         encode_watts=3.0,
         memory_bytes=1 * _GIB,
         disk_seek_s=0.0002,

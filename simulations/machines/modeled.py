@@ -28,10 +28,11 @@ from ...node.tiers.memory import arena
 from ...node.tiers.memory.memory_store import HeapAllocator, MemoryStore
 from ...protocol import payload as payloads
 from ...protocol import shared_memory
-from ...protocol.errors import EncoderUnavailable, UndecodableImage
+from ...protocol.errors import EncoderBusy, UndecodableImage
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Codec, EntryVersion, Payload, read_entry_version
 from ...protocol.quantization import CODE_MAX
+from .lanes import slowdown
 
 WAITING_IMAGES_MAX = 64  # The same as the real encoder worker's queue limit.
 # The standard deviation of the logarithm of 100 encode times of dinov2-small, on two busy x86 cores.
@@ -229,8 +230,9 @@ class CompactMemoryStore(MemoryStore):
 class SimulatedEncoder(ABC):
     """A node's local encoder that has no model to load and no worker process."""
 
-    def __init__(self, description: Description, encode_s: float) -> None:
+    def __init__(self, description: Description, encode_s: float, lanes: int = WAITING_IMAGES_MAX) -> None:
         self.known = description
+        self.lanes = lanes
         self.spec = description.identity.name
         self.encode_s = encode_s
         self.encoded: list[bytes] = []
@@ -277,7 +279,10 @@ class ModeledEncoder(SimulatedEncoder):
 
 
 class DeviceEncoder(SimulatedEncoder):
-    """A simulated local encoder that processes a bounded queue of images serially, taking `encode_s` on average."""
+    """A simulated local encoder with a bounded queue, which takes `encode_s` on average for a lone image.
+
+    Like a preset, it runs up to `lanes` images at once and divides its cores among them.
+    """
 
     def __init__(
         self,
@@ -287,6 +292,7 @@ class DeviceEncoder(SimulatedEncoder):
         *,
         is_packed_later: bool = False,
         times_s: Iterator[float] | None = None,
+        lanes: int = 1,
     ) -> None:
         """Create an encoder that returns the features of `model`.
 
@@ -295,23 +301,46 @@ class DeviceEncoder(SimulatedEncoder):
             is_packed_later: Return a placeholder array, because the caller uses `FeatureModel.pack`.
             times_s: The duration of each encode, usually from `sample_encode_times`. The default has no jitter.
         """
-        super().__init__(model.description, encode_s)
+        super().__init__(model.description, encode_s, lanes)
         self._times_s = times_s or repeat(encode_s)
         self.model = model
         self._is_packed_later = is_packed_later
         self._digest = digest
-        self._lock = asyncio.Lock()
+        self._free_lanes = asyncio.Semaphore(lanes)
+        self._running = 0
+        self._changed: asyncio.Future[None] | None = None
         self._waiting = 0
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
         """Return the (tokens, dim) features of `image`. Raises `EncoderUnavailable` if the queue is full."""
         if self._waiting >= WAITING_IMAGES_MAX:
-            raise EncoderUnavailable(f"the encoder queue is full ({WAITING_IMAGES_MAX} images)", retry_after_s=1)
+            raise EncoderBusy(f"the encoder queue is full ({WAITING_IMAGES_MAX} images)", retry_after_s=1)
         self._waiting += 1
         try:
-            async with self._lock:
-                await asyncio.sleep(next(self._times_s))
+            async with self._free_lanes:
+                await self._compute(next(self._times_s))
         finally:
             self._waiting -= 1
         self.encoded.append(self._digest(image))
         return self.model.placeholder if self._is_packed_later else self.model.array(self._digest(image))
+
+    async def _compute(self, work_s: float) -> None:
+        """Sleep for an image that would take `work_s` alone, at a speed that follows the number of running images."""
+        loop = asyncio.get_running_loop()
+        self._count_running(1)
+        try:
+            while True:
+                self._changed = self._changed or loop.create_future()
+                began, factor = loop.time(), slowdown(self._running)
+                has_changed, _ = await asyncio.wait([self._changed], timeout=max(0.0, work_s * factor))
+                if not has_changed:
+                    return
+                work_s -= (loop.time() - began) / factor
+        finally:
+            self._count_running(-1)
+
+    def _count_running(self, change: int) -> None:
+        self._running += change
+        if self._changed is not None:
+            self._changed.set_result(None)
+            self._changed = None

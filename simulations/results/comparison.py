@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from .. import processes
+from ..machines.lanes import replay_encodes
 from ..machines.modeled import WAITING_IMAGES_MAX, sample_encode_times
 from ..record import Meter, Outcome, RunRecord
 from ..replay import load_requests
@@ -75,16 +75,11 @@ def _replay_without_cache(local: RunRecord) -> RunRecord:
     scenario, requests, profile = local.scenario, local.requests, local.scenario.profile
     outcomes = np.where(local.outcomes == Outcome.DOWN, Outcome.DOWN, Outcome.ENCODER).astype(np.int8)
     latencies = np.zeros(len(requests))
-    completions: list[deque[float]] = [deque() for _ in range(scenario.devices)]
-    mean_s = profile.encode_s[scenario.timed_model]
-    times_s = [sample_encode_times(mean_s, scenario.seed, device) for device in range(scenario.devices)]
-    for index in np.flatnonzero(outcomes == Outcome.ENCODER):
-        now, queue = float(requests.times[index]), completions[requests.devices[index]]
-        while queue and queue[0] <= now:
-            queue.popleft()
-        if len(queue) == WAITING_IMAGES_MAX:
-            outcomes[index] = Outcome.FAILED
-        else:
-            queue.append((queue[-1] if queue else now) + next(times_s[requests.devices[index]]))
-            latencies[index] = queue[-1] - now  # Without a cache there is no round trip to a node.
+    mean_s, lanes = profile.encode_s[scenario.timed_model], profile.lanes(scenario.timed_model)
+    for device in range(scenario.devices):  # Without a cache there is no round trip to a node.
+        mask = (requests.devices == device) & (outcomes == Outcome.ENCODER)
+        times_s = sample_encode_times(mean_s, scenario.seed, device)
+        latencies[mask] = replay_encodes(requests.times[mask], times_s, lanes, WAITING_IMAGES_MAX)
+    is_refused = np.isnan(latencies)
+    outcomes[is_refused], latencies[is_refused] = Outcome.FAILED, 0.0
     return RunRecord(scenario, requests, outcomes, latencies, meters=[Meter(int((outcomes == Outcome.ENCODER).sum()))])

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..machines.cloud import slow_start_s
+from ..machines.lanes import replay_encodes
 from ..machines.links import LINKS
 from ..machines.modeled import sample_encode_times
 from ..machines.models import get_model
@@ -132,14 +133,14 @@ def describe_scenario(scenario: Scenario) -> dict[str, Any]:
 
 
 def always_encode_latencies(record: RunRecord) -> NDArray[np.float64]:
-    """Return each request's latency in seconds if every device encoded all of its images serially, without a cache."""
+    """Return each request's latency in seconds if every device encoded all of its images, without a cache."""
     device = record.scenario.profile
-    encode_s = device.encode_s[record.scenario.timed_model]
+    encode_s, lanes = device.encode_s[record.scenario.timed_model], device.lanes(record.scenario.timed_model)
     latencies = np.zeros(len(record.requests))
     for number in range(record.scenario.devices):
         mask = record.requests.devices == number
-        times_s = np.fromiter(sample_encode_times(encode_s, record.scenario.seed, number), np.float64, int(mask.sum()))
-        latencies[mask] = _queue_latencies(record.requests.times[mask], times_s) + device.answer_s
+        times_s = sample_encode_times(encode_s, record.scenario.seed, number)
+        latencies[mask] = replay_encodes(record.requests.times[mask], times_s, lanes) + device.answer_s
     return latencies
 
 
