@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
@@ -12,14 +13,13 @@ from .errors import NoNodeAnswers
 from .puts import PutBatch, PutRequest
 
 if TYPE_CHECKING:
+    from ..common.window import SlidingWindow
     from .execution import Executor
     from .images.snapshot import HashedImage
 
-# This many images are held in memory and uploaded together, which keeps a node's encoder busy.
-UPLOADS_MAX = 8
-# For the user's own function, this many are held in memory and looked up together.
+# For the user's own function, this many images are held in memory and looked up together.
 LOOKUPS_MAX = 64
-# A group of either kind ends once its images exceed this size.
+# Such a group ends once its images exceed this size.
 GROUP_BYTES_MAX = 128 * 1024 * 1024
 
 Progress: TypeAlias = Callable[[int], object]
@@ -70,7 +70,6 @@ async def encode_all(
     images: Iterable[Any],
     snapshot: Callable[[Any], Awaitable[HashedImage]],
     encode_group: Callable[[list[HashedImage], Progress], Awaitable[list[_T | Exception]]],
-    group_max: int,
     progress: Progress | None,
 ) -> list[_T | Exception]:
     """Encode `images` in groups. Each is copied before the next is requested, as cameras reuse buffers."""
@@ -89,28 +88,65 @@ async def encode_all(
             report(1)
             continue
         group[position] = copy
-        if len(group) >= group_max or sum(each.nbytes for each in group.values()) >= GROUP_BYTES_MAX:
+        if len(group) >= LOOKUPS_MAX or sum(each.nbytes for each in group.values()) >= GROUP_BYTES_MAX:
             await finish()
     if group:
         await finish()
     return results
 
 
-async def upload_group(
-    upload: Callable[[HashedImage], Awaitable[_T]], executor: Executor, images: list[HashedImage], report: Progress
+async def upload_all(
+    images: Iterable[Any],
+    snapshot: Callable[[Any], Awaitable[HashedImage]],
+    upload: Callable[[HashedImage], Awaitable[_T]],
+    window: SlidingWindow,
+    executor: Executor,
+    progress: Progress | None,
 ) -> list[_T | Exception]:
-    """Upload `images` concurrently, and return each one's features or error."""
+    """Pass `images` through `window`, and return each one's features or error.
 
-    async def upload_all() -> list[_T | Exception]:
-        tasks = [asyncio.ensure_future(_capture(upload(image))) for image in images]
-        try:
-            return await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
+    The uploads run on the event loop, while the iterator and `progress` run on the caller's thread.
+    """
+    results: list[Any] = []
+    finished: deque[tuple[int, asyncio.Future[_T | Exception]]] = deque()
+    report, pending = _check_progress(progress), 0
 
-    results = await executor.wait(upload_all())
-    report(len(results))
+    async def upload_one(image: HashedImage) -> _T | Exception:
+        return await _capture(upload(image))
+
+    async def start(position: int, image: HashedImage) -> None:
+        while not window.has_room(image.nbytes):
+            await window.wait()
+        call = window.start(upload_one(image), image.nbytes)
+        call.add_done_callback(lambda done: finished.append((position, done)))
+
+    async def wait_for_result() -> None:
+        if not finished:
+            await window.wait()
+
+    def collect() -> int:
+        count = len(finished)
+        for _ in range(count):
+            position, call = finished.popleft()
+            results[position] = call.result()
+            report(1)
+        return count
+
+    try:
+        for position, image in enumerate(_iterate("images", images)):
+            results.append(copy := await _capture(snapshot(image)))
+            if isinstance(copy, Exception):
+                report(1)
+                continue
+            pending += 1
+            await executor.wait(start(position, copy))
+            pending -= collect()
+        while pending:
+            await executor.wait(wait_for_result())
+            pending -= collect()
+    finally:
+        if pending:
+            await executor.wait(window.cancel())
     return results
 
 

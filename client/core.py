@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..common.variables import warn_about_unknown_variables
+from ..common.window import SlidingWindow
 from ..protocol.features import Features, to_input_tensor
 from ..protocol.keys import FeatureKey, check_names
 from ..protocol.namespaces import Namespace
@@ -103,9 +105,10 @@ class ClientCore:
         snapshot = partial(identify, for_node=encode is None, executor=executor)
         if encode is not None:
             compute = partial(self.local_encoding.encode_group, options=options, encode=encode, executor=executor)
-            return await bulk.encode_all(images, snapshot, compute, bulk.LOOKUPS_MAX, progress)
-        upload_group = partial(bulk.upload_group, SingleModelEncoding(self._node_encoding, options).encode, executor)
-        return await bulk.encode_all(images, snapshot, upload_group, bulk.UPLOADS_MAX, progress)
+            return await bulk.encode_all(images, snapshot, compute, progress)
+        window = SlidingWindow()
+        encoding = SingleModelEncoding(self._node_encoding, replace(options, window=window))
+        return await bulk.upload_all(images, snapshot, encoding.encode, window, executor, progress)
 
     async def put_many(
         self,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, TypeVar
 
+from ..common.window import SlidingWindow
 from ..protocol import messages
 from ..protocol import payload as payloads
 from ..protocol.features import Features
@@ -46,6 +47,8 @@ class RequestOptions:
     """On a miss, follow a link that promises at least this cosine similarity."""
     is_query: bool = False
     """Whether the image is only a search query, which must not become a search result."""
+    window: SlidingWindow | None = field(default=None, compare=False)
+    """The window of the bulk job that an image belongs to, or None for an interactive one."""
 
     def query(self) -> dict[str, str]:
         """Return the HTTP query parameters that select the encoder and the minimum fidelity."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from ..protocol.features import Features
 from ..protocol.frames import Buffer
 from ..protocol.http import (
     BATCH_BYTES_MAX,
+    PRIORITY_BULK,
+    PRIORITY_HEADER,
     TIMEOUT_HEADER,
     VERSION_2,
     BatchMediaType,
@@ -33,7 +36,7 @@ from .transports.payload_decoder import SocketResponse
 from .transports.socket import SocketTransport
 
 if TYPE_CHECKING:
-    from .transports.http import HttpTransport
+    from .transports.http import HttpResponse, HttpTransport
     from .transports.shared_memory import SharedMemoryTransport
 
 JSON_HEADERS = {"Content-Type": "application/json"}
@@ -411,12 +414,24 @@ class EncodeRequest(Request[Features]):
     options: RequestOptions
 
     async def send_http(self, http: HttpTransport) -> None:
+        headers = {**_ACCEPT_PAYLOAD, "Content-Type": "application/octet-stream", **self.options.headers()}
+        window, started_at = self.options.window, time.monotonic()
+        if window is not None:
+            headers[PRIORITY_HEADER], size_at_start = PRIORITY_BULK, window.size
+
+        def parse(response: HttpResponse) -> Features:
+            features = responses.parse_features(response, self.digest, self.options)
+            if window is not None:
+                expected_s = (time.monotonic() - started_at) * window.size / size_at_start
+                window.adapt(*responses.parse_window(response), expected_s / http.timeout_s)
+            return features
+
         self.result = await http.request(
             "POST",
             "/v1/features",
-            lambda response: responses.parse_features(response, self.digest, self.options),
+            parse,
             query=self.options.query(),
-            headers={**_ACCEPT_PAYLOAD, "Content-Type": "application/octet-stream", **self.options.headers()},
+            headers=headers,
             body=self.image,
             bytes_max=_RESPONSE_BYTES_MAX,
             is_quick=False,

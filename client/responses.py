@@ -13,9 +13,11 @@ from urllib.parse import unquote
 
 import msgspec
 
+from ..common.window import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MIN
 from ..protocol import api
 from ..protocol.errors import CorruptPayload, InvalidValue
 from ..protocol.features import Features
+from ..protocol.http import WINDOW_BYTES_HEADER, WINDOW_IMAGES_HEADER
 from ..protocol.keys import parse_digest
 from ..protocol.messages import ClientStored
 from ..protocol.tensor_files import InvalidTensor, safetensors_entries
@@ -47,6 +49,14 @@ def identify_encoder(result: object) -> EncoderName | None:
         encoders = (EncoderName.from_identity(features.key.encoder) for features in result.values())
         return next((encoder for encoder in encoders if encoder.is_model), None)
     return None
+
+
+def parse_window(response: HttpResponse) -> tuple[int, int]:
+    """Return the images and bytes that a bulk job should have in flight. A node of 0.2.0 suggests nothing."""
+    try:
+        return int(response.headers[WINDOW_IMAGES_HEADER]), int(response.headers[WINDOW_BYTES_HEADER])
+    except (KeyError, ValueError):
+        return IN_FLIGHT_MIN, IN_FLIGHT_BYTES_MAX
 
 
 def parse_features(response: HttpResponse, digest: bytes, options: RequestOptions) -> Features:

@@ -41,6 +41,8 @@ class Settings:
     """The energy costs to weigh against latency."""
     delegate: DelegationPolicy = DelegationPolicy.AUTO
     """When to delegate encoding to another member."""
+    accepts_bulk: bool = True
+    """Whether to encode the bulk images of other members."""
     share_with: int | None = None
     """The ID of a group that may map this node's memory, in addition to the node's own user."""
     max_age_s: float | None = None

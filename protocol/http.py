@@ -73,6 +73,12 @@ UPLOAD_IMAGE_BYTES_MAX = 256 * 1024 * 1024
 NAMESPACE_HEADER = "EdgeCache-Namespace"  # A header, because query strings end up in logs.
 
 
+PRIORITY_HEADER = "EdgeCache-Priority"
+PRIORITY_INTERACTIVE, PRIORITY_BULK = "interactive", "bulk"
+# The response to a bulk image suggests how many images, and how many bytes of them, its job should have in flight.
+WINDOW_IMAGES_HEADER = "EdgeCache-Window-Images"
+WINDOW_BYTES_HEADER = "EdgeCache-Window-Bytes"
+
 PROBLEM_TYPE = "application/problem+json"
 # On a 503, the value `never` instructs the client not to send the image to another node.
 DELEGATE_HEADER = "EdgeCache-Delegate"

@@ -22,6 +22,7 @@ class FakeEncoder:
     """A deterministic encoder with output shape (4, 8). It waits for `gate` and then raises `error`, if set."""
 
     is_finishing = False
+    lanes = 8
 
     def __init__(self, identity: EncoderIdentity = OWN, *, is_loaded: bool = True) -> None:
         """Without `is_loaded`, the identity is unknown until `describe` is called, which raises `load_error` if set."""

@@ -34,7 +34,8 @@ MORE = {
     "storage.md#disk": ("disk", "disk_admit"),
     "storage.md#eviction": ("eviction",),
     "cloud.md": ("cloud", "role"),
-    "encoders.md": ("encoder", "device", "delegate", "convert"),
+    "encoders.md": ("encoder", "device", "convert"),
+    "sharing.md#choosing-who-takes-part": ("delegate", "accept_bulk"),
     "../contributing/latency.md#energy": ("energy",),
     "simulations.md": ("access_log",),
 }

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from ...common.progress import ProgressBar
+from ...common.window import SlidingWindow
 from ...protocol.errors import EdgeCacheError
 from ..client import Client, get_core
 from ..errors import ModelGone, Refused
+from ..execution import ON_LOOP
 from ..listing import Listing
 from ..member_models import has_absent_members, has_unidentified_models, list_running_models
 from ..similarity import Similar, wait_for_indexes
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from ...protocol.features import Features
+    from ..arguments import Encode
     from ..images.snapshot import ImageLike
 
 # A node responds with one of these to an image for an encoder that it does not know, has invalidated or cannot run.
@@ -34,14 +38,30 @@ class CommandClient(Client):
         super().__init__(url, **options)
         self._http = get_core(self).http
         self._http.default_encoder.keeps_first = True
+        self._window: SlidingWindow | None = None
 
-    async def encode(self, image: ImageLike, **options: Any) -> Features:
+    def start_bulk_job(self) -> SlidingWindow:
+        """Give all later images the bulk priority, and return the window that follows the node's suggestions."""
+        self._window = SlidingWindow()
+        return self._window
+
+    async def encode(
+        self,
+        image: ImageLike,
+        *,
+        encode: Encode | None = None,
+        encoder: str | None = None,
+        version: str | int | None = None,
+        min_fidelity: float | None = None,
+        exact: bool = False,
+    ) -> Features:
         """Do what `Client.encode` does. Raises `ModelGone` if the command's model has been replaced."""
         kept = self._http.default_encoder.kept
-        if kept is not None and options.get("encoder") is None:  # With a name, a hit can come from shared memory.
-            options |= {"encoder": kept.name, "version": kept.version}
+        if kept is not None and encoder is None:  # With a name, a hit can come from shared memory.
+            encoder, version = kept
+        options = replace(self._core.options.resolve(encoder, version, min_fidelity, exact), window=self._window)
         try:
-            return await super().encode(image, **options)
+            return await self._core.encode_image(image, encode, options, ON_LOOP)
         except Refused as refusal:
             if (
                 kept is not None

@@ -1,10 +1,9 @@
-"""Bounded concurrency and retries for commands that send many requests."""
+"""Retries for commands that send many requests."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
@@ -16,10 +15,6 @@ from .model_wait import ModelWait
 if TYPE_CHECKING:
     from ..client import Client
 
-# Twice the images that a node encodes at once by default, so that the next ones are read and uploaded meanwhile.
-IN_FLIGHT_MAX = 8
-# Calls that have started but whose results are not yet due. One slow image would otherwise leave the encoder idle.
-LOOKAHEAD_MAX = 32
 # A node's Retry-After is 2 s after an encoder crash and doubles with each further crash. It is 30 s or more if the node
 # has no usable encoder at all.
 RETRY_DELAY_MAX_S = 20.0
@@ -27,33 +22,7 @@ OUTAGE_PAUSE_S = 1.0
 # Members take a moment to notice that a node has gone or returned, and their reports are up to a second old.
 SETTLING_S = 3.0
 
-_Item = TypeVar("_Item")
 _T = TypeVar("_T")
-
-
-async def map_concurrently(work: Callable[[_Item], Awaitable[_T]], items: Iterable[_Item]) -> AsyncGenerator[_T, None]:
-    """Yield `await work(item)` for each item in order, with up to `IN_FLIGHT_MAX` calls in flight.
-
-    Close the generator to cancel the remaining calls.
-    """
-    started: deque[asyncio.Future[_T]] = deque()
-    try:
-        for item in items:
-            while started:
-                in_flight = [future for future in started if not future.done()]
-                if started[0].done() or len(started) == LOOKAHEAD_MAX:
-                    yield await started.popleft()
-                elif len(in_flight) == IN_FLIGHT_MAX:
-                    await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
-                else:
-                    break
-            started.append(asyncio.ensure_future(work(item)))
-        while started:
-            yield await started.popleft()
-    finally:
-        for future in started:
-            future.cancel()
-        await asyncio.gather(*started, return_exceptions=True)  # Otherwise asyncio logs each failure.
 
 
 @dataclass(slots=True)

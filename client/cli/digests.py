@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from ...common.escaping import escape_controls
 from ...common.skipped_files import SkippedFiles
+from ...common.window import SlidingWindow
 from ...protocol.errors import InvalidValue
 from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX, is_legacy_function
 from ...protocol.keys import DIGEST_EXPECTED, is_digest, parse_digest
@@ -25,7 +26,7 @@ from ..integrations.plain_functions.image_arguments import hash_decoded_file
 from ..integrations.plain_functions.legacy_keys import hash_legacy_calls_of_file
 from ..models import BatchResult
 from .absent_members import name_absent_members, warn_of_absent_members
-from .concurrency import RetryPolicy, map_concurrently
+from .concurrency import RetryPolicy
 from .digest_lists import find_digests, parse_digest_list
 from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, features_to_dict, format_features
 from .inputs import hash_file, read_standard_input
@@ -271,7 +272,7 @@ def _request_each(
         digest = targets[name]
         return name, None if digest is None else await retry.run(partial(request, digest))
 
-    return map_concurrently(send, targets)
+    return SlidingWindow().map(send, targets)
 
 
 def _report_failure(

@@ -8,7 +8,6 @@ import json
 import os
 import sys
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from ...common.escaping import echo, escape_controls
 from ...common.skipped_files import SkippedFiles
+from ...common.window import SlidingWindow
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX
 from ...protocol.keys import digest_of, format_digest, is_digest, parse_digest
@@ -25,12 +25,13 @@ from ...protocol.tensor_files import is_safetensors, parse_npy, parse_safetensor
 from ..errors import Refused
 from ..images.capture_time import find_capture_time
 from ..images.files import STANDARD_INPUT, Unreadable, are_all_missing, find_images
-from .concurrency import RetryPolicy, map_concurrently
+from .concurrency import RetryPolicy
 from .file_labels import Labeler, Pruner
 from .fit_check import FitCheck
 from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features
 from .image_files import ImageFile
 from .inputs import OversizedFile, read_file
+from .job_summary import JobSummary
 from .outputs import STANDARD_OUTPUT, DirectoryWriter, FileWriter, write_npy
 from .remedies import describe_error
 from .reporter import Reporter
@@ -39,6 +40,7 @@ from .terminal import Row, RowFormatter, features_to_row, is_terminal, say
 if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..client import Client
+    from .command_client import CommandClient
 
 # These would recur for every image: missing cluster key, unknown encoder or stale version.
 _FATAL_STATUSES = (401, 404, 409)
@@ -46,7 +48,7 @@ _FATAL_STATUSES = (401, 404, 409)
 _BAD_IMAGE_STATUSES = (413, 415, 422)
 
 
-async def put(cache: Client, arguments: argparse.Namespace) -> int:
+async def put(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache put`: encode images and store their features, or store precomputed features."""
     if arguments.prune and (not arguments.label or arguments.features is not None or arguments.name is not None):
         raise InvalidValue("--prune updates the labels of a directory: use edgecache put --label --prune DIR")
@@ -59,7 +61,7 @@ async def put(cache: Client, arguments: argparse.Namespace) -> int:
     return await _put_images(cache, arguments)
 
 
-async def encode(cache: Client, arguments: argparse.Namespace) -> int:
+async def encode(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache encode`: write the features of images to npy or safetensors files."""
     if FileWriter.accepts(arguments.output):
         if len(arguments.images) > 1:
@@ -77,7 +79,7 @@ async def encode(cache: Client, arguments: argparse.Namespace) -> int:
     return SUCCESS
 
 
-async def _put_images(cache: Client, arguments: argparse.Namespace) -> int:
+async def _put_images(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache put` for image files and directories, with `--label` and `--prune`."""
     retry, fit = RetryPolicy(cache), FitCheck()
     pruner = Pruner(arguments.images, arguments.exclude) if arguments.prune else None
@@ -92,7 +94,7 @@ async def _put_images(cache: Client, arguments: argparse.Namespace) -> int:
 
     is_brief = any(map(os.path.isdir, arguments.images)) and sys.stdout.isatty() and not arguments.verbose
     reporter = Reporter(as_json=arguments.json, is_brief=is_brief, names=arguments.images)
-    batch = _ImageBatch(arguments, reporter, put_one, on_unreadable=pruner.record_unreadable if pruner else None)
+    batch = _ImageBatch(cache, arguments, reporter, put_one, on_unreadable=pruner.record_unreadable if pruner else None)
     with reporter:
         status = await batch.run()
         if not batch.is_complete:
@@ -104,7 +106,9 @@ async def _put_images(cache: Client, arguments: argparse.Namespace) -> int:
         return status
 
 
-async def _encode_to_files(cache: Client, arguments: argparse.Namespace, files: DirectoryWriter | FileWriter) -> int:
+async def _encode_to_files(
+    cache: CommandClient, arguments: argparse.Namespace, files: DirectoryWriter | FileWriter
+) -> int:
     """Run `edgecache encode` with a file or a directory as its output."""
     retry = RetryPolicy(cache)
 
@@ -113,7 +117,7 @@ async def _encode_to_files(cache: Client, arguments: argparse.Namespace, files: 
 
     reporter = Reporter(as_json=arguments.json, is_brief=False, names=arguments.images)
     with reporter:
-        return await _ImageBatch(arguments, reporter, encode_one, files=files).run()
+        return await _ImageBatch(cache, arguments, reporter, encode_one, files=files).run()
 
 
 class _ImageBatch:
@@ -121,6 +125,7 @@ class _ImageBatch:
 
     def __init__(
         self,
+        cache: CommandClient,
         arguments: argparse.Namespace,
         reporter: Reporter,
         encode: Callable[[str], Awaitable[Features]],
@@ -138,7 +143,10 @@ class _ImageBatch:
         self._encode = encode
         self._files = files
         self._on_unreadable = on_unreadable
-        self._sources: Counter[str] = Counter()
+        self._cache = cache
+        is_bulk = len(self._paths) > 1 or any(map(os.path.isdir, self._paths))
+        self._window = cache.start_bulk_job() if is_bulk else SlidingWindow()
+        self._summary = JobSummary()
         self._skipped = SkippedFiles()
 
     async def run(self) -> int:
@@ -155,23 +163,25 @@ class _ImageBatch:
         if not reporter.done and not reporter.failed:
             return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
         self.is_complete = True
+        status = SUCCESS
         if reporter.failed:
             status = USAGE_ERROR if are_all_missing(paths) else NOT_FOUND
             if reporter.done + reporter.failed > 1:
                 fail(status, reporter.summarize("image"))
-            return status
-        if self._prints_summary:
-            echo(_summarize(self._sources, time.perf_counter() - started), file=sys.stderr)
-        return SUCCESS
+        elif self._prints_summary:
+            self._summary.print_totals(time.perf_counter() - started)
+        if self._prints_summary and reporter.is_terminal:
+            await self._summary.print_devices(self._cache)
+        return status
 
     async def _encode_all(self) -> None:
         find = partial(find_images, self._paths, exclude=self._exclude)
         count_task = asyncio.ensure_future(_count_images(find(), self._reporter))
         try:
-            async with aclosing(map_concurrently(self._encode_one, find(skipped=self._skipped))) as outcomes:
+            async with aclosing(self._window.map(self._encode_one, find(skipped=self._skipped), _size_of)) as outcomes:
                 async for image, result, ms in outcomes:
-                    if source := _report_result(self._reporter, image, result, ms, self._files):
-                        self._sources[source] += 1
+                    if (features := _report_result(self._reporter, image, result, ms, self._files)) is not None:
+                        self._summary.record(features)
         finally:
             count_task.cancel()
 
@@ -187,6 +197,7 @@ class _ImageBatch:
             result = await self._encode(image)
         except (Unreadable, Refused) as error:
             result = error
+        self._reporter.advance()
         return image, result, (time.perf_counter() - started) * 1000
 
 
@@ -198,11 +209,12 @@ def _check_labelable(arguments: argparse.Namespace) -> None:
         raise InvalidValue("--label stores file names, and standard input has none")
 
 
-def _summarize(sources: Counter[str], elapsed_s: float) -> str:
-    """Return a line such as `300 images in 41.2 s: 280 encoded, 20 already cached`."""
-    total, encoded = sources.total(), sources["encoder"]
-    noun = "image" if total == 1 else "images"
-    return f"{total:,} {noun} in {elapsed_s:.1f} s: {encoded:,} encoded, {total - encoded:,} already cached"
+def _size_of(image: str | Unreadable) -> int:
+    """Return the size of a file, or 0 if that is unknown. Reading it reports any error."""
+    try:
+        return os.path.getsize(image) if isinstance(image, str) else 0
+    except (OSError, ValueError):
+        return 0
 
 
 @contextmanager
@@ -231,8 +243,8 @@ def _report_result(
     result: Features | Unreadable | Refused,
     ms: float,
     files: DirectoryWriter | FileWriter | None,
-) -> str | None:
-    """Report the result for `image` and write its features to `files`. Return their source, or None on failure.
+) -> Features | None:
+    """Report the result for `image` and write its features to `files`. Return them, or None on failure.
 
     Errors that affect every image are raised.
     """
@@ -257,7 +269,7 @@ def _report_result(
         fields = {"image": image, "found": False, "status": status, "detail": error.detail}
         reporter.add_failure(fields, image, describe_error(error), deduplicate=status is not None and status >= 500)
         return None
-    return str(result.source)
+    return result
 
 
 async def _count_images(images: Iterable[object], reporter: Reporter) -> None:

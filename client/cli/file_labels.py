@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from ...common.columns import shorten
 from ...common.escaping import echo, escape_controls
+from ...common.window import SlidingWindow
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ...protocol.features import Features, Source
 from ...protocol.keys import EncoderIdentity, FeatureKey, format_digest, parse_digest
@@ -24,7 +25,7 @@ from ..arguments import get_encoder_arguments
 from ..errors import Refused
 from ..images.capture_time import choose_label_time
 from ..images.files import Unreadable, is_excluded
-from .concurrency import RetryPolicy, map_concurrently
+from .concurrency import RetryPolicy
 from .formatting import NOT_FOUND, SUCCESS, fail
 
 if TYPE_CHECKING:
@@ -152,7 +153,7 @@ class Pruner:
             )
             return _describe_pruned(entry.digest, label.name, is_moved=parse_digest(entry.digest) in present)
 
-        async with aclosing(map_concurrently(remove, outdated)) as lines:
+        async with aclosing(SlidingWindow().map(remove, outdated)) as lines:
             async for line in lines:
                 if prints_lines:
                     echo(escape_controls(line))

@@ -6,11 +6,11 @@ import heapq
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING
 
+from ...common.window import SlidingWindow
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Source
 from ..arguments import get_encoder_arguments
-from .concurrency import map_concurrently
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity, FeatureKey
@@ -48,7 +48,7 @@ class FitCheck:
                 checked += 1
 
         with suppress(TimeoutError):
-            async with aio.timeout(TIMEOUT_S), aclosing(map_concurrently(check, self._sample)) as checks:
+            async with aio.timeout(TIMEOUT_S), aclosing(SlidingWindow().map(check, self._sample)) as checks:
                 async for _ in checks:
                     pass
         if not evicted:

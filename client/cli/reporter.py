@@ -40,6 +40,7 @@ class Reporter:
     ) -> None:
         self.done = 0
         self.failed = 0
+        self._finished = 0
         self.is_terminal = sys.stderr.isatty()
         """Whether a progress bar would be visible."""
         self._progress = ProgressBar(quiet=True)
@@ -67,6 +68,11 @@ class Reporter:
     def start_progress(self, total: int) -> None:
         """Start the progress bar for `total` items. No bar is shown for a single item."""
         self._progress = ProgressBar(total=total, unit="image", quiet=total <= 1)
+        self._update_progress()
+
+    def advance(self) -> None:
+        """Move the progress bar for an item that has finished, even if it is reported only after earlier ones."""
+        self._finished += 1
         self._update_progress()
 
     def add_success(self, fields: Mapping[str, Any], line: str | None, row: Row | None = None) -> None:
@@ -120,4 +126,5 @@ class Reporter:
             self._spool.write((", " if self.done or self.failed else "[") + json.dumps(fields))
 
     def _update_progress(self) -> None:
-        self._progress.update(self.done + self.failed, f"{self.failed:,} failed" if self.failed else "")
+        finished = max(self._finished, self.done + self.failed)
+        self._progress.update(finished, f"{self.failed:,} failed" if self.failed else "")

@@ -19,10 +19,18 @@ import aiohttp
 from yarl import URL
 
 from ...common.tasks import TaskSet
+from ...common.window import IN_FLIGHT_MAX
 from ...compat import aio
 from ...protocol.errors import CorruptPayload, InvalidValue
 from ...protocol.fences import UPLOAD_BYTES_PER_S, WriteClock
-from ...protocol.http import DEFAULT_ENCODER_HEADER, DELEGATE_HEADER, FENCE_HEADER, SINCE_HEADER
+from ...protocol.http import (
+    DEFAULT_ENCODER_HEADER,
+    DELEGATE_HEADER,
+    FENCE_HEADER,
+    PRIORITY_BULK,
+    PRIORITY_HEADER,
+    SINCE_HEADER,
+)
 from .. import environment
 from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NoNodeAnswers, Refused
@@ -118,6 +126,7 @@ class HttpTransport:
         self._clockless_url = ""  # The last node that was asked for its clock. Older releases do not report it.
         self._quick_slots = asyncio.Semaphore(QUICK_REQUESTS_MAX)
         self._slow_slots = asyncio.Semaphore(SLOW_REQUESTS_MAX)
+        self._bulk_slots = asyncio.Semaphore(IN_FLIGHT_MAX)
 
     @property
     def default_encoder(self) -> DefaultEncoder:
@@ -172,6 +181,8 @@ class HttpTransport:
         started_at = loop.time()
         deadline = started_at + self.timeout_s
         slots = self._quick_slots if is_quick else self._slow_slots
+        if headers and headers.get(PRIORITY_HEADER) == PRIORITY_BULK:
+            slots = self._bulk_slots
         query = query or {}
         identify = None if "encoder" in query else identify
         request = _HttpRequest(method, path, query, headers or {}, body, bytes_max, write_id, identify)

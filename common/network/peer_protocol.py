@@ -80,6 +80,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         self._may_read = True
         self._is_dispatching = False
         self._close_reason = ""
+        self._resumed = asyncio.Event()
         self.remote: Address = ("?", 0)
         """The peer's address."""
         self.local_host = "?"
@@ -131,6 +132,12 @@ class PeerProtocol(asyncio.BufferedProtocol):
             self._transport.resume_reading()
         self._schedule()
 
+    async def drain(self) -> None:
+        """Wait until the transport has taken all pending output. The caller cancels this if the connection is lost."""
+        while self.connection.pending_bytes:
+            self._resumed.clear()
+            await self._resumed.wait()
+
     # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -177,6 +184,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         """Resume writing now that the transport's buffer has drained."""
         self._may_write = True
         self.flush()
+        self._resumed.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the timer and call `on_lost` with the reason, regardless of which side closed the connection."""

@@ -52,6 +52,8 @@ class Batcher(Generic[Item]):
         self._buckets: list[_Bucket[Item]] = [_Bucket(float(images_max)) for _ in range(len(BUCKETS_BYTES) + 1)]
         self._bucket_of: dict[Item, int] = {}
         self.waiting_bytes = 0
+        self.concurrency = 1
+        """The images of a running batch and of the next one, or 1 if the encoder is too slow for batches."""
 
     def __len__(self) -> int:
         return len(self._bucket_of)
@@ -101,6 +103,7 @@ class Batcher(Generic[Item]):
         full_s = max(seconds / images * bucket.size, 1e-9)  # Extrapolate to a full batch.
         bucket.size *= min(_RESIZE_FACTOR_MAX, max(1 / _RESIZE_FACTOR_MAX, self._target_s / full_s))
         bucket.size = min(float(self._images_max), max(1.0, bucket.size))
+        self.concurrency = 1 if seconds / images > self._target_s else 2 * int(bucket.size)
 
     def _compute_response_ratio(self, now: float, bucket: _Bucket[Item]) -> float:
         """Return (wait + service time) / service time for the bucket's oldest image."""

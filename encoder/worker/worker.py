@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from ...common import system
 from ...common.extras import install_command
 from ...compat import aio
-from ...protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue
+from ...protocol.errors import DeadlyImage, EncoderBusy, EncoderUnavailable, ImageTooLarge, InvalidValue
 from ...protocol.keys import digest_of
 from ..describe import describe_encoder
 from ..description import Description
@@ -119,6 +119,7 @@ class EncoderWorker:
         self._load_finished = asyncio.Event()  # Set once loading has succeeded or failed.
         self._supervisor: asyncio.Task[None] | None = None
         self._is_closed = False
+        self._lanes = 0  # Until the model has loaded, and for one that takes batches.
         self._process_id: int | None = None
 
     @property
@@ -131,6 +132,11 @@ class EncoderWorker:
         """The encoder's `state`, `runtime` and `device`, as `edgecache status` shows them."""
         failure = {} if self._failure is None else {"state": f"failed: {self._failure.reason}"}
         return self._status | self._warning | failure
+
+    @property
+    def lanes(self) -> int:
+        """The number of concurrent images that keep the worker fully busy."""
+        return min(self._lanes, WAITING_IMAGES_MAX // 2) or self._queue.concurrency
 
     @property
     def is_finishing(self) -> bool:
@@ -186,7 +192,7 @@ class EncoderWorker:
         waiting = len(self._queue) + len(self._isolated)
         waiting_bytes = self._queue.waiting_bytes + sum(len(request.image) for request in self._isolated)
         if waiting >= WAITING_IMAGES_MAX or waiting_bytes + len(image) > WAITING_BYTES_MAX:
-            raise EncoderUnavailable(
+            raise EncoderBusy(
                 f"{waiting} images of {waiting_bytes} bytes are queued for the encoder; "
                 f"the limit is {WAITING_IMAGES_MAX} images or {WAITING_BYTES_MAX} bytes. Retry later."
             )
@@ -297,7 +303,7 @@ class EncoderWorker:
                 self._restarts.record_load(loop.time(), loop.time() - self._load_started_at)
             if self.known is not None and description != self.known:
                 raise WorkerFailed("its weights have changed since the node started: restart the node", is_final=True)
-            self.known = description
+            self.known, self._lanes = description, process.lanes
             self._digests.update(process.digests)
             while len(self._digests) > wire.DIGESTS_MAX:
                 del self._digests[next(iter(self._digests))]

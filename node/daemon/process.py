@@ -251,6 +251,7 @@ async def _start_node(
             is_secured=bool(keys),
             prices=config.energy,
             delegate=config.delegate,
+            accepts_bulk=config.accept_bulk == "always",
             is_cloud=config.role == "cloud",
             share_with=config.share_with,
             max_age_s=config.max_age_s,

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...common.network.peer_connection import dial
+from ...common.network.upload_channel import UploadChannel
 from ...common.tasks import TaskSet, race_staggered
 from ...compat import aio
 from ...protocol import messages
@@ -48,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 
 class ConnectionPool:
-    """Owns this node's outbound connections, at most one per member."""
+    """Owns this node's outbound connections, one per member and a second for the images that it delegates."""
 
     def __init__(
         self,
@@ -81,6 +82,7 @@ class ConnectionPool:
         self._on_too_old = on_too_old
         self._receive_into = receive_into
         self._connections: dict[NodeId, PeerConnection] = {}
+        self._upload_channels: dict[PeerConnection, UploadChannel] = {}
         self._used_at: dict[NodeId, float] = {}  # The last use of each connection, in LRU order.
         # The membership version at the last `prune`, or -1 if a connection to a non-member has opened since.
         self._pruned_version = -1
@@ -97,13 +99,23 @@ class ConnectionPool:
         A duplicate, or one to this node's own ID, is returned closed. Raises `OSError` if the connection fails or
         exceeds `DIAL_TIMEOUT_S`, and `ValueError` if the host name is invalid.
         """
-        async with aio.timeout(DIAL_TIMEOUT_S):
-            connection = await dial(self._network, self._advertiser.hello(), address, self._receive_into)
+        connection = await self._open(address, DIAL_TIMEOUT_S)
         if not self._membership.is_compatible(connection.hello.capabilities):
             connection.protocol.close(TOO_OLD)
             self._on_too_old(connection.hello)
             raise ConnectionError(TOO_OLD)
         return connection, self._register(connection)
+
+    async def _open(self, address: Address, timeout_s: float) -> PeerConnection:
+        async with aio.timeout(timeout_s):
+            return await dial(self._network, self._advertiser.hello(), address, self._receive_into)
+
+    def upload_channel(self, connection: PeerConnection) -> UploadChannel | None:
+        """Return the channel for images that accompanies `connection`, or None if that has closed."""
+        if connection.protocol.is_open and connection not in self._upload_channels:
+            open_second = partial(self._open, connection.address, UNRESPONSIVE_TIMEOUT_S)
+            self._upload_channels[connection] = UploadChannel(connection.hello, open_second)
+        return self._upload_channels.get(connection)
 
     async def connect(self, node: NodeId, timeout_s: float) -> PeerConnection | None:
         """Return the connection to `node`, dialing it if necessary. Returns None on failure or after `timeout_s`."""
@@ -193,10 +205,10 @@ class ConnectionPool:
     async def _monitor(self, connection: PeerConnection) -> None:
         """Monitor `connection` until it closes, remove it from the pool and report an unplanned close to `on_lost`.
 
-        After a request timeout, ping the peer every second, and abort the connection after `UNRESPONSIVE_TIMEOUT_S`.
+        After a request timeout, ping the peer every second, and abort after `UNRESPONSIVE_TIMEOUT_S` of silence.
         """
         loop = asyncio.get_running_loop()
-        node = connection.hello.id
+        node, state = connection.hello.id, connection.protocol.connection
         try:
             while not connection.lost.is_set():
                 await connection.changed.wait()
@@ -206,13 +218,16 @@ class ConnectionPool:
                     sent_at = loop.time()
                     if await connection.request(messages.Ping(b"", 0), PING_INTERVAL_S) is not None:
                         connection.is_slow = False
-                    elif sent_at - slow_since > UNRESPONSIVE_TIMEOUT_S:
+                    # On a congested link, the responses are too late for their pings, but they do arrive.
+                    elif sent_at - max(slow_since, state.last_received_at) > UNRESPONSIVE_TIMEOUT_S:
                         # TCP backs off exponentially, so recovering from a one-minute outage would take another minute.
                         connection.protocol.abort("no response")
                     with contextlib.suppress(TimeoutError):
                         await aio.wait_for(connection.lost.wait(), max(0.0, sent_at + PING_INTERVAL_S - loop.time()))
         finally:
             connection.protocol.close()
+            if (channel := self._upload_channels.pop(connection, None)) is not None:
+                channel.close()
             if self._connections.get(node) is connection:
                 del self._connections[node]
                 del self._used_at[node]

@@ -39,6 +39,10 @@ class StandbyEncoder:
         return {"state": state, "runtime": "", "device": ""}
 
     @property
+    def lanes(self) -> int:
+        return self._encoder.lanes
+
+    @property
     def is_finishing(self) -> bool:
         return self._encoder.is_finishing
 

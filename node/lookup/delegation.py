@@ -1,27 +1,33 @@
-"""Delegates encoding to another member when this node cannot encode an image or would be much slower.
+"""Gives an image to the worker that will finish it first, which is this node or another member.
 
-The image goes to the member that is expected to finish first (`peers/offer_table.py`). If that member refuses, fails or
-is late, a hedged request goes to the next one, and the first result wins. While all members are busy, this node
-retries. The member performs a normal lookup, so leases still allow only one encode per cluster
-(`peers/lease_table.py`).
+An interactive image is assigned at once. Bulk images are assigned in turn, each when a suitable worker has room for it,
+so a worker that joins, slows down or fails during a job affects only a few of them. If a worker refuses, fails or is
+late, the image also goes to the next one, and the first result wins. `peers/worker_choice.py` has the rules.
 
-A node that can encode the image itself starts doing so when the member is late.
+Leases still allow only one encode per cluster (`peers/lease_table.py`). Either this node has claimed the lease, or the
+member does so in its own lookup.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from ...common.tasks import TaskSet, offload_if_large
-from ...protocol.errors import EncoderUnavailable, ImageError, StaysHere
+from ...common.tasks import consume_exception, offload_if_large
+from ...compat import aio
+from ...protocol import messages
+from ...protocol.errors import EncoderBusy, EncoderUnavailable, ImageError, StaysHere
 from ...protocol.features import Source
 from ...protocol.keys import QueryKey, digest_of
-from ..peers.offer_table import NO_OFFER, QUERIED_PEERS_MAX, DelegationPolicy, DelegationTarget, OfferTable
+from ..peers import worker_choice
+from ..peers.offer_poller import OFFER_AGE_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S, OfferPoller
+from ..peers.offer_table import NO_OFFER, Assignment, DelegationPolicy, Estimate, Load, OfferTable
 from ..peers.peers import DelegatedResult
+from .encoder_queue import BULK_WAITING_MAX, EncoderQueue, Ticket
 from .results import FoundFeatures
 
 if TYPE_CHECKING:
@@ -30,44 +36,62 @@ if TYPE_CHECKING:
     from ..discovery.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
 
-OFFER_TIMEOUT_S = 0.5
-# How long to wait for more offers after the first. A busy device's event loop lags by 15 to 33 ms.
-OFFER_GRACE_S = 0.035
-# A node that can encode locally reuses offers up to this age.
-OFFER_TTL_S = 1.0
 # How long to retry while no member accepts the image. The whole lookup stays below the client's 30 s timeout.
 ACCEPT_TIMEOUT_S = 20.0
 # The timeout for a delegated encode, which equals that of an HTTP request (`api/http/query.py`).
 ENCODE_TIMEOUT_S = 120.0
 BUSY_PAUSE_S = 0.1
 FAILED_PAUSE_S = 2.0
-# A member is late after twice its expected time plus a margin. A member of unknown speed may be loading its model, so
-# as long as it is responsive, hedged requests go only to members of known speed.
-LATE_FACTOR, LATE_S, LATE_UNKNOWN_S = 2.0, 0.25, 1.0
+LATE_PAUSE_S = 10.0
+TIMER_MIN_S = 0.001  # A shorter timer may fire before the clock has advanced.
+# While images wait, a member that does not run the encoder is asked again this often, since it may be loading it.
+JOINER_POLL_S = 3.0
 # If no member can encode, retrying soon is pointless.
 NO_ENCODER_RETRY_S = 60.0
 
-# A node that can encode delegates only if that halves the time. It starts encoding once the member is late by a quarter
-# of a local encode, so the worst case (the member dies) takes 1.75 encodes.
-REMOTE_TIME_FRACTION = 0.5
-LOCAL_HEDGE_FRACTION = 0.25
-# Faster encodes are never worth a network round trip.
-LOCAL_ENCODE_S_MIN = 0.02
+_Outcome: TypeAlias = FoundFeatures | ImageError | EncoderUnavailable | None
 
 
-@dataclass(frozen=True, slots=True)
-class _EncodeJob:
-    """An image to be encoded elsewhere."""
+class LocalWorker(NamedTuple):
+    """This node's own way to encode an image."""
+
+    queue: EncoderQueue
+    encode: Callable[[Ticket], Coroutine[Any, Any, FoundFeatures]]
+    offers_until: float
+    """How long a free lane may stay unused while offers arrive."""
+
+
+@dataclass(slots=True)
+class _Job:
+    """One image and the attempts to encode it."""
 
     key: FeatureKey
     image: bytes
-    digest: bytes
     min_fidelity: float
-    is_leased: bool = False
+    is_leased: bool
+    load: Load
+    local: LocalWorker | None
+    started_at: float
+    attempts: dict[asyncio.Task[_Outcome], Assignment] = field(default_factory=dict)
+    not_before: dict[NodeId, float] = field(default_factory=dict)
+    """The earliest retry times of the workers that have the image or have refused it."""
+    last_error: EncoderUnavailable | None = None
+
+    @property
+    def queue(self) -> EncoderQueue | None:
+        return None if self.local is None else self.local.queue
+
+
+@dataclass(slots=True)
+class _Backlog:
+    """The bulk images of one encoder that have no worker yet. The oldest holds `turn`."""
+
+    count: int = 0
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Delegator:
-    """Selects a member to encode an image and sends the image to it."""
+    """Selects a worker for each image and, if that is another member, sends the image to it."""
 
     def __init__(
         self,
@@ -81,6 +105,7 @@ class Delegator:
     ) -> None:
         """Use `accepts(payload, min_fidelity=...)` to validate the payloads that members return."""
         self._selector = selector
+        self._me = selector.me
         self._is_enabled = policy is not DelegationPolicy.NEVER
         self._delegates_for_speed = policy is DelegationPolicy.ALWAYS or (
             policy is DelegationPolicy.AUTO and is_secured
@@ -88,234 +113,245 @@ class Delegator:
         self._accepts = accepts
         self._now = now
         self._stats = stats
-        self._offers = OfferTable(selector.costs)
-        self._offers_requested_at: dict[bytes, float] = {}  # By local encoder, as is the next table.
-        self._offers_tasks: dict[bytes, asyncio.Task[None]] = {}
-        self._prefetches: TaskSet[None] = TaskSet()
+        self._offers = OfferTable(selector.me, selector.costs)
+        self._poller = OfferPoller(selector.peers, self._offers, now)
+        self._backlogs: dict[bytes, _Backlog] = {}
+        self._room_freed = asyncio.Event()
 
     async def close(self) -> None:
         """Cancel in-flight offer requests."""
-        await self._prefetches.close()
+        await self._poller.close()
 
-    # -- images that this node cannot encode --------------------------------------------------------------------
+    def prefetch_offers(self, load: Load, queue: EncoderQueue) -> None:
+        """Request offers in the background from the members that may beat `queue`, while the lookup proceeds."""
+        if self._delegates_for_speed:
+            self._request_offers(load, queue)
 
-    async def encode(self, key: FeatureKey, image: bytes, min_fidelity: float) -> FoundFeatures:
-        """Encode `image` on another member and return the features.
+    def suggest_window(self, encoder: bytes, queue: EncoderQueue | None) -> int:
+        """Return how many images a bulk job should have in flight."""
+        return worker_choice.count_useful_images(self._estimate_all(Load(encoder, 0, is_bulk=True), queue))
 
-        Raises:
-            ImageError: If the image is invalid.
-            EncoderUnavailable: If delegation is disabled or no member encodes the image in time.
-        """
-        if not self._is_enabled:
-            raise StaysHere("--delegate never keeps images on this node", retry_after_s=NO_ENCODER_RETRY_S)
-        job = _EncodeJob(key, image, await offload_if_large(len(image), digest_of, image), min_fidelity)
-        deadline = self._now() + ACCEPT_TIMEOUT_S
-        not_before: dict[NodeId, float] = {}  # Earliest retry times of members that have or refused the image.
-        unmeasured: list[NodeId] = []  # Members that have the image but may need to load their model first.
-        last_error: EncoderUnavailable | None = None
-        in_flight: TaskSet[tuple[NodeId, FoundFeatures | Exception | None]] = TaskSet()
-        try:
-            while True:
-                is_loading = bool(unmeasured) and await self._probe(unmeasured, key.encoder.digest)
-                choice = await self._choose_member(job, not_before, measured_only=is_loading)
-                if choice is not None:
-                    not_before[choice.node] = math.inf
-                    unmeasured += [choice.node] if choice.expected_s is None else []
-                    in_flight.start(self._send_job(job, choice.node))
-                elif not in_flight:
-                    retry_at = min(not_before.values(), default=math.inf)
-                    if retry_at > deadline:
-                        raise last_error or _no_member_error(is_busy=bool(not_before))
-                    await asyncio.sleep(max(0.0, retry_at - self._now()))
-                    continue
-                hedge_after_s = LATE_UNKNOWN_S
-                if choice is not None and choice.expected_s is not None:
-                    hedge_after_s = LATE_FACTOR * choice.expected_s + LATE_S
-                done, _ = await asyncio.wait(
-                    tuple(in_flight), timeout=hedge_after_s, return_when=asyncio.FIRST_COMPLETED
-                )
-                for task in done:
-                    node, outcome = task.result()
-                    if isinstance(outcome, FoundFeatures):
-                        return outcome
-                    if isinstance(outcome, ImageError):
-                        raise outcome
-                    pause_s, name = FAILED_PAUSE_S, self._selector.peers.name(node)
-                    if isinstance(outcome, EncoderUnavailable):
-                        pause_s = max(BUSY_PAUSE_S, outcome.retry_after_s)
-                    reason = "did not respond" if outcome is None else f"reported: {outcome}"
-                    last_error = EncoderUnavailable(f"{name} {reason}", retry_after_s=pause_s)
-                    not_before[node] = self._now() + pause_s
-                    unmeasured = [other for other in unmeasured if other != node]
-        finally:
-            in_flight.cancel()
-
-    async def _probe(self, nodes: Sequence[NodeId], encoder: bytes) -> bool:
-        """Request new offers from `nodes` and return whether any of them responded."""
-        began = self._now()
-        await self._request_offers(nodes, encoder)
-        return any(self._offers.latest(node, encoder, began) is not None for node in nodes)
-
-    async def _choose_member(
-        self, job: _EncodeJob, not_before: dict[NodeId, float], *, measured_only: bool
-    ) -> DelegationTarget | None:
-        """Return the fastest member that can accept the job now, or None.
-
-        Records retry times for busy or unresponsive members in `not_before`. `measured_only` excludes members whose
-        speed is unknown.
-        """
-        began, encoder = self._now(), job.key.encoder.digest
-        for node in [node for node, at in not_before.items() if at <= began]:
-            del not_before[node]
-        members = [node for node in self._available_members() if node not in not_before]
-        while batch := self._choose_peers_to_query(began, members, encoder):
-            await self._request_offers(batch, encoder)
-            choice = self._offers.select_fastest(batch, job.key, len(job.image), began, measured_only=measured_only)
-            if choice is not None:
-                return choice
-            for node in batch:
-                if (offer := self._offers.latest(node, encoder, began)) is not NO_OFFER:
-                    not_before[node] = self._now() + (FAILED_PAUSE_S if offer is None else BUSY_PAUSE_S)
-            members = [node for node in members if node not in batch]
-        return None
-
-    def _choose_peers_to_query(self, now: float, members: Sequence[NodeId], encoder: bytes) -> list[NodeId]:
-        """Return the next `members` to ask for an offer, ending with those that did not run the encoder a moment ago.
-
-        A server that has just restarted makes no offer until its model has loaded.
-        """
-        if promising := self._offers.peers_to_query(now, members, encoder):
-            return promising
-        outdated = [node for node in members if self._offers.latest(node, encoder, now - OFFER_TTL_S) is None]
-        return outdated[:QUERIED_PEERS_MAX]
-
-    def _available_members(self) -> Sequence[NodeId]:
-        """Return the other members that may currently be sent requests."""
-        selector = self._selector
-        return [node for node in selector.peers.peer_ids() if selector.is_available(node)]
-
-    async def _request_offers(self, nodes: Iterable[NodeId], encoder: bytes) -> None:
-        """Request encode time estimates from `nodes`, and return shortly after the first usable offer."""
-
-        async def request_offer(node: NodeId) -> bool:
-            # This is excluded from latency estimates, because a member that is slow to offer may still serve hits
-            # quickly.
-            offer = await self._selector.peers.request_offer(node, encoder, OFFER_TIMEOUT_S)
-            if offer is not None:
-                self._offers.record_offer(self._now(), node, encoder, offer)
-            return offer is not None and offer.free_bytes > 0
-
-        deadline = self._now() + OFFER_TIMEOUT_S
-        in_flight: TaskSet[bool] = TaskSet()
-        for node in nodes:
-            in_flight.start(request_offer(node))
-        try:
-            while in_flight and (remaining_s := deadline - self._now()) > 0:
-                done, _ = await asyncio.wait(tuple(in_flight), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
-                if any(task.result() for task in done):
-                    deadline = min(deadline, self._now() + OFFER_GRACE_S)
-        finally:
-            in_flight.cancel()
-
-    async def _send_job(self, job: _EncodeJob, node: NodeId) -> tuple[NodeId, FoundFeatures | Exception | None]:
-        """Send `job` to `node`.
-
-        Return the node with its features, its error, or None if there is no usable response.
-        """
-        self._offers.record_start(node)
-        try:
-            result = await self._selector.peers.encode(
-                node,
-                job.key.packed,
-                job.image,
-                job.digest,
-                ENCODE_TIMEOUT_S,
-                min_fidelity=job.min_fidelity,
-                is_leased=job.is_leased,
-                is_query=isinstance(job.key, QueryKey),
-            )
-        finally:
-            self._offers.record_finish(node)
-        if not isinstance(result, DelegatedResult):
-            return node, result
-        if not self._accepts(result.payload, min_fidelity=job.min_fidelity):
-            return node, None
-        self._stats.delegated_out += 1
-        source = Source.ENCODER if result.is_new else Source.PEER
-        return node, FoundFeatures(result.payload, source, result.node, was_delegated=True)
-
-    # -- images that this node could encode ---------------------------------------------------------------------
-
-    def prefetch_offers(self, encoder: bytes, local_encode_s: float | None) -> None:
-        """Request offers in the background from members that may beat `local_encode_s`, while the lookup proceeds."""
-        now = self._now()
-        if (
-            not self._delegates_for_speed
-            or local_encode_s is None
-            or local_encode_s < LOCAL_ENCODE_S_MIN
-            or now - self._offers_requested_at.get(encoder, -math.inf) < OFFER_TTL_S / 2
-        ):
-            return
-        self._offers_requested_at[encoder] = now
-        if nodes := self._offers.peers_to_query(
-            now, self._available_members(), encoder, REMOTE_TIME_FRACTION * local_encode_s
-        ):
-            self._offers_tasks[encoder] = self._prefetches.start(self._request_offers(nodes, encoder))
-
-    async def encode_on_fastest(
+    async def encode(
         self,
         key: FeatureKey,
         image: bytes,
         min_fidelity: float,
         *,
-        local_encode_s: float | None,
-        offers_until: float,
-        is_leased: bool,
-        encode_locally: Callable[[], Coroutine[Any, Any, FoundFeatures]],
+        is_bulk: bool,
+        local: LocalWorker | None = None,
+        is_leased: bool = False,
     ) -> FoundFeatures:
-        """Encode `image` on a much faster member, or else with `encode_locally`. If the member is late, both race.
+        """Return the features of `image` from a member or from `local`. With `is_leased`, a member claims no lease.
 
-        `local_encode_s` is the expected local time, including queueing. If it is None, the image is encoded locally.
-        `offers_until` is the deadline for pending offers. `is_leased` means that this node holds the key's encode
-        lease, so the member need not claim it.
+        Raises:
+            ImageError: If the image is invalid.
+            EncoderUnavailable: If the `local` encoder fails, or there is none and no member encodes the image in time.
         """
-        choice = None
-        if self._delegates_for_speed and local_encode_s is not None and local_encode_s >= LOCAL_ENCODE_S_MIN:
-            if (prefetch := self._offers_tasks.get(key.encoder.digest)) is not None and not prefetch.done():
-                await asyncio.wait({prefetch}, timeout=max(0.0, offers_until - self._now()))
-            since = self._now() - OFFER_TTL_S
-            choice = self._offers.select_fastest(self._available_members(), key, len(image), since)
-        if (
-            choice is None
-            or local_encode_s is None
-            or (choice.expected_s or 0.0) > REMOTE_TIME_FRACTION * local_encode_s
-        ):
-            return await encode_locally()
-        digest = await offload_if_large(len(image), digest_of, image)
-        remote = asyncio.ensure_future(
-            self._send_job(_EncodeJob(key, image, digest, min_fidelity, is_leased), choice.node)
-        )
-        local: asyncio.Task[FoundFeatures] | None = None
+        if local is not None and not self._delegates_for_speed:
+            return await local.encode(Ticket(is_bulk))
+        if not self._is_enabled:
+            raise StaysHere("--delegate never keeps images on this node", retry_after_s=NO_ENCODER_RETRY_S)
+        load = Load(key.encoder.digest, len(image), is_bulk)
+        job = _Job(key, image, min_fidelity, is_leased, load, local, self._now())
         try:
-            if choice.expected_s is not None:  # Otherwise the job only measures the member's speed.
-                await asyncio.wait({remote}, timeout=choice.expected_s + LOCAL_HEDGE_FRACTION * local_encode_s)
-            if not remote.done():
-                local = asyncio.ensure_future(encode_locally())
-                await asyncio.wait({remote, local}, return_when=asyncio.FIRST_COMPLETED)
-            if remote.done() and (local is None or not local.done()):
-                if isinstance(found := remote.result()[1], FoundFeatures):
+            if is_bulk:
+                await self._assign_in_turn(job)
+            while True:
+                if not job.attempts:
+                    self._assign(job, (await self._wait_for_workers(job))[0])
+                timeout_s = self._hedge_if_late(job)
+                await asyncio.wait(job.attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                if (found := self._collect_outcomes(job)) is not None:
                     return found
-                # Exclude the member, or every image would be sent to it first.
-                self._offers.record_offer(self._now(), choice.node, key.encoder.digest, NO_OFFER)
-            return await (local or encode_locally())
         finally:
-            for task in (remote, local):
-                if task is not None:
-                    task.cancel()
+            for task in tuple(job.attempts):
+                self._end_attempt(job, task)
 
+    # -- choosing a worker --------------------------------------------------------------------------------------
 
-def _no_member_error(*, is_busy: bool) -> EncoderUnavailable:
-    """Build the error for an image that no member accepted. `is_busy` selects a short retry delay."""
-    if is_busy:
-        return EncoderUnavailable("all members that run the encoder are at capacity", retry_after_s=1.0)
-    return EncoderUnavailable("no reachable member runs the encoder", retry_after_s=NO_ENCODER_RETRY_S)
+    async def _assign_in_turn(self, job: _Job) -> None:
+        """Assign a bulk image once the earlier ones have been assigned and a suitable worker has room."""
+        backlog = self._backlogs.setdefault(job.load.encoder, _Backlog())
+        if backlog.count >= BULK_WAITING_MAX:
+            raise EncoderBusy(f"{BULK_WAITING_MAX} bulk images are waiting for a worker, which is the limit")
+        backlog.count += 1
+        try:
+            async with backlog.turn:
+                while True:
+                    workers = await self._wait_for_workers(job)
+                    if (worker := worker_choice.choose_for_backlog(workers, backlog.count)) is not None:
+                        self._assign(job, worker)
+                        return
+                    self._room_freed.clear()
+                    with suppress(TimeoutError):
+                        async with aio.timeout(BUSY_PAUSE_S):
+                            await self._room_freed.wait()
+        finally:
+            backlog.count -= 1
+            if not backlog.count:
+                del self._backlogs[job.load.encoder]
+
+    async def _wait_for_workers(self, job: _Job) -> list[Estimate]:
+        """Return the workers for `job`, best first. Raises `EncoderUnavailable` if none can be expected in time."""
+        encoder, until = job.load.encoder, math.inf
+        if job.local is not None and self._estimate_local(job.load, job.local.queue).has_free_lane:
+            until = job.local.offers_until
+        await self._poller.wait(self._request_offers(job.load, job.queue), encoder, until)
+        while not (workers := self._rank_workers(job)):
+            self._check_prospects(job)
+            await asyncio.sleep(BUSY_PAUSE_S)
+            # A server that has just restarted makes no offer until its model has loaded.
+            members = self._list_members(encoder)
+            nodes = self._offers.peers_to_query(self._now(), members, encoder, no_offer_ttl_s=OFFER_AGE_MAX_S)
+            self._poller.refresh(nodes, encoder)
+            await self._poller.wait(nodes, encoder, until)
+        return workers
+
+    def _check_prospects(self, job: _Job) -> None:
+        """Raise `EncoderUnavailable` unless a member may still accept `job` within `ACCEPT_TIMEOUT_S`."""
+        error = EncoderUnavailable("no reachable member runs the encoder", NO_ENCODER_RETRY_S)
+        for node in self._list_members(job.load.encoder):
+            offer = self._offers.latest(node, job.load.encoder, job.started_at - OFFER_AGE_MAX_S)
+            if offer is NO_OFFER:
+                continue
+            if offer is not None and job.load.is_bulk and not offer.accepts_bulk:
+                reason = f"{self._selector.peers.name(node)} runs the encoder, but with --accept-bulk never"
+                error = StaysHere(reason, NO_ENCODER_RETRY_S)  # The client must not try that node itself.
+            elif max(self._now(), job.not_before.get(node, 0.0)) < job.started_at + ACCEPT_TIMEOUT_S:
+                return
+            else:
+                error = EncoderUnavailable("all members that run the encoder are at capacity")
+        raise job.last_error or error
+
+    def _request_offers(self, load: Load, queue: EncoderQueue | None) -> list[NodeId]:
+        """Ask the members that might get an image for their offers, and return those members."""
+        now, members = self._now(), self._list_members(load.encoder)
+        if load.is_bulk:
+            nodes = self._offers.peers_to_query(now, members, load.encoder, no_offer_ttl_s=JOINER_POLL_S)
+        else:
+            limit_s = math.inf if queue is None else worker_choice.time_to_beat_s(self._estimate_local(load, queue))
+            nodes = self._offers.peers_to_query(now, members, load.encoder, limit_s) if limit_s else []
+        self._poller.refresh(nodes, load.encoder)
+        return nodes
+
+    def _list_members(self, encoder: bytes) -> list[NodeId]:
+        """Return the members that respond. On a full link, an offer proves that even though quick lookups time out."""
+        since = self._now() - SILENCE_MAX_S
+        return [
+            node
+            for node in self._selector.peers.peer_ids()
+            if self._selector.is_available(node) or self._offers.latest(node, encoder, since)
+        ]
+
+    def _rank_workers(self, job: _Job) -> list[Estimate]:
+        """Return the workers that accept `job` now, best first. One that has just failed is only a last resort."""
+        now = self._now()
+        workers = [each for each in self._estimate_all(job.load, job.queue) if job.not_before.get(each.node, 0) <= now]
+        reliable = [each for each in workers if not self._offers.is_avoided(now, each.node, job.load.encoder)]
+        return worker_choice.rank_workers(reliable or workers, self._me, job.key.digest)
+
+    def _estimate_all(self, load: Load, queue: EncoderQueue | None) -> list[Estimate]:
+        now = self._now()
+        offers = {} if queue is None else {self._me: queue.make_offer(self._me, load.nbytes)}
+        for node in self._selector.peers.peer_ids():
+            offer = self._offers.latest(node, load.encoder, now - OFFER_AGE_MAX_S)
+            if offer and offer.free_bytes >= max(1, load.nbytes) and (offer.accepts_bulk or not load.is_bulk):
+                offers[node] = offer
+        return self._offers.estimate(now, load, offers)
+
+    def _estimate_local(self, load: Load, queue: EncoderQueue) -> Estimate:
+        return self._offers.estimate(self._now(), load, {self._me: queue.make_offer(self._me, load.nbytes)})[0]
+
+    # -- attempts -----------------------------------------------------------------------------------------------
+
+    def _assign(self, job: _Job, worker: Estimate) -> None:
+        assignment = self._offers.record_start(self._now(), job.load, worker)
+        job.not_before[worker.node] = math.inf
+        job.attempts[asyncio.ensure_future(self._attempt(job, assignment))] = assignment
+
+    def _hedge_if_late(self, job: _Job) -> float | None:
+        """Add a worker to `job` if its latest one is late. Return the time until the next check, if one is needed."""
+        if self._me in job.not_before:
+            return None
+        now, encoder, assignment = self._now(), job.load.encoder, next(reversed(job.attempts.values()))
+        node, remaining_s = assignment.estimate.node, assignment.started_at + assignment.estimate.finish_s - now
+        check_at = now + min(POLL_INTERVAL_S, max(BUSY_PAUSE_S, remaining_s))
+        if job.queue is not None and not (job.load.is_bulk and encoder in self._backlogs):
+            local = self._estimate_local(job.load, job.queue)
+            check_at = min(check_at, worker_choice.take_back_at(assignment, local))
+            if check_at <= now:
+                self._assign(job, local)
+                return None
+        self._poller.refresh([node], encoder)
+        is_silent = self._offers.latest(node, encoder, now - SILENCE_MAX_S) is None
+        fastest_upload_s = self._offers.fastest_upload_s(assignment.upload_bytes, assignment.started_at)
+        late_at = worker_choice.late_at(assignment, fastest_upload_s)
+        if now < late_at and not is_silent:
+            return max(TIMER_MIN_S, min(check_at, late_at) - now)
+        self._request_offers(job.load, job.queue)
+        for worker in self._rank_workers(job):
+            if worker.is_timed or assignment.estimate.is_timed or is_silent:  # Otherwise, both may be loading a model.
+                if job.load.is_bulk:
+                    self._offers.avoid(node, encoder, now + LATE_PAUSE_S)
+                self._assign(job, worker)
+                break
+        return BUSY_PAUSE_S
+
+    def _collect_outcomes(self, job: _Job) -> FoundFeatures | None:
+        """Return the features from a finished attempt, if any, and record the failures."""
+        for task in [task for task in job.attempts if task.done()]:
+            node = self._end_attempt(job, task).estimate.node
+            outcome = task.result()
+            if isinstance(outcome, FoundFeatures):
+                return outcome
+            if not isinstance(outcome, ImageError):
+                self._record_failure(job, node, outcome)
+            elif job.queue is None:
+                raise outcome
+            elif self._me not in job.not_before:  # This node may have a decoder or the memory that the member lacks.
+                self._assign(job, self._estimate_local(job.load, job.queue))
+        return None
+
+    def _record_failure(self, job: _Job, node: NodeId, error: EncoderUnavailable | None) -> None:
+        pause_s, reason = FAILED_PAUSE_S, "did not respond"
+        if error is not None:
+            pause_s, reason = max(BUSY_PAUSE_S, error.retry_after_s), f"reported: {error}"
+        job.last_error = EncoderUnavailable(f"{self._selector.peers.name(node)} {reason}", retry_after_s=pause_s)
+        job.not_before[node] = self._now() + pause_s
+        self._offers.avoid(node, job.load.encoder, job.not_before[node])
+
+    def _end_attempt(self, job: _Job, task: asyncio.Task[_Outcome]) -> Assignment:
+        task.cancel()
+        task.add_done_callback(consume_exception)
+        assignment = job.attempts.pop(task)
+        self._offers.record_finish(self._now(), assignment)
+        self._room_freed.set()
+        return assignment
+
+    async def _attempt(self, job: _Job, assignment: Assignment) -> _Outcome:
+        """Return the worker's features, a member's error, or None if a member gives no usable response."""
+        node = assignment.estimate.node
+        if job.local is not None and node == self._me:
+            return await job.local.encode(Ticket(job.load.is_bulk, self._me))
+
+        def record_upload() -> None:
+            self._offers.record_upload(self._now(), assignment)
+            self._room_freed.set()
+
+        request = messages.Encode(
+            job.key.packed,
+            await offload_if_large(len(job.image), digest_of, job.image),
+            messages.to_ms(ENCODE_TIMEOUT_S),
+            job.min_fidelity,
+            is_leased=job.is_leased,
+            is_query=isinstance(job.key, QueryKey),
+            is_bulk=job.load.is_bulk,
+        )
+        result = await self._selector.peers.encode(node, request, job.image, record_upload)
+        if not isinstance(result, DelegatedResult):
+            return result
+        if not self._accepts(result.payload, min_fidelity=job.min_fidelity):
+            return None
+        self._stats.delegated_out += 1
+        source = Source.ENCODER if result.is_new else Source.PEER
+        return FoundFeatures(result.payload, source, result.node, was_delegated=True)

@@ -6,7 +6,7 @@
 4. Query the key's replicas on the hash ring, then other nodes that have the key, then the cloud (`tier_search.py`).
 5. If none responds soon enough, encode the image, unless another node is already encoding it (`race.py`). After an
    upgrade, the first request converts old features instead if a conversion is configured (`conversion_fallback.py`). If
-   this node cannot encode or is much slower than another, it delegates the image (`delegation.py`).
+   this node cannot encode or another would finish sooner, it delegates the image (`delegation.py`).
 6. Replicate the features and respond.
 
 A failed step falls through to the next. With an image, steps 4 and 6 may take only a fraction of the encode time
@@ -35,11 +35,14 @@ from ...protocol.features import Source
 from ...protocol.keys import SearchableKey
 from ..peers.deadline import Deadline
 from ..peers.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveBatch, InconclusiveMiss
+from ..peers.offer_table import BULK_ROUNDS_MAX, Load
 from ..peers.peers import FETCH_TIMEOUT_S
 from ..peers.replication.replicator import PUT_TIMEOUT_S
 from ..peers.stream_ids import StreamIds
 from .conversion_fallback import ConversionFallback
 from .counter import RequestCounter
+from .delegation import LocalWorker
+from .encoder_queue import Ticket
 from .memory_reader import MemoryReader
 from .prefetch.feed import PrefetchFeed
 from .race import EncodeRace, RaceState
@@ -123,6 +126,10 @@ class Lookup:
         deadline = Deadline(self._now, wait_s, query.timeout_s if query.has_timeout else None)
         return LookupOptions(deadline, query.scope, query.min_fidelity, stream, self._streams.eviction_hints(stream))
 
+    def suggest_window(self, encoder: bytes) -> int:
+        """Return how many images a bulk job must have in flight to use every worker that runs `encoder`."""
+        return self._delegator.suggest_window(encoder, self._find_queue(encoder))
+
     # -- counted requests ---------------------------------------------------------------------------------------
 
     async def get(
@@ -135,13 +142,13 @@ class Lookup:
         stream: str | None = None,
         allow_conversion: bool = True,
         wait_s: float | None = None,
+        is_bulk: bool = False,
     ) -> FoundFeatures | None:
         """Call `find` for a request that needs only this one lookup, and count it."""
         started, found = time.perf_counter(), None
         follows_miss = image is not None and self._stats.observer.claim_miss(key.packed)
-        options = LookupOptions(
-            Deadline(self._now, wait_s), scope, min_fidelity, stream, self._streams.eviction_hints(stream)
-        )
+        hints = self._streams.eviction_hints(stream)
+        options = LookupOptions(Deadline(self._now, wait_s), scope, min_fidelity, stream, hints, Ticket(is_bulk))
         try:
             found = await self.find(key, options, image, allow_conversion=allow_conversion)
         finally:
@@ -263,7 +270,9 @@ class Lookup:
             return found
         stamp = self._order.stamp_of(key)  # A request must not join a lookup that began before the last write.
         kind = image is not None, options.scope, options.min_fidelity, options.deadline.is_patient, allow_conversion
-        if (task := self._flights.get(flight := (key.packed, stamp, kind))) is not None:
+        # An interactive request must not wait in a bulk job, nor a lessee in a lookup that waits for its lease.
+        role = options.ticket.is_bulk, requester is Requester.LESSEE
+        if (task := self._flights.get(flight := (key.packed, stamp, kind, role))) is not None:
             self._stats.coalesced += 1
         else:
             self._last_image_at = self._now() if image is not None else self._last_image_at
@@ -302,7 +311,7 @@ class Lookup:
         Fetched and encoded features are stored locally. Returns None for a certain miss without an image, and raises
         the same errors as `find`.
         """
-        started, (_, scope, min_fidelity, _, hints) = self._now(), options
+        started, (_, scope, min_fidelity, _, hints, ticket) = self._now(), options
         may_encode = image is not None or self._has_conversions
         entry_version = self._writer.version_for_fill(key) if may_encode else payloads.NO_ENTRY_VERSION
         since = max(self._order.clock, entry_version.stamp)
@@ -319,17 +328,14 @@ class Lookup:
             if allow_conversion and (converted := await self._convert(key, min_fidelity)) is not None:
                 self._fallback.queue.add(key, image)
                 return converted
-            encode = partial(self._encode, queue, image, min_fidelity, state, requester, entry_version, since)
+            encode = partial(self._encode, queue, image, min_fidelity, state, entry_version, since)
             if delegator is None:
-                return await encode()
-            return await delegator.encode_on_fastest(
-                key,
-                image,
-                min_fidelity,
-                local_encode_s=queue.costs.encode_s(state.queue_depth),
-                offers_until=started + queue.costs.fetch_wait_s(state.queue_depth),
-                is_leased=state.granted_by is not None,
-                encode_locally=encode,
+                return await encode(ticket)
+            local = LocalWorker(queue, encode, offers_until=started + queue.costs.fetch_wait_s(state.queue_depth))
+            # A bulk image waits for its worker, so its lease may be granted later.
+            is_leased = state.granted_by is not None or ticket.is_bulk
+            return await delegator.encode(
+                key, image, min_fidelity, is_bulk=ticket.is_bulk, local=local, is_leased=is_leased
             )
 
         if image is None or (queue := self._find_queue(key.encoder.digest)) is None:
@@ -339,22 +345,23 @@ class Lookup:
             found = await self._convert(key, min_fidelity) if allow_conversion else None
             miss_error = search.unanswered().get(key)
             if found is None and image is not None:
-                delegated = self._delegate(key, image, min_fidelity, delegator, self._no_encoder_error(key, miss_error))
+                delegated = self._delegate(key, image, options, delegator, self._no_encoder_error(key, miss_error))
                 found = await self.reader.race_with_disk(delegated, key, min_fidelity, hints)
             if found is None and miss_error is not None:
                 raise miss_error
         else:
             accepts = partial(self._validity.may_serve, min_fidelity=min_fidelity)
-            state = RaceState(key, accepts, scope, started, queue.costs, queue.depth, hints=hints)
+            depth = queue.depth + ticket.is_bulk * BULK_ROUNDS_MAX * queue.lanes
+            state = RaceState(key, accepts, scope, started, queue.costs, depth, hints=hints, is_bulk=ticket.is_bulk)
             if scope is LookupScope.LOCAL or requester is Requester.LESSEE:
                 found = await compute(image, queue, state)
             else:
                 if delegator is not None:
-                    delegator.prefetch_offers(key.encoder.digest, queue.costs.encode_s(state.queue_depth))
+                    delegator.prefetch_offers(Load(key.encoder.digest, len(image), ticket.is_bulk), queue)
                 try:
                     found = await self._race.find_or_compute(state, partial(compute, image, queue, state))
                 except EncoderUnavailable as error:
-                    found = await self._delegate(key, image, min_fidelity, delegator, error)
+                    found = await self._delegate(key, image, options, delegator, error)
         if found is not None and self._is_worth_caching(found, since):
             self._writer.store(found.payload, started, cost_s=self._now() - started, hints=hints)
         return found
@@ -369,7 +376,7 @@ class Lookup:
         self,
         key: FeatureKey,
         image: bytes,
-        min_fidelity: float,
+        options: LookupOptions,
         delegator: Delegator | None,
         local_error: EncoderUnavailable,
     ) -> FoundFeatures:
@@ -377,7 +384,7 @@ class Lookup:
         if delegator is None:
             raise local_error
         try:
-            return await delegator.encode(key, image, min_fidelity)
+            return await delegator.encode(key, image, options.min_fidelity, is_bulk=options.ticket.is_bulk)
         except EncoderUnavailable as error:
             reasons = f"{str(local_error).removesuffix('.')}; {error}"
             raise type(error)(reasons, min(local_error.retry_after_s, error.retry_after_s)) from error
@@ -401,9 +408,9 @@ class Lookup:
         image: bytes,
         min_fidelity: float,
         state: RaceState,
-        requester: Requester,
         entry_version: EntryVersion,
         since: int,
+        ticket: Ticket,
     ) -> FoundFeatures:
         """Encode `image` locally, and then quantize, store and, unless the scope is local, replicate its features.
 
@@ -413,13 +420,15 @@ class Lookup:
         began, queue_depth = self._now(), queue.depth
         self._encoding += 1
         try:
-            array = await queue.encode(image, is_local=requester is Requester.USER)
+            array = await queue.encode(image, ticket)
         except Exception:
             self._stats.encode_failures += 1
             raise
         finally:
             self._encoding -= 1
         elapsed_s = self._now() - began
+        if ticket.is_bulk:  # Its wait in the queue must not make the entry look expensive to the eviction policy.
+            elapsed_s = queue.costs.encode_s(0) or elapsed_s
         self._stats.encodes += 1
         default_fidelity = payloads.EMBEDDING_FIDELITY if len(array) == 1 else payloads.DEFAULT_FIDELITY
         payload = self._pack(array, state.key, min_fidelity=max(min_fidelity, default_fidelity)).with_entry_version(

@@ -52,6 +52,8 @@ class FeatureQuery:
     """For a fill, the highest stamp that the cluster had seen when its computation began."""
     is_default: bool = False
     """Whether `encoder` is only the client's default, so that unnamed features satisfy a read too."""
+    is_bulk: bool = False
+    """Whether the image may wait behind interactive ones."""
 
     @property
     def has_timeout(self) -> bool:

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 # The lease duration to request before the first encode has been timed: half of what other nodes would wait.
 FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2
+# Leases assume that a bulk image takes at least this long. It waits for a worker first, and nobody waits for it alone.
+BULK_ENCODE_S = 5.0
 # A request claims the lease again when its holder fails, up to this many times in total.
 CLAIMS_MAX = 3
 # An owner that is too slow to wait for is still asked for the lease if a fetch takes less than this share of an encode.
@@ -84,6 +86,13 @@ class RaceState:
     computing_since: float = 0.0
     lease_wait_until: float = 0.0
     """How long the search may last because another node is encoding the image."""
+    is_bulk: bool = False
+
+    @property
+    def leased_encode_s(self) -> float | None:
+        """The encode time that sets the duration of this request's lease, and of its wait for another node's."""
+        encode_s = self.costs.encode_s(self.queue_depth)
+        return max(encode_s or 0.0, BULK_ENCODE_S) if self.is_bulk else encode_s
 
     def start_encode(self) -> None:
         """Signal that the local encode should start immediately."""
@@ -284,7 +293,7 @@ class EncodeRace:
         Returns None if there are no valid features and no other node is encoding them. A granted lease is recorded in
         `state.granted_by`. Raises `_EncodeNow` if the lease holder does not deliver.
         """
-        encode_s = state.costs.encode_s(state.queue_depth)
+        encode_s = state.leased_encode_s
         encode_s = FIRST_ENCODE_S if encode_s is None else encode_s
         for attempt in range(CLAIMS_MAX):
             reply = await self._leases.acquire(owner, state.key.packed, encode_s, timeout_s)
@@ -312,7 +321,7 @@ class EncodeRace:
 
         A burst slows every response. Without this, it would turn single-flight off when it is needed most.
         """
-        encode_s = state.costs.encode_s(state.queue_depth) or 0.0
+        encode_s = state.leased_encode_s or 0.0
         is_stored = owner in self._selector.peers.reported_holders(state.key.packed)
         if is_stored or state.costs.fetch_s(owner) >= LATE_CLAIM_FRACTION * encode_s:
             return None
@@ -324,7 +333,7 @@ class EncodeRace:
         now = self._now()
         return lease_wait_s(
             lease.expected_s + 2 * state.costs.fetch_s(owner),
-            state.costs.encode_s(state.queue_depth),
+            state.leased_encode_s,
             elapsed_s=now - state.started,
             encoded_s=0.0 if state.computing is None else now - state.computing_since,
         )

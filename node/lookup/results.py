@@ -10,6 +10,7 @@ import msgspec
 from ...compat import StrEnum
 from ...protocol.features import Features
 from ..eviction.policy import NO_HINTS, EvictionHints
+from .encoder_queue import INTERACTIVE, Ticket
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
@@ -35,6 +36,7 @@ class LookupOptions(NamedTuple):
     stream: str | None = None
     """The camera or client that sent the request."""
     hints: EvictionHints = NO_HINTS
+    ticket: Ticket = INTERACTIVE
 
 
 class Requester(Enum):
@@ -44,7 +46,7 @@ class Requester(Enum):
     MEMBER = "member"
     """Another member, which delegated the image to this node."""
     LESSEE = "lessee"
-    """A member that delegated the image together with its encode lease."""
+    """A member that delegated the image together with its encode lease, or that has already tried to claim it."""
 
 
 class FoundFeatures(msgspec.Struct, frozen=True):

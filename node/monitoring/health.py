@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -15,6 +16,8 @@ from ..peers.reachability import SWITCHED_OFF_REMEDY
 
 # One crash may be caused by its image, and the worker restarts.
 ENCODE_FAILURES_MIN = 3
+# Refusals are an issue once they have gone on for longer than a burst, and until there has been none for a while.
+REFUSING_MIN_S, REFUSING_GAP_S = 2.0, 30.0
 # The state of a download changes with each megabyte, and a command gives up after 90 s.
 DOWNLOAD_STALL_S = 60.0
 # A healthy writer makes progress several times a second, but an SD card can pause for a few seconds.
@@ -28,7 +31,7 @@ _DOWNLOAD_PROGRESS = re.compile(r"downloading, (\d+) of \d+ MB")
 
 
 class EncoderHealth:
-    """Detects an encoder that cannot load, or that loads and then fails on every image."""
+    """Detects an encoder that cannot load, that fails on every image or that refuses requests."""
 
     def __init__(self, spec: str = "") -> None:
         """`spec` names a secondary encoder in its issues."""
@@ -40,12 +43,16 @@ class EncoderHealth:
         self._failures = 0
         self._state = ""
         self._state_since = self._state_s = 0.0
+        self._refusal = ""
+        self._refusing_since = self._refused_at = -math.inf
 
     def record_state(self, state: str, now: float = 0.0) -> None:
         """Record the worker's state. A failure lasts through the attempts to reload, so that alerts do not flap."""
         if state != self._state:
             self._state, self._state_since = state, now
         self._state_s = now - self._state_since
+        if now - self._refused_at > REFUSING_GAP_S:
+            self._refusal = ""
         if state.startswith("failed: "):
             self._load_error = state.removeprefix("failed: ")
         elif state in ("ready", "unloaded"):
@@ -61,6 +68,11 @@ class EncoderHealth:
 
     def record_success(self) -> None:
         self._failures = 0
+
+    def record_refusal(self, reason: str, now: float) -> None:
+        if now - self._refused_at > REFUSING_GAP_S:
+            self._refusing_since = now
+        self._refusal, self._refused_at = reason, now
 
     def check(self) -> Issue | None:
         if self._load_error is not None:
@@ -79,6 +91,9 @@ class EncoderHealth:
         if self._failures >= ENCODE_FAILURES_MIN:
             remedy = "Check the node's log, and the device's load and free memory. Cached features are still served."
             return _issue("encoder", f"{self._subject} fails on every image", self._encode_error, remedy)
+        if self._refusal and self._refused_at - self._refusing_since >= REFUSING_MIN_S:
+            remedy = "Send fewer images at once, or start more members with the same --encoder."
+            return _issue("encoder", f"{self._subject} is refusing requests", self._refusal, remedy)
         return None
 
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING
 
-from ...protocol.errors import DeadlyImage, EncoderUnavailable
+from ...protocol.errors import DeadlyImage, EncoderBusy, EncoderUnavailable
 from ...protocol.texts import is_text
 from .health import EncoderHealth
 
@@ -36,6 +36,10 @@ class WatchedEncoder:
         self._last_loading_at = 0.0
 
     @property
+    def lanes(self) -> int:
+        return self._encoder.lanes
+
+    @property
     def is_finishing(self) -> bool:
         return self._encoder.is_finishing
 
@@ -46,6 +50,8 @@ class WatchedEncoder:
         self._in_flight += 1
         try:
             features = await self._encoder.encode(image)
+        except EncoderBusy:  # The queue reports this as a refusal.
+            raise
         except EncoderUnavailable as error:
             self._health.record_failure(str(error))
             raise
@@ -72,6 +78,9 @@ class WatchedEncoder:
         while self._in_flight and not self._is_ready:
             self._last_loading_at = time.perf_counter()
             await asyncio.sleep(LOAD_POLL_S)
+
+    def record_refusal(self, reason: str) -> None:
+        self._health.record_refusal(reason, time.monotonic())
 
     def poll(self) -> Issue | None:
         """Read the worker's state and return the current issue, if any."""

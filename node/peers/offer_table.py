@@ -1,37 +1,37 @@
-"""Selects the peer that can encode an image soonest.
+"""Estimates when each worker would finish an image. A *worker* is a member that runs the encoder, or this node itself.
 
-Before delegating an image, a node requests offers from some peers. An offer costs one round trip and reflects the
-peer's current queue. Peers are ranked by the total time to send the image, wait in the queue, encode it and return the
-features.
-
-A peer whose encoder has barely run does not know its speed. Such peers are tried first, because a fast device would
-otherwise never be discovered. If one is late, the request is hedged to the next fastest (`lookup/delegation.py`). Ties
-are broken by a hash of the image, so that all nodes choose the same peer and the image is encoded only once.
+A worker's *offer* gives its speed and the delay that other devices cause there. It encodes `lanes` images at a time,
+which is one *round*. This table adds the images that this node has sent it, and the time that their uploads took.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable
+import statistics
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-from zlib import crc32
+from typing import TYPE_CHECKING, NamedTuple
 
 from ...compat import StrEnum
 
 if TYPE_CHECKING:
-    from ...protocol.keys import FeatureKey
     from ..discovery.node_id import NodeId
     from .cost_model import CostModel
 
-# Limits the peers queried per image. In a larger cluster, a node queries the fastest and those without an offer.
+# In a larger cluster, a node queries this many of the fastest workers, and as many members that it knows nothing of.
 QUERIED_PEERS_MAX = 16
 # A peer that does not run an encoder may load it later.
 NO_OFFER_TTL_S = 30.0
 # How long a peer's reported speed stays valid. Its queue length changes with every image.
 OFFER_TTL_S = 300.0
 OFFERS_MAX = 4096
+# A link that was too slow to use is tried again after this time.
+UPLOAD_SAMPLE_TTL_S = 60.0
+# The time of a smaller upload says more about the round trip than about the bandwidth.
+UPLOAD_SAMPLE_BYTES_MIN = 64 * 1024
+ROUND_DEFAULT_S = 1.0  # Assumed until some worker has timed the encoder.
+# One round of bulk images runs while the next waits. The others stay with their sender, where any worker can get them.
+BULK_ROUNDS_MAX = 2
 
 
 class DelegationPolicy(StrEnum):
@@ -47,106 +47,217 @@ class DelegationPolicy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A peer's estimate of its queueing delay and encode time."""
+    """A worker's estimate of its queueing delay and encode time."""
 
     wait_s: float
     encode_s: float | None
-    """None if the peer's encoder has too few measurements."""
+    """The time of a lone image, or None if the encoder has too few measurements."""
     free_bytes: int
-    """The size of the largest image that the peer currently accepts, or 0 if it accepts none."""
+    """The size of the largest image that the worker currently accepts, or 0 if it accepts none."""
+    lanes: int = 1
+    round_s: float | None = None
+    """The time of an image under the recent load, without its wait."""
+    bulk_wait_s: float = 0.0
+    """How much longer than `wait_s` a bulk image waits."""
+    accepts_bulk: bool = True
 
 
 # Stands for a peer that does not run the encoder or whose release does not support delegation.
 NO_OFFER = Offer(math.inf, math.inf, 0)
 
 
+class Load(NamedTuple):
+    """What an estimate needs to know about an image."""
+
+    encoder: bytes
+    nbytes: int
+    is_bulk: bool = False
+
+
 @dataclass(frozen=True, slots=True)
-class DelegationTarget:
-    """The selected peer and the expected time until its features arrive, which is None if its speed is unknown."""
+class Estimate:
+    """When a worker would return the features of one more image."""
 
     node: NodeId
-    expected_s: float | None
+    finish_s: float
+    upload_s: float
+    round_s: float
+    lanes: int
+    ahead: int
+    """The number of images that would start before it."""
+    has_room: bool
+    """Whether the worker may be sent a bulk image now."""
+    is_timed: bool
+    """Whether the worker knows its speed. If not, it may still have to load its model."""
+    is_trial: bool
+    """Whether the estimate is only a hope, because the encoder or the link has to be measured first."""
+
+    @property
+    def has_free_lane(self) -> bool:
+        return self.ahead < self.lanes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
+class Assignment:
+    """An image that a worker has been given and has not finished."""
+
+    load: Load
+    estimate: Estimate
+    started_at: float
+    upload_bytes: int
+    """The size of this image and of those that were on their way to the same worker."""
+    uploaded_at: float | None
+
+
+@dataclass(slots=True)
 class _OfferEntry:
     offer: Offer
     received_at: float
+    avoided_until: float = -math.inf
+
+
+class _UploadSample(NamedTuple):
+    seconds_per_byte: float
+    taken_at: float
 
 
 class OfferTable:
-    """Stores the latest offer per peer and encoder, and ranks peers by expected completion time."""
+    """Stores the latest offer per peer and encoder, and the assignments that are in flight."""
 
-    def __init__(self, costs: CostModel) -> None:
+    def __init__(self, me: NodeId, costs: CostModel) -> None:
+        self._me = me
         self._costs = costs
         self._offers: dict[tuple[NodeId, bytes], _OfferEntry] = {}
-        self._in_flight: Counter[NodeId] = Counter()
+        self._assignments: dict[tuple[NodeId, bytes], list[Assignment]] = {}
+        self._uploads: dict[NodeId, _UploadSample] = {}
 
-    # Updates
+    # Offers
 
     def record_offer(self, now: float, node: NodeId, encoder: bytes, offer: Offer) -> None:
         """Record the `offer` of `node` for the encoder whose digest is `encoder`."""
-        self._offers.pop((node, encoder), None)
-        self._offers[node, encoder] = _OfferEntry(offer, now)
-        while len(self._offers) > OFFERS_MAX:
+        previous = self._offers.pop((node, encoder), None)
+        self._offers[node, encoder] = _OfferEntry(offer, now, previous.avoided_until if previous else -math.inf)
+        if len(self._offers) > OFFERS_MAX:
             del self._offers[next(iter(self._offers))]
-
-    def record_start(self, node: NodeId) -> None:
-        """Count a delegated encode as in flight to `node`."""
-        self._in_flight[node] += 1
-
-    def record_finish(self, node: NodeId) -> None:
-        """Stop counting a delegated encode on `node` that has finished or been abandoned."""
-        self._in_flight[node] -= 1
-        if not self._in_flight[node]:
-            del self._in_flight[node]
-
-    # Selection
-
-    def peers_to_query(
-        self, now: float, members: Iterable[NodeId], encoder: bytes, faster_than_s: float = math.inf
-    ) -> list[NodeId]:
-        """Return the `members` to request offers from: those without a recent offer, followed by the fastest.
-
-        Peers whose known encode time is not below `faster_than_s` are omitted.
-        """
-        speeds: list[tuple[float, int, NodeId]] = []
-        for index, node in enumerate(members):
-            entry = self._offers.get((node, encoder))
-            if entry is None or now - entry.received_at > (NO_OFFER_TTL_S if entry.offer is NO_OFFER else OFFER_TTL_S):
-                speeds.append((-1.0, index, node))
-            elif (encode_s := entry.offer.encode_s or 0.0) < faster_than_s:  # `NO_OFFER` has an infinite encode time.
-                speeds.append((encode_s, index, node))
-        return [node for _, _, node in sorted(speeds)[:QUERIED_PEERS_MAX]]
-
-    def select_fastest(
-        self, members: Iterable[NodeId], key: FeatureKey, nbytes: int, since: float, *, measured_only: bool = False
-    ) -> DelegationTarget | None:
-        """Return the member expected to finish an image of `nbytes` first, or None if no member accepts it.
-
-        Offers received before `since` are ignored. With `measured_only`, so are members whose speed is unknown.
-        """
-        encoder, choices = key.encoder.digest, list[tuple[float, int, DelegationTarget]]()
-        for node in members:
-            tiebreak = crc32(node.encode(), crc32(key.digest))
-            entry = self._offers.get((node, encoder))
-            if entry is None or entry.received_at < since or not max(1, nbytes) <= entry.offer.free_bytes:
-                continue
-            offer, in_flight = entry.offer, self._in_flight[node]
-            if offer.encode_s is None:
-                if measured_only:
-                    continue
-                # Send one image at a time until the peer's speed is known.
-                choices.append((math.inf if in_flight else 0.0, tiebreak, DelegationTarget(node, None)))
-                continue
-            transfer_s = self._costs.fetch_s(node) + nbytes / self._costs.bytes_per_s(node)
-            # The offer does not include images sent after it. Earlier images are counted twice, which errs toward
-            # spreading the load.
-            expected_s = transfer_s + offer.wait_s + (1 + in_flight) * offer.encode_s
-            choices.append((expected_s, tiebreak, DelegationTarget(node, expected_s)))
-        return min(choices, key=lambda choice: choice[:2])[2] if choices else None
 
     def latest(self, node: NodeId, encoder: bytes, since: float) -> Offer | None:
         """Return the latest offer of `node` for `encoder`, or None if there is none as recent as `since`."""
         entry = self._offers.get((node, encoder))
         return entry.offer if entry is not None and entry.received_at >= since else None
+
+    def avoid(self, node: NodeId, encoder: bytes, until: float) -> None:
+        """Record that `node` did not keep its offer, so that other workers are preferred for a while."""
+        if (entry := self._offers.get((node, encoder))) is not None:
+            entry.avoided_until = until
+
+    def is_avoided(self, now: float, node: NodeId, encoder: bytes) -> bool:
+        entry = self._offers.get((node, encoder))
+        return entry is not None and now < entry.avoided_until
+
+    def peers_to_query(
+        self,
+        now: float,
+        members: Iterable[NodeId],
+        encoder: bytes,
+        faster_than_s: float = math.inf,
+        no_offer_ttl_s: float = NO_OFFER_TTL_S,
+    ) -> list[NodeId]:
+        """Return the `members` to request offers from: those without a recent offer, followed by the fastest.
+
+        Peers whose known encode time is not below `faster_than_s` are omitted.
+        """
+        unknown: list[tuple[float, NodeId]] = []
+        known: list[tuple[float, NodeId]] = []
+        for node in members:
+            entry = self._offers.get((node, encoder))
+            if entry is None:
+                unknown.append((-math.inf, node))
+            elif now - entry.received_at > (no_offer_ttl_s if entry.offer is NO_OFFER else OFFER_TTL_S):
+                unknown.append((entry.received_at, node))
+            elif (encode_s := entry.offer.encode_s or 0.0) < faster_than_s:  # `NO_OFFER` has an infinite encode time.
+                known.append((encode_s, node))
+        return [node for _, node in sorted(unknown)[:QUERIED_PEERS_MAX] + sorted(known)[:QUERIED_PEERS_MAX]]
+
+    # Assignments
+
+    def record_start(self, now: float, load: Load, estimate: Estimate) -> Assignment:
+        assignments = self._assignments.setdefault((estimate.node, load.encoder), [])
+        upload_bytes = load.nbytes + _count_uploading_bytes(assignments)
+        is_sent_at_once = estimate.node == self._me or load.nbytes < UPLOAD_SAMPLE_BYTES_MIN
+        assignments.append(Assignment(load, estimate, now, upload_bytes, now if is_sent_at_once else None))
+        return assignments[-1]
+
+    def record_upload(self, now: float, assignment: Assignment) -> None:
+        """Record that the worker has received the whole image."""
+        if assignment.uploaded_at is not None:
+            return
+        assignment.uploaded_at, node = now, assignment.estimate.node
+        elapsed_s = max(0.0, now - assignment.started_at - self._costs.round_trip_s(node))
+        self._uploads.pop(node, None)
+        self._uploads[node] = _UploadSample(elapsed_s / assignment.upload_bytes, now)
+        if len(self._uploads) > OFFERS_MAX:
+            del self._uploads[next(iter(self._uploads))]
+
+    def record_finish(self, now: float, assignment: Assignment) -> None:
+        """Stop counting an image that has finished or been abandoned."""
+        if now - assignment.started_at > assignment.estimate.upload_s:
+            self.record_upload(now, assignment)  # An abandoned upload would have taken at least this long.
+        worker = assignment.estimate.node, assignment.load.encoder
+        self._assignments[worker].remove(assignment)
+        if not self._assignments[worker]:
+            del self._assignments[worker]
+
+    def fastest_upload_s(self, nbytes: int, since: float) -> float:
+        """Return the time for `nbytes` on the best link that was measured after `since`, or infinity."""
+        recent = [sample.seconds_per_byte for sample in self._uploads.values() if sample.taken_at > since]
+        return nbytes * min(recent, default=math.inf)
+
+    # Estimates
+
+    def estimate(self, now: float, load: Load, offers: Mapping[NodeId, Offer]) -> list[Estimate]:
+        """Return an estimate for each of `offers`. A worker of unknown speed is assumed to be like the others."""
+        known = [offer.round_s or offer.encode_s for offer in offers.values() if offer.encode_s]
+        usual_s = statistics.median(known) if known else ROUND_DEFAULT_S
+        return [self._estimate_one(now, load, node, offer, usual_s) for node, offer in offers.items()]
+
+    def _estimate_one(self, now: float, load: Load, node: NodeId, offer: Offer, usual_s: float) -> Estimate:
+        assignments = self._assignments.get((node, load.encoder), [])
+        bulk_count = sum(each.load.is_bulk for each in assignments)
+        round_s = offer.round_s or offer.encode_s or usual_s
+        if load.is_bulk:
+            others_s, own_count = offer.wait_s + offer.bulk_wait_s, len(assignments)
+        else:  # It overtakes the bulk images that have not started.
+            others_s, own_count = offer.wait_s, len(assignments) - max(0, bulk_count - offer.lanes)
+        ahead = own_count + round(others_s / round_s * offer.lanes)
+        encode_s = round_s if ahead or load.is_bulk else offer.encode_s or round_s
+
+        uploading_bytes = _count_uploading_bytes(assignments)
+        upload_s, response_s, is_link_trial = 0.0, 0.0, False
+        if node != self._me:
+            upload_s, is_link_trial = self._estimate_upload(now, node, uploading_bytes + load.nbytes, round_s)
+            response_s = self._costs.fetch_s(node)
+        return Estimate(
+            node,
+            finish_s=max(upload_s, ahead // offer.lanes * round_s) + encode_s + response_s,
+            upload_s=upload_s,
+            round_s=round_s,
+            lanes=offer.lanes,
+            ahead=ahead,
+            has_room=bulk_count < BULK_ROUNDS_MAX * offer.lanes and not uploading_bytes,
+            is_timed=offer.encode_s is not None,
+            is_trial=offer.encode_s is None or is_link_trial,
+        )
+
+    def _estimate_upload(self, now: float, node: NodeId, nbytes: int, round_s: float) -> tuple[float, bool]:
+        """Return the upload time, and whether it assumes that a slow link has recovered."""
+        hoped_s = nbytes / self._costs.bytes_per_s(node)
+        if (sample := self._uploads.get(node)) is None:
+            return hoped_s, False
+        measured_s = nbytes * sample.seconds_per_byte
+        if now - sample.taken_at < UPLOAD_SAMPLE_TTL_S:
+            return measured_s, False
+        return hoped_s, measured_s > round_s
+
+
+def _count_uploading_bytes(assignments: Iterable[Assignment]) -> int:
+    return sum(each.load.nbytes for each in assignments if each.uploaded_at is None)

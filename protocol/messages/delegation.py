@@ -21,6 +21,7 @@ class GetEstimate(Message, frozen=True, array_like=True):
 class EncodeEstimate(Message, frozen=True, array_like=True):
     """The expected queueing time (`wait_ms`) and inference time (`encode_ms`, 0 if unknown).
 
+    The queueing times exclude the requester's own images, which it counts itself.
     `room_bytes` is the largest image that the node accepts now. It is 0 if its queue for other members is full.
     """
 
@@ -30,6 +31,13 @@ class EncodeEstimate(Message, frozen=True, array_like=True):
     wait_ms: DurationMs
     encode_ms: DurationMs
     room_bytes: Annotated[int, Meta(ge=0)]
+    lanes: Annotated[int, Meta(ge=1, le=65_535)] = 1
+    """How many images the encoder works on at once."""
+    round_ms: DurationMs = 0
+    """The inference time under the recent load, or 0 if unknown."""
+    bulk_wait_ms: DurationMs = 0
+    """The additional queueing time of a bulk image."""
+    accepts_bulk: bool = True
 
 
 class Encode(Message, frozen=True, array_like=True):
@@ -49,6 +57,7 @@ class Encode(Message, frozen=True, array_like=True):
     """Whether the sender holds the lease for `key` and delegates it to the receiver."""
     is_query: bool = False
     """Whether the image is a search query, which must not become a search result."""
+    is_bulk: bool = False
 
 
 class Encoded(Message, frozen=True, array_like=True):

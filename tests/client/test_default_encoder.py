@@ -68,10 +68,10 @@ async def test_one_call_keeps_its_model_but_the_next_follows_the_node(cluster, c
     cache = await connect(node, await cluster.add_peer(node, encoder=FakeEncoder()))
 
     def images():
-        yield from (b"%d" % number for number in range(8))
+        yield from (b"%d" % number for number in range(9))  # The ninth waits for the first result.
         node.encoder.known = FakeEncoder(OTHER).known
         node.versions.registry.set_local(OTHER, (4, 8))
-        yield from (b"%d" % number for number in range(8, 16))
+        yield from (b"%d" % number for number in range(9, 16))
 
     assert {features.key.encoder for features in await cache.encode_many(images())} == {OWN}
     assert (await cache.encode(PHOTO)).key.encoder == OTHER

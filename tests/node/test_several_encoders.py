@@ -241,7 +241,7 @@ async def test_each_encoder_has_its_own_speed():
         node = await cluster.start(encoder=Model(OWN, encode_s=0.05), secondary=[Model(encode_s=2.0)])
         for image in (b"a", b"b", b"c"):
             await asyncio.gather(encode(node, image), encode(node, image, "second"))
-        offers = [node.responder.delegated.make_offer(each.digest) for each in (OWN, SECOND)]
+        offers = [node.responder.delegated.make_offer("asker", each.digest) for each in (OWN, SECOND)]
         assert [offer.encode_ms for offer in offers] == [50, 2000]
 
 

@@ -1,48 +1,38 @@
-"""Encodes images on behalf of other members, with limited concurrency and lower priority than local requests."""
+"""Encodes images on behalf of other members, in the same queue as local requests."""
 
 from __future__ import annotations
 
-import asyncio
-from collections import defaultdict
+import math
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ....common.tasks import offload_if_large
-from ....compat import aio
 from ....protocol import messages
 from ....protocol.encode_errors import error_to_message
 from ....protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtocolError
 from ....protocol.features import Source
 from ....protocol.keys import DIGEST_BYTES, FeatureKey, QueryKey, SearchableKey, TextKey, digest_of
 from ....protocol.texts import is_text
+from ...lookup.encoder_queue import Ticket
 from ...lookup.results import LookupOptions, Requester
 from ...peers.deadline import Deadline
 
 if TYPE_CHECKING:
     from ....common.stats import Stats
     from ....protocol.keys import EncoderIdentity
+    from ...discovery.node_id import NodeId
     from ...lookup.encoder_queue import EncoderQueue
     from ...lookup.lookup import Lookup
     from ...lookup.results import FoundFeatures
     from ...validity.versions.versions import Versions
 
-# Limits on the number of delegated images per encoder and on their total size, including queued ones. A single image
-# may be as large as over HTTP.
+# Limits on the number of interactive images per encoder and on the total size of all images, including queued ones.
+# A single image may be as large as over HTTP. The encoder's queue limits the number of bulk images.
 IMAGES_MAX = 16
 IMAGES_BYTES_MAX = 256 * 1024 * 1024
-# One delegated image is encoded while a second is queued, which keeps the encoder busy. A local request therefore waits
-# for at most two delegated images.
-ENCODING_MAX = 2
+BULK_BYTES_SHARE = 0.75  # The rest stays free for interactive images.
 BUSY_RETRY_S = 0.1
-
-
-@dataclass(slots=True)
-class _Backlog:
-    """The delegated images of one encoder."""
-
-    count: int = 0
-    slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ENCODING_MAX))
 
 
 class DelegationHandler:
@@ -56,6 +46,7 @@ class DelegationHandler:
         find_queue: Callable[[bytes], EncoderQueue | None],
         stats: Stats,
         now: Callable[[], float],
+        accepts_bulk: bool,
         bytes_max: int = IMAGES_BYTES_MAX,
     ) -> None:
         self._lookup = lookup
@@ -64,85 +55,94 @@ class DelegationHandler:
         self._stats = stats
         self._now = now
         self._bytes_left = bytes_max
-        self._backlogs: defaultdict[bytes, _Backlog] = defaultdict(_Backlog)  # By local encoder.
+        self._reserved_bytes = (1 - BULK_BYTES_SHARE) * bytes_max
+        self._accepts_bulk = accepts_bulk
+        self._counts: Counter[tuple[bytes, bool]] = Counter()  # By local encoder, and by whether they are bulk images.
 
     @property
     def count(self) -> int:
         """The number of delegated images that are queued or being encoded."""
-        return sum(backlog.count for backlog in self._backlogs.values())
+        return self._counts.total()
 
-    def _find_encoder(self, digest: bytes) -> tuple[EncoderIdentity, EncoderQueue, _Backlog] | None:
+    def _find_encoder(self, digest: bytes) -> tuple[EncoderIdentity, EncoderQueue] | None:
         """Return the local encoder with the identity `digest`, or None if there is none or it is outdated."""
         queue, own = self._find_queue(digest), self._versions.registry.get(digest)
         if queue is None or own is None or not self._versions.table.is_current(own):
             return None
-        return own, queue, self._backlogs[digest]
+        return own, queue
 
-    def make_offer(self, encoder: bytes) -> messages.EncodeEstimate | messages.Missing:
+    def _is_full(self, encoder: bytes) -> bool:
+        return self._counts[encoder, False] >= IMAGES_MAX
+
+    def make_offer(self, sender: NodeId, encoder: bytes) -> messages.EncodeEstimate | messages.Missing:
         """Return the queue time, encode time and free space, or `Missing` if this node cannot run `encoder`."""
         if (local := self._find_encoder(encoder)) is None:
             return messages.Missing()
-        _, queue, backlog = local
-        encode_s = queue.costs.encode_s(0)
-        waiting = max(queue.depth, backlog.count)
-        total_s = queue.costs.encode_s(waiting) if waiting else encode_s
-        wait_s = total_s - encode_s if total_s is not None and encode_s is not None else 0.0
-        free_bytes = self._bytes_left if backlog.count < IMAGES_MAX else 0
+        _, queue = local
+        offer = queue.make_offer(sender, 0 if self._is_full(encoder) else self._bytes_left)
+        if not offer.free_bytes:
+            queue.record_refusal(f"no capacity with {self.count} delegated image(s) queued")
         return messages.EncodeEstimate(
-            _to_ms(max(0.0, wait_s)), max(1, _to_ms(encode_s)) if encode_s is not None else 0, free_bytes
+            wait_ms=_to_ms(offer.wait_s),
+            encode_ms=_to_ms(offer.encode_s),
+            room_bytes=offer.free_bytes,
+            lanes=offer.lanes,
+            round_ms=_to_ms(offer.round_s),
+            bulk_wait_ms=_to_ms(offer.bulk_wait_s),
+            accepts_bulk=self._accepts_bulk,
         )
 
-    async def encode(self, request: messages.Encode, image: memoryview) -> FoundFeatures | messages.NotEncoded:
+    async def encode(
+        self, sender: NodeId, request: messages.Encode, image: memoryview
+    ) -> FoundFeatures | messages.NotEncoded:
         """Look up or encode `image`, and return its features or the reason for failure.
 
         Raises `RemoteProtocolError` if the image does not match the digest in `request`.
         """
         if (local := self._find_encoder(request.key[DIGEST_BYTES:])) is None:
             return error_to_message(EncoderUnavailable("this node does not run that encoder", retry_after_s=60))
-        own, queue, backlog = local
-        if backlog.count >= IMAGES_MAX or len(image) > self._bytes_left:
-            return error_to_message(
-                EncoderUnavailable(
-                    f"no capacity for {len(image)} more bytes with {self.count} delegated image(s) queued", BUSY_RETRY_S
-                )
-            )
-        deadline = self._now() + request.left_ms / 1000
-        backlog.count += 1
+        if request.is_bulk and not self._accepts_bulk:
+            return error_to_message(EncoderUnavailable("this node has --accept-bulk never"))
+        own, queue = local
+        is_full = self._bytes_left < self._reserved_bytes if request.is_bulk else self._is_full(own.digest)
+        if is_full or len(image) > self._bytes_left:
+            reason = f"no capacity for {len(image)} more bytes with {self.count} delegated image(s) queued"
+            queue.record_refusal(reason)
+            return error_to_message(EncoderUnavailable(reason, BUSY_RETRY_S))
+        ticket = Ticket(request.is_bulk, sender, self._now() + request.left_ms / 1000)
+        self._counts[own.digest, request.is_bulk] += 1
         self._bytes_left -= len(image)
         try:
-            data = await offload_if_large(len(image), bytes, image)
-            if await offload_if_large(len(image), digest_of, data) != request.digest:
-                raise RemoteProtocolError(f"the image ({len(image)} bytes) does not match the digest in the request")
-            async with aio.timeout_at(deadline):
-                await backlog.slots.acquire()
-            try:
-                async with aio.timeout_at(deadline):
-                    await queue.wait_for_local_encodes()
-                storage_digest = request.key[:DIGEST_BYTES]
-                is_hidden = storage_digest != request.digest
-                key_type = FeatureKey if is_hidden else QueryKey if request.is_query else SearchableKey
-                if is_text(data):
-                    key_type = TextKey
-                found = await self._lookup.find(  # The member that received the image counts the request.
-                    key_type(storage_digest, own),
-                    LookupOptions(Deadline(self._now), min_fidelity=request.min_fidelity),
-                    data,
-                    allow_conversion=False,
-                    requester=Requester.LESSEE if request.is_leased else Requester.MEMBER,
-                )
-            finally:
-                backlog.slots.release()
-        except TimeoutError:
-            return error_to_message(EncoderUnavailable("the encoder was busy with local requests", retry_after_s=1))
+            found = await self._find_or_encode(request, image, own, ticket)
         except RemoteProtocolError:
             raise
         except EdgeCacheError as error:
             return error_to_message(error)
         finally:
-            backlog.count -= 1
+            self._counts[own.digest, request.is_bulk] -= 1
             self._bytes_left += len(image)
-        assert found is not None  # A lookup with an image never returns None.
         self._stats.delegated_in += 1
+        return found
+
+    async def _find_or_encode(
+        self, request: messages.Encode, image: memoryview, encoder: EncoderIdentity, ticket: Ticket
+    ) -> FoundFeatures:
+        data = await offload_if_large(len(image), bytes, image)
+        if await offload_if_large(len(image), digest_of, data) != request.digest:
+            raise RemoteProtocolError(f"the image ({len(image)} bytes) does not match the digest in the request")
+        storage_digest = request.key[:DIGEST_BYTES]
+        is_hidden = storage_digest != request.digest
+        key_type = FeatureKey if is_hidden else QueryKey if request.is_query else SearchableKey
+        if is_text(data):
+            key_type = TextKey
+        found = await self._lookup.find(  # The member that received the image counts the request.
+            key_type(storage_digest, encoder),
+            LookupOptions(Deadline(self._now), min_fidelity=request.min_fidelity, ticket=ticket),
+            data,
+            allow_conversion=False,
+            requester=Requester.LESSEE if request.is_leased else Requester.MEMBER,
+        )
+        assert found is not None  # A lookup with an image never returns None.
         return found
 
 
@@ -151,6 +151,6 @@ def was_encoded(found: FoundFeatures) -> bool:
     return found.source is Source.ENCODER
 
 
-def _to_ms(seconds: float) -> int:
-    """Convert seconds to milliseconds, capped at the protocol's maximum."""
-    return min(round(seconds * 1000), messages.MS_MAX)
+def _to_ms(seconds: float | None) -> int:
+    """Convert seconds to milliseconds, capped at the protocol's maximum. An unknown time becomes 0."""
+    return min(math.ceil((seconds or 0.0) * 1000), messages.MS_MAX)

@@ -193,10 +193,10 @@ class Responder:
                 return self._handle_listing(request)
             case messages.GetEstimate():
                 return PeerResponse(
-                    _MISSING.message if self.delegated is None else self.delegated.make_offer(request.encoder)
+                    _MISSING.message if self.delegated is None else self.delegated.make_offer(peer.id, request.encoder)
                 )
             case messages.Encode() if self.delegated is not None:
-                return self._handle_encode(self.delegated, request, blob)
+                return self._handle_encode(self.delegated, peer, request, blob)
             case messages.Leave():  # `InboundConnections` updates the membership.
                 return PeerResponse(messages.Done(1))
             case _:
@@ -358,10 +358,10 @@ class Responder:
         return response
 
     async def _handle_encode(
-        self, delegated: DelegationHandler, request: messages.Encode, image: memoryview
+        self, delegated: DelegationHandler, peer: Hello, request: messages.Encode, image: memoryview
     ) -> PeerResponse:
         """Encode a delegated image, and respond with its payload or the reason for failure."""
-        found = await delegated.encode(request, image)
+        found = await delegated.encode(peer.id, request, image)
         if isinstance(found, messages.NotEncoded):
             return PeerResponse(found)
         sent = found.payload

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from ...ordering.write_order import WriteOrder
     from ...peers.reachability import Reachability
     from ...peers.roster import Roster
+    from ...tiers.memory.resizer import MemoryResizer
+    from ...tiers.tiered_store import TieredStore
     from ...validity.persistent_state import PersistentState
     from ...validity.versions.versions import Versions
     from ...writes.coordinator import WriteCoordinator
@@ -35,6 +37,8 @@ class Backend(Protocol):
     # Reads
     reads: Reads
     lookup: Lookup
+    store: TieredStore
+    resizer: MemoryResizer
     similarity: ClusterSimilarity
     labels: LabelStore
     lister: ClusterLister

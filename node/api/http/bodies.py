@@ -17,7 +17,7 @@ from aiohttp import HttpVersion11, hdrs, web
 from ....compat import aio
 from ....protocol.http import BODY_BYTES_MAX
 from .problems import Problem
-from .request_memory import BUDGET_BYTES_MAX, SMALL_SHARE, BudgetShare, MemoryBudget
+from .request_memory import BUDGET_BYTES_MAX, SMALL_SHARE, BudgetShare, MemoryBudget, choose_bulk_bytes
 
 # 1,024 digests of 71 characters take 76 kB.
 JSON_BYTES_MAX = 256 * 1024
@@ -61,6 +61,7 @@ class BodyReader:
     def reset_share(self) -> None:
         """Start with an unused share of the whole budget."""
         self._small, self._large = map(BudgetShare, self._whole)
+        self._bulk = MemoryBudget(0)
 
     def divide(self, shares: int) -> None:
         """Limit this reader to one of `shares` equal parts of the budget."""
@@ -80,6 +81,18 @@ class BodyReader:
             yield
         finally:
             budget.release(size)
+
+    @asynccontextmanager
+    async def admit_bulk(self, request: web.Request, memory_bytes: int) -> AsyncIterator[MemoryBudget]:
+        """Wait until a bulk image fits in the part of the budget that such images have, and yield that part."""
+        check_length(request, self.bytes_max)
+        size = request.content_length or self._small_bytes_max
+        self._bulk.capacity_bytes = choose_bulk_bytes(self._large.capacity_bytes, memory_bytes)
+        await self._bulk.acquire(size)
+        try:
+            yield self._bulk
+        finally:
+            self._bulk.release(size)
 
     @asynccontextmanager
     async def read(self, request: web.Request, bytes_max: int = BODY_BYTES_MAX) -> AsyncIterator[bytes]:

@@ -6,12 +6,12 @@ node never opens paths or other URLs. Input that would be ignored or misread get
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import binascii
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -22,8 +22,11 @@ import numpy as np
 from aiohttp import web
 
 from ....common.tasks import offload_if_large
+from ....common.window import SlidingWindow
 from ....protocol import api
 from ....protocol.errors import ImageError, InvalidValue
+from ....protocol.features import Source
+from ....protocol.http import PRIORITY_HEADER
 from ....protocol.keys import EncoderIdentity, check_names, digest_of, parse_digest
 from ....protocol.pooling import normalize, pool_payload, resolve_pooling
 from ....protocol.texts import NO_TRUNCATION, TRUNCATE_TO_FIT, TRUNCATION_TOKENS_MAX, wrap_text
@@ -41,8 +44,6 @@ if TYPE_CHECKING:
 
 # During parsing, an image is in memory three times: as JSON, as base64 and decoded.
 BYTES_MAX = 64 * 1024 * 1024
-# All clients share the encoder's queue, so one request may occupy only this many slots.
-CONCURRENCY_MAX = 8
 
 _DATA_URL = re.compile(r"\s{0,99}data:(?! )([^,]{0,200}),", re.IGNORECASE)
 # Unquoting allocates an object per escape, so it is done in chunks that never split one.
@@ -124,7 +125,8 @@ class EmbeddingsApi:
             del body
             name, _, version = (options.model or "").partition("@")
             check_names(name or None, version or None)
-            query = replace(query, encoder=name or None, version=version or None)
+            is_bulk = query.is_bulk if PRIORITY_HEADER in request.headers else len(inputs) > 1
+            query = replace(query, encoder=name or None, version=version or None, is_bulk=is_bulk)
             with self._features.image_bodies.select(query.encoder).attribute(body_bytes):
                 vectors, encoders = await self._embed_all(request, query, options, inputs)
         if len(encoders) > 1:  # Their vectors would not be comparable.
@@ -140,21 +142,29 @@ class EmbeddingsApi:
         """Return the embeddings of `inputs` and their encoders. Finished inputs are removed, to free their memory."""
         vectors: list[NDArray[np.float32]] = []
         encoders: set[EncoderIdentity] = set()
-        embed = partial(self._embed_one, request, query, options)
-        while batch := inputs[:CONCURRENCY_MAX]:
-            del inputs[:CONCURRENCY_MAX]
-            results = await asyncio.gather(*map(embed, range(len(vectors), len(vectors) + len(batch)), batch))
-            vectors += [vector for vector, _ in results]
-            encoders.update(encoder for _, encoder in results)
-            options.model = options.model or results[0][1].name
+        window = SlidingWindow()
+        embed = partial(self._embed_one, request, query, options, window)
+        async with aclosing(window.map(lambda index: embed(index, inputs.pop(0)), range(len(inputs)))) as results:
+            async for vector, encoder in results:
+                vectors.append(vector)
+                encoders.add(encoder)
+                options.model = options.model or encoder.name
         return vectors, encoders
 
     async def _embed_one(
-        self, request: web.Request, query: FeatureQuery, options: api.Inputs, index: int, item: _Input
+        self,
+        request: web.Request,
+        query: FeatureQuery,
+        options: api.Inputs,
+        window: SlidingWindow,
+        index: int,
+        item: _Input,
     ) -> tuple[NDArray[np.float32], EncoderIdentity]:
         """Return the unit-length embedding of `item` and its encoder. `index` identifies the input in errors."""
         found = await self._find_features(request, query, index, item)
         payload, encoder = found.payload, found.payload.key.encoder
+        if query.is_bulk and found.source is Source.ENCODER:
+            window.adapt(self._node.lookup.suggest_window(encoder.digest))
         if options.dimensions not in (None, payload.dim):
             raise InvalidValue(f"dimensions {options.dimensions}: {encoder.name} produces {payload.dim}")
         pooling = resolve_pooling(encoder, payload.tokens, options.pooling)

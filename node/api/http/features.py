@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Collection, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, TypeVar
@@ -22,7 +22,15 @@ from ....common.tasks import offload_if_large
 from ....compat import aio
 from ....protocol import api
 from ....protocol.errors import EncoderUnavailable, InvalidValue
-from ....protocol.http import BODY_BYTES_MAX, SINCE_HEADER, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
+from ....protocol.http import (
+    BODY_BYTES_MAX,
+    SINCE_HEADER,
+    UPLOAD_IMAGE_BYTES_MAX,
+    WINDOW_BYTES_HEADER,
+    WINDOW_IMAGES_HEADER,
+    BatchMediaType,
+    MediaType,
+)
 from ....protocol.keys import EncoderIdentity, FeatureKey, TextKey, digest_of, format_digest, parse_digest
 from ....protocol.texts import is_text
 from ...lookup.query import FeatureQuery, deadline
@@ -42,7 +50,7 @@ from .query import (
     parse_query,
     stream_name,
 )
-from .request_memory import BUDGET_BYTES_MAX
+from .request_memory import BUDGET_BYTES_MAX, BULK_COPIES
 from .responses import (
     body_size,
     convert_for_client,
@@ -150,9 +158,11 @@ class FeaturesApi:
             parse_query(request, WRITE_PARAMETERS),
             negotiate_media_type(request, MediaType),
         )
+        bodies = self.image_bodies.select(query.encoder)
         async with (
             deadline(query),
-            self.image_bodies.select(query.encoder).read(request, UPLOAD_IMAGE_BYTES_MAX) as image,
+            self._admit_bulk(request, bodies) if query.is_bulk else nullcontext() as bulk_bytes,
+            bodies.read(request, UPLOAD_IMAGE_BYTES_MAX) as image,
         ):
             if not image:
                 raise Problem(422, "the body is empty, expected an image")
@@ -164,9 +174,19 @@ class FeaturesApi:
             if query.durable:
                 await self.make_durable(found.payload)
         del image  # It no longer counts against the budget, and the client may read the response slowly.
-        return await _send_features(
-            request, found, digest, media_type, started, self.encoder_header(found.payload.key.encoder)
-        )
+        headers = self.encoder_header(found.payload.key.encoder)
+        if query.is_bulk:
+            headers[WINDOW_IMAGES_HEADER] = str(self._node.lookup.suggest_window(found.payload.key.encoder.digest))
+            headers[WINDOW_BYTES_HEADER] = str(bulk_bytes)
+        return await _send_features(request, found, digest, media_type, started, headers)
+
+    @asynccontextmanager
+    async def _admit_bulk(self, request: web.Request, bodies: BodyReader) -> AsyncIterator[int]:
+        """Find memory for a bulk image, and yield the number of bytes that such images may have in flight."""
+        async with bodies.admit_bulk(request, self._node.resizer.pressure.configured_bytes) as budget:
+            if self._node.store.keeps_all_on_disk:  # Otherwise, a smaller memory tier would lose entries.
+                await self._node.resizer.lend(BULK_COPIES * budget.used_bytes)
+            yield budget.capacity_bytes
 
     async def get_or_encode(
         self, request: web.Request, image: bytes, digest: bytes, query: FeatureQuery
@@ -207,6 +227,7 @@ class FeaturesApi:
                 min_fidelity=query.min_fidelity,
                 stream=stream_name(request, query),
                 allow_conversion=not query.durable,
+                is_bulk=query.is_bulk,
             )
             found = await self.image_bodies.select(query.encoder).shield(lookup, len(image))
         except InvalidValue as error:  # The client's input has been validated, so this is a server error.

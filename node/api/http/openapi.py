@@ -17,6 +17,9 @@ from ....protocol.http import (
     CLOCK_HEADER,
     FENCE_HEADER,
     NAMESPACE_HEADER,
+    PRIORITY_BULK,
+    PRIORITY_HEADER,
+    PRIORITY_INTERACTIVE,
     SINCE_HEADER,
     TIMEOUT_HEADER,
     TIMEOUT_MS_MAX,
@@ -157,7 +160,7 @@ def document() -> _Json:
                 "post": {
                     "operationId": "createEmbeddings",
                     "summary": "Embed images, cached images or texts (OpenAI-compatible)",
-                    "parameters": [{"$ref": "#/components/parameters/namespace"}],
+                    "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in ("namespace", "priority")],
                     "requestBody": {
                         "required": True,
                         "content": {"application/json": {"schema": _ref(api.Inputs)}},
@@ -267,6 +270,12 @@ _PARAMETERS: _Json = {
         "in": "header",
         "description": "When to respond, in milliseconds. Unlike timeout_ms, it does not extend the wait for replicas",
         "schema": {"type": "integer", "minimum": 1, "maximum": TIMEOUT_MS_MAX},
+    },
+    "priority": {
+        "name": PRIORITY_HEADER,
+        "in": "header",
+        "description": "Bulk images wait behind interactive ones. Several inputs are bulk by default",
+        "schema": {"type": "string", "enum": [PRIORITY_INTERACTIVE, PRIORITY_BULK]},
     },
     "namespace": {
         "name": NAMESPACE_HEADER,
@@ -446,6 +455,7 @@ def _operation(
                 *(("fill", "fill_since") if name == "putFeatures" else ()),
                 *(("fence",) if name in _FENCED else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
+                *(("priority",) if name == "encodeImage" else ()),
             )
         ],
         "responses": responses

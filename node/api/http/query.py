@@ -15,6 +15,9 @@ from ....protocol.http import (
     DEFAULT_ENCODER_HEADER,
     FENCE_HEADER,
     NAMESPACE_HEADER,
+    PRIORITY_BULK,
+    PRIORITY_HEADER,
+    PRIORITY_INTERACTIVE,
     QUERY_HEADER,
     SINCE_HEADER,
     TIMEOUT_HEADER,
@@ -74,7 +77,14 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         fence=Fence.parse(headers[FENCE_HEADER], FENCE_HEADER) if FENCE_HEADER in headers else None,
         since=parse_stamp(headers[SINCE_HEADER], SINCE_HEADER) if SINCE_HEADER in headers else None,
         is_default=parse_bool(DEFAULT_ENCODER_HEADER, headers.get(DEFAULT_ENCODER_HEADER, "false")),
+        is_bulk=_parse_is_bulk(headers.get(PRIORITY_HEADER, PRIORITY_INTERACTIVE)),
     )
+
+
+def _parse_is_bulk(priority: str) -> bool:
+    if priority.lower() not in (PRIORITY_INTERACTIVE, PRIORITY_BULK):
+        raise InvalidValue(f"{PRIORITY_HEADER} {_quote(priority)}: expected {PRIORITY_INTERACTIVE} or {PRIORITY_BULK}")
+    return priority.lower() == PRIORITY_BULK
 
 
 def _parse_scope(text: str) -> LookupScope:

@@ -20,6 +20,11 @@ RAM_SHARE = 1 / 12
 BUDGET_BYTES_MIN, BUDGET_BYTES_MAX = 32 * MIB, 256 * MIB
 # Requests of up to this fraction of the budget have a quarter of it in addition, so large uploads cannot block them.
 SMALL_SHARE = 1 / 64
+# Bulk images would otherwise fill the budget throughout their job, and interactive ones would wait behind them.
+BULK_SHARE = 1 / 2
+# The memory tier makes room for them and for their copies in network buffers, which may take half of that tier.
+BULK_COPIES = 2
+BULK_MEMORY_SHARE, BULK_BYTES_MIN = 1 / 4, 16 * MIB
 RESERVE_TIMEOUT_S = 20.0
 # The server reads about this much of a waiting request's body before it pauses the connection.
 READ_AHEAD_BYTES = 512 * 1024
@@ -47,6 +52,11 @@ def choose_limits(ram_bytes: int, memory_bytes: int, store_bytes: int) -> BodyLi
     )
 
 
+def choose_bulk_bytes(budget_bytes: int, memory_bytes: int) -> int:
+    """Return how much of a request budget bulk images may use on a node with a memory tier of `memory_bytes`."""
+    return int(min(BULK_SHARE * budget_bytes, max(BULK_BYTES_MIN, BULK_MEMORY_SHARE * memory_bytes)))
+
+
 class MemoryBudget:
     """A weighted semaphore with a bounded FIFO queue. A request larger than `capacity_bytes` runs alone."""
 
@@ -56,6 +66,10 @@ class MemoryBudget:
         self._read_ahead_bytes = 0
         self._turn = asyncio.Lock()
         self._freed = asyncio.Event()
+
+    @property
+    def used_bytes(self) -> int:
+        return self._used_bytes
 
     async def acquire(self, size: int) -> None:
         """Wait until `size` bytes are free and take them. Raises `Problem` (429) on a full queue or a timeout."""
@@ -113,6 +127,10 @@ class BudgetShare:
     def __init__(self, whole: MemoryBudget) -> None:
         self._whole = whole
         self._part = MemoryBudget(whole.capacity_bytes)
+
+    @property
+    def capacity_bytes(self) -> int:
+        return self._part.capacity_bytes
 
     def divide(self, shares: int) -> None:
         """Limit this part to one of `shares` equal ones."""

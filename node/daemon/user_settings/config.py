@@ -74,6 +74,8 @@ class Config:
     `auto` delegates if this node cannot encode or, with a cluster key, if another member would finish sooner. `always`
     does the same without requiring a key. `never` disables delegation.
     """
+    accept_bulk: str = "always"
+    """`never` declines the bulk work of other members, which spares a battery."""
     conversions: tuple[Path, ...] = ()
     """Maps from old features to a new version's (`edgecache-encoder fit`), used until the new ones are encoded."""
     cloud: str | None = None

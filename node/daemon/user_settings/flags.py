@@ -130,6 +130,11 @@ def build_parser() -> argparse.ArgumentParser:
         "key (default: auto)",
     )
     add(
+        "--accept-bulk",
+        metavar="always|never",
+        help="never spares a battery by declining the folders and batches of other members (default: always)",
+    )
+    add(
         "--convert",
         metavar="FILE",
         action="append",

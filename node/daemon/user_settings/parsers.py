@@ -352,6 +352,7 @@ PARSERS: dict[str, Callable[[object], Any]] = {
     "no_encoder": _parse_bool,
     "fallback_encoder": _parse_text,
     "delegate": _parse_delegate,
+    "accept_bulk": partial(_parse_choice, ("always", "never")),
     "convert": _parse_paths,
     "cloud": _parse_cloud_url,
     "role": partial(_parse_choice, ROLES),

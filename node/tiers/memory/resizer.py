@@ -13,6 +13,8 @@ from .pressure import MemoryReading, PressureController
 OVERHEAD_FREE_SHARE = 1 / 16
 OVERHEAD_STEPS = 64
 PAYLOAD_SHARE_MIN = 1 / 16
+# A loan lasts until nobody has asked for one in this time.
+LOAN_S, LOAN_SHARE_MAX = 30.0, 1 / 2
 
 _log = logging.getLogger(__name__)
 
@@ -33,12 +35,23 @@ class MemoryResizer:
         self._read = read
         self._shrink_lock = asyncio.Lock()
         self._was_reduced = False
+        self._lent_bytes, self._lent_until = 0, 0.0
 
     async def configure(self, configured_bytes: int) -> None:
         """Set the configured capacity and shrink the store to fit. Raises `InvalidValue` if it is out of range."""
         self._resize(configured_bytes, "resized")
         self.pressure.configure(configured_bytes)
         await self._shrink_to_fit()
+
+    async def lend(self, nbytes: int) -> None:
+        """Count `nbytes` of buffers like an index for a while, and shrink the store at once if that is necessary."""
+        if self._read is None:  # Nothing would end the loan.
+            return
+        self._lent_until = asyncio.get_running_loop().time() + LOAN_S
+        self._lent_bytes = min(max(self._lent_bytes, nbytes), int(LOAN_SHARE_MAX * self.pressure.configured_bytes))
+        if (budget_bytes := self._budget_after_overhead()) < self._memory.capacity_bytes:
+            self._resize(budget_bytes, "capacity")
+            await self._shrink_to_fit()
 
     async def watch(self) -> None:
         """Poll memory usage and resize the store until canceled. Errors are logged and do not stop the loop."""
@@ -65,15 +78,17 @@ class MemoryResizer:
             _log.info(
                 "Memory capacity is now %d of the configured %d bytes.", capacity_bytes, pressure.configured_bytes
             )
+        if asyncio.get_running_loop().time() >= self._lent_until:
+            self._lent_bytes = 0
         budget_bytes = self._budget_after_overhead()
         if min(capacity_bytes, budget_bytes) != memory.capacity_bytes:
             self._resize(min(capacity_bytes, budget_bytes), "pressure" if capacity_bytes < budget_bytes else "capacity")
         await self._shrink_to_fit()  # Payloads that were being sent last time may have been released.
 
     def _budget_after_overhead(self) -> int:
-        """Return the part of the configured size that the indexes leave for entries."""
+        """Return the part of the configured size that the indexes and any loan leave for entries."""
         configured = self.pressure.configured_bytes
-        excess = max(0, self._memory.overhead_bytes - int(OVERHEAD_FREE_SHARE * configured))
+        excess = max(0, self._memory.overhead_bytes + self._lent_bytes - int(OVERHEAD_FREE_SHARE * configured))
         return max(int(PAYLOAD_SHARE_MIN * configured), configured - excess + excess % (configured // OVERHEAD_STEPS))
 
     def _resize(self, capacity_bytes: int, reason: str) -> None:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
-from edgecache.client.cli.concurrency import IN_FLIGHT_MAX, LOOKAHEAD_MAX, SETTLING_S, RetryPolicy, map_concurrently
+from edgecache.client.cli.concurrency import SETTLING_S, RetryPolicy
 from edgecache.client.cli.model_wait import find_loading
 from edgecache.client.errors import ModelStalled, NoNodeAnswers, Refused
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -57,53 +56,6 @@ def retrying(monkeypatch: pytest.MonkeyPatch) -> tuple[Callable[[StubClient], Re
         return RetryPolicy(client)
 
     return create_policy, pauses
-
-
-async def test_results_are_ordered_and_concurrency_is_bounded() -> None:
-    in_flight = in_flight_max = 0
-
-    async def work(number: int) -> int:
-        nonlocal in_flight, in_flight_max
-        in_flight += 1
-        in_flight_max = max(in_flight_max, in_flight)
-        for _ in range(20 - number % 20):
-            await asyncio.sleep(0)
-        in_flight -= 1
-        return number
-
-    assert [result async for result in map_concurrently(work, range(50))] == list(range(50))
-    assert in_flight_max == IN_FLIGHT_MAX
-
-
-async def test_slow_call_does_not_hold_up_the_next_ones_until_the_lookahead_is_full() -> None:
-    started: list[int] = []
-
-    async def work(number: int) -> int:
-        started.append(number)
-        for _ in range(0 if number else 1000):
-            await asyncio.sleep(0)
-        return len(started)
-
-    results = [result async for result in map_concurrently(work, range(100))]
-    assert (results[0], len(results)) == (LOOKAHEAD_MAX, 100)
-
-
-async def test_first_error_cancels_work_in_flight() -> None:
-    finished = 0
-
-    async def work(number: int) -> None:
-        nonlocal finished
-        try:
-            if number == 0:
-                raise NoNodeAnswers("dead")
-            await asyncio.Event().wait()
-        finally:
-            finished += 1
-
-    async with aclosing(map_concurrently(work, range(100))) as outcomes:
-        with pytest.raises(NoNodeAnswers):
-            await anext(outcomes)
-    assert finished == IN_FLIGHT_MAX
 
 
 async def test_busy_node_is_retried_after_the_requested_delay(

@@ -239,7 +239,7 @@ async def test_progress_bar_is_shown_on_a_terminal(node: LocalNode) -> None:
             break
     os.close(ours)
     assert digests(output.decode()) == GOOD
-    assert b"| 1/6 [00:0" in received
+    assert re.search(rb"\| [1-6]/6 \[00:0[^\r]*, 1 failed\]", received)
     assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\rskipped .*\nedgecache: 3 images done", received)
 
 

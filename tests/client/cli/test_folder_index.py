@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache import Client, Refused
-from edgecache.client.cli import concurrency, file_labels, fit_check
+from edgecache.client.cli import file_labels, fit_check
 from edgecache.client.cli.file_labels import file_uri
 from edgecache.client.listing import Listing
 from edgecache.protocol.keys import digest_of
@@ -162,7 +162,8 @@ async def test_prune_reports_a_member_that_did_not_respond(run, names, node, clu
 def sent(monkeypatch):
     """The names of the labels that are sent. Files go one at a time, and the first fetches the listing."""
     names, label = [], Client.label
-    monkeypatch.setattr(concurrency, "IN_FLIGHT_MAX", 1)
+    for limit in "IN_FLIGHT_MIN", "IN_FLIGHT_MAX":
+        monkeypatch.setattr(f"edgecache.common.window.{limit}", 1)
     monkeypatch.setattr(file_labels, "LABELS_PER_PAGE", 1)
     monkeypatch.setattr(Client, "label", lambda *args, **fields: names.append(fields["name"]) or label(*args, **fields))
     return names

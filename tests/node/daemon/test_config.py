@@ -210,7 +210,7 @@ def test_a_source_of_higher_precedence_decides_about_the_encoder() -> None:
 @pytest.mark.parametrize(
     ("content", "complaint"),
     [
-        ("colour = 'red'", "colour: no such setting; expected one of access_log, advertise, allow_origin"),
+        ("colour = 'red'", "colour: no such setting; expected one of accept_bulk, access_log, advertise"),
         ("replicas = 'two'", "replicas: 'two': expected a number from 1 to 16"),
         ("energy = '1,2'", "energy: '1,2': expected seconds per joule"),
         ("energy = '1,-2,3'", "energy: '1,-2,3': expected seconds per joule"),

@@ -106,6 +106,17 @@ def test_download_is_an_issue_only_while_it_makes_no_progress():
         assert (health.check() is not None) == is_stalled
 
 
+def test_refusals_are_an_issue_once_they_outlast_a_burst():
+    health = EncoderHealth()
+    for now, is_issue in [(0, False), (1, False), (100, False), (103, True)]:
+        health.record_refusal("64 images are queued", now)
+        health.record_success()
+        assert (health.check() is not None) == is_issue
+    assert health.check().summary == "The encoder is refusing requests"
+    health.record_state("ready", 140)
+    assert health.check() is None
+
+
 def test_refused_download_is_an_issue_until_it_advances():
     health, refusal = EncoderHealth(), "the Hub is unavailable (status 500)"
     for state in (f"downloading, {refusal}, retrying in 2 s", "loading", "downloading, 0 of 88 MB"):

@@ -153,3 +153,16 @@ async def test_indexes_take_their_memory_from_the_store(index_mib: float, capaci
     await asyncio.sleep(3)
     assert device.memory.resident_bytes <= device.memory.capacity_bytes == capacity_mib * MIB
     watching.cancel()
+
+
+@in_virtual_time
+async def test_loan_takes_at_most_half_of_the_store_at_once_and_then_ends() -> None:
+    device = Device()
+    device.fill()
+    await device.resizing.lend(100 * MIB)
+    assert device.memory.resident_bytes <= device.memory.capacity_bytes == 4.5 * MIB
+    watching = asyncio.ensure_future(device.resizing.watch())
+    for capacity_mib in 4.5, 8:
+        await asyncio.sleep(20)
+        assert device.memory.capacity_bytes == capacity_mib * MIB
+    watching.cancel()

@@ -1,0 +1,102 @@
+"""Decides which worker gets an image and when to stop relying on it, given the estimates of `offer_table.py`."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+from .offer_table import BULK_ROUNDS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..discovery.node_id import NodeId
+    from .offer_table import Assignment, Estimate
+
+# A node with a free lane delegates only if that halves the time. It takes the image back once the member is late by a
+# quarter of a local encode, so the worst case (the member dies) takes 1.75 encodes.
+REMOTE_TIME_FRACTION = 0.5
+LOCAL_HEDGE_FRACTION = 0.25
+# Faster encodes are never worth a network round trip.
+LOCAL_ENCODE_S_MIN = 0.02
+# A member that has the image is late after twice its expected time plus a margin. Nobody waits for one bulk image, and
+# its duplicate would take the place of another.
+LATE_FACTOR, LATE_S, LATE_BULK_S, LATE_UNTIMED_S = 2.0, 0.25, 4.0, 1.0
+# An upload is late only if another link has proved this much faster. On a slow uplink, a second copy would delay both.
+LATE_UPLOAD_FACTOR = 8.0
+# A job queues at most this much work in order to make its slowest worker useful.
+BACKLOG_MAX_S = 4.0
+
+
+def time_to_beat_s(local: Estimate) -> float:
+    """Return how soon a member must finish an image that this node could encode itself."""
+    if local.finish_s < LOCAL_ENCODE_S_MIN or (local.has_free_lane and not local.is_timed):
+        return 0.0
+    return local.finish_s * (REMOTE_TIME_FRACTION if local.has_free_lane else 1.0)
+
+
+def rank_workers(estimates: Sequence[Estimate], me: NodeId, digest: bytes) -> list[Estimate]:
+    """Return the workers in order of preference for the image with `digest`.
+
+    An idle member of unknown speed comes first, because a fast device would otherwise never be discovered. The digest
+    breaks ties, so that all nodes choose the same member and the image is encoded only once.
+    """
+
+    def rank(estimate: Estimate) -> tuple[float, int]:
+        if estimate.node == me:
+            return time_to_beat_s(estimate), -1
+        is_undiscovered = not estimate.is_timed and not estimate.ahead
+        return 0.0 if is_undiscovered else estimate.finish_s, crc32(estimate.node.encode(), crc32(digest))
+
+    return sorted(estimates, key=rank)
+
+
+def choose_for_backlog(ranked: Sequence[Estimate], backlog: int) -> Estimate | None:
+    """Return the worker for the first of `backlog` bulk images, or None if it should wait for one to have room.
+
+    A slower worker gets it unless the better ones would finish the whole backlog sooner.
+    """
+    for place, worker in enumerate(ranked):
+        if worker.has_room:
+            sooner = sum(_count_finished(better, worker.finish_s) for better in ranked[:place])
+            return worker if sooner < backlog else None
+    return None
+
+
+def _count_finished(worker: Estimate, within_s: float) -> float:
+    """Return how many more images `worker` could finish in `within_s`."""
+    spare_s = within_s - worker.finish_s
+    if spare_s <= 0:
+        return 0
+    encodes = worker.lanes * (1 + spare_s // worker.round_s) - worker.ahead % worker.lanes
+    uploads = 1 + spare_s // worker.upload_s if worker.upload_s else math.inf
+    return min(encodes, uploads)
+
+
+def count_useful_images(workers: Sequence[Estimate]) -> int:
+    """Return how many images a bulk job must have in flight to keep all `workers` busy."""
+    images_per_s = sum(worker.lanes / worker.round_s for worker in workers)
+    slowest_s = max((worker.round_s for worker in workers), default=0.0)
+    assigned = BULK_ROUNDS_MAX * sum(worker.lanes for worker in workers)
+    return assigned + round(images_per_s * min(slowest_s, BACKLOG_MAX_S))
+
+
+def late_at(assignment: Assignment, fastest_upload_s: float) -> float:
+    """Return when to send a copy of an image to another worker, although its own still responds."""
+    estimate = assignment.estimate
+    if assignment.uploaded_at is None:
+        return assignment.started_at + LATE_UPLOAD_FACTOR * fastest_upload_s + LATE_BULK_S
+    allowed_s = LATE_FACTOR * (estimate.finish_s - estimate.upload_s)
+    if assignment.load.is_bulk:
+        return assignment.uploaded_at + allowed_s + LATE_BULK_S
+    return assignment.uploaded_at + (allowed_s + LATE_S if estimate.is_timed else LATE_UNTIMED_S)
+
+
+def take_back_at(assignment: Assignment, local: Estimate) -> float:
+    """Return when this node should also encode a delegated image, if that would delay no other."""
+    if not (local.has_free_lane and local.is_timed):
+        return math.inf
+    if assignment.estimate.is_trial and not assignment.load.is_bulk:
+        return assignment.started_at
+    return assignment.started_at + assignment.estimate.finish_s + LOCAL_HEDGE_FRACTION * local.finish_s
