@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypedDict, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypedDict, TypeVar, overload
 
 from ...compat import Unpack
 from ...protocol.errors import InvalidValue
@@ -33,6 +33,7 @@ class _Options(TypedDict, total=False):
     key: Callable[..., object] | None
     ignore: str | Iterable[str]
     check_code: bool
+    runtime: Literal["torch", "native"]
 
 
 @overload
@@ -52,6 +53,7 @@ def cached(
     key: Callable[..., object] | None = None,
     ignore: str | Iterable[str] = (),
     check_code: bool = True,
+    runtime: Literal["torch", "native"] = "torch",
 ) -> Any:
     """Cache the results of a model or function. If no node is reachable, it works as before.
 
@@ -68,16 +70,24 @@ def cached(
         key: A function that takes the same arguments, and whose result identifies the call in their place.
         ignore: The parameters that do not affect the function's result.
         check_code: Warn if a result of the function was computed by other code with the same name and version.
+        runtime: What runs the vision tower of a transformers model on a miss. "native" is faster on a CPU. Its results
+            differ slightly from the model's own, so they have separate keys.
 
     Raises:
         InvalidValue: If `model` is none of the above, or the options do not apply to it.
     """
     options: Any = {"batched": batched, "key": key, "ignore": ignore, "check_code": check_code}
+    if runtime not in ("torch", "native"):
+        raise InvalidValue(f'runtime {runtime!a:.40}: expected "torch" or "native"')
     if model is _OMITTED:
-        return functools.partial(cached, client=client, exact=exact, name=name, version=version, **options)
+        return functools.partial(
+            cached, client=client, exact=exact, name=name, version=version, runtime=runtime, **options
+        )
     if isinstance(client, Client | str):
         raise InvalidValue(f"client of type {type(client).__name__}: expected a SyncClient")
     target, label = _unwrap(model), f"model of type {type(model).__name__}"
+    if runtime == "native" and not _is_module(target):
+        raise InvalidValue(f'{label}: runtime="native" is for torch modules and pipelines')
     if not _is_module(target) and not _comes_from(model, "llama_cpp."):
         if not callable(model):
             raise InvalidValue(f"{label}: expected a torch module, a pipeline, a llama.cpp chat handler or a function")
@@ -93,7 +103,7 @@ def cached(
         from .torch_modules.methods import cache_module
 
         identity = _check_identity(MODULE_PREFIX, name, version) if is_named else None
-        cache_module(target, ModelCache(client, exact=exact), identity)
+        cache_module(target, ModelCache(client, exact=exact), identity, runtime)
     elif is_named:
         raise InvalidValue(f"{label}: it is identified by its weights; name and version are for functions and modules")
     else:
@@ -112,7 +122,7 @@ def cache_info(model: object) -> CacheInfo:
     target = _unwrap(model)
     cache = getattr(target, "_edgecache", None)
     if _is_module(target):
-        from .torch_modules.methods import find_cached_methods
+        from .torch_modules.cached_method import find_cached_methods
 
         cache = next((method.cache for method in find_cached_methods(target)), cache)
     if not isinstance(cache, ModelCache):

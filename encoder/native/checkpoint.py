@@ -10,7 +10,7 @@ import math
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import numpy as np
@@ -130,6 +130,16 @@ _INDEX = "model.safetensors.index.json"  # Maps tensor names to shards.
 _SIZES_MAX = {"hidden_size": 16_384, "image_size": 8192, "patch_size": 8192, "num_hidden_layers": 512}
 
 
+class ReadableTensor(Protocol):
+    """A tensor in a file or in memory."""
+
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+
+    def read(self) -> NDArray[np.float32]:
+        """Return a copy of the values."""
+
+
 class Checkpoint:
     """The vision tower saved in a directory. Tensors are read on demand, under `VisionTransformer`'s names.
 
@@ -145,7 +155,7 @@ class Checkpoint:
             raise
         except (TypeError, ValueError, LookupError, OverflowError) as error:
             raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
-        self._tensors = _index_tower(directory, detect_family(config))
+        self._tensors: dict[str, ReadableTensor] = _index_tower(directory, detect_family(config))
         _check_tensors(self._tensors, self.shape)
 
     def __contains__(self, name: str) -> bool:
@@ -188,6 +198,15 @@ class TextCheckpoint(Checkpoint):
             if name.startswith("text_model.encoder."):
                 translated = _translate_name(name.removeprefix("text_model."), "clip")
                 self._tensors[translated or name] = tensor
+
+
+class BlockCheckpoint(Checkpoint):
+    """Only the blocks of a vision tower. Raises `InvalidValue` unless `tensors` are exactly those that they need."""
+
+    def __init__(self, tensors: Mapping[str, ReadableTensor], family: str, shape: VitShape) -> None:
+        self.shape = shape
+        self._tensors = {_translate_name(name, family) or name: tensor for name, tensor in tensors.items()}
+        _check_tensors(self._tensors, shape, prefix="blocks.")
 
 
 def read_config(directory: Path) -> dict[str, Any]:
@@ -337,9 +356,9 @@ def index_checkpoint(directory: Path) -> dict[str, StoredTensor]:
     return {_strip_prefix(name): tensor for path in files for name, tensor in index_tensors(path).items()}
 
 
-def _index_tower(directory: Path, family: str) -> dict[str, StoredTensor]:
+def _index_tower(directory: Path, family: str) -> dict[str, ReadableTensor]:
     """Return the vision tower's tensors under our names. Raises `InvalidValue` for unknown names."""
-    tensors: dict[str, StoredTensor] = {}
+    tensors: dict[str, ReadableTensor] = {}
     unknown: list[str] = []
     for name, tensor in index_checkpoint(directory).items():
         if _IGNORED_TENSORS.match(name):
@@ -411,9 +430,9 @@ def _list_tensor_shapes(shape: VitShape) -> dict[str, tuple[int, ...]]:
     return shapes
 
 
-def _check_tensors(tensors: Mapping[str, StoredTensor], shape: VitShape) -> None:
-    """Raise `InvalidValue` if a tensor is missing, unexpected or of the wrong shape."""
-    expected = _list_tensor_shapes(shape)
+def _check_tensors(tensors: Mapping[str, ReadableTensor], shape: VitShape, prefix: str = "") -> None:
+    """Raise `InvalidValue` if a tensor is missing, unexpected or of the wrong shape. `prefix` selects a part."""
+    expected = {name: sizes for name, sizes in _list_tensor_shapes(shape).items() if name.startswith(prefix)}
     if missing := sorted(expected.keys() - tensors.keys()):
         raise InvalidValue(f"its weights lack {_format_names(missing)}")
     if extra := sorted(tensors.keys() - expected.keys()):

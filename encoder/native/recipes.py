@@ -48,6 +48,10 @@ FLOAT32 = Recipe((_FLOAT32,))
 # the worst token of a set of photographs was up to 25 times as far from float32 as that of the calibration images.
 LOSSLESS = Recipe((_FLOAT32, (16, 32, 16, 16, 16), _INT16), probe_error_max=1e-6)
 
+# SmolVLM's tower does without the float32 steps of `LOSSLESS`, which would add a tenth to its time. ViT needs them:
+# they raise the cosine of its worst token in 30 photographs from 0.9981 to 0.9994.
+SMOLVLM = Recipe((_INT16,), pixel_range=1)
+
 # Only a text's pooled embedding is used, so only that is probed.
 TEXT = Recipe((_INT16,), probe_error_max=1e-6)
 

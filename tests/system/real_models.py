@@ -1,4 +1,4 @@
-"""`python -m tests.system.real_models FAMILY URL` runs a cached pretrained model on photographs and prints a report."""
+"""`python -m tests.system.real_models FAMILY URL RUNTIME` runs a cached pretrained model and prints a report."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def load(family: str, photos: list[Image.Image]) -> tuple[Any, Callable[[], torc
     return model, lambda: torch.stack(model.generate(**inputs, **options).logits)
 
 
-def main(family: str, url: str) -> None:
+def main(family: str, url: str, runtime: str) -> None:
     torch.set_num_threads(1)
     model, run = load(family, [Image.open(PHOTOS / name).convert("RGB") for name in ("astronaut.jpg", "coffee.jpg")])
-    edgecache.cached(model, client=edgecache.SyncClient(url))
+    edgecache.cached(model, client=edgecache.SyncClient(url), runtime=runtime)
     first_layer = next(layer for layer in model.modules() if isinstance(layer, torch.nn.Conv2d))
     with torch.inference_mode(), layer_calls(first_layer) as calls:
         logits = hashlib.sha256(run().numpy().tobytes()).hexdigest()

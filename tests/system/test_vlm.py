@@ -71,14 +71,19 @@ def test_cached_model_finds_the_local_node(nodes: Nodes, monkeypatch, exact: boo
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("family", ["smolvlm", "siglip", "timm"])
-def test_real_model_runs_no_vision_tower_on_a_second_node(nodes: Nodes, family: str) -> None:
+@pytest.mark.parametrize(
+    ("family", "runtime"), [("smolvlm", "torch"), ("smolvlm", "native"), ("siglip", "torch"), ("timm", "torch")]
+)
+def test_real_model_runs_no_vision_tower_on_a_second_node(nodes: Nodes, family: str, runtime: str) -> None:
     if family == "timm":
         pytest.importorskip("timm")
     reports = []
     for node in nodes.start_cluster(2, "--no-encoder", "--memory", "64MiB"):
-        command = [sys.executable, "-m", "tests.system.real_models", family, node.url]
-        reports.append(json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+        command = [sys.executable, "-m", "tests.system.real_models", family, node.url, runtime]
+        run = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert run.returncode == 0, run.stderr
+        assert "not on the native runtime" not in run.stderr
+        reports.append(json.loads(run.stdout))
     first, second = reports
     assert first["tower_runs"] > 0
     assert second == {"tower_runs": 0, "logits": first["logits"], "bypasses": {}}

@@ -12,6 +12,7 @@ from torch import nn
 
 from ..bytecode import CACHE_ENTRIES_MAX, find_references
 from ..hashing import Unhashable
+from ..torch_modules.cached_method import find_cached_methods
 from ..torch_modules.fingerprint import Fingerprinter
 from ..torch_modules.object_graph import FINGERPRINTER_ATTRIBUTE
 from ..torch_modules.torch_internals import check_internals
@@ -66,7 +67,10 @@ def _describe(value: object) -> object:
         fingerprinter = Fingerprinter(_Preprocessor(value), _METHOD)
     with torch.no_grad():  # The function may disable gradients itself. If it does not, its result is not stored.
         fingerprint = fingerprinter.fingerprint()
-    return "model", fingerprint.version, fingerprint.device, any(weight.requires_grad for weight in weights)
+    description = "model", fingerprint.version, fingerprint.device, any(weight.requires_grad for weight in weights)
+    if isinstance(value, nn.Module) and any(method.runtime == "native" for method in find_cached_methods(value)):
+        return *description, "native"  # A fingerprint is the same for both runtimes.
+    return description
 
 
 def _reject_augmentations(transform: object) -> None:

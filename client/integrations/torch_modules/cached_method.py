@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from contextvars import ContextVar
 from types import FrameType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import nn
@@ -21,13 +21,16 @@ from ....protocol.function_encoders import MODULE_PREFIX
 from ..bytecode import package_of
 from ..hashing import Unhashable
 from ..model_cache import ModelCache
-from .call import MISS, MethodState, ModuleCall
+from .call import MISS, MethodState, ModuleCall, NativeRun
 from .call_policy import CallPolicy, ImageTokenPolicy
 from .fingerprint import NEEDS_GRADIENTS, Declaration, DeclaredFingerprinter, Fingerprinter
 from .inputs import Arguments
 from .object_graph import MethodWrapper
 from .poolers import apply_pooler, has_separate_pooler
 from .torch_internals import check_internals, is_tracing, list_tensors
+
+if TYPE_CHECKING:
+    from .native_runtime import NativeRuntime
 
 # Other code reads these from a method, in addition to its signature.
 _FORWARDED_ATTRIBUTES: Final = ("__name__", "__qualname__", "__code__", "__annotations__", "__globals__", "__self__")
@@ -40,15 +43,25 @@ _log = logging.getLogger(__name__)
 class CachedMethod(MethodWrapper):
     """Caches the method `name` of `module`. It is stored in the module and is copied and pickled with it."""
 
-    declaration: Declaration | None = None  # The pickles of earlier releases lack it.
+    # The pickles of earlier releases lack these.
+    declaration: Declaration | None = None
+    runtime = "torch"
 
-    def __init__(self, module: nn.Module, name: str, cache: ModelCache, declaration: Declaration | None = None) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        name: str,
+        cache: ModelCache,
+        declaration: Declaration | None = None,
+        runtime: str = "torch",
+    ) -> None:
         current = vars(module).get(name)
         self.replaced = current.replaced if isinstance(current, CachedMethod) else current
         self.module, self.name, self.cache, self.declaration = module, name, cache, declaration
+        self.runtime = runtime
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in ("module", "name", "cache", "replaced", "declaration")}
+        return {name: getattr(self, name) for name in ("module", "name", "cache", "replaced", "declaration", "runtime")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "make" in state:  # Pickled by an earlier release.
@@ -76,16 +89,31 @@ class CachedMethod(MethodWrapper):
             if self.replaced is None:
                 return getattr(type(self.module), self.name)(self.module, *args, **kwargs)
             return self.replaced(*args, **kwargs)
-        if _active_cache.get() is self.cache:
+        outer_cache = _active_cache.get()
+        if outer_cache is self.cache:
             return self.__wrapped__(*args, **kwargs)
         token = _active_cache.set(self.cache)
         try:
+            policy = self._choose_policy(sys._getframe(1), kwargs)  # noqa: SLF001
+            if self.runtime == "native":
+                has_inner_cache = any(method.cache is not self.cache for method in find_cached_methods(self.module))
+                is_nested = has_inner_cache or outer_cache is not None
+                activation = self._native.activate(self.__wrapped__, args, kwargs, is_nested=is_nested)
+                with self._native.fall_back(), activation as native, ExitStack() as cleanup:
+                    return self._call(policy, args, kwargs, cleanup, native)
             with ExitStack() as cleanup:
-                return self._call(self._choose_policy(sys._getframe(1), kwargs), args, kwargs, cleanup)  # noqa: SLF001
+                return self._call(policy, args, kwargs, cleanup)
         finally:
             _active_cache.reset(token)
 
-    def _call(self, policy: CallPolicy, args: tuple[Any, ...], kwargs: dict[str, Any], cleanup: ExitStack) -> Any:
+    def _call(
+        self,
+        policy: CallPolicy,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        cleanup: ExitStack,
+        native: NativeRun | None = None,
+    ) -> Any:
         original, state = self.__wrapped__, self._state
         call = None
         try:
@@ -93,7 +121,7 @@ class CachedMethod(MethodWrapper):
             tensors = list_tensors((args, kwargs))
             self._check_call(tensors)
             if self.cache.probe_node():
-                call = ModuleCall(state, policy, *_bind(original, args, kwargs), tensors)
+                call = ModuleCall(state, policy, *_bind(original, args, kwargs), tensors, native)
                 cleanup.callback(call.close)
                 if (result := call.look_up()) is not MISS:
                     return apply_pooler(self.module, result) if has_separate_pooler(self.module, self.name) else result
@@ -133,6 +161,12 @@ class CachedMethod(MethodWrapper):
         return CallPolicy()
 
     @functools.cached_property
+    def _native(self) -> NativeRuntime:
+        from .native_runtime import NativeRuntime
+
+        return NativeRuntime(self.module, self.name, self._state.fingerprinter)
+
+    @functools.cached_property
     def _state(self) -> MethodState:
         """Created on first use, because the module is still incomplete while it is being unpickled."""
         cls = type(self.module)
@@ -142,6 +176,10 @@ class CachedMethod(MethodWrapper):
             return MethodState(self.cache, MODULE_PREFIX + self.declaration.name, declared, is_portable)
         encoder = MODULE_PREFIX + re.sub(r"\W", "_", cls.__name__, flags=re.ASCII)[:64]
         return MethodState(self.cache, encoder, Fingerprinter(self.module, self.name, self.replaced), is_portable)
+
+
+def find_cached_methods(model: nn.Module) -> list[CachedMethod]:
+    return [value for layer in model.modules() for value in vars(layer).values() if isinstance(value, CachedMethod)]
 
 
 def _bind(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Callable[[Arguments], Any], Arguments]:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 import xxhash
@@ -27,7 +27,7 @@ from ..model_cache import ModelCache
 from ..packing import CachedResult
 from ..statistics import BreakEven
 from .call_policy import CallPolicy
-from .fingerprint import Fingerprinter, torch_settings
+from .fingerprint import Fingerprint, Fingerprinter, torch_settings
 from .independence import find_layout
 from .inputs import Arguments, Batch
 from .outputs import Layout, LayoutMismatch, join_results, split_result
@@ -62,6 +62,16 @@ class MethodState:
         self.history = ClusterHistory(self.cache, self.encoder)
 
 
+class NativeRun(NamedTuple):
+    """Describes a call whose vision towers run on the native runtime."""
+
+    arithmetic: str
+    """Goes into every key, which keeps the results apart from those of torch."""
+    fingerprint: Fingerprint
+    started: float
+    """The `perf_counter` time before the fingerprint was taken."""
+
+
 class ModuleCall:
     """One call. Every method raises `Unhashable` if the call turns out to be uncacheable."""
 
@@ -72,16 +82,19 @@ class ModuleCall:
         run: Callable[[Arguments], Any],
         arguments: Arguments,
         tensors: Sequence[torch.Tensor],
+        native: NativeRun | None = None,
     ) -> None:
-        self._started = time.perf_counter()
+        self._started = native.started if native else time.perf_counter()
         self._state, self._policy, self._run, self._arguments = state, policy, run, arguments
         self._size = sum(tensor.numel() for tensor in tensors)
         self._input_checksum = _checksum(arguments)
-        self._model = state.fingerprinter.fingerprint()
+        self._model = native.fingerprint if native else state.fingerprinter.fingerprint()
         self._device = self._model.device or tensors[0].device
         settings = torch_settings(self._device)
         if self._model.scope is not None:
             settings = *settings[:2], self._model.scope
+        if native:
+            settings = *settings, native.arithmetic
         self._context = policy.name, settings, state.is_portable or self._device.type
         if self._model.version not in _own_versions:
             _own_versions.append(self._model.version)

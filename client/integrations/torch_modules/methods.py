@@ -11,7 +11,7 @@ from torch import nn
 
 from ..bytecode import package_of
 from ..model_cache import ModelCache
-from .cached_method import CachedMethod
+from .cached_method import CachedMethod, find_cached_methods
 from .fingerprint import Declaration
 
 # The entry points of plain modules, timm and OpenCLIP.
@@ -19,7 +19,9 @@ _METHODS: Final = ("forward", "forward_features", "encode_image")
 _COMPILED_CHILD: Final = "_orig_mod"  # Where the result of `torch.compile` keeps the model.
 
 
-def cache_module(model: nn.Module, cache: ModelCache, identity: tuple[str, str] | None = None) -> None:
+def cache_module(
+    model: nn.Module, cache: ModelCache, identity: tuple[str, str] | None = None, runtime: str = "torch"
+) -> None:
     """Replace the methods of `model` that encode images with cached versions.
 
     `identity` is a name and a version to use in place of fingerprints.
@@ -28,17 +30,13 @@ def cache_module(model: nn.Module, cache: ModelCache, identity: tuple[str, str] 
     # No part of the model may keep using an earlier client or version.
     for module, name in [*((method.module, method.name) for method in find_cached_methods(model)), *targets]:
         declaration = None if identity is None else Declaration(*identity, paths.get(module, ""))
-        vars(module)[name] = CachedMethod(module, name, cache, declaration)
+        vars(module)[name] = CachedMethod(module, name, cache, declaration, runtime)
     vars(model)["_edgecache"] = cache
     if not targets:
         cache.statistics.record_bypass(
             f"{type(model).__name__} has no image encoder that can be inspected; "
             "wrap a function that calls it with cached(function, name=..., version=...)"
         )
-
-
-def find_cached_methods(model: nn.Module) -> list[CachedMethod]:
-    return [value for layer in model.modules() for value in vars(layer).values() if isinstance(value, CachedMethod)]
 
 
 def _find_targets(model: nn.Module) -> list[tuple[nn.Module, str]]:

@@ -1,0 +1,116 @@
+"""Packs the weights that a vision tower has in memory, and compares the result with torch."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import replace
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from ....encoder.native.blocks import PackedBlock, pack_blocks
+from ....encoder.native.calibration import draw_images
+from ....encoder.native.checkpoint import BlockCheckpoint, parse_shape
+from ....encoder.native.layers import Floats
+from ....encoder.native.recipes import LOSSLESS, SMOLVLM
+from ....protocol.errors import InvalidValue
+from .native_towers import Tower, is_lora
+
+# Per image. The four images then cost less than half of one SmolVLM tile.
+_CALIBRATION_TOKENS: Final = 96
+# Larger test images are mirrored copies. Drawing them at 512 pixels took 2 s.
+_DRAWN_SIDE_MAX: Final = 160
+
+ARITHMETIC: Final = f"blocks-1:{LOSSLESS.fingerprint}:{SMOLVLM.fingerprint}"
+"""Identifies native results. Increment the number whenever the calibration or a tower's choice of recipe changes."""
+
+# Recent releases of transformers rename these layers on loading. This maps them back to their names in checkpoints.
+_ATTENTION_NAMES: Final = {
+    "attention.q_proj": "attention.attention.query",
+    "attention.k_proj": "attention.attention.key",
+    "attention.v_proj": "attention.attention.value",
+    "attention.o_proj": "attention.output.dense",
+}
+_VIT_NAMES: Final = _ATTENTION_NAMES | {"mlp.fc1": "intermediate.dense", "mlp.fc2": "output.dense"}
+_OTHER_NAMES: Final = _ATTENTION_NAMES | {
+    "mlp.gate_proj": "mlp.weights_in",
+    "mlp.up_proj": "mlp.weights_in",
+    "mlp.down_proj": "mlp.weights_out",
+}
+
+
+class _JoinedTensor:
+    """One tensor of a checkpoint, which transformers may have split along its first axis."""
+
+    def __init__(self, parts: list[Tensor]) -> None:
+        self._parts = parts
+        self.shape = (sum(map(len, parts)), *parts[0].shape[1:])
+
+    def read(self) -> Floats:
+        return np.ascontiguousarray(np.concatenate([part.detach().numpy() for part in self._parts]))
+
+
+@torch.no_grad()
+def pack_tower(tower: Tower) -> list[PackedBlock]:
+    """Return the packed blocks. Raises `InvalidValue` unless they reproduce the results of torch for test images."""
+    from ....encoder.models.agreement import LOSSLESS_COSINE, compute_worst_cosine  # This needs Pillow.
+
+    shape = parse_shape(tower.module.config.to_dict() | {"model_type": tower.family})
+    checkpoint = BlockCheckpoint(_index_blocks(tower), tower.family, replace(shape, depth=len(tower.blocks)))
+    tokens = _embed_test_images(tower, shape.image_side, shape.grid_side)
+    packed, features = pack_blocks(checkpoint, tower.recipe, tokens.numpy(), torch.get_num_threads())
+    for block in tower.blocks:
+        takes_mask = "attention_mask" in inspect.signature(type(block).forward).parameters
+        tokens = block(tokens, attention_mask=None) if takes_mask else block(tokens)
+    if (cosine := compute_worst_cosine(features, tokens.numpy())) < LOSSLESS_COSINE:
+        raise InvalidValue(f"on test images, a token's cosine with torch is {cosine:.5f}, below {LOSSLESS_COSINE}")
+    return packed
+
+
+def _embed_test_images(tower: Tower, side: int, grid_side: int) -> Tensor:
+    """Return (images, tokens, dim), an even sample of the first block's input that includes the class token."""
+    drawn = min(side, _DRAWN_SIDE_MAX)
+    images = np.pad(draw_images(drawn, drawn), [(0, 0), (0, 0), (0, side - drawn), (0, side - drawn)], "symmetric")
+    pixels = torch.from_numpy(images) * tower.recipe.pixel_range
+    embeddings = tower.module.embeddings
+    if "patch_attention_mask" in inspect.signature(embeddings.forward).parameters:
+        tokens: Tensor = embeddings(pixels, pixels.new_ones((len(pixels), grid_side, grid_side), dtype=torch.bool))
+    else:
+        tokens = embeddings(pixels)
+    if tower.family == "clip":
+        tokens = tower.module.pre_layrnorm(tokens)
+    count = min(tokens.shape[1], _CALIBRATION_TOKENS)
+    return tokens[:, np.arange(count) * tokens.shape[1] // count]
+
+
+def _index_blocks(tower: Tower) -> dict[str, _JoinedTensor]:
+    """Return the tensors of all blocks under their names in a checkpoint."""
+    renamed = _VIT_NAMES if tower.family in ("vit", "deit") else _OTHER_NAMES
+    parts: dict[str, list[Tensor]] = {}
+    for index, block in enumerate(tower.blocks):
+        for name, tensor in _read_tensors(block).items():
+            layer, _, kind = name.rpartition(".")
+            parts.setdefault(f"encoder.layers.{index}.{renamed.get(layer, layer)}.{kind}", []).append(tensor)
+    return {name: _JoinedTensor(tensors) for name, tensors in parts.items()}
+
+
+def _read_tensors(layer: nn.Module) -> dict[str, Tensor]:
+    if is_lora(layer):
+        return _merge_adapters(layer)
+    tensors = dict([*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)])
+    for prefix, child in layer.named_children():
+        for name, tensor in _read_tensors(child).items():
+            tensors[f"{prefix}.{name}"] = tensor
+    return tensors
+
+
+def _merge_adapters(layer: Any) -> dict[str, Tensor]:
+    """Measure the affine map of a layer, which accounts for whichever adapters are active, scaled or already merged."""
+    identity = torch.eye(layer.in_features, dtype=torch.float32, device="cpu")
+    bias = layer(torch.zeros_like(identity[:1]))[0]
+    tensors = {"weight": (layer(identity) - bias).T}
+    if layer.bias is not None or bias.any():
+        tensors["bias"] = bias
+    return tensors
