@@ -5,7 +5,7 @@
 
 Each turn resends the whole conversation, as chat applications do. Both nodes run on this machine, and each chat runs in
 its own process with a fresh copy of the vision-language model. Times cover `generate` and include fingerprinting the
-weights. CPU time is barely affected by other load.
+weights. CPU time is barely affected by other load. `benchmarks.vlm` times the first token for a new photograph.
 """
 
 from __future__ import annotations
