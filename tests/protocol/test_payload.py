@@ -63,8 +63,9 @@ def test_int8_error_is_within_half_a_scale(array: NDArray[np.float32]) -> None:
     assert (error <= scales / 2 + np.abs(array) * 2.0**-22).all()
 
 
-@given(npst.arrays(np.float16, SHAPES, elements=st.floats(width=16, allow_nan=False, allow_infinity=False)))
-def test_float16_preserves_representable_values(array: NDArray[np.float16]) -> None:
+def test_float16_preserves_representable_values() -> None:
+    values = np.arange(2**16, dtype=np.uint16).view(np.float16)
+    array = values[np.isfinite(values)].reshape(-1, 256)
     payload = parse(bytes(encode(array, KEY, codec=Codec.FLOAT16).data), KEY.packed)
     assert np.array_equal(payload.array(), array.astype(np.float32))
 
