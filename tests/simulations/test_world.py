@@ -34,7 +34,9 @@ def test_every_request_is_served_and_counted_once(kiosks: RunRecord) -> None:
     result = measure.summarize(kiosks)
     assert result["requests"] == len(kiosks.requests) == sum(result["answers"].values())
     assert result["failed"] == result["not_asked"] == 0
-    assert result["encodes"] == result["answers"]["encoder"] == sum(row["encodes"] for row in result["by_device"])
+    assert result["encodes"] == sum(row["encodes"] for row in result["by_device"])
+    # A member of unknown speed gets a copy of up to two images.
+    assert 0 <= result["encodes"] - result["answers"]["encoder"] <= 2 * kiosks.scenario.devices
     assert result["encodes"] >= result["unique_images"]
     for tier in measure.TIERS:
         assert result["answers"][tier] == sum(row[tier] for row in result["by_device"])
@@ -73,8 +75,7 @@ def test_without_a_cache_each_request_pays_for_an_encode(kiosks: RunRecord) -> N
     is_first_device = kiosks.requests.devices == 0
     times_s = np.fromiter(sample_encode_times(encode_s, kiosks.scenario.seed, 0), float, is_first_device.sum())
     assert (encoding[is_first_device] - times_s).min() == pytest.approx(0.0006)
-    finished = kiosks.requests.times[is_first_device] + encoding[is_first_device] - 0.0006
-    assert (np.diff(finished) >= times_s[1:] - 1e-9).all()  # Encodes never overlap.
+    assert 1.1 < (encoding[is_first_device] / times_s).max() < 2  # Encodes that overlap share the cores.
     assert measure.cloud_only_latencies(kiosks).min() > 120_000 / (38e6 / 8)
 
 
