@@ -72,7 +72,11 @@ async def read_with(path: str, read: Callable[[IO[bytes]], _T]) -> _T:
 
 def read_contents(path: str, file: IO[bytes], bytes_max: int = UPLOAD_IMAGE_BYTES_MAX) -> bytes | OversizedFile:
     """Return the rest of `file`, or only its digest and size if that exceeds `bytes_max`."""
-    data = file.read(bytes_max + 1)
+    # Asking for `bytes_max` at once would map and fault in fresh pages for every file.
+    expected_bytes = min(os.fstat(file.fileno()).st_size, bytes_max) or bytes_max  # A pipe has no size.
+    data = file.read(expected_bytes + 1)
+    if len(data) > expected_bytes:
+        data += file.read(bytes_max - expected_bytes)
     if len(data) <= bytes_max:
         return data
     hasher, nbytes = sha256(data), len(data)

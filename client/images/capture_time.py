@@ -22,6 +22,9 @@ _TIME_TAGS = ((0x9003, 0x9011), (0x9004, 0x9012), (0x0132, 0x9010))
 _TIME = re.compile(rb"\d{4}:\d\d:\d\d \d\d:\d\d:\d\d")
 _OFFSET = re.compile(rb"[+-][01]\d:[0-5]\d")
 _ENTRY_BYTES, _ENTRIES_MAX = 12, 1024
+_JPEG_START, _JPEG_SCAN = b"\xff\xd8", 0xDA
+_JPEG_SEGMENT = re.compile(rb"\xff([\xc0-\xcf\xda-\xfe])(..)", re.DOTALL)  # Its marker and length.
+_JPEG_SEGMENTS_MAX = 1024
 
 
 def find_capture_time(data: bytes) -> datetime | None:
@@ -64,12 +67,27 @@ def _find_exif_times(data: bytes) -> Iterator[datetime]:
 
 def _find_tiff_starts(data: bytes) -> Iterator[int]:
     yield 0  # TIFF, and most raw formats.
+    end = _find_metadata_end(data)
     for marker, distance in _MARKERS:
         at = -1
         for _ in range(_MARKER_MATCHES_MAX):
-            if (at := data.find(marker, at + 1)) < 0:
+            if (at := data.find(marker, at + 1, end)) < 0:
                 break
             yield at + distance
+
+
+def _find_metadata_end(data: bytes) -> int:
+    """Return where the pixels of a well-formed JPEG begin. Any other file may have metadata up to its end."""
+    if data.startswith(_JPEG_START):
+        at = len(_JPEG_START)
+        for _ in range(_JPEG_SEGMENTS_MAX):
+            segment = _JPEG_SEGMENT.match(data, at)
+            if segment is None:
+                break
+            if ord(segment[1]) == _JPEG_SCAN:
+                return at
+            at = segment.start(2) + int.from_bytes(segment[2], "big")
+    return len(data)
 
 
 def _read_directory(data: bytes, start: int, order: str, offset: int) -> Iterator[tuple[int, int]]:

@@ -36,7 +36,10 @@ def convert_to_rgb(image: ImageFile) -> Image.Image:
 def _composite_on_white(image: ImageFile) -> Image.Image:
     straight = image.convert(_PREMULTIPLIED_MODES[image.mode]) if image.mode in _PREMULTIPLIED_MODES else image
     rgba = straight if straight.mode == "RGBA" else straight.convert("RGBA")
-    if straight.mode.endswith("A") and rgba.getchannel("A").getextrema() == (0, 0):
+    alpha_range = rgba.getchannel("A").getextrema()
+    if alpha_range == (255, 255):  # Most screenshots have an alpha channel that hides nothing.
+        return rgba.convert("RGB")
+    if straight.mode.endswith("A") and alpha_range == (0, 0):
         # A fully transparent image usually comes from a writer that left alpha unset, which is common for BMP, so
         # ignore alpha. If the colors are all zero too, treat the image as blank, except that a BMP is treated as black.
         colors = rgba.convert("RGB")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from edgecache.client.cli import inputs as client_reading
@@ -24,6 +25,15 @@ async def test_oversized_file_yields_its_digest(tmp_path: Path, monkeypatch: pyt
     file.write_bytes(b"x" * 101)
     with pytest.raises(Unreadable, match="101 bytes; the limit for an image is 100"):
         await read_file(str(file), 10)
+
+
+@pytest.mark.parametrize("reported_bytes", [0, 3, 50])
+async def test_file_is_read_whole_if_its_size_changes(tmp_path, monkeypatch, reported_bytes) -> None:
+    (file := tmp_path / "photo.jpg").write_bytes(data := b"0123456789")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fstat", lambda _: SimpleNamespace(st_size=reported_bytes, st_mode=0))
+        assert await read_file(str(file), 10) == data
+        assert await read_file(str(file), 9) == OversizedFile(digest_of(data), 10, 9)
 
 
 async def test_unreadable_file_reports_the_reason(tmp_path: Path) -> None:

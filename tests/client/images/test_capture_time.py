@@ -60,3 +60,12 @@ def test_heif_item_needs_no_exif_marker(tmp_path, endian):
     _, jpeg = save(tmp_path / "a.jpg", {0x9003: TAKEN}, endian)
     heif = b"\0\0\0\x18ftypheic infe Exif\0\0 mdat" + bytes(4) + jpeg.partition(b"Exif\0\0")[2]
     assert find_capture_time(heif) == datetime(2020, 6, 1, 12)
+
+
+def test_jpeg_is_searched_up_to_its_pixels(tmp_path):
+    _, dated = save(tmp_path / "a.jpg", {0x9003: TAKEN})
+    _, undated = save(tmp_path / "b.jpg", {})
+    large_segment = b"\xff\xe2\xff\xfe" + b"\xff\xda" * 32766
+    assert find_capture_time(dated[:2] + 5 * large_segment + dated[2:]) == datetime(2020, 6, 1, 12)
+    assert find_capture_time(dated[:2] + 2000 * b"\xff\xfe\0\2" + dated[2:]) == datetime(2020, 6, 1, 12)
+    assert find_capture_time(undated + dated) is None

@@ -51,3 +51,11 @@ def test_premultiplied_alpha_is_applied_once() -> None:
     multiplied = saved(red, "TIFF").replace(struct.pack("<HHIH", 338, 3, 1, 2), struct.pack("<HHIH", 338, 3, 1, 1))
     multiplied = multiplied.replace(b"\xff\0\0\x80", b"\x80\0\0\x80")
     assert pixels_of(multiplied).tolist() == [[[255, 127, 127]]]
+
+
+def test_one_transparent_pixel_in_an_opaque_image_is_composited() -> None:
+    colors = noise(6, 5)
+    rgba = with_alpha(colors, 255)
+    assert np.array_equal(pixels_of(saved(Image.fromarray(rgba), "PNG")), colors)
+    rgba[-1, -1, 3], colors[-1, -1] = 0, 255
+    assert np.array_equal(pixels_of(saved(Image.fromarray(rgba), "PNG")), colors)
