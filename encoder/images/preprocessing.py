@@ -162,22 +162,21 @@ def _make_size(height: int, width: int) -> dict[str, int]:
 
 def preprocess_image(image: Image, preprocessing: Preprocessing) -> NDArray[np.float32]:
     """Resize, crop and normalize an RGB image, returning float32 (3, height, width)."""
+    from .resize import resize_image  # A node imports this module, but only its worker needs Pillow and the kernels.
+
     # Resize and crop in one step. Resizing a 1 × 64,000,000 image to a shorter side of 32 first would produce 65
     # billion pixels.
-    scaled = image.resize(
-        (preprocessing.width, preprocessing.height),
-        preprocessing.resample,
-        box=_compute_crop_box(image.width, image.height, preprocessing),
-    )
+    box = compute_crop_box(image.width, image.height, preprocessing)
+    scaled = resize_image(image, (preprocessing.width, preprocessing.height), preprocessing.resample, box)
     # Transposing first gives numpy long rows instead of rows of three.
-    pixels: NDArray[np.float32] = np.asarray(scaled).transpose(2, 0, 1).astype(np.float32, order="C")
+    pixels: NDArray[np.float32] = scaled.transpose(2, 0, 1).astype(np.float32, order="C")
     pixels *= np.float32(preprocessing.scale)
     pixels -= np.array(preprocessing.mean, np.float32)[:, None, None]
     pixels /= np.array(preprocessing.std, np.float32)[:, None, None]
     return pixels
 
 
-def _compute_crop_box(width: int, height: int, preprocessing: Preprocessing) -> tuple[float, float, float, float]:
+def compute_crop_box(width: int, height: int, preprocessing: Preprocessing) -> tuple[float, float, float, float]:
     """Return the center crop as (left, top, right, bottom) in source pixel coordinates."""
     if preprocessing.shorter_side is None:
         return (0, 0, width, height)

@@ -45,6 +45,8 @@ def preprocess_like_transformers(image: Image.Image, preprocessing: Preprocessin
         left, top = (width - preprocessing.width) // 2, (height - preprocessing.height) // 2
         box = left, top, left + preprocessing.width, top + preprocessing.height
         image = image.resize((width, height), preprocessing.resample).crop(box)
+    else:  # Like transformers, follow the installed Pillow.
+        image = image.resize((preprocessing.width, preprocessing.height), preprocessing.resample)
     return preprocess_image(image, replace(preprocessing, shorter_side=None))
 
 

@@ -4,7 +4,7 @@
 range or does not match its buffer.
 """
 
-from .layers import Bytes, Floats
+from .layers import Bytes, Floats, Ints
 
 def list_kernels() -> dict[str, bool]:
     """Return the kernels that this CPU supports, fastest first, and whether each was compiled."""
@@ -33,3 +33,16 @@ def linear(
 def attend(
     context: object, precision: int, tokens: int, heads: int, head_dim: int, qkv: Floats, out: Floats, /
 ) -> None: ...
+def resample(
+    context: object,
+    rows: int,
+    width: int,
+    outputs: int,
+    taps: int,
+    pixels: Ints,
+    starts: Ints,
+    weights: Ints,
+    out: Ints,
+    /,
+) -> None: ...
+def copy_pixels(array: object, width: int, left: int, top: int, rows: int, columns: int, out: Ints, /) -> None: ...

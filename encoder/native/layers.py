@@ -13,6 +13,7 @@ from .shape import SWIGLU
 
 Floats = NDArray[np.float32]
 Bytes = NDArray[np.uint8]
+Ints = NDArray[np.int32]
 
 PANEL = 16
 """The number of outputs whose weights are interleaved."""
@@ -21,6 +22,8 @@ GROUP = 128
 COEFFICIENTS = 6
 WIDTH_MAX = 1 << 15
 TOKENS_MAX = 1 << 14
+WEIGHT_BITS = 22
+"""The fractional bits of a resampling weight."""
 CACHE_LINE_BYTES = 64
 LOG2_E = 1.4426950408889634
 
@@ -128,6 +131,12 @@ class Kernel(Protocol):
 
     def attend(self, precision: Precision, heads: int, qkv: Floats, out: Floats) -> None:
         """Apply self-attention, in INT16 or float32 and with a base-2 softmax, to `qkv` (tokens, 3 × dim)."""
+
+    def resample(self, pixels: Ints, starts: Ints, weights: Ints, out: Ints) -> None:
+        """Filter each row of RGBX `pixels` into a column of `out` (outputs, rows).
+
+        An output applies its row of `weights` (outputs, taps) to consecutive pixels, beginning at its start.
+        """
 
 
 def round_up(value: int, step: int) -> int:

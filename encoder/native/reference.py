@@ -11,7 +11,19 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from .layers import GROUP, PANEL, Bytes, Floats, Linear, Precision, Transform, TransformKind, round_up
+from .layers import (
+    GROUP,
+    PANEL,
+    WEIGHT_BITS,
+    Bytes,
+    Floats,
+    Ints,
+    Linear,
+    Precision,
+    Transform,
+    TransformKind,
+    round_up,
+)
 
 # The sum of two INT16 codes fits in 16 bits. By Cauchy–Schwarz, the dot product of two spans fits in 32 bits.
 INT16_CODE_MAX = 16383
@@ -55,6 +67,13 @@ class NumpyKernel:
             scores = project(queries, keys)  # (tokens, tokens)
             shares = exp2(scores - scores.max(axis=1, keepdims=True))
             out.reshape(len(qkv), heads, -1)[:, head] = project(shares, values.T) * (1 / sum_rows(shares))
+
+    def resample(self, pixels: Ints, starts: Ints, weights: Ints, out: Ints) -> None:
+        colors = pixels.view(np.uint8).reshape(*pixels.shape, 4)[..., :3]
+        out[:] = 0
+        for start, taps, column in zip(starts, weights, out.view(np.uint8).reshape(*out.shape, 4), strict=True):
+            sums = taps @ colors[:, start : start + len(taps)]  # (rows, 3)
+            column[:, :3] = np.clip((sums + (1 << (WEIGHT_BITS - 1))) >> WEIGHT_BITS, 0, 255)
 
 
 def pad_rows(rows: NDArray[_Real], step: int) -> NDArray[_Real]:

@@ -9,11 +9,11 @@ from hashlib import shake_128
 
 import numpy as np
 
-from .layers import Floats, Kernel, Linear, Precision, Transform
+from .layers import WEIGHT_BITS, Floats, Kernel, Linear, Precision, Transform
 from .reference import NumpyKernel
 
 # Every kernel gets whole and partial tiles, panels and groups.
-_TOKENS, _INPUTS, _OUTPUTS, _HEAD_DIM = 19, 140, 85, 20
+_TOKENS, _INPUTS, _OUTPUTS, _HEAD_DIM, _TAPS = 19, 140, 85, 20, 5
 # The weights stay within the bounds that packing guarantees.
 _LAYERS = (
     (Linear(_INPUTS, _OUTPUTS, Precision.INT8, Transform.norm(1e-6)), 32),
@@ -46,6 +46,15 @@ def _run_operations(kernel: Kernel) -> Iterator[bytes]:
         out = _make_noise(_TOKENS, _HEAD_DIM)
         kernel.attend(precision, 1, 2 * _make_noise(_TOKENS, 3 * _HEAD_DIM), out)
         yield out.tobytes()
+    yield _resample_noise(kernel)
+
+
+def _resample_noise(kernel: Kernel) -> bytes:
+    pixels = (127 * _make_noise(_TOKENS, 4 * _INPUTS)).astype(np.int8).view(np.int32)
+    weights = (_make_noise(_OUTPUTS, _TAPS) * (1 << (WEIGHT_BITS - 1))).astype(np.int32)
+    out = np.zeros((_OUTPUTS, _TOKENS), np.int32)
+    kernel.resample(pixels, np.arange(_OUTPUTS, dtype=np.int32), weights, out)
+    return out.tobytes()
 
 
 def _make_noise(*shape: int) -> Floats:

@@ -6,6 +6,6 @@
 #define TARGET __attribute__((target("avx2")))
 #include "x86.h"
 
-const Kernel kernel_avx2 = {transform, linear, attend};
+const Kernel kernel_avx2 = {transform, linear, attend, resample};
 
 #endif

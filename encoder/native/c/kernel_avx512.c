@@ -8,6 +8,6 @@
 #define TILE_PANELS 3
 #include "x86.h"
 
-const Kernel kernel_avx512 = {transform, linear, attend};
+const Kernel kernel_avx512 = {transform, linear, attend, resample};
 
 #endif

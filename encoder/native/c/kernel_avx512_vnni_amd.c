@@ -10,6 +10,6 @@
 #define VNNI ""
 #include "x86.h"
 
-const Kernel kernel_avx512_vnni_amd = {transform, linear, attend};
+const Kernel kernel_avx512_vnni_amd = {transform, linear, attend, resample};
 
 #endif

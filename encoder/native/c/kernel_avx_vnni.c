@@ -10,6 +10,6 @@
 #define IS_WINOGRAD 0
 #include "x86.h"
 
-const Kernel kernel_avx_vnni = {transform, linear, attend};
+const Kernel kernel_avx_vnni = {transform, linear, attend, resample};
 
 #endif

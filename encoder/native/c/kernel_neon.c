@@ -84,6 +84,6 @@ INLINE void dot(int precision, int n, const char *rows, ptrdiff_t stride, const 
 
 #include "operations.h"
 
-const Kernel kernel_neon = {transform, linear, attend};
+const Kernel kernel_neon = {transform, linear, attend, resample};
 
 #endif

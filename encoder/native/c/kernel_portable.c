@@ -52,4 +52,4 @@ INLINE void dot(int precision, int n, const char *rows, ptrdiff_t stride, const 
 
 #include "operations.h"
 
-const Kernel kernel_portable = {transform, linear, attend};
+const Kernel kernel_portable = {transform, linear, attend, resample};

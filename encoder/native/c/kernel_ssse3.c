@@ -6,6 +6,6 @@
 #define TARGET __attribute__((target("ssse3")))
 #include "x86.h"
 
-const Kernel kernel_ssse3 = {transform, linear, attend};
+const Kernel kernel_ssse3 = {transform, linear, attend, resample};
 
 #endif

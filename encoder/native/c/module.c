@@ -6,6 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "arrow.h"
 #include "kernel.h"
 
 #define CAPSULE "edgecache.encoder.native.Context"
@@ -116,6 +117,46 @@ static PyObject *attend(PyObject *self, PyObject *args) {
     return finish(2, (Py_buffer *[]){&qkv, &out});
 }
 
+static int check_starts(const Resampling *pass) {
+    for (int i = 0; i < pass->outputs; i++)
+        if (!check_range("start", pass->starts[i], 0, pass->width - pass->taps)) return 0;
+    return 1;
+}
+
+static PyObject *resample(PyObject *self, PyObject *args) {
+    Context *context;
+    int rows, width, outputs, taps;
+    Py_buffer pixels, starts, weights, out;
+    if (!PyArg_ParseTuple(args, "O&iiiiy*y*y*w*", parse_context, &context, &rows, &width, &outputs, &taps, &pixels,
+                          &starts, &weights, &out))
+        return NULL;
+    Resampling pass = {rows, width, outputs, taps, pixels.buf, starts.buf, weights.buf};
+    if (check_range("rows", rows, 1, WIDTH_MAX) && check_range("width", width, 1, WIDTH_MAX) &&
+        check_range("outputs", outputs, 1, WIDTH_MAX) && check_range("taps", taps, 1, width) &&
+        check_matrix("pixels", &pixels, rows, width) && check_matrix("starts", &starts, 1, outputs) &&
+        check_matrix("weights", &weights, outputs, taps) && check_matrix("out", &out, outputs, rows) &&
+        check_starts(&pass))
+        RUN(context, resample, &pass, out.buf);
+    return finish(4, (Py_buffer *[]){&pixels, &starts, &weights, &out});
+}
+
+static PyObject *copy_pixels(PyObject *self, PyObject *args) {
+    PyObject *capsule;
+    int width, left, top, rows, columns;
+    Py_buffer out;
+    if (!PyArg_ParseTuple(args, "Oiiiiiw*", &capsule, &width, &left, &top, &rows, &columns, &out)) return NULL;
+    const ArrowArray *array = PyCapsule_GetPointer(capsule, "arrow_array");
+    if (array && check_range("width", width, 1, WIDTH_MAX) && check_range("left", left, 0, width) &&
+        check_range("columns", columns, 1, width - left) && check_range("top", top, 0, WIDTH_MAX) &&
+        check_range("rows", rows, 1, WIDTH_MAX - top) && check_matrix("out", &out, rows, columns)) {
+        const uint32_t *pixels = find_pixels(array, (top + rows) * width);
+        if (!pixels) PyErr_Format(PyExc_ValueError, "expected an array with %d rows of %d RGBX pixels", top + rows, width);
+        for (int row = 0; pixels && row < rows; row++)
+            memcpy((uint32_t *)out.buf + row * columns, pixels + (top + row) * width + left, 4 * columns);
+    }
+    return finish(1, (Py_buffer *[]){&out});
+}
+
 static void destroy_context(Context *context) {
     if (context->pool) pool_destroy(context->pool);
     pthread_mutex_destroy(&context->in_use);
@@ -163,6 +204,8 @@ static PyMethodDef functions[] = {
     {"transform", transform, METH_VARARGS, NULL},
     {"linear", linear, METH_VARARGS, NULL},
     {"attend", attend, METH_VARARGS, NULL},
+    {"resample", resample, METH_VARARGS, NULL},
+    {"copy_pixels", copy_pixels, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

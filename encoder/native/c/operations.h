@@ -1,4 +1,4 @@
-/* Instantiates `transform`, `linear` and `attend` for the kernel that includes this file. The order matters. */
+/* Instantiates the operations of `kernel.h` for the kernel that includes this file. The order matters. */
 
 #include "rows.h"
 
@@ -6,3 +6,4 @@
 
 #include "attention.h"
 #include "linear.h"
+#include "resample.h"

@@ -51,6 +51,9 @@ class RemoteKernel:
     def attend(self, precision, heads, qkv, out) -> None:
         self._call(2, (precision, len(qkv), heads, out.shape[1] // heads), qkv, out)
 
+    def resample(self, pixels, starts, weights, out) -> None:
+        self._call(3, (*pixels.shape, *weights.shape), pixels, starts, weights, out)
+
     def _call(self, operation, numbers, *buffers) -> None:
         self._process.stdin.write(struct.pack("<9i", operation, len(buffers), *numbers, *[0] * (7 - len(numbers))))
         self._process.stdin.writelines(struct.pack("<i", buffer.nbytes) + buffer.tobytes() for buffer in buffers)

@@ -8,13 +8,17 @@ import logging
 import random
 import sys
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
+import pytest
+from edgecache.encoder.images.resize import resize_image
 from edgecache.encoder.native import kernels
 from edgecache.encoder.native.layers import Linear, Precision, Transform
 from edgecache.encoder.native.load import load_tower
 from edgecache.protocol.errors import InvalidValue
+from PIL import Image
 from xxhash import xxh3_128
 
 from tests.encoder.native.models import MIXED, SIZE, noise, save_model
@@ -98,8 +102,35 @@ def fuzz_calls(rounds: int) -> Counter:
     return outcomes
 
 
+def fuzz_resizing(rounds: int) -> Counter:
+    """Resize images of random sizes, and call the extension with ranges that may lie outside them."""
+    generator, outcomes = random.Random(0), Counter()
+    for _ in range(rounds):
+        width, height, outputs, taps = (generator.randint(1, limit) for limit in (70, 70, 20, 20))
+        image = Image.new("RGB", (width, height))
+        resize_image(image, (outputs, taps), Image.Resampling.BICUBIC, (0, 0, width, height))
+        left, top = (
+            generator.choice([0, last, last, last + 1, generator.choice(EXTREMES)])
+            for last in (width - taps, height - outputs)
+        )
+        _, array = image.__arrow_c_array__()
+        kernel = kernels.open_kernel(name=generator.choice(kernels.NAMES[:-1]))
+        pixels, weights, out = noise(0, height, width), noise(1, outputs, taps), noise(2, outputs, height)
+        fits_across, fits_down = 0 <= left <= width - taps, 0 <= top <= height - outputs
+        rectangle = range(left, left + taps), range(top, top + outputs)
+        for function, arguments, is_valid in [
+            (kernel.resample, (pixels, np.full(outputs, left, np.int32), weights, out), fits_across),
+            (kernels.copy_pixels, (array, width, *rectangle), fits_across and fits_down),
+        ]:
+            with nullcontext() if is_valid else pytest.raises(ValueError, match="expected"):
+                function(*arguments)
+            outcomes["inside" if is_valid else "outside"] += 1
+    return outcomes
+
+
 if __name__ == "__main__":
     logging.disable()
     if len(sys.argv) > 3:
         kernels._vit = importlib.util.module_from_spec(importlib.util.spec_from_file_location("_vit", sys.argv[3]))
-    print(json.dumps(fuzz_files(Path(sys.argv[1]), int(sys.argv[2])) + fuzz_calls(10 * int(sys.argv[2]))))
+    rounds = int(sys.argv[2])
+    print(json.dumps(fuzz_files(Path(sys.argv[1]), rounds) + fuzz_calls(10 * rounds) + fuzz_resizing(10 * rounds)))

@@ -32,8 +32,10 @@ int main(int argc, char **argv) {
             Linear layer = {.precision = n[3], .outputs = n[4], .is_residual = n[5], .is_full_range = n[6]};
             point_at_arrays(&layer, input.width, buffers[2]);
             kernel->linear(pool, &input, &layer, out);
-        } else {
+        } else if (call[0] == 2) {
             kernel->attend(pool, &(Attention){n[0], n[1], n[2], n[3], buffers[0]}, out);
+        } else {
+            kernel->resample(pool, &(Resampling){n[0], n[1], n[2], n[3], buffers[0], buffers[1], buffers[2]}, out);
         }
         fwrite(out, size, 1, stdout);
         for (int i = 0; i < call[1]; i++) free(buffers[i]);

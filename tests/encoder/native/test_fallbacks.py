@@ -16,7 +16,7 @@ def _forget_choice():
 
 
 @needs_two_kernels
-@pytest.mark.parametrize("operation", ["linear", "attend"])
+@pytest.mark.parametrize("operation", ["linear", "attend", "resample"])
 def test_kernel_with_one_wrong_bit_is_not_used(operation, monkeypatch, caplog):
     correct = getattr(kernels.CompiledKernel, operation)
 

@@ -25,6 +25,10 @@ def test_arbitrary_calls_run_or_are_refused():
     assert fuzz.fuzz_calls(60).keys() == {"ran", "refused"}
 
 
+def test_resizing_refuses_pixels_outside_the_image():
+    assert fuzz.fuzz_resizing(60).keys() == {"inside", "outside"}
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_fuzzing_finds_no_memory_errors_or_undefined_behavior(tmp_path):
@@ -39,7 +43,7 @@ def test_fuzzing_finds_no_memory_errors_or_undefined_behavior(tmp_path):
     )
     command = [sys.executable, "-m", fuzz.__name__, tmp_path, "100", extension]
     outcomes = json.loads(subprocess.check_output(command, env=os.environ | environment, cwd=builds.SOURCES.parents[2]))
-    assert all(outcomes[name] > 100 for name in ("loaded", "rejected", "ran", "refused"))
+    assert all(outcomes[name] > 100 for name in ("loaded", "rejected", "ran", "refused", "inside", "outside"))
 
 
 @pytest.mark.soak

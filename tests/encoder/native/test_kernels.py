@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from edgecache.encoder.images.resize_filters import RADII, design_filter
 from edgecache.encoder.native import kernels, recipes
 from edgecache.encoder.native.layers import TOKENS_MAX, WIDTH_MAX, Linear, Precision, Transform, TransformKind
 from edgecache.encoder.native.packing import pack_layer
@@ -66,6 +67,14 @@ def compare(kernel, operation, *arguments, shape):
     getattr(NumpyKernel(), operation)(*arguments, expected)
     np.testing.assert_array_equal(actual.view(np.uint32), expected.view(np.uint32))
     return actual
+
+
+def test_resampling_matches_the_reference(kernel):
+    for rows, width, outputs in (1, 1, 1), (3, 5, 17), (16, 40, 39), (37, 300, 11):
+        pixels = np.random.default_rng(0).choice(np.uint8([0, 77, 255]), (rows, 4 * width)).view(np.int32)
+        for resample in RADII:
+            _, starts, weights = design_filter(width, 0, width, outputs, resample)
+            compare(kernel, "resample", pixels, starts, weights, shape=(outputs, rows))
 
 
 def test_packed_bytes_and_features_are_pinned(kernel, tmp_path):

@@ -1,0 +1,71 @@
+"""Resizes RGB images to the pixels of Pillow 13, whichever release is installed.
+
+A resize filters one axis, rounds to 8 bits and filters the other, so the order of the axes changes the result. Pillow's
+releases agree on each pass, but not on their order.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+
+import numpy as np
+from PIL.Image import Image
+
+from ..native import kernels
+from ..native.layers import WIDTH_MAX, Bytes, Ints, Kernel
+from .pixel_reader import PixelReader
+from .resize_filters import RADII, AxisFilter, design_filter
+
+Box = tuple[float, float, float, float]
+"""Left, top, right and bottom, in source pixels."""
+
+# Pixels leave Pillow in strips, which stay in the CPU's cache and avoid a second copy of a large image.
+_STRIP_LINES = 32
+
+
+def resize_image(image: Image, size: tuple[int, int], resample: int, box: Box) -> Bytes:
+    """Resize the `box` of an RGB image to `size` (width, height) with a Pillow filter. Returns (height, width, 3)."""
+    width, height = size
+    left, top, right, bottom = box
+    is_vertical_first = image.height - height > max(0, 2 * (image.width - width))
+    kernel = _open_compiled_kernel()
+    if kernel is not None and image.mode == "RGB" and resample in RADII and max(*image.size, *size) <= WIDTH_MAX:
+        across = design_filter(image.width, left, right, width, resample)
+        down = design_filter(image.height, top, bottom, height, resample)
+        if is_vertical_first:
+            pixels = _resize_vertically_first(kernel, PixelReader(image), across, down)
+        else:
+            pixels = _resize_horizontally_first(kernel, PixelReader(image), across, down)
+        return pixels.view(np.uint8).reshape(height, width, 4)[..., :3]
+    if is_vertical_first:
+        image = image.resize((image.width, height), resample, (0, top, image.width, bottom))
+        return np.asarray(image.resize(size, resample, (left, 0, right, height)))
+    image = image.resize((width, image.height), resample, (left, 0, right, image.height))
+    return np.asarray(image.resize(size, resample, (0, top, width, bottom)))
+
+
+@cache
+def _open_compiled_kernel() -> Kernel | None:
+    """Return None without the C extension, because Pillow's passes are faster than numpy's."""
+    return kernels.open_kernel() if len(kernels.NAMES) > 1 else None
+
+
+def _resize_horizontally_first(kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter) -> Ints:
+    strips = [_filter_rows(kernel, across, reader.read(across.span, rows)) for rows in _split(down.span)]
+    return _filter_rows(kernel, down, np.hstack(strips))
+
+
+def _resize_vertically_first(kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter) -> Ints:
+    strips = [_filter_rows(kernel, down, reader.read(columns, down.span).T) for columns in _split(across.span)]
+    return np.ascontiguousarray(_filter_rows(kernel, across, np.hstack(strips)).T)
+
+
+def _split(span: range) -> list[range]:
+    return [span[start : start + _STRIP_LINES] for start in range(0, len(span), _STRIP_LINES)]
+
+
+def _filter_rows(kernel: Kernel, axis: AxisFilter, pixels: Ints) -> Ints:
+    """Resample each row of `pixels`, and return the transposed result (outputs, rows)."""
+    out = np.empty((len(axis.starts), len(pixels)), np.int32)
+    kernel.resample(np.ascontiguousarray(pixels), axis.starts, axis.weights, out)
+    return out
