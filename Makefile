@@ -139,6 +139,7 @@ format: $(VENV)/ready  ## format the code and sort imports
 
 bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md
 	$(BIN)/python -m benchmarks.jobs
+	$(BIN)/python -m benchmarks.jobs_indexing
 	$(BIN)/python -m benchmarks.vit_runtime
 	$(BIN)/python -m benchmarks.miss
 	$(BIN)/python -m benchmarks.cluster_cost

@@ -2,8 +2,7 @@
 
     python -m benchmarks.jobs [--quick] [--print] [--clip CLIP] [JOB ...]
 
-Run it on an idle machine. The first run also downloads the models, builds the previous release from the git history
-and exports DINOv2 to ONNX. It keeps the last two in the virtual environment.
+Run it on an idle machine. The first run also downloads the models.
 """
 
 from __future__ import annotations
@@ -13,16 +12,15 @@ import os
 import time
 from pathlib import Path
 
-from . import jobs_files, jobs_indexing, jobs_texts, report
+from . import jobs_files, jobs_texts, report
 
 DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 WRITER = "python -m benchmarks.jobs"
 HEADINGS = ("Job", "edgecache", "Alternative", "Its result", "edgecache ÷ alternative")
-PACKAGES = ("numpy", "Pillow", "onnxruntime", "torch", "transformers", "joblib")
+PACKAGES = ("numpy", "Pillow", "torch", "transformers", "joblib")
 
-JOBS = {"indexing": jobs_indexing.measure, "texts": jobs_texts.measure, "files": jobs_files.measure}
+JOBS = {"texts": jobs_texts.measure, "files": jobs_files.measure}
 QUICK_ARGUMENTS = {
-    "indexing": {"count": 4, "rounds": 1},
     "texts": {"count": 2, "rounds": 1},
     "files": {"photos": 20, "rounds": 1},
 }

@@ -17,7 +17,8 @@ import psutil
 from edgecache.encoder.worker.worker import EncoderWorker
 from PIL import Image
 
-from .jobs_indexing import KEPT, SIZE, SPEC, make_photographs
+from .indexing_inputs import KEPT, KINDS, SIZE, read_originals
+from .jobs_indexing import SPEC
 from .report import Table, processor
 
 IDLE_S = 5
@@ -34,7 +35,7 @@ def read_photograph(name: str) -> bytes:
         size, format, options = FILES[name]
         pillow_heif.register_heif_opener()
         KEPT.mkdir(exist_ok=True)
-        Image.open(io.BytesIO(make_photographs(1)[0])).resize(size).save(path, format, **options)
+        Image.open(io.BytesIO(read_originals(KINDS[0])[0])).resize(size).save(path, format, **options)
     return path.read_bytes()
 
 
