@@ -215,7 +215,7 @@ class CloudTier:
     @property
     def miss_latency_s(self) -> float:
         """The expected latency of a miss."""
-        return self._cost_model.miss_latency_s(self._now())
+        return self._cost_model.miss_latency_s
 
     async def get(self, key: bytes, *, is_fresh: bool = False) -> Buffer | None:
         """Return the unverified data for `key`, or None on a miss. `is_fresh` bypasses the negative cache.
@@ -227,7 +227,9 @@ class CloudTier:
             return write.data
         if not is_fresh and self._check_negative_cache(key, self._now()):
             return None
+        started = self._now()
         data = await self._request(self._backend.get(key))
+        self._cost_model.record_response(self._now(), self._now() - started, is_hit=data is not None)
         if data is None and self._queue.pending(key) is None:
             self.mark_missing(key)
         return data
@@ -257,13 +259,12 @@ class CloudTier:
         return await self._request(self._backend.has_encoder(encoder))
 
     async def _request(self, request: Coroutine[Any, Any, _T]) -> _T:
-        """Run a backend read through the circuit breaker, record its latency and return its result.
+        """Run a backend read through the circuit breaker and return its result.
 
         Raises:
             ObjectStoreError: If the breaker is open or the request fails or times out.
         """
-        started = self._now()
-        if not self.breaker.try_acquire(started):
+        if not self.breaker.try_acquire(self._now()):
             request.close()
             raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
         task = asyncio.ensure_future(request)
@@ -273,20 +274,16 @@ class CloudTier:
                 self._record_failure(TimeoutError(f"no response within {SLOW_READ_S:g} s"))
             response = await aio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
         except (OSError, TimeoutError) as error:
-            self._cost_model.record_timeout(self._now(), self._now() - started)
             if done:
                 self._record_failure(error)
             raise ObjectStoreError(f"Request to the cloud failed: {str(error) or 'no response'}") from None
         # This is usually cancellation. An unfinished trial request would block the breaker forever.
         except BaseException:
             task.cancel()
-            self._cost_model.record_timeout(self._now(), self._now() - started)
             self.breaker.record_cancellation(self._now())
             raise
-        now = self._now()
         if done:
             self._record_success()
-        self._cost_model.record_response(now, now - started, is_hit=bool(response))
         return response
 
     def _record_failure(self, error: OSError) -> None:

@@ -71,11 +71,13 @@ class ObjectBackend:
         return [name for name in _object_names(key) if await self._objects.size(name) not in (None, len(ERASED))]
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Upload the object for `key`. Returns False if an identical payload made the upload unnecessary.
+        """Upload the object for `key`. Returns False if a library or an identical payload made the upload unnecessary.
 
         The encoder's description is uploaded first if it is missing. `must_replace` also deletes the object in the
         other payload format and hides any packed copy. `age_s` is unused.
         """
+        if not must_replace and self.is_known_present(key):
+            return False
         await self._ensure_description(key[DIGEST_BYTES:], data)
         name = names.feature_name(key) if is_version_1(data) else names.feature_name_v2(key)
         is_new = True

@@ -102,7 +102,9 @@ class PackCatalog:
         if packs is None:
             await self.refresh(encoder)
         elif self._now() - packs.read_at > REFRESH_S:
-            self._start_refresh(encoder)  # Use the cached indexes while the refresh runs.
+            refresh = self._start_refresh(encoder)
+            if self.find(key) is None:  # It may be in a new pack. A timer would make idle nodes pay for listings.
+                await asyncio.wait([refresh])
         return self.find(key)
 
     async def read(self, key: bytes) -> Buffer | None:

@@ -261,7 +261,7 @@ async def test_fast_encoder_skips_slow_cloud() -> None:
             assert await tier.get(payload(image).key.packed) is None
         key = payload(1000).key.packed
         assert not tier.should_query(key, encode_s=0.1)
-        assert not tier.should_query(key, encode_s=2.0)  # The cloud has never had a hit.
+        assert tier.should_query(key, encode_s=2.0)  # A miss costs no time, because the encoder runs meanwhile.
         assert tier.should_query(key, encode_s=None)
 
 

@@ -1,50 +1,40 @@
-"""Tests for the cost model that chooses between a cloud lookup and local encoding."""
+"""The cloud is asked unless measurements say that it loses to the encoder."""
 
-from __future__ import annotations
+import math
 
-from edgecache.node.tiers.cloud.cost_model import HALF_LIFE_S, CloudCostModel
+import pytest
+from edgecache.node.tiers.cloud.cost_model import SAMPLE_INTERVAL_S, CloudCostModel
 
 
-def model_after(lookups: int, hit_share: float, hit_s: float, miss_s: float) -> CloudCostModel:
-    model, hit_interval = CloudCostModel(), round(1 / hit_share) if hit_share else lookups + 1
-    for number in range(1, lookups + 1):
-        is_hit = number % hit_interval == 0
-        model.record_response(0.0, hit_s if is_hit else miss_s, is_hit=is_hit)
+def model_after(hits=(), misses=()):
+    model = CloudCostModel()
+    for is_hit, latencies in (True, hits), (False, misses):
+        for seconds in latencies:
+            model.record_response(0.0, seconds, is_hit=is_hit)
     return model
 
 
-def test_only_slow_encoder_queries_cloud() -> None:
-    model = model_after(400, hit_share=0.2, hit_s=0.1, miss_s=0.05)
-    assert model.should_query(0.0, encode_s=3.0)
-    assert not model.should_query(0.0, encode_s=0.06)
+@pytest.mark.parametrize("history", [{}, {"hits": [9.0]}, {"misses": [0.01] * 400}, {"hits": [9.0, 0.01, 9.0]}])
+def test_fast_encoder_asks_a_cloud_that_has_not_proved_slower(history):
+    assert model_after(**history).should_query(0.0, encode_s=0.02)
 
 
-def test_cloud_without_hits_is_skipped() -> None:
-    assert not model_after(400, hit_share=0, hit_s=0.1, miss_s=0.05).should_query(0.0, encode_s=3.0)
+def test_encoder_does_not_wait_for_an_unmeasured_cloud():
+    assert model_after().miss_latency_s == math.inf
+    assert model_after(misses=[9.0, 0.01, 0.02]).miss_latency_s == 0.02
 
 
-def test_certain_hit_is_fetched_if_encoding_is_slower() -> None:
-    model = model_after(400, hit_share=0.01, hit_s=0.1, miss_s=0.05)
+def test_slow_misses_do_not_rule_out_a_library():
+    model = model_after(misses=[0.3] * 3)
+    assert not model.should_query(0.0, encode_s=0.2)
     assert model.should_query(0.0, encode_s=0.2, is_known=True)
-    assert not model.should_query(0.0, encode_s=0.05, is_known=True)
+    assert model.should_query(0.0, encode_s=0.4)
 
 
-def test_cloud_is_skipped_after_latency_rises() -> None:
-    model = model_after(50, hit_share=0.5, hit_s=0.05, miss_s=0.05)
-    assert model.should_query(0.0, encode_s=0.5)
-    for _ in range(10):
-        model.record_timeout(0.0, seconds=0.5)
-    assert not model.should_query(0.0, encode_s=0.5)
-
-
-def test_short_timeout_does_not_lower_latency_estimate() -> None:
-    model = model_after(50, hit_share=0.5, hit_s=0.4, miss_s=0.4)
-    before = model.miss_latency_s(0.0)
-    model.record_timeout(0.0, seconds=0.01)
-    assert model.miss_latency_s(0.0) == before
-
-
-def test_estimates_decay_until_cloud_is_retried() -> None:
-    model = model_after(400, hit_share=0, hit_s=0.1, miss_s=5.0)
-    assert not model.should_query(HALF_LIFE_S, encode_s=1.0)
-    assert model.should_query(12 * HALF_LIFE_S, encode_s=1.0)
+def test_losing_downloads_become_one_a_minute_until_the_link_improves():
+    model, asked = model_after(hits=[0.3] * 3), []
+    for now in range(int(3 * SAMPLE_INTERVAL_S) + 3):
+        if model.should_query(now, encode_s=0.2, is_known=True):
+            asked.append(now)
+            model.record_response(now, 0.3 if now < 150 else 0.1, is_hit=True)
+    assert asked == [60, 120, 180, 181, 182]

@@ -47,6 +47,19 @@ async def test_features_are_read_out_of_packs_by_range() -> None:
 
 
 @in_virtual_time
+async def test_idle_node_finds_a_new_pack_and_does_not_upload_its_entries() -> None:
+    async with cloud() as (tier, objects):
+        assert await tier.get(payload(0).key.packed) is None
+        await packed(objects, payload(1), payload(2))
+        await asyncio.sleep(301)
+        assert await tier.get(payload(1).key.packed) == payload(1).data
+        for image in 2, 3:
+            put(tier, payload(image))
+        await tier.flush()
+        assert (tier.uploads, tier.uploads_skipped) == (1, 1)
+
+
+@in_virtual_time
 async def test_deleted_pack_entry_is_hidden_from_all_nodes() -> None:
     async with cloud() as (tier, objects):
         entries = [payload(image) for image in range(3)]
