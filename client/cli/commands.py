@@ -27,6 +27,7 @@ from . import top as client_top
 from .absent_members import warn_of_absent_members
 from .formatting import NO_NODE, NOT_FOUND, SUCCESS, format_checks, format_encoder_table, format_peers, format_status
 from .keyboard import capture_keys
+from .other_sites import LOCAL_COPIES, explain_invalidation, has_cloud
 from .remedies import reword
 from .terminal import say
 
@@ -53,7 +54,9 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
     )
     _print_result(arguments, response, escape_controls(reword(str(response.get("detail", message)))))
     with suppress(EdgeCacheError):  # The invalidation has succeeded either way.
-        warn_of_absent_members(await cache.cluster())
+        warn_of_absent_members(cluster := await cache.cluster())
+        if await has_cloud(cache):
+            explain_invalidation(arguments.encoder, arguments.version, cluster.get("encoders", ()))
     return SUCCESS
 
 
@@ -62,6 +65,8 @@ async def clear(cache: Client, arguments: argparse.Namespace) -> int:
     name, version = arguments.encoder, arguments.version
     check_names(name, version)
     label = name if version is None else f"{name}@{version}"
+    if await has_cloud(cache):
+        say(f"Clearing the cloud affects every site. {LOCAL_COPIES}", sys.stderr)
     if not arguments.yes and not _confirm(f"Delete all features of {label} from every device and the cloud?"):
         echo("Nothing was deleted.", file=sys.stderr)
         return NOT_FOUND

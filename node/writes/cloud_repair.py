@@ -217,13 +217,14 @@ class CloudRepair:
             order.outbox.add(order.tombstones.rows_under(name) or ([written[1:]] if is_own_upload else []))
 
     def _on_unwanted(self, payload: Payload) -> None:
-        """Treat a rejected cloud payload as missing, and repair or delete it if it is superseded or outdated."""
-        key, validity = payload.key.packed, self._validity
-        self._cloud.mark_missing(key)
-        if not self._order.allows(payload):
-            self._order.outbox.add([(key, self._order.stamp_of(payload.key))])
-        elif not (validity.is_retained(payload.key.encoder) and validity.versions.registry.has_expected_shape(payload)):
-            self._cloud.remove(key)
+        """Treat a rejected cloud payload as missing, and repair it if a user has deleted or replaced that very entry.
+
+        Any other may be in use at another site, which runs an older version or uploaded it after this cluster's clear.
+        """
+        key, tombstones = payload.key, self._order.tombstones
+        self._cloud.mark_missing(key.packed)
+        if payload.stamp < max(tombstones.get(key.packed), tombstones.get(key.digest)):
+            self._order.outbox.add([(key.packed, self._order.stamp_of(key))])
 
     # Work that one member does for the whole cluster
 

@@ -78,20 +78,26 @@ def test_delete_reaches_the_cloud(nodes: Nodes, bucket: Path) -> None:
     until(lambda: len(objects(bucket)) == 2, "uploaded")
     node.terminate()
     later = start(nodes, bucket)
-    assert edgecache("rm", digest, url=later.url).returncode == 0  # No device stores the entry.
+    result = edgecache("rm", digest, url=later.url)  # No device stores the entry.
+    assert (result.returncode, "keep their local copies" in result.stderr) == (0, True)
     assert [path.name for path in objects(bucket)] == [retained]
     assert edgecache("rm", digest, url=later.url).returncode == 1
     assert later.get(f"/v1/features/{digest}").status == 404
 
 
-def test_invalidation_deletes_cloud_objects(nodes: Nodes, bucket: Path) -> None:
+def test_invalidation_leaves_the_cloud_to_other_sites_until_cleared(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
-    encoded(node, photo(1))
+    digest = encoded(node, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
     result = edgecache("invalidate", "--encoder", "modelled", "--version", "99", "--now", url=node.url)
     assert result.returncode == 0, result.stderr
+    assert node.get(f"/v1/features/{digest}").status != 200
+    assert start(nodes, bucket).get(f"/v1/features/{digest}").status == 200
+    _, *advice = result.stderr.splitlines()[-1].split()
+    result = edgecache(*advice, "--yes", url=node.url)
+    assert result.returncode == 0, result.stderr
+    assert "affects every site" in result.stderr
     until(lambda: objects(bucket) == [], "removed")
-    until(lambda: objects(bucket, "encoders") == [], "the encoder's descriptor is deleted")
 
 
 def test_corrupt_cloud_object_is_a_counted_miss_and_is_deleted(nodes: Nodes, bucket: Path) -> None:

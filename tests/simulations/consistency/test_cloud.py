@@ -33,12 +33,16 @@ async def test_pending_changes_survive_their_coordinator_and_a_full_queue(return
 
 
 @in_virtual_time
-async def test_pending_invalidation_survives_a_restart():
+async def test_pending_clear_of_an_invalidated_version_survives_a_restart():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         await put_everywhere(cluster, 1)
         await cluster.nodes[0].encoders.announce(numbered_key(1).encoder)
-        fleet.bucket.is_down = True
         await cluster.nodes[0].invalidator.invalidate("numbered", "2")
+        assert await get(cluster.nodes[0], 1) is None
+        await asyncio.sleep(60)
+        assert is_in_bucket(fleet, 1)  # Another site may still run that version.
+        fleet.bucket.is_down = True
+        await cluster.nodes[0].invalidator.clear("numbered", version="1")
         await cluster.nodes[0].store.flush()  # Simulated nodes do not persist versions, so the disk must drop it now.
         await fleet.kill(0)
         fleet.bucket.is_down = False
@@ -72,6 +76,20 @@ async def test_stale_object_is_neither_reported_nor_kept():
         assert await node.lookup.locate(key) is None
         await asyncio.sleep(5)
         assert not is_in_bucket(fleet, 2)
+
+
+@pytest.mark.parametrize("version", [None, "1"])
+@in_virtual_time
+async def test_lookup_keeps_what_another_site_uploads_after_a_clear(version):
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        key, node = numbered_key(2), cluster.nodes[0]
+        await put_everywhere(cluster, 1)
+        await node.invalidator.clear("numbered", version=version)
+        await asyncio.sleep(30)
+        fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, 2).data)
+        await get(node, 2)
+        await asyncio.sleep(30)
+        assert (is_in_bucket(fleet, 1), is_in_bucket(fleet, 2)) == (False, True)
 
 
 @in_virtual_time
