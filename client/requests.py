@@ -29,7 +29,7 @@ from ..protocol.http import (
 from ..protocol.messages import Message
 from . import responses
 from .arguments import Digest, DigestT, batches, digest_bytes, parse_digests
-from .errors import NO_DETAILS, InconclusiveMiss, Refused
+from .errors import NO_DETAILS, InconclusiveMiss, NoNodeAnswers, Refused
 from .models import BatchResult, FeatureLocation, RequestOptions, to_timeout_ms
 from .transports.http import QUICK_REQUESTS_MAX
 from .transports.payload_decoder import SocketResponse
@@ -414,6 +414,18 @@ class EncodeRequest(Request[Features]):
     options: RequestOptions
 
     async def send_http(self, http: HttpTransport) -> None:
+        """A bulk image waits behind the rest of its job, so it times out only if the whole job has stopped."""
+        if (window := self.options.window) is None:
+            return await self._upload(http)
+        while True:
+            responses_before = window.responses
+            try:
+                return await self._upload(http)  # A repeat joins the lookup that is still running on the node.
+            except NoNodeAnswers:
+                if window.responses == responses_before:
+                    raise
+
+    async def _upload(self, http: HttpTransport) -> None:
         headers = {**_ACCEPT_PAYLOAD, "Content-Type": "application/octet-stream", **self.options.headers()}
         window, started_at = self.options.window, time.monotonic()
         if window is not None:

@@ -28,12 +28,15 @@ class SlidingWindow:
 
     def __init__(self) -> None:
         self.size = IN_FLIGHT_MIN
+        self.responses = 0
+        """How many images a node has responded to."""
         self._bytes_max = IN_FLIGHT_BYTES_MAX
         self._in_flight: dict[asyncio.Future[Any], int] = {}
         self._finished = asyncio.Event()
 
     def adapt(self, images: int, nbytes: int = IN_FLIGHT_BYTES_MAX, timeout_share: float = 0.0) -> None:
         """Move toward the limits that a node suggests. A call now takes `timeout_share` of its timeout."""
+        self.responses += 1
         step = 1 if timeout_share < TIMEOUT_SHARE else -1
         self.size = max(IN_FLIGHT_MIN, min(self.size + step, images, IN_FLIGHT_MAX))
         self._bytes_max = min(nbytes, IN_FLIGHT_BYTES_MAX)

@@ -47,21 +47,23 @@ class JobSummary:
         """Print how many images each member encoded, and which ones lack the model. A lone node prints nothing."""
         if not self._encoded:
             return
-        members = []
+        members, has_key = [], False
         with suppress(EdgeCacheError, TimeoutError):
             async with aio.timeout(FLEET_TIMEOUT_S):
-                members = (await cache.fleet())["members"]
+                fleet = await cache.fleet()
+            members, has_key = fleet["members"], fleet["node"].get("secured", False)
         if len(members) == len(self._encoded) == 1:
             return
         say("Encoded on " + ", ".join(f"{node} ({count:,})" for node, count in self._encoded.most_common()), sys.stderr)
         idle = []
         for member in members:
             has_reported = member.get("state") == "alive" and member.get("requests") is not None
-            has_model = member["name"] in self._encoded or self._encoder in [each.name for each in list_models(member)]
-            if has_reported and not has_model:
+            has_model = self._encoder in [each.name for each in list_models(member)]
+            if has_reported and member["name"] not in self._encoded and not (has_model and has_key):
                 idle.append(member["name"])
         if idle:
             names = ", ".join(sorted(idle)[:LISTED_MEMBERS_MAX])
             if len(idle) > LISTED_MEMBERS_MAX:
                 names += f" and {len(idle) - LISTED_MEMBERS_MAX:,} more"
-            say(f"With the same --encoder and a cluster key, {names} could share the work.", sys.stderr)
+            remedy = "the same --encoder" if has_key else "a cluster key and the same --encoder"
+            say(f"With {remedy}, {names} could share the work.", sys.stderr)

@@ -18,6 +18,11 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
 PHOTOGRAPHS = [(ROOT / "docs/photos/coffee.jpg").read_bytes().ljust(300_000)]
 COUNT = 60
+ENCODE_MANY = """
+import pathlib, sys, edgecache
+with edgecache.SyncClient(timeout_s=4) as cache:
+    print(*(features.shape[1] for features in cache.encode_many(list(pathlib.Path(sys.argv[1]).iterdir()))))
+"""
 
 
 def put_during(site, device, worker, fault):
@@ -57,5 +62,14 @@ def test_summary_names_who_worked_and_who_could_have(site):
     output = sender.succeed(f"script -qec 'edgecache put {add_folder(site, 30, PHOTOGRAPHS)}' /dev/null").stdout
     assert "camera-1 (" in output
     assert "camera-2 (" in output
-    assert "key, camera-3 could share the work" in output
+    assert "With the same --encoder, camera-3 could share the work" in output
     assert count_encodes([battery]).sum() == 0
+
+
+def test_window_that_outlasts_the_timeout_fails_no_image(site):
+    laptop, server = add_worker(site, None), add_worker(site, 1.5)
+    laptop.wait_for_members(2)
+    laptop.succeed(f"edgecache put {add_folder(site, 1, PHOTOGRAPHS)}")
+    laptop.write("many.py", ENCODE_MANY)
+    assert laptop.succeed(f"python many.py {add_folder(site, 12, PHOTOGRAPHS)}").stdout.split() == ["32"] * 12
+    assert count_encodes([server]).sum() == 13
