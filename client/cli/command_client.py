@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ...common.progress import ProgressBar
 from ...common.window import SlidingWindow
 from ...protocol.errors import EdgeCacheError
+from ...protocol.features import Source
 from ..client import Client, get_core
 from ..errors import ModelGone, Refused
 from ..execution import ON_LOOP
@@ -39,6 +40,7 @@ class CommandClient(Client):
         self._http = get_core(self).http
         self._http.default_encoder.keeps_first = True
         self._window: SlidingWindow | None = None
+        self._workers: set[str] = set()  # The names of the members that have encoded for this command.
 
     def start_bulk_job(self) -> SlidingWindow:
         """Give all later images the bulk priority, and return the window that follows the node's suggestions."""
@@ -61,7 +63,7 @@ class CommandClient(Client):
             encoder, version = kept
         options = replace(self._core.options.resolve(encoder, version, min_fidelity, exact), window=self._window)
         try:
-            return await self._core.encode_image(image, encode, options, ON_LOOP)
+            features = await self._core.encode_image(image, encode, options, ON_LOOP)
         except Refused as refusal:
             if (
                 kept is not None
@@ -73,6 +75,9 @@ class CommandClient(Client):
                     f"Repeat the command to use {new}, or start a node with the earlier model"
                 ) from None
             raise
+        if features.source is Source.ENCODER:
+            self._workers.add(features.node)
+        return features
 
     async def _wait_for_indexes(self, search: Callable[[], Awaitable[Similar]]) -> Similar:
         """Show the progress instead of timing out, because the user can interrupt a command."""
@@ -100,7 +105,9 @@ class CommandClient(Client):
                 return None
             is_own_node = self._http.default_encoder.follows(self._http.nodes.urls[0])
             defaults = [fleet["node"].get("encoder")] if is_own_node else []
-            if not has_absent_members(fleet):
-                defaults += [member.get("encoder") for member in fleet["members"]]
+            # A laptop that left last week is no reason to expect the model back.
+            workers = [member for member in fleet["members"] if member["name"] in self._workers] or fleet["members"]
+            if not has_absent_members({"members": workers}):
+                defaults += [member.get("encoder") for member in (*workers, *fleet["members"])]
             return next((str(EncoderName.parse(name)) for name in defaults if name), None)
         return None
