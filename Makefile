@@ -143,6 +143,7 @@ bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md
 	$(BIN)/python -m benchmarks.vit_runtime
 	$(BIN)/python -m benchmarks.miss
 	$(BIN)/python -m benchmarks.cluster_cost
+	$(BIN)/python -m benchmarks.shared_jobs_simulated
 	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-arm: $(VENV)/ready  ## estimate the presets' speed on Arm, and fail if it fell (needs QEMU and llvm-mca; ARGS=--record)

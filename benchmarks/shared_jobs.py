@@ -22,7 +22,7 @@ from tests.system.scenarios.aging import FILL
 from tests.system.scenarios.devices import ROOT, Site, finish
 from tests.system.scenarios.workers import add_folder, add_worker, count_encodes
 
-from .jobs_indexing import make_photographs
+from .indexing_inputs import KINDS, read_originals
 
 ENCODE_S, COUNT = 0.5, 96
 SMALL = [path.read_bytes() for path in sorted((ROOT / "docs/photos").glob("*.jpg"))]
@@ -82,7 +82,7 @@ def measure_scaling(site):
 
 
 def measure_slow_link(site):
-    photographs = make_photographs(4)
+    photographs = read_originals(KINDS[0])
 
     def put(device, name):
         def count_sent():
@@ -107,7 +107,7 @@ def measure_memory(site):
     sender.write("fill.py", FILL)
     sender.succeed("python fill.py")
     add_workers(site, *[2 * ENCODE_S] * 7)
-    folder, process = add_folder(site, 200, make_photographs(4)), Path(f"/proc/{sender.node.pid}")
+    folder, process = add_folder(site, 200, read_originals(KINDS[0])), Path(f"/proc/{sender.node.pid}")
 
     def read_mib(field):
         return int((process / "status").read_text().split(f"{field}:")[1].split()[0]) / 1024
