@@ -5,6 +5,7 @@ from itertools import groupby
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
+from edgecache.client.cli.command_client import CommandClient
 from edgecache.client.cli.watch_config import read_cameras
 
 from benchmarks.scenes import draw_person, write_clip
@@ -42,7 +43,7 @@ async def test_tiles_inherit_the_option():
 async def test_watch_takes_the_flag(run, tmp_path, monkeypatch, flags):
     pytest.importorskip("av")
     encode = Client.encode
-    monkeypatch.setattr(Client, "encode", lambda self, image, **_: encode(self, image, **BLIND))
+    monkeypatch.setattr(CommandClient, "encode", lambda self, image, **_: encode(self, image, **BLIND))
     clip = write_clip(tmp_path / "yard.mp4", VISITS[:8])
     status, output, _ = await run("watch", clip, "--whole-frame", "--json", *flags)
     assert (status, '"reused"' in output) == (0, bool(flags))

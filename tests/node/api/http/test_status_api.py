@@ -197,6 +197,7 @@ def test_openapi_has_no_dangling_references() -> None:
         "digest",
         "namespace",
         "prefer",
+        "priority",
         "timeout",
         "fill",
         "fill_since",
