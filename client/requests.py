@@ -414,7 +414,7 @@ class EncodeRequest(Request[Features]):
     options: RequestOptions
 
     async def send_http(self, http: HttpTransport) -> None:
-        """A bulk image waits behind the rest of its job, so it times out only if the whole job has stopped."""
+        """Upload the image. A bulk request that gets no response is retried while its job makes progress."""
         if (window := self.options.window) is None:
             return await self._upload(http)
         while True:

@@ -29,13 +29,16 @@ class SlidingWindow:
     def __init__(self) -> None:
         self.size = IN_FLIGHT_MIN
         self.responses = 0
-        """How many images a node has responded to."""
+        """The number of responses received so far."""
         self._bytes_max = IN_FLIGHT_BYTES_MAX
         self._in_flight: dict[asyncio.Future[Any], int] = {}
         self._finished = asyncio.Event()
 
     def adapt(self, images: int, nbytes: int = IN_FLIGHT_BYTES_MAX, timeout_share: float = 0.0) -> None:
-        """Move toward the limits that a node suggests. A call now takes `timeout_share` of its timeout."""
+        """Resize the window toward the node's suggested limits.
+
+        `timeout_share` is the expected latency as a fraction of the timeout. From `TIMEOUT_SHARE`, the window shrinks.
+        """
         self.responses += 1
         step = 1 if timeout_share < TIMEOUT_SHARE else -1
         self.size = max(IN_FLIGHT_MIN, min(self.size + step, images, IN_FLIGHT_MAX))
@@ -53,7 +56,7 @@ class SlidingWindow:
         return future
 
     async def wait(self) -> None:
-        """Wait until one more call has finished, if any is in flight."""
+        """Wait for the next call to complete. Returns immediately if none is in flight."""
         if self._in_flight:
             self._finished.clear()
             await self._finished.wait()

@@ -1,4 +1,4 @@
-"""The lines that end a bulk job: what was encoded, on which devices, and which others could have helped."""
+"""The summary of a bulk job: totals, encodes per device and unused members."""
 
 from __future__ import annotations
 

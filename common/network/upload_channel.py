@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class UploadChannel:
-    """Sends large requests to the boot of a node that `hello` describes, connecting when it first has one."""
+    """A lazily opened connection for large requests. It refuses a peer that has restarted since `hello`."""
 
     def __init__(self, hello: messages.Hello, dial: Callable[[], Awaitable[PeerConnection]]) -> None:
         self._hello = hello

@@ -21,7 +21,7 @@ _CACHED_FILTERS_MAX = 8  # Both axes of four image sizes.
 
 class AxisFilter(NamedTuple):
     span: range
-    """The source pixels that are read."""
+    """The range of source pixels that the filter covers."""
     starts: Ints
     """The first pixel of each output, as an offset into `span`."""
     weights: Ints

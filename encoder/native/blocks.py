@@ -22,7 +22,7 @@ _open_shared_kernel = cache(open_kernel)
 
 
 class PackedBlock:
-    """One block, whose `plan` has no others."""
+    """A single transformer block with packed weights."""
 
     def __init__(self, plan: Plan, weights: Sequence[Bytes]) -> None:
         self._plan, self._layers, self._weights = plan, plan.list_block_layers(), weights

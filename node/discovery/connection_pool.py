@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 
 class ConnectionPool:
-    """Owns this node's outbound connections, one per member and a second for the images that it delegates."""
+    """A pool of outbound connections. Each member has one for requests and, on demand, one for image uploads."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class ConnectionPool:
             return await dial(self._network, self._advertiser.hello(), address, self._receive_into)
 
     def upload_channel(self, connection: PeerConnection) -> UploadChannel | None:
-        """Return the channel for images that accompanies `connection`, or None if that has closed."""
+        """Return the upload channel for `connection`, or None if the connection is closed."""
         if connection.protocol.is_open and connection not in self._upload_channels:
             open_second = partial(self._open, connection.address, UNRESPONSIVE_TIMEOUT_S)
             self._upload_channels[connection] = UploadChannel(connection.hello, open_second)

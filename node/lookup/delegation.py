@@ -53,12 +53,12 @@ _Outcome: TypeAlias = FoundFeatures | ImageError | EncoderUnavailable | None
 
 
 class LocalWorker(NamedTuple):
-    """This node's own way to encode an image."""
+    """The local encoder, as an alternative to delegation."""
 
     queue: EncoderQueue
     encode: Callable[[Ticket], Coroutine[Any, Any, FoundFeatures]]
     offers_until: float
-    """How long a free lane may stay unused while offers arrive."""
+    """The deadline for offers while the local encoder has a free lane."""
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ class Delegator:
             self._request_offers(load, queue)
 
     def suggest_window(self, encoder: bytes, queue: EncoderQueue | None) -> int:
-        """Return how many images a bulk job should have in flight."""
+        """Return the recommended concurrency of a bulk job."""
         return worker_choice.count_useful_images(self._estimate_all(Load(encoder, 0, is_bulk=True), queue))
 
     async def encode(
@@ -235,7 +235,7 @@ class Delegator:
         return nodes
 
     def _list_members(self, encoder: bytes) -> list[NodeId]:
-        """Return the members that respond. On a full link, an offer proves that even though quick lookups time out."""
+        """Return the members that are healthy or have just made an offer. Congestion can fail the health test."""
         since = self._now() - SILENCE_MAX_S
         return [
             node
@@ -270,7 +270,7 @@ class Delegator:
         job.attempts[asyncio.ensure_future(self._attempt(job, assignment))] = assignment
 
     def _hedge_if_late(self, job: _Job) -> float | None:
-        """Add a worker to `job` if its latest one is late. Return the time until the next check, if one is needed."""
+        """Start a hedged attempt if the latest one is overdue. Returns the delay until the next check, or None."""
         if self._me in job.not_before:
             return None
         now, encoder, assignment = self._now(), job.load.encoder, next(reversed(job.attempts.values()))

@@ -53,13 +53,13 @@ class Encoder(Protocol):
 
 
 class Ticket(NamedTuple):
-    """Determines an image's place in the queue."""
+    """The priority, sender and deadline of an encode request."""
 
     is_bulk: bool = False
     sender: str = ""
-    """The ID of the node that chose this encoder, or empty if there was no choice."""
+    """The ID of the delegating node, or empty for a request that bypassed the delegator."""
     expires_at: float | None = None
-    """When the sender stops waiting for the result."""
+    """The request's deadline, in event loop time."""
 
 
 INTERACTIVE = Ticket()
@@ -155,7 +155,7 @@ class EncoderQueue:
         return self._now() - self._finished_at < ROUND_SAMPLES_TTL_S
 
     async def _enter(self, ticket: Ticket) -> None:
-        """Wait for the turn of an image, and count it as admitted. The caller must then call `_leave`."""
+        """Acquire an encoder slot, waiting if the request is bulk. Release it with `_leave`."""
         if not self._admitted:
             self._advanced_at = self._now()
         if not ticket.is_bulk:

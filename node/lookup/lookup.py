@@ -127,7 +127,7 @@ class Lookup:
         return LookupOptions(deadline, query.scope, query.min_fidelity, stream, self._streams.eviction_hints(stream))
 
     def suggest_window(self, encoder: bytes) -> int:
-        """Return how many images a bulk job must have in flight to use every worker that runs `encoder`."""
+        """Return the recommended concurrency of a bulk job for `encoder`."""
         return self._delegator.suggest_window(encoder, self._find_queue(encoder))
 
     # -- counted requests ---------------------------------------------------------------------------------------

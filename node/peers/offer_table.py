@@ -51,12 +51,12 @@ class Offer:
 
     wait_s: float
     encode_s: float | None
-    """The time of a lone image, or None if the encoder has too few measurements."""
+    """The inference time on an idle encoder, or None if it has too few measurements."""
     free_bytes: int
     """The size of the largest image that the worker currently accepts, or 0 if it accepts none."""
     lanes: int = 1
     round_s: float | None = None
-    """The time of an image under the recent load, without its wait."""
+    """The inference time under the recent load, excluding queueing."""
     bulk_wait_s: float = 0.0
     """How much longer than `wait_s` a bulk image waits."""
     accepts_bulk: bool = True
@@ -67,7 +67,7 @@ NO_OFFER = Offer(math.inf, math.inf, 0)
 
 
 class Load(NamedTuple):
-    """What an estimate needs to know about an image."""
+    """The encoder, size and priority of an image."""
 
     encoder: bytes
     nbytes: int
@@ -76,7 +76,7 @@ class Load(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """When a worker would return the features of one more image."""
+    """A worker's expected latency for a new image."""
 
     node: NodeId
     finish_s: float
@@ -90,7 +90,7 @@ class Estimate:
     is_timed: bool
     """Whether the worker knows its speed. If not, it may still have to load its model."""
     is_trial: bool
-    """Whether the estimate is only a hope, because the encoder or the link has to be measured first."""
+    """Whether the estimate is optimistic because the encoder or the link lacks a recent measurement."""
 
     @property
     def has_free_lane(self) -> bool:
@@ -146,7 +146,7 @@ class OfferTable:
         return entry.offer if entry is not None and entry.received_at >= since else None
 
     def avoid(self, node: NodeId, encoder: bytes, until: float) -> None:
-        """Record that `node` did not keep its offer, so that other workers are preferred for a while."""
+        """Deprioritize `node` after a failure or a late result."""
         if (entry := self._offers.get((node, encoder))) is not None:
             entry.avoided_until = until
 

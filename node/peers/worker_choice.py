@@ -1,4 +1,4 @@
-"""Decides which worker gets an image and when to stop relying on it, given the estimates of `offer_table.py`."""
+"""Worker selection and hedging policy, based on the estimates of `offer_table.py`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BACKLOG_MAX_S = 4.0
 
 
 def time_to_beat_s(local: Estimate) -> float:
-    """Return how soon a member must finish an image that this node could encode itself."""
+    """Return the latency below which delegating is preferred to encoding locally."""
     if local.finish_s < LOCAL_ENCODE_S_MIN or (local.has_free_lane and not local.is_timed):
         return 0.0
     return local.finish_s * (REMOTE_TIME_FRACTION if local.has_free_lane else 1.0)
@@ -75,7 +75,7 @@ def _count_finished(worker: Estimate, within_s: float) -> float:
 
 
 def count_useful_images(workers: Sequence[Estimate]) -> int:
-    """Return how many images a bulk job must have in flight to keep all `workers` busy."""
+    """Return the concurrency needed to saturate `workers`."""
     images_per_s = sum(worker.lanes / worker.round_s for worker in workers)
     slowest_s = max((worker.round_s for worker in workers), default=0.0)
     assigned = BULK_ROUNDS_MAX * sum(worker.lanes for worker in workers)
@@ -83,7 +83,7 @@ def count_useful_images(workers: Sequence[Estimate]) -> int:
 
 
 def late_at(assignment: Assignment, fastest_upload_s: float) -> float:
-    """Return when to send a copy of an image to another worker, although its own still responds."""
+    """Return the time at which to send a hedged request to another worker."""
     estimate = assignment.estimate
     if assignment.uploaded_at is None:
         return assignment.started_at + LATE_UPLOAD_FACTOR * fastest_upload_s + LATE_BULK_S
@@ -94,7 +94,7 @@ def late_at(assignment: Assignment, fastest_upload_s: float) -> float:
 
 
 def take_back_at(assignment: Assignment, local: Estimate) -> float:
-    """Return when this node should also encode a delegated image, if that would delay no other."""
+    """Return the time at which to hedge locally, or infinity if the local encoder is busy or unmeasured."""
     if not (local.has_free_lane and local.is_timed):
         return math.inf
     if assignment.estimate.is_trial and not assignment.load.is_bulk:

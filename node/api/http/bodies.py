@@ -84,7 +84,7 @@ class BodyReader:
 
     @asynccontextmanager
     async def admit_bulk(self, request: web.Request, memory_bytes: int) -> AsyncIterator[MemoryBudget]:
-        """Wait until a bulk image fits in the part of the budget that such images have, and yield that part."""
+        """Reserve the request's size in the bulk budget, waiting if necessary, and yield that budget."""
         check_length(request, self.bytes_max)
         size = request.content_length or self._small_bytes_max
         self._bulk.capacity_bytes = choose_bulk_bytes(self._large.capacity_bytes, memory_bytes)

@@ -182,7 +182,7 @@ class FeaturesApi:
 
     @asynccontextmanager
     async def _admit_bulk(self, request: web.Request, bodies: BodyReader) -> AsyncIterator[int]:
-        """Find memory for a bulk image, and yield the number of bytes that such images may have in flight."""
+        """Reserve memory for a bulk request, and yield the capacity of the bulk budget in bytes."""
         async with bodies.admit_bulk(request, self._node.resizer.pressure.configured_bytes) as budget:
             if self._node.store.keeps_all_on_disk:  # Otherwise, a smaller memory tier would lose entries.
                 await self._node.resizer.lend(BULK_COPIES * budget.used_bytes)

@@ -71,7 +71,7 @@ class ObjectBackend:
         return [name for name in _object_names(key) if await self._objects.size(name) not in (None, len(ERASED))]
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Upload the object for `key`. Returns False if a library or an identical payload made the upload unnecessary.
+        """Upload the object for `key`. Returns False if it was skipped because the entry is already stored.
 
         The encoder's description is uploaded first if it is missing. `must_replace` also deletes the object in the
         other payload format and hides any packed copy. `age_s` is unused.

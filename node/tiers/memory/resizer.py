@@ -44,7 +44,7 @@ class MemoryResizer:
         await self._shrink_to_fit()
 
     async def lend(self, nbytes: int) -> None:
-        """Count `nbytes` of buffers like an index for a while, and shrink the store at once if that is necessary."""
+        """Charge `nbytes` of buffers to the store's budget for `LOAN_S`, evicting entries if necessary."""
         if self._read is None:  # Nothing would end the loan.
             return
         self._lent_until = asyncio.get_running_loop().time() + LOAN_S
