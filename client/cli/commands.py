@@ -55,7 +55,7 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
     _print_result(arguments, response, escape_controls(reword(str(response.get("detail", message)))))
     with suppress(EdgeCacheError):  # The invalidation has succeeded either way.
         warn_of_absent_members(cluster := await cache.cluster())
-        if await has_cloud(cache):
+        if response.get("current", True) and await has_cloud(cache):  # Until then, the other versions are in use.
             explain_invalidation(arguments.encoder, arguments.version, cluster.get("encoders", ()))
     return SUCCESS
 

@@ -89,6 +89,8 @@ def test_invalidation_leaves_the_cloud_to_other_sites_until_cleared(nodes: Nodes
     node = start(nodes, bucket)
     digest = encoded(node, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
+    pending = edgecache("invalidate", "--encoder", "modelled", "--version", "99", url=node.url)
+    assert (pending.returncode, "edgecache clear" in pending.stderr) == (0, False)
     result = edgecache("invalidate", "--encoder", "modelled", "--version", "99", "--now", url=node.url)
     assert result.returncode == 0, result.stderr
     assert node.get(f"/v1/features/{digest}").status != 200

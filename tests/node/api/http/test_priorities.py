@@ -5,6 +5,8 @@ import base64
 
 import pytest
 from edgecache.node.api.http import request_memory
+from edgecache.node.monitoring import health
+from edgecache.protocol.errors import EncoderBusy
 from edgecache.protocol.http import PRIORITY_HEADER, WINDOW_BYTES_HEADER
 
 from tests.cluster import wait_until
@@ -60,6 +62,28 @@ async def test_bulk_images_leave_request_memory_for_others(node, client, monkeyp
     node.encoder.gate.set()
     assert (await single).status == 200
     assert {response.headers[WINDOW_BYTES_HEADER] for response in await asyncio.gather(*bulk)} == {str(2**20 // 4)}
+
+
+@pytest.mark.parametrize("has_disk", [True, False])
+async def test_bulk_image_borrows_memory_only_if_the_disk_keeps_every_entry(node, client, monkeypatch, has_disk):
+    loans = []
+
+    async def lend(nbytes):
+        loans.append(nbytes)
+
+    monkeypatch.setattr(node.resizer, "lend", lend)
+    monkeypatch.setattr(type(node.store), "keeps_all_on_disk", has_disk)
+    for headers in BULK, {}:
+        assert (await client.post("/v1/features", data=IMAGES[0], headers=headers)).status == 200
+    assert loans == [request_memory.BULK_COPIES * len(IMAGES[0])] * has_disk
+
+
+async def test_full_encoder_is_reported_as_an_issue(node, client, monkeypatch):
+    monkeypatch.setattr(health, "REFUSING_MIN_S", 0)
+    node.encoder.error = EncoderBusy("64 images are queued")
+    assert (await client.post("/v1/features", data=IMAGES[0])).status == 503
+    issues = (await (await client.get("/v1/cluster")).json())["node"]["issues"]
+    assert [issue["summary"] for issue in issues] == ["The encoder is refusing requests"]
 
 
 async def test_unknown_priority_is_rejected(client):
