@@ -13,6 +13,7 @@ from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
 from .ordering.retention import uptime_s
+from .tiers.cloud.backlog import BacklogFiles
 from .validity.versions.version_store import VersionStore
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from .tiers.memory.pressure import MemoryReading
     from .tiers.memory.shared import SharedMemory
     from .tiers.tier import DiskTier
+    from .writes.cloud_expiry import SweptStore
 
 
 def _hour_of_the_day() -> int:
@@ -78,6 +80,10 @@ class Machine:
     disk_error: str | None = None
     """The reason why `disk` is None even though a disk tier was requested."""
     cloud: CloudTier | None = None
+    backlog_files: BacklogFiles = field(default_factory=lambda: BacklogFiles(None))
+    """Saves the keys that are waiting for `cloud`."""
+    swept_store: SweptStore | None = None
+    """The object store behind `cloud`, if there is an age limit to apply to it."""
 
     conversions: Sequence[Conversion] = ()
     """Maps from features of older encoders to those of newer ones."""

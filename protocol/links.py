@@ -42,6 +42,11 @@ def label_encoder(encoder_digest: bytes) -> EncoderIdentity:
     return EncoderIdentity.declared(LABEL_ENCODER_PREFIX + encoder_digest.hex(), "1")
 
 
+def is_label(encoder: EncoderIdentity) -> bool:
+    """Return whether `encoder` is a `label_encoder`."""
+    return encoder.name.startswith(LABEL_ENCODER_PREFIX)
+
+
 def labeled_encoder(encoder: EncoderIdentity) -> bytes | None:
     """Return the digest of the encoder whose labels `encoder` stores, or None if it is not a `label_encoder`."""
     digits = encoder.name.removeprefix(LABEL_ENCODER_PREFIX)

@@ -8,6 +8,7 @@ from hashlib import sha256
 from typing import Any
 
 import numpy as np
+from edgecache.node.tiers.cloud.backlog import UploadBacklog
 from edgecache.node.tiers.tier import group_by_encoder
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity
@@ -85,6 +86,7 @@ class FakeTier:
         self.reprieve: Callable[[bytes], bool] = lambda key: False
         self.on_drop: Callable[[bytes], None] | None = None
         self.evictions = 0
+        self.backlog = UploadBacklog()
         self.written_bytes = 0
         self.gate = asyncio.Event()
         self.gate.set()
@@ -144,8 +146,21 @@ class FakeTier:
     is_degraded = False
     miss_latency_s = 0.0
     is_available = False  # Disables background repair.
+    is_backlog_held = False
 
     def mark_missing(self, key):
+        pass
+
+    def mark_corrupt(self, key):
+        pass
+
+    def add_fill(self, payload):
+        self.put(payload.key.packed, payload.data)
+
+    async def wait_for_fill(self):
+        await asyncio.Event().wait()
+
+    def cancel_cleared(self, encoders, stamp):
         pass
 
     def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:

@@ -217,7 +217,10 @@ def _format_lower_tiers(stats: Mapping[str, Any]) -> list[str]:
         lines.append(f"disk      {_format_usage(disk, count_features(stats, 'on_disk', disk['items']))}")
     if (cloud := tiers.get("cloud")) is not None:
         state = f"{cloud.get('trouble') or 'slow or unreachable'}: " if cloud.get("degraded") else ""
-        uploads = f"{cloud.get('uploads', 0)} features uploaded, {cloud.get('queued', 0)} waiting"
+        waiting = cloud.get("uploads_waiting", cloud.get("queued", 0)) + stats.get("cloud_pending", 0)
+        uploads = f"{cloud.get('uploads', 0)} features uploaded, {waiting} waiting"
+        if missed := cloud.get("uploads_missed"):
+            uploads += f", {missed} evicted first"
         lines.append(escape_controls(f"cloud     {state}{uploads}, {cloud['hits']} found there"))
     return lines
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from ...protocol.errors import EdgeCacheError, InvalidValue
@@ -64,6 +64,13 @@ class ObjectStream:
     chunks: AsyncIterator[Buffer]
 
 
+class ListedObject(NamedTuple):
+    name: str
+    size: int
+    modified_s: float
+    """The Unix time of the last write, by the store's clock."""
+
+
 class ObjectStore(Protocol):
     """An asynchronous store of named blobs. Every method may raise `ObjectStoreError`."""
 
@@ -84,8 +91,8 @@ class ObjectStore(Protocol):
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects, ignoring any that do not exist."""
 
-    def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """Yield the name and size of each object under `prefix`, which must end with a slash."""
+    def list(self, prefix: str) -> AsyncIterator[ListedObject]:
+        """Yield each object under `prefix`, which must end with a slash."""
 
 
 def file_url_to_path(url_parts: SplitResult) -> Path:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
-from .base import AccessDenied, ObjectStoreError
+from .base import AccessDenied, ListedObject, ObjectStoreError
 from .names import FEATURES, MARKER, MARKER_TEXT, PACKS
 from .obstore_adapter import open_local
 
@@ -168,8 +168,8 @@ class DirectoryStore:
         await (await self._get_backend()).delete(names)
         await self._check_mounted()
 
-    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """Yield the name and size of each object under `prefix`, then check that the volume is mounted."""
+    async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
+        """Yield each object under `prefix`, then check that the volume is mounted."""
         async for entry in (await self._get_backend()).list(prefix):
             yield entry
         await self._check_mounted()

@@ -29,6 +29,7 @@ from .base import (
     RETRY_TIMEOUT_S,
     AccessDenied,
     Buffer,
+    ListedObject,
     ObjectChanged,
     ObjectStoreError,
     ObjectStream,
@@ -190,8 +191,8 @@ class ObstoreAdapter:
             for name in names if len(names) > 1 else ():
                 await self.delete([name])
 
-    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """Yield the name and size of each object under `prefix`."""
+    async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
+        """Yield each object under `prefix`."""
         batches: Any = None
 
         async def next_batch() -> Any:
@@ -206,7 +207,7 @@ class ObstoreAdapter:
 
         while (batch := await self._call(next_batch)) is not None:
             for meta in batch:
-                yield meta["path"], meta["size"]
+                yield ListedObject(meta["path"], meta["size"], meta["last_modified"].timestamp())
 
     async def _iter_chunks(self, result: GetResult) -> AsyncIterator[Buffer]:
         chunks = aiter(result.stream(min_chunk_size=CHUNK_BYTES))

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 from . import names
-from .base import AccessDenied, RequestRejected
+from .base import AccessDenied, ListedObject, RequestRejected
 
 if TYPE_CHECKING:
     from .base import Buffer, ObjectStore, ObjectStream
@@ -92,8 +92,8 @@ class PermissionAwareStore:
         except AccessDenied as error:
             raise self._report_denial("delete", error) from None
 
-    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """Yield the name and size of each object under `prefix`. Raises `AccessDenied` if only reading is permitted."""
+    async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
+        """Yield each object under `prefix`. Raises `AccessDenied` if only reading is permitted."""
         try:
             async for entry in self._store.list(prefix):
                 yield entry
@@ -124,7 +124,7 @@ class PermissionAwareStore:
         except AccessDenied:
             pass
         try:
-            async for name, _ in self._store.list(""):
+            async for name, _, _ in self._store.list(""):
                 return name
         except AccessDenied:
             both = f"{self._permissions['read']} and {self._permissions['write']}"

@@ -26,6 +26,7 @@ from ..machine import Machine
 from ..ordering.legacy import read_removals_file
 from ..ordering.write_log import WriteLog
 from ..resolved_settings import Settings
+from ..tiers.cloud.backlog import BacklogFiles, UploadBacklog, keys_max_for
 from ..tiers.disk.disk_store import READS_MAX, DiskStore
 from ..tiers.disk.executors import ThreadedExecutor
 from ..tiers.disk.files import RealDirectory, disk_usage_bytes
@@ -35,6 +36,7 @@ from ..tiers.identity import Identity
 from ..tiers.memory.monitor import MemoryMonitor
 from ..tiers.memory.shared import SharedMemory
 from ..validity.versions.version_store import VersionStore
+from ..writes.cloud_expiry import SweptStore
 from .user_settings.config import Config, default_disk_bytes
 from .user_settings.parsers import DISK_BYTES_MIN, cloud_node_address
 
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"
 WRITES_DIRECTORY = "writes"
+UPLOADS_DIRECTORY = "uploads"
 # The disk index may use half of `--memory`. The memory tier shrinks as the index grows.
 INDEX_SHARE = 2
 ENTRIES_MIN = 1024
@@ -70,7 +73,8 @@ async def build_machine(
     encoder = encoders[0] if encoders else _create_standby(config)
     network = _create_network(keys, identity.id, stats)
     conversions = await asyncio.to_thread(_load_conversions, config)
-    cloud = await _create_cloud(config, settings, identity, network)
+    backlog_files = BacklogFiles(_data_path(identity, UPLOADS_DIRECTORY))
+    cloud, swept_store = await _create_cloud(config, settings, identity, network, backlog_files)
     disk, no_disk = await asyncio.to_thread(_create_disk, config, identity, settings.memory_bytes)
     if disk is not None:
         disk.start()
@@ -88,6 +92,8 @@ async def build_machine(
         access_log=access_log,
         is_monitored=True,
         cloud=cloud,
+        backlog_files=backlog_files,
+        swept_store=swept_store,
         conversions=conversions,
         shared=_create_shared_memory(config, settings.memory_bytes),
         pressure=MemoryMonitor().read,
@@ -162,28 +168,30 @@ def _create_network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Netw
     return TlsNetwork(create_tls_contexts(keys, node), [key.datagrams for key in keys], stats)
 
 
-async def _create_cloud(config: Config, settings: Settings, identity: Identity, network: Network) -> CloudTier | None:
-    """Create the cloud tier, or return None if none is configured."""
+async def _create_cloud(
+    config: Config, settings: Settings, identity: Identity, network: Network, backlog_files: BacklogFiles
+) -> tuple[CloudTier | None, SweptStore | None]:
+    """Return the cloud tier, if one is configured, and its object store, if `--max-age` applies to one."""
     if config.cloud is None:
-        return None
+        return None, None
     from ..tiers.cloud.cloud_tier import CloudTier
     from ..tiers.cloud.queue import WriteQueue, puts_bytes_max
 
     now = asyncio.get_running_loop().time
-    remote = _create_node_remote(config, settings, identity, network)
+    remote, swept_store = _create_node_remote(config, settings, identity, network), None
     if remote is None:
         from ..tiers.cloud.mount_check import open_cloud
         from ..tiers.cloud.object_backend import ObjectBackend
 
-        remote = ObjectBackend(
-            await asyncio.to_thread(open_cloud, config.cloud, _data_path(identity, "cloud.txt")), now
-        )
-    return CloudTier(
-        remote,
-        now=now,
-        rng=random.Random(f"{identity.boot}:cloud"),
-        queue=WriteQueue(puts_bytes_max(settings.memory_bytes)),
-    )
+        objects = await asyncio.to_thread(open_cloud, config.cloud, _data_path(identity, "cloud.txt"))
+        remote = backend = ObjectBackend(objects, now, reads_libraries=settings.max_age_s is None)
+        if settings.max_age_s is not None:
+            swept_store = await asyncio.to_thread(SweptStore, backend, config.cloud, _data_path(identity, "sweep.json"))
+    backlog = UploadBacklog(keys_max_for(settings.memory_bytes))
+    backlog.restore(await asyncio.to_thread(backlog_files.load))
+    queue = WriteQueue(puts_bytes_max(settings.memory_bytes))
+    rng = random.Random(f"{identity.boot}:cloud")
+    return CloudTier(remote, now=now, rng=rng, queue=queue, backlog=backlog), swept_store
 
 
 def _create_node_remote(

@@ -158,6 +158,14 @@ def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
     if error := counters.get("upload_error"):
         remedy = "Give this node's credentials write access to --cloud. Until then, features stay on the devices."
         return _issue("cloud", "The cloud refuses uploads", error, remedy)
+    if counters.get("uploads_held"):
+        cause = f"{counters['uploads_waiting']} features wait for a member, through which they may have been deleted"
+        remedy = "Start another member. If all are gone for good, forget each with: edgecache retire NAME"
+        return _issue("cloud", "Uploads are on hold", cause, remedy)
+    if counters.get("is_missing_uploads"):
+        cause = f"{counters['uploads_missed']} features were evicted or dropped before their upload"
+        remedy = "Use a faster uplink or a larger --disk. Until they are encoded again, other sites miss these images."
+        return _issue("cloud", "Uploads fell behind", cause, remedy)
     return None
 
 

@@ -366,6 +366,26 @@ class WriteOrder:
         """Advance `progress.uploaded` as far as the outbox allows."""
         self.outbox.confirm(writers_of(self.writer), is_trimmed=not self.trimmer.needs_trim)
 
+    def finished_clear(self, key: bytes) -> int:
+        """Return the stamp of the last write that covers a packed key if it is a clear that the cloud reflects, or 0.
+
+        Any object of that key was then uploaded after the clear, even if its site has never heard of that stamp.
+        """
+        dot = self._last_clear(key)
+        return dot >> WRITER_BITS if self.progress.uploaded.covers(dot) else 0
+
+    def is_being_cleared(self, key: bytes) -> bool:
+        """Return whether the last write that covers a packed key is a clear that the cloud has yet to reflect."""
+        return not self.progress.uploaded.covers(self._last_clear(key))
+
+    def _last_clear(self, key: bytes) -> int:
+        """Return the dot of the last write that covers a packed key if it is a clear, or 0."""
+        stamp, encoder = self.stamp_of_packed(key), key[DIGEST_BYTES:]
+        for name in self.clears.names.get(encoder), EVERY_IMAGE + encoder:
+            if stamp and name is not None and self.tombstones.get(name) == stamp:
+                return self._dot_of(name, stamp)
+        return 0
+
     def trusts_cloud(self, payload: Payload) -> bool:
         """Return whether a payload from the cloud tier that passes `allows` is safe to serve."""
         key, stamp = payload.key, self.stamp_of(payload.key)

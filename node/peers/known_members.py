@@ -89,6 +89,15 @@ class KnownMembers:
         departed = sum(peer.presence is not Presence.RETIRED for peer in self._departed())
         return 2 * reachable < 1 + len(members) + departed
 
+    def has_members(self) -> bool:
+        """Return whether any other node may be accepting writes for this cluster."""
+        return bool(self._membership.in_ring_ids) or self.may_be_split()
+
+    def may_be_split(self) -> bool:
+        """Return whether a node outside the ring may be running: it has neither handed over nor been retired."""
+        unretired = (peer for peer in self._departed() if peer.presence is not Presence.RETIRED)
+        return any(peer.list_version != _FINAL_VERSION for peer in unretired)
+
     def _departed(self) -> list[SavedPeer]:
         present = {self._membership.me, *self._membership.in_ring_ids}
         return [peer for peer in self._book.peers() if peer.id not in present]

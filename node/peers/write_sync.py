@@ -22,6 +22,7 @@ from ...protocol.payload import STAMP_MAX
 from ..ordering.reconciler import Contacts, reconcile
 from ..ordering.stamp_table import BUCKETS, Tombstone
 from ..ordering.stamps import UNKNOWN_WRITER, SyncVectors
+from ..ordering.tombstone_names import is_encoder_wide
 from ..ordering.write_order import writers_of
 from .revalidator import Revalidator
 
@@ -192,14 +193,27 @@ class WriteSync:
             peer.is_pulling, peer.expected, peer.pulled_at = True, 0, self._now()
             self._tasks.start(self._connect_and_pull(node, peer))
 
-    async def _connect_and_pull(self, node: NodeId, peer: _PeerSyncState) -> None:
-        """Connect to `node` and pull its tombstones, scheduling a retry on failure."""
+    async def _connect_and_pull(self, node: NodeId, peer: _PeerSyncState) -> bool:
+        """Connect to `node`, pull its tombstones and return whether that succeeded. A failure schedules a retry."""
         try:
             connection = await self._connections.connect(node, TIMEOUT_S)
-            if connection is None or not await self.pull(connection):
-                peer.is_due = True
+            is_complete = connection is not None and await self.pull(connection)
+            peer.is_due |= not is_complete
+            return is_complete
         finally:
             peer.is_pulling = False
+
+    async def sync_with_any(self) -> bool:
+        """Pull from the responsive members until one has sent all its tombstones, and return whether one has."""
+        for node in list(filter(self._connections.is_healthy, self._membership.in_ring_ids)):
+            if await self._connect_and_pull(node, self._peer(node)):
+                return True
+        return False
+
+    async def sync_with_all(self) -> bool:
+        """Sync with the members in the ring, and return whether all responded. Any that is behind starts a pull."""
+        pulls = [self._connect_and_pull(node, self._peer(node)) for node in self._membership.in_ring_ids]
+        return all(await asyncio.gather(*pulls))
 
     async def live_writers(self) -> set[int]:
         """Sync with each member in turn, and return the writer IDs of this node and the members.
@@ -327,7 +341,9 @@ class WriteSync:
             self._store.cancel_transfers_for(name)
             dropped = self._sweep.drop_superseded(name)
             self.dropped += dropped
-            if dropped or name in rewritten:  # The losing side of a partition may have been the last to upload.
+            # The losing side of a partition may have been the last to upload. A clear is never repeated, though,
+            # because that would delete all that other sites have uploaded since.
+            if (dropped or name in rewritten) and not is_encoder_wide(name):
                 order.outbox.add([(name, stamp)])
 
     def _summary(self) -> messages.WriteSummary:

@@ -35,7 +35,7 @@ class TierCounters:
     """Reads that returned a valid payload for promotion to memory. A shared read counts once."""
     misses: int = 0
     corrupt: int = 0
-    """Reads that returned corrupt data or the wrong payload. Such entries are deleted."""
+    """Reads that returned corrupt data or the wrong payload."""
     failures: int = 0
     """Reads that failed with an error."""
     late: int = 0
@@ -55,11 +55,28 @@ class TierCounters:
 class LowerTier(Generic[_TierT]):
     """Wraps the disk or cloud tier to deduplicate, validate and count its reads."""
 
-    def __init__(self, tier: _TierT, is_servable: Callable[[Payload], bool]) -> None:
+    def __init__(
+        self,
+        tier: _TierT,
+        is_servable: Callable[[Payload], bool],
+        *,
+        on_rejected: Callable[[Payload], object],
+        on_corrupt: Callable[[bytes], object],
+        lowest_stamp: Callable[[bytes], int] = lambda key: 0,
+    ) -> None:
+        """Wrap `tier`.
+
+        Args:
+            on_rejected: Called with each payload that was read but may not be served.
+            on_corrupt: Called with the key of each corrupt entry.
+            lowest_stamp: Returns a stamp that whatever the tier holds for a key is known to be no older than. It is
+                called before the read, and a payload with a lower stamp is given this one.
+        """
         self.tier = tier
         self.counters = TierCounters()
-        self.on_rejected: Callable[[Payload], object] = lambda payload: tier.remove(payload.key.packed)
-        """Called with each payload that was read but may not be served."""
+        self._on_rejected = on_rejected
+        self._on_corrupt = on_corrupt
+        self._lowest_stamp = lowest_stamp
         self._is_servable = is_servable
         self._read_limit = asyncio.Semaphore(READS_MAX)
         self._reads: dict[bytes, asyncio.Task[Payload | None]] = {}
@@ -88,21 +105,24 @@ class LowerTier(Generic[_TierT]):
     async def _read(self, key: bytes, promote: Promote) -> Payload | None:
         """Perform one read and return the promoted payload, or None on a miss, an error or an invalidated read.
 
-        Corrupt entries are deleted, and payloads that may not be served are passed to `on_rejected`.
+        Payloads that may not be served are passed to `on_rejected`.
         """
         this_task = asyncio.current_task()
         now = asyncio.get_running_loop().time
         counters, started = self.counters, now()
         try:
+            lowest_stamp = self._lowest_stamp(key)
             async with self._read_limit:
                 data = await self.tier.get(key)
             if data is None or self._reads.get(key) is not this_task:  # The key may have been deleted or overwritten.
                 counters.misses += 1
                 return None
             payload = payloads.parse(data, key)
+            if payload.stamp < lowest_stamp:
+                payload = payload.with_stamp(lowest_stamp)
         except CorruptPayload:
             counters.corrupt += 1
-            self.tier.remove(key)
+            self._on_corrupt(key)
             return None
         except OSError:
             counters.failures += 1
@@ -112,7 +132,7 @@ class LowerTier(Generic[_TierT]):
                 del self._reads[key]
         if not self._is_servable(payload):
             counters.misses += 1
-            self.on_rejected(payload)
+            self._on_rejected(payload)
             return None
         counters.hits += 1
         counters.bytes_out += payload.nbytes

@@ -9,8 +9,8 @@ With a `Doorkeeper`, features are written to disk only when they are requested o
 
 A disk tier that is switched off takes no part in reads and writes. Deletes still reach it, through `erasable_disk`.
 
-Every payload from a lower tier is checked against its checksum and the requested key. Corrupt entries are deleted. Both
-corruption and I/O errors count as misses. `sweeps.py` runs bulk deletes, and `restarts.py` startup and shutdown.
+Every payload from a lower tier is checked against its checksum and the requested key. Both corruption and I/O errors
+count as misses. `sweeps.py` runs bulk deletes, and `restarts.py` startup and shutdown.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ...common.tasks import INLINE_BYTES_MAX
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
-from ...protocol.links import LABEL_ENCODER_PREFIX
+from ...protocol.links import is_label
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
 from .sweeps import PAUSE_S, SweepRunner
@@ -66,6 +66,11 @@ def count_of(memory: MemoryStore, disk: DiskTier | None, encoder: bytes) -> int:
     return max(memory.count_of(encoder), disk.count_of(encoder) if disk is not None else 0)
 
 
+def belongs_in_cloud(payload: Payload) -> bool:
+    """Return whether to upload `payload`. Nothing reads labels back, and query images stay in the cluster."""
+    return not payload.is_query and not is_label(payload.key.encoder)
+
+
 def _notify_listeners(listeners: Iterable[Callable[[bytes], None]], key: bytes) -> None:
     for listener in listeners:
         listener(key)
@@ -101,6 +106,7 @@ class TieredStore:
         cloud: CloudTier | None = None,
         is_servable: Callable[[Payload], bool] = lambda payload: True,
         is_servable_from_cloud: Callable[[Payload], bool] | None = None,
+        finished_clear: Callable[[bytes], int] = lambda key: 0,
         hour: Callable[[], int] | None = None,
         doorkeeper: Doorkeeper | None = None,
     ) -> None:
@@ -109,6 +115,7 @@ class TieredStore:
         Args:
             is_servable: Checks that a payload from a lower tier still has a valid version and shape.
             is_servable_from_cloud: Overrides `is_servable` for the cloud.
+            finished_clear: Returns the stamp of a clear that every cloud object of a key is newer than, or 0.
             hour: Returns the hour of the day, which is a hint for the memory eviction policy.
             doorkeeper: Keeps features that are accessed only once off the disk.
         """
@@ -128,8 +135,20 @@ class TieredStore:
         """Selects entries on disk that must be kept but not served. `release_withheld` ends that."""
         if disk is not None:
             memory.add_overhead(lambda: disk.index_bytes)
-        self.disk = LowerTier(disk, self._is_servable_from_disk) if disk is not None and disk.capacity_bytes else None
-        self.cloud = LowerTier(cloud, is_servable_from_cloud or is_servable) if cloud is not None else None
+        self.disk: LowerTier[DiskTier] | None = None
+        if disk is not None and disk.capacity_bytes:
+            self.disk = LowerTier(
+                disk, self._is_servable_from_disk, on_rejected=self._remove_rejected, on_corrupt=disk.remove
+            )
+        self.cloud: LowerTier[CloudTier] | None = None
+        if cloud is not None:
+            self.cloud = LowerTier(
+                cloud,
+                is_servable_from_cloud or is_servable,
+                on_rejected=lambda payload: cloud.mark_missing(payload.key.packed),  # Another site may be using it.
+                on_corrupt=cloud.mark_corrupt,
+                lowest_stamp=finished_clear,
+            )
         self._cloud = cloud
         self._disk_readable = asyncio.Event()
         self._disk_readable.set()
@@ -139,7 +158,6 @@ class TieredStore:
         # Bind these directly so that this class adds no overhead to a memory hit.
         self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
         if self.disk is not None:
-            self.disk.on_rejected = self._remove_rejected
             memory.on_evict = self._on_memory_eviction
             memory.accesses.on_flush = lambda keys: self._pending_accesses.update(dict.fromkeys(keys))
 
@@ -424,8 +442,8 @@ class TieredStore:
         """Store `payload` in memory, queue it for the disk and return whether either tier accepted it.
 
         Args:
-            is_new: Also upload the payload. Set this for features encoded here or put by a client, but not for those
-                received from the cloud or a peer.
+            is_new: Also upload the payload as a fill. Set this for features that were encoded here or by a client, but
+                not for those received from the cloud or a peer.
             hints: Information for the memory eviction policy, such as the cost of a miss.
             is_durable: Write to disk even if the `Doorkeeper` would defer the write.
             is_bulk: Bypass a full memory tier if the disk can take the payload, so that a load evicts no hot entries.
@@ -454,7 +472,7 @@ class TieredStore:
             is_stored = self._put_in_memory(payload, hints)
             skip_disk = is_stored and self._try_defer_write(key)
             # Labels are rarely read, but unlike features they cannot be recomputed.
-            skip_disk = skip_disk and not payload.key.encoder.name.startswith(LABEL_ENCODER_PREFIX)
+            skip_disk = skip_disk and not is_label(payload.key.encoder)
         if self.disk is not None and (is_durable or not skip_disk):
             self.disk.counters.puts += 1
             is_stored = self._write(self.disk, payload) or is_stored
@@ -463,10 +481,17 @@ class TieredStore:
         off = self.erasable_disk if self.disk is None else None
         if off is not None and not (is_new and off.entry_version_of(key) == payload.entry_version):
             off.remove(key)
-        if self.cloud is not None and is_new:
+        if self.cloud is not None and is_new and belongs_in_cloud(payload):
+            self.cloud.counters.puts += 1
+            self.cloud.counters.bytes_in += payload.nbytes
+            self.cloud.tier.add_fill(payload)
+        return is_stored
+
+    def upload_put(self, payload: Payload) -> None:
+        """Queue a client's put for the cloud, if there is one."""
+        if self.cloud is not None and belongs_in_cloud(payload):
             self.cloud.counters.puts += 1
             self._write(self.cloud, payload)
-        return is_stored
 
     @property
     def keeps_all_on_disk(self) -> bool:

@@ -7,7 +7,6 @@ as changes complete. It retries those that a restart, a full queue or a race bet
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from hashlib import sha256
@@ -15,17 +14,17 @@ from typing import TYPE_CHECKING, Any
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.payload import STAMP_MAX, EntryVersion, read_entry_version
+from ...protocol.links import is_label
+from ...protocol.payload import STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
 from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_clear, is_encoder_wide
-from ..peers.peer_search import fetch_in_background
 from ..tiers.cloud.queue import CloudChange, WriteKind
 from .key_repair import NO_OBJECT, KeyStamps, Repair
+from .uploader import SYNC_VALID_S, fetch_current
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
-    from ...protocol.payload import Payload
     from ..peers.peer_selector import PeerSelector
     from ..peers.roster import Roster
     from ..tiers.cloud.cloud_tier import CloudTier
@@ -36,14 +35,14 @@ RETRY_S = 10.0  # The pause after a pass, for each change that was refused or po
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
-EXPIRIES_PER_AGE = 8  # Each pass costs one small request per object.
-EXPIRY_S_MAX = 24 * 3600.0
+# A member that has missed a clear stops sending its backlog after `SYNC_VALID_S`. Its last uploads get 10 s to land.
+LATE_UPLOADS_S = SYNC_VALID_S + 10.0
 
 _ALL_IMAGES = sha256(b"edgecache all images").digest()  # With an encoder digest, it names an outdated version.
 
 
 class CloudRepair:
-    """Drains one node's outbox of cloud changes, and deletes expired objects."""
+    """Drains one node's outbox of cloud changes."""
 
     def __init__(
         self,
@@ -65,11 +64,10 @@ class CloudRepair:
         self._retry_at = 0.0
         self._cursor = 0
         self._postponed = 0
-        self._expired_at = -math.inf
+        self._purge_at: dict[int, float] = {}  # By the stamp of a clear.
+        self._together_s = 0.0  # A clock that stops while a member is unreachable.
         self._written: dict[bytes, tuple[float, bytes, int]] = {}  # Time, name and stamp by image, the oldest first.
-        assert store.cloud is not None
         cloud.on_written, cloud.on_uploads_canceled = self._on_written, self._on_withdrawn
-        store.cloud.on_rejected = self._on_unwanted
 
     def remove_encoders(self, encoders: Iterable[EncoderIdentity]) -> None:
         """Delete all objects of outdated encoder versions in the background."""
@@ -84,7 +82,10 @@ class CloudRepair:
             self.resume()
         if not len(self._order.outbox):
             self._order.confirm_uploads()
-        jobs = {self.repair: self._is_repair_due, self.adopt: self._is_adoption_due, self.expire: self._is_expiry_due}
+            self._purge_at.clear()
+        if all(member.state in (MemberState.ALIVE, MemberState.LEFT) for member in self._roster.membership.all()):
+            self._together_s += 1
+        jobs = {self.repair: self._is_repair_due, self.adopt: self._is_adoption_due}
         return [job for job, is_due in jobs.items() if is_due()]
 
     def resume(self) -> None:
@@ -132,6 +133,8 @@ class CloudRepair:
         with suppress(OSError):  # The change stays in the outbox.
             if name.startswith(_ALL_IMAGES):
                 self._cloud.remove_encoder(name[DIGEST_BYTES:])
+            elif is_encoder_wide(name) and not await self._may_purge(stamp):
+                return
             elif is_clear(name):
                 for encoder in await self._encoders():
                     if clear_name(encoder.name) == name:
@@ -146,6 +149,17 @@ class CloudRepair:
             else:
                 await self._repair_key(name, stamp)
 
+    async def _may_purge(self, stamp: int) -> bool:
+        """Return whether every member has stopped uploading what the clear with `stamp` covers.
+
+        An object that arrives after the purge counts as new, so the purge waits if some member has not responded.
+        """
+        if stamp not in self._purge_at:
+            started = self._now()
+            is_everywhere = await self._roster.sync.sync_with_all() and not self._roster.known.may_be_split()
+            self._purge_at.setdefault(stamp, started if is_everywhere else started + LATE_UPLOADS_S)
+        return self._now() >= self._purge_at[stamp]
+
     async def _repair_key(self, key: bytes, pending: int) -> None:
         """Upload, keep or delete the object of `key`, whose stamp in the outbox is `pending`."""
         order, cloud = self._order, self._cloud
@@ -153,7 +167,11 @@ class CloudRepair:
         stored = await cloud.get(key, is_fresh=True)
         stored_stamp = NO_OBJECT if stored is None else read_entry_version(stored).stamp
         stamps = KeyStamps(tombstone, pending, stored_stamp, order.horizon)
-        current = await self._fetch_current(key) if stamps.may_cluster_be_newer else None
+        current = None
+        if stamps.may_cluster_be_newer:
+            current = await fetch_current(key, self._store, self._peer_selector, self._validity, self._now)
+        if current is not None and is_label(current.key.encoder):
+            current = None
         if order.stamp_of_packed(key) != tombstone or cloud.is_queued(key):
             return  # A newer write has arrived meanwhile.
         current_stamp = None if current is None else current.stamp
@@ -180,35 +198,30 @@ class CloudRepair:
         states = [member.state for member in self._roster.membership.all() if member.state is not MemberState.LEFT]
         return 2 * (states.count(MemberState.ALIVE) + 1) > len(states) + 1
 
-    async def _fetch_current(self, key: bytes) -> Payload | None:
-        """Fetch `key` locally or from a peer. Return None unless it is valid."""
-        payload = await self._store.read(key)
-        if payload is None:
-            payload = await fetch_in_background(self._peer_selector, key, self._validity.may_serve, self._now)
-        return payload if payload and self._validity.may_serve(payload) else None
-
     def _on_written(self, write: CloudChange) -> None:
         """Remove a completed cloud `write` from the outbox, and requeue any newer change that it may have undone."""
         order = self._order
         if write.kind is WriteKind.REMOVE_ENCODER:
             order.outbox.remove(_ALL_IMAGES + write.name, STAMP_MAX)
             return
-        order.outbox.remove(write.name, write.stamp)
+        if not write.is_fill:
+            order.outbox.remove(write.name, write.stamp)
         rows = order.tombstones.rows_under(write.name)
         if write.kind is WriteKind.PUT:
             rows.append((write.name, order.stamp_of_packed(write.name)))
         # This change may have landed on top of a newer one from another node.
         order.outbox.add(row for row in rows if row[1] > write.stamp)
         self._written.pop(digest := write.name[:DIGEST_BYTES], None)
-        self._written[digest] = self._now(), write.name, write.stamp
+        self._written[digest] = self._together_s, write.name, write.stamp
         if len(self._written) > RECENT_MAX:
             del self._written[next(iter(self._written))]
 
     def _on_withdrawn(self, name: bytes) -> None:
         """Recheck the objects under `name` that this node changed recently, perhaps after a delayed write did."""
-        order, recent_since = self._order, self._now() - RECENT_S
+        order, recent_since = self._order, self._together_s - RECENT_S
         if is_encoder_wide(name):
             stamp, encoders = order.tombstones.get(name), order.clears.encoders_under(name)
+            self._cloud.cancel_cleared(encoders, stamp)
             recent = (key for at, key, _ in self._written.values() if at > recent_since)
             order.outbox.add((key, stamp) for key in recent if key[DIGEST_BYTES:] in encoders)
         elif (written := self._written.get(name[:DIGEST_BYTES])) is not None and written[0] > recent_since:
@@ -216,22 +229,12 @@ class CloudRepair:
             is_own_upload = written[1] == name and len(name) > DIGEST_BYTES
             order.outbox.add(order.tombstones.rows_under(name) or ([written[1:]] if is_own_upload else []))
 
-    def _on_unwanted(self, payload: Payload) -> None:
-        """Treat a rejected cloud payload as missing, and repair it if a user has deleted or replaced that very entry.
-
-        Any other may be in use at another site, which runs an older version or uploaded it after this cluster's clear.
-        """
-        key, tombstones = payload.key, self._order.tombstones
-        self._cloud.mark_missing(key.packed)
-        if payload.stamp < max(tombstones.get(key.packed), tombstones.get(key.digest)):
-            self._order.outbox.add([(key.packed, self._order.stamp_of(key))])
-
     # Work that one member does for the whole cluster
 
     def _is_adoption_due(self) -> bool:
         """Return whether to call `adopt`, which is needed after each membership change."""
         has_changed = self._adopted_for != self._roster.membership.version
-        return has_changed and self._peer_selector.rings.is_balanced and self._is_designated()
+        return has_changed and self._peer_selector.rings.is_balanced and self.is_designated()
 
     async def adopt(self) -> None:
         """Finish the cloud changes of coordinators that died or lost their outbox in a power cut."""
@@ -240,29 +243,9 @@ class CloudRepair:
             for _ in self._order.outbox.adopt(await self._roster.sync.live_writers()):
                 await asyncio.sleep(0)
 
-    def _is_designated(self) -> bool:
+    def is_designated(self) -> bool:
         """Return whether the hash ring assigns cluster-wide cloud maintenance to this node."""
         return self._peer_selector.is_owner(2 * _ALL_IMAGES)
-
-    def _is_expiry_due(self) -> bool:
-        """Return whether this node is responsible for deleting expired cloud objects and a pass can run now."""
-        retention = self._validity.retention
-        if retention.max_age_s is None or not self._cloud.is_available:
-            return False
-        every_s = min(retention.max_age_s / EXPIRIES_PER_AGE, EXPIRY_S_MAX)
-        return retention.now() - self._expired_at >= every_s and self._is_designated()
-
-    async def expire(self) -> None:
-        """Delete expired objects. Those without an age stay, since they may belong to a library or another site."""
-        retention = self._validity.retention
-        self._expired_at = retention.now()
-
-        def is_expired(entry_version: EntryVersion) -> bool:
-            return entry_version.created_s > 0 and retention.is_expired(entry_version.created_s)
-
-        with suppress(OSError):
-            for encoder in await self._encoders():
-                await self._cloud.purge(encoder.digest, is_expired)
 
     async def _encoders(self) -> list[EncoderIdentity]:
         """Return all encoders that are known locally or listed in the cloud tier."""

@@ -12,6 +12,7 @@ from typing import Any
 from ...common.discovery.address_book import AddressBook
 from ...compat import TypeVarTuple, Unpack
 from ...node.ordering.write_log import WriteLog
+from ...node.tiers.cloud.backlog import UploadBacklog
 from ...node.tiers.cloud.cloud_tier import CloudTier
 from ...node.tiers.cloud.object_backend import ObjectBackend
 from ...node.tiers.cloud.queue import REMOVALS_MAX, WriteQueue
@@ -50,6 +51,7 @@ class Fleet:
         self._clients: dict[int, BucketClient] = {}
         self._requests: defaultdict[int, dict[asyncio.Task[None], None]] = defaultdict(dict)
         self._paused: dict[int, asyncio.Event] = {}
+        self._backlogs: defaultdict[int, UploadBacklog] = defaultdict(UploadBacklog)
         self._queue_max = queue_max
         self.disk_bytes = dict(disk_bytes or {})
         self._rng = random.Random(f"{seed}:fleet")
@@ -177,4 +179,4 @@ class Fleet:
         now = asyncio.get_running_loop().time
         client = self._clients[index] = BucketClient(self.bucket)
         queue = WriteQueue(puts_bytes_max=1024 * self._queue_max, removals_max=self._queue_max)
-        return CloudTier(ObjectBackend(client, now), now=now, rng=self._rng, queue=queue)
+        return CloudTier(ObjectBackend(client, now), now=now, rng=self._rng, queue=queue, backlog=self._backlogs[index])

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
-from ...common.objectstore.base import AccessDenied, Buffer, ObjectStoreError, ObjectStream
+from ...common.objectstore.base import AccessDenied, Buffer, ListedObject, ObjectStoreError, ObjectStream
 
 LATENCY_S = 0.005, 0.05
 
@@ -14,8 +14,10 @@ LATENCY_S = 0.005, 0.05
 class Bucket:
     """The objects that all clients share."""
 
-    def __init__(self, seed: object = 0) -> None:
+    def __init__(self, seed: object = 0, wall: Callable[[], float] = float) -> None:
         self.objects: dict[str, bytes] = {}
+        self.modified_s: dict[str, float] = {}
+        self.wall = wall
         self.is_down = False
         self.denies_deletes = False
         self.rng = random.Random(f"{seed}:bucket")
@@ -43,6 +45,7 @@ class BucketClient:
     async def put(self, name: str, data: Buffer) -> None:
         await self._transmit()
         self._bucket.objects[name] = bytes(data)
+        self._bucket.modified_s[name] = self._bucket.wall()
         await self._transmit()
 
     async def delete(self, names: Sequence[str]) -> None:
@@ -53,11 +56,11 @@ class BucketClient:
             self._bucket.objects.pop(name, None)
         await self._transmit()
 
-    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
+    async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
         await self._transmit()
         for name, data in sorted(self._bucket.objects.items()):
             if name.startswith(prefix):
-                yield name, len(data)
+                yield ListedObject(name, len(data), self._bucket.modified_s.get(name, 0.0))
 
     async def _transmit(self) -> None:
         """Carry a request or a response. Either can fail, so a failed call may still have taken effect."""

@@ -102,17 +102,20 @@ def test_invalidation_leaves_the_cloud_to_other_sites_until_cleared(nodes: Nodes
     until(lambda: objects(bucket) == [], "removed")
 
 
-def test_corrupt_cloud_object_is_a_counted_miss_and_is_deleted(nodes: Nodes, bucket: Path) -> None:
+def test_corrupt_cloud_object_is_a_counted_miss_until_it_is_replaced(nodes: Nodes, bucket: Path) -> None:
     first = start(nodes, bucket)
     digest = encoded(first, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
     first.kill()
     (object_path,) = objects(bucket)
-    object_path.write_bytes(object_path.read_bytes()[:-1] + b"?")
+    intact = object_path.read_bytes()
+    object_path.write_bytes(intact[:-1] + b"?")
     second = start(nodes, bucket)
     assert second.get(f"/v1/features/{digest}").status == 404
-    until(lambda: objects(bucket) == [], "deleted")
     assert second.get("/v1/stats").json()["tiers"]["cloud"]["corrupt"] == 1
+    assert object_path.read_bytes().endswith(b"?")
+    encoded(second, photo(1))
+    until(lambda: object_path.read_bytes() == intact, "replaced")
 
 
 def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucket: Path) -> None:

@@ -1,8 +1,9 @@
 """The cloud tier, which is read after all nearer sources miss and is written in the background.
 
-    get      Checks pending writes and a negative cache before sending a request.
-    put      Adds an upload to a bounded queue (`queue.py`).
-    remove   Adds a delete to the same queue, ahead of all uploads.
+    get        Checks pending writes and a negative cache before sending a request.
+    put        Adds the upload of a client's put to a bounded queue (`queue.py`).
+    remove     Adds a delete to the same queue, ahead of all uploads.
+    add_fill   Adds a key to the backlog (`backlog.py`). The node's `Uploader` passes its payload to `upload_fill`.
 
 The cloud is slow and sometimes unavailable. A circuit breaker stops requests during an outage, and writes stay queued
 without blocking local operations. `should_query` estimates whether a lookup is worthwhile.
@@ -15,20 +16,23 @@ import logging
 import math
 import random
 from collections import OrderedDict, deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import AccessDenied, ObjectStoreError, RequestRejected
 from ....compat import aio
-from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
-from ....protocol.payload import EntryVersion, read_entry_version
+from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES, EncoderIdentity
+from ....protocol.links import is_pseudo_encoder
+from ....protocol.payload import EntryVersion, parse, read_entry_version
+from .backlog import UploadBacklog, WaitingFill
 from .cost_model import CloudCostModel
 from .queue import CloudChange, WriteKind, WriteQueue
 
 if TYPE_CHECKING:
     from ....common.objectstore.base import Buffer
+    from ....protocol.payload import Payload
 
 # A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
 SLOW_READ_S = 5.0
@@ -42,6 +46,9 @@ RETRY_S = 0.5
 # Misses are cached for this long. If another node encodes the image meanwhile, a peer can supply it.
 NEGATIVE_TTL_S = 60.0
 NEGATIVE_CACHE_MAX = 16_384
+CORRUPT_KEYS_MAX = 1024
+# `status` reports a missed upload for this long.
+MISSED_UPLOAD_S = 3600.0
 # The time allowed for pending writes at shutdown if the cloud is healthy.
 CLOSE_TIMEOUT_S = 5.0
 # The minimum interval between warnings about a flapping cloud.
@@ -73,7 +80,8 @@ class CloudBackend(Protocol):
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Upload data that this node received `age_s` ago. Returns False if the upload was unnecessary.
 
-        `must_replace` means that any existing value is stale and must not be served.
+        `must_replace` means that any existing value is stale and must not be served. Without it, the data is a fill,
+        which never replaces a value that may be a client's put.
         """
 
     async def remove(self, keys: Sequence[bytes]) -> int:
@@ -89,7 +97,7 @@ class CloudBackend(Protocol):
         """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
-        """Delete an encoder digest's features whose labels satisfy `is_obsolete`, and return their number."""
+        """Delete an encoder digest's features whose versions satisfy `is_obsolete`, and return their number."""
 
     async def close(self) -> None:
         """Cancel in-flight operations and close the backend."""
@@ -102,10 +110,20 @@ class CloudTier:
     used_bytes = 0
 
     def __init__(
-        self, backend: CloudBackend, *, now: Callable[[], float], rng: random.Random, queue: WriteQueue
+        self,
+        backend: CloudBackend,
+        *,
+        now: Callable[[], float],
+        rng: random.Random,
+        queue: WriteQueue,
+        backlog: UploadBacklog | None = None,
     ) -> None:
         """Start the background writers that drain `queue` into `backend`. This requires a running event loop."""
+        self.backlog = UploadBacklog() if backlog is None else backlog
+        self.is_backlog_held = False
+        """Whether the backlog is waiting for this node to catch up with a member."""
         self.uploads = 0
+        """The number of images whose features were uploaded. Links and thumbnails do not count."""
         self.uploads_skipped = 0
         self.removals = 0
         self.write_failures = 0
@@ -129,6 +147,12 @@ class CloudTier:
         self._queue = queue
         self._cost_model = CloudCostModel()
         self._negative_cache: OrderedDict[bytes, float] = OrderedDict()
+        self._corrupt: dict[bytes, None] = {}  # The next fill of these keys replaces their objects.
+        self._missed_uploads = 0
+        self._missed_at = -math.inf
+        self._refused_fills = 0
+        self._reads = 0
+        self._fill_added = asyncio.Event()
         self._encoders: list[EncoderIdentity] = []  # The cached listing.
         self._encoders_at = -math.inf
         self._listing_lock = asyncio.Lock()
@@ -169,6 +193,11 @@ class CloudTier:
         """Whether the circuit breaker would let a request through."""
         return self.breaker.would_allow(self._now())
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether a lookup is waiting for the cloud."""
+        return self._reads > 0
+
     def is_queued(self, name: bytes) -> bool:
         """Return whether a change to a key or an image is waiting or in flight."""
         return self._queue.pending(name) is not None
@@ -181,10 +210,14 @@ class CloudTier:
             "trouble": self.last_error,
             "upload_error": self.upload_error,
             "breaker_opened": self.breaker.times_opened,
-            "queued": len(self._queue),
+            "queued": len(self._queue) + len(self.backlog),
+            "uploads_waiting": self.backlog.images,
+            "uploads_held": int(self.is_backlog_held and self.backlog.has_backlog),
+            "uploads_missed": self._missed_uploads,
+            "is_missing_uploads": int(self._now() - self._missed_at < MISSED_UPLOAD_S),
             "uploads": self.uploads,
             "uploads_skipped": self.uploads_skipped,
-            "uploads_dropped": self._queue.dropped_puts,
+            "uploads_dropped": self._queue.dropped_puts + self._refused_fills,
             "removals": self.removals,
             "removals_dropped": self._queue.dropped_removals,
             "write_failures": self.write_failures,
@@ -240,6 +273,13 @@ class CloudTier:
         if len(self._negative_cache) > NEGATIVE_CACHE_MAX:
             self._negative_cache.popitem(last=False)
 
+    def mark_corrupt(self, key: bytes) -> None:
+        """Treat `key` as absent until a fill replaces it. A lookup never deletes from a shared cloud."""
+        self.mark_missing(key)
+        self._corrupt[key] = None
+        if len(self._corrupt) > CORRUPT_KEYS_MAX:
+            del self._corrupt[next(iter(self._corrupt))]
+
     async def has(self, key: bytes) -> bool:
         """Return whether `key` exists. Raises `OSError` if the cloud is unavailable."""
         if (write := self._queue.pending(key)) is not None:
@@ -268,6 +308,7 @@ class CloudTier:
             request.close()
             raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
         task = asyncio.ensure_future(request)
+        self._reads += 1
         try:
             done, _ = await asyncio.wait({task}, timeout=SLOW_READ_S)
             if not done:
@@ -282,6 +323,8 @@ class CloudTier:
             task.cancel()
             self.breaker.record_cancellation(self._now())
             raise
+        finally:
+            self._reads -= 1
         if done:
             self._record_success()
         return response
@@ -322,12 +365,63 @@ class CloudTier:
     # Writes
 
     def put(self, key: bytes, data: memoryview) -> bool:
-        """Queue an upload. Returns False if it does not fit in the queue or the tier is closed."""
+        """Queue the upload of a put. Returns False if it does not fit in the queue or the tier is closed."""
         self._negative_cache.pop(key, None)
         must_replace = read_entry_version(data).stamp > 0
         is_accepted = not self._is_closed and self._queue.put(key, data, self._now(), must_replace=must_replace)
         self._notify_writers()
         return is_accepted
+
+    def add_fill(self, payload: Payload) -> None:
+        """Add the key of a fill that this node has just stored to the backlog."""
+        fill = WaitingFill(payload.key.packed, payload.stamp, not is_pseudo_encoder(payload.key.encoder))
+        if dropped := self.backlog.add(fill, self._now()):
+            self.record_missed_upload(dropped)
+        self._fill_added.set()
+
+    async def wait_for_fill(self) -> None:
+        """Wait for the next call of `add_fill`."""
+        self._fill_added.clear()
+        await self._fill_added.wait()
+
+    def record_missed_upload(self, images: int = 1) -> None:
+        """Count images that were evicted, or dropped from a full backlog, before their turn."""
+        self._missed_uploads += images
+        self._missed_at = self._now()
+
+    async def upload_fill(self, payload: Payload, *, must_replace: bool = False) -> bool:
+        """Upload a fill unless the cloud has its key. Return False if it must be tried again later."""
+        key, now = payload.key.packed, self._now()
+        if not self.breaker.would_allow(now):
+            return False
+        fill = self._queue.start_fill(key, payload.data, now, must_replace=must_replace)
+        if fill is None:
+            return False
+        self.breaker.try_acquire(now)
+        may_have_landed = True
+        try:
+            async with aio.timeout(WRITE_TIMEOUT_S + fill.nbytes / UPLINK_BYTES_PER_S):
+                if key in self._corrupt:  # Its header may be intact, which would make the upload seem unnecessary.
+                    await self._backend.remove([key])
+                may_have_landed = await self._upload(fill)
+        except asyncio.CancelledError:
+            self.breaker.record_cancellation(self._now())
+            raise
+        except Exception as error:
+            is_final = self._record_write_error(fill, error)
+            self._refused_fills += is_final
+            may_have_landed = not is_final
+            return is_final
+        else:
+            self._record_success()
+            self._corrupt.pop(key, None)
+            self._negative_cache.pop(key, None)
+            return True
+        finally:
+            self._queue.end_fill(fill, may_have_landed=may_have_landed)
+            self._notify_writers()
+            if may_have_landed:
+                self.on_written(fill)
 
     def remove(self, key: bytes) -> bool:
         """Queue the deletion of `key` and stop serving it. Returns False, because keys are not tracked locally."""
@@ -404,6 +498,13 @@ class CloudTier:
         self._negative_cache.pop(name, None)
         self._queue.cancel_uploads(name)
         self.on_uploads_canceled(name)
+        self._notify_writers()
+
+    def cancel_cleared(self, encoders: Container[bytes], stamp: int) -> None:
+        """Cancel the uploads that the clear with `stamp` supersedes. `encoders` are the digests that it covers."""
+        for upload in self._queue.uploads():
+            if upload.name[DIGEST_BYTES:] in encoders and upload.stamp < stamp:
+                self._queue.cancel_uploads(upload.name)
         self._notify_writers()
 
     async def flush(self) -> bool:
@@ -483,31 +584,36 @@ class CloudTier:
             self.breaker.record_cancellation(self._now())
             self._queue.mark_failed(writes)
             raise
-        except AccessDenied:  # The object store logs the missing permission. Reads may still work.
-            self.breaker.record_cancellation(self._now())
-            self.write_failures += 1
-            self.denials += 1
-            self._queue.mark_denied(writes)
-            if writes[0].kind is WriteKind.REMOVE_ENCODER:  # Outdated versions are never served, so do not retry.
-                self.on_written(writes[0])
-            self._report_removals(writes, 0)
-            return True
-        except OSError as error:
-            self._record_failure(error)
-            self.write_failures += 1
-            self._queue.mark_failed(writes, is_outage=self.is_degraded)
-            return False
-        except Exception:  # Retrying cannot fix a corrupt payload or another local fault.
-            self.denials += 1
-            _log.exception("Abandoned a cloud write (%s, %d bytes).", writes[0].kind, nbytes)
-            self.breaker.record_cancellation(self._now())
-            self._queue.mark_done(writes)
-            return True
+        except Exception as error:
+            is_final = self._record_write_error(writes[0], error)
+            if isinstance(error, AccessDenied):
+                self._queue.mark_denied(writes)
+                if writes[0].kind is WriteKind.REMOVE_ENCODER:  # Outdated versions are never served, so do not retry.
+                    self.on_written(writes[0])
+                self._report_removals(writes, 0)
+            elif is_final:
+                self._queue.mark_done(writes)
+            else:
+                self._queue.mark_failed(writes, is_outage=self.is_degraded)
+            return is_final
         self._record_success()
         self._queue.mark_done(writes)
         for write in writes:
             self.on_written(write)
         self._report_removals(writes, deleted)
+        return True
+
+    def _record_write_error(self, write: CloudChange, error: Exception) -> bool:
+        """Count a failed write and tell the circuit breaker. Return whether an immediate retry would be useless."""
+        self.write_failures += 1
+        if isinstance(error, OSError) and not isinstance(error, AccessDenied):
+            self._record_failure(error)
+            return False
+        # The object store logs a missing permission, and reads may still work. Anything else is a local fault.
+        if not isinstance(error, AccessDenied):
+            _log.error("Abandoned a cloud write (%s, %d bytes).", write.kind, write.nbytes, exc_info=error)
+        self.denials += 1
+        self.breaker.record_cancellation(self._now())
         return True
 
     def _report_removals(self, writes: list[CloudChange], found: int) -> None:
@@ -533,8 +639,8 @@ class CloudTier:
         self.removals += deleted
         return deleted
 
-    async def _upload(self, write: CloudChange) -> None:
-        """Send an upload to the backend and record its outcome. The circuit breaker reports transient failures."""
+    async def _upload(self, write: CloudChange) -> bool:
+        """Send an upload to the backend, count its outcome, and return False if it was unnecessary."""
         assert write.data is not None
         age_s = self._now() - write.received_at
         try:
@@ -544,10 +650,11 @@ class CloudTier:
                 self.upload_error = str(error) or type(error).__name__
             raise
         if is_new:
-            self.uploads += 1
+            self.uploads += not is_pseudo_encoder(parse(write.data).key.encoder)
             self.upload_error = ""
         else:
             self.uploads_skipped += 1
+        return is_new
 
     async def _remove_image(self, digest: bytes) -> int:
         """Delete an image's entries from the backend and return their number."""

@@ -35,8 +35,6 @@ GET_TIMEOUT_S = READ_TIMEOUT_S - DIAL_TIMEOUT_S
 # A router that has lost a connection's state drops its packets silently. Reconnect if nothing is received for this
 # long, plus the time needed for our own uploads.
 IDLE_TIMEOUT_S = 5.0
-# Below this size, checking for an entry costs as much as uploading it: one round trip.
-CHECK_BEFORE_UPLOAD_BYTES = 16 * 1024
 
 
 def cloud_cluster(cluster: str) -> str:
@@ -115,7 +113,7 @@ class NodeBackend:
         Returns False if the cloud node already has the key or may have seen a newer delete. `must_replace` skips the
         existence check.
         """
-        if len(data) > CHECK_BEFORE_UPLOAD_BYTES and not must_replace and await self.has(key):
+        if not must_replace and await self.has(key):
             return False
         request = messages.Put(round(age_s * 1000))
         response = await self._request(request, WRITE_TIMEOUT_S + len(data) / UPLINK_BYTES_PER_S, data)
@@ -137,10 +135,7 @@ class NodeBackend:
         """Do nothing, because there is only one entry per key."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
-        """Delete all of an encoder's features if `is_obsolete` matches the empty label, and return their number.
-
-        Otherwise nothing is deleted, because a cloud node expires entries by its own `--max-age`.
-        """
+        """Delete all of an encoder's features if `is_obsolete` matches a fill, and return their number."""
         return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
 
     async def close(self) -> None:

@@ -22,8 +22,9 @@ from ....protocol.payload import (
 from .packs import PackCatalog
 
 if TYPE_CHECKING:
-    from ....common.objectstore.base import Buffer, ObjectStore
+    from ....common.objectstore.base import Buffer, ListedObject, ObjectStore
     from ....protocol.keys import EncoderIdentity
+    from .expiry_sweep import ExpirySweep
 
 ENCODERS_MAX = 4096  # Limits both the descriptions listed for an image delete and those that this node writes.
 _DELETE_BATCH_SIZE = 1000
@@ -31,7 +32,7 @@ _DELETE_BATCH_SIZE = 1000
 _CONCURRENT_REQUESTS_MAX = 16
 # Limits on the descriptions that a node reads to discover unknown encoders.
 _DESCRIPTIONS_MAX, _DESCRIPTION_BYTES_MAX = 256, 4096
-# Below this size, checking for an object costs as much as uploading it: one round trip.
+# Below this size, checking whether a put is already stored costs as much as uploading it: one round trip.
 _CHECK_BEFORE_UPLOAD_BYTES = 16 * 1024
 # Replaces an object that cannot be deleted. It is shorter than any payload, but long enough for range requests.
 ERASED = b"Erased by edgecache. This object may be deleted.".ljust(ENTRY_VERSION_BYTES)
@@ -40,7 +41,9 @@ ERASED = b"Erased by edgecache. This object may be deleted.".ljust(ENTRY_VERSION
 class ObjectBackend:
     """A `CloudBackend` that stores features in an object store."""
 
-    def __init__(self, objects: ObjectStore, now: Callable[[], float]) -> None:
+    def __init__(self, objects: ObjectStore, now: Callable[[], float], *, reads_libraries: bool = True) -> None:
+        """Turn `reads_libraries` off on a node with an age limit, which cannot serve their entries."""
+        self._reads_libraries = reads_libraries
         self.packs = PackCatalog(objects, now)
         self._objects = objects
         self._described: set[bytes] = set()
@@ -48,11 +51,11 @@ class ObjectBackend:
 
     def is_known_present(self, key: bytes) -> bool:
         """Return whether a cached pack index contains `key`."""
-        return self.packs.find(key) is not None
+        return self._reads_libraries and self.packs.find(key) is not None
 
     async def get(self, key: bytes) -> Buffer | None:
         """Return the data for `key` from a pack or a standalone object, or None on a miss."""
-        if (data := await self.packs.read(key)) is not None:
+        if self._reads_libraries and (data := await self.packs.read(key)) is not None:
             return data
         found = await asyncio.gather(
             *(download(self._objects, name, bytes_max=PAYLOAD_BYTES_MAX) for name in _object_names(key))
@@ -62,9 +65,18 @@ class ObjectBackend:
 
     async def has(self, key: bytes) -> bool:
         """Return whether `key` exists in a pack or as a standalone object."""
-        if await self.packs.lookup(key) is not None:
+        if await self._is_in_library(key):
             return True
-        return bool(await self._find_objects(key))
+        # An archived object still has a size, but cannot be read.
+        return any(await asyncio.gather(*map(self._read_header, _object_names(key))))
+
+    async def _is_in_library(self, key: bytes) -> bool:
+        return self._reads_libraries and await self.packs.lookup(key) is not None
+
+    async def _read_header(self, name: str) -> bytes | None:
+        """Return the start of a payload, or None if its object is missing, erased or archived."""
+        header = await download(self._objects, name, 0, ENTRY_VERSION_BYTES, bytes_max=ENTRY_VERSION_BYTES)
+        return None if header is None or header == ERASED else bytes(header)
 
     async def _find_objects(self, key: bytes) -> list[str]:
         """Return the names of the standalone objects that exist for `key`, ignoring erased ones."""
@@ -74,18 +86,24 @@ class ObjectBackend:
         """Upload the object for `key`. Returns False if it was skipped because the entry is already stored.
 
         The encoder's description is uploaded first if it is missing. `must_replace` also deletes the object in the
-        other payload format and hides any packed copy. `age_s` is unused.
+        other payload format and hides any packed copy. Without it, an object whose stamp is at least as high stays,
+        since it may be a put. `age_s` is unused.
         """
-        if not must_replace and self.is_known_present(key):
+        name, shadowed = _object_names(key) if is_version_1(data) else reversed(_object_names(key))
+        stamp = read_entry_version(data).stamp
+        if not must_replace and await self._is_in_library(key):
             return False
+        stored = other = None
+        if not must_replace:
+            stored, other = await asyncio.gather(self._read_header(name), self._read_header(shadowed))
+        elif len(data) > _CHECK_BEFORE_UPLOAD_BYTES:
+            stored = await self._read_header(name)
+        is_new = stored is None or stored[:PAYLOAD_TAG_BYTES] != data[:PAYLOAD_TAG_BYTES]
+        if not must_replace:
+            highest = max(read_entry_version(header or b"").stamp for header in (stored, other))
+            if not is_new or highest >= max(stamp, 1):
+                return False
         await self._ensure_description(key[DIGEST_BYTES:], data)
-        name = names.feature_name(key) if is_version_1(data) else names.feature_name_v2(key)
-        is_new = True
-        if len(data) > _CHECK_BEFORE_UPLOAD_BYTES:
-            is_new = (
-                await download(self._objects, name, 0, PAYLOAD_TAG_BYTES, bytes_max=PAYLOAD_TAG_BYTES)
-                != data[:PAYLOAD_TAG_BYTES]
-            )
         if must_replace:  # This comes first, because after a crash no node may know that the old value was replaced.
             await self.remove_shadowed(key, data)
             if await self.packs.lookup(key) is not None or self.packs.is_partial(key):
@@ -142,7 +160,7 @@ class ObjectBackend:
     async def _list_encoder_digests(self, limit: int) -> list[bytes]:
         """Return the digests of up to `limit` encoders that have a description in the store."""
         digests: list[bytes] = []
-        async for name, _ in self._objects.list(names.ENCODERS):
+        async for name, _, _ in self._objects.list(names.ENCODERS):
             encoder = names.parse_trailing_digest(name.removesuffix(".json"))
             if encoder is not None and len(digests) < limit:
                 digests.append(encoder)
@@ -175,7 +193,7 @@ class ObjectBackend:
         deleted = 0
         for kind in (names.FEATURES, names.FEATURES_2, names.PACKS, names.REMOVED):
             batch: list[str] = []
-            async for name, _ in self._objects.list(names.encoder_prefix(kind, encoder)):
+            async for name, _, _ in self._objects.list(names.encoder_prefix(kind, encoder)):
                 batch.append(name)
                 if len(batch) == _DELETE_BATCH_SIZE:
                     await self._objects.delete(batch)
@@ -188,37 +206,60 @@ class ObjectBackend:
         return deleted
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
-        """Delete an encoder digest's objects whose labels satisfy `is_obsolete`, and return their number.
+        """Delete an encoder digest's objects whose versions satisfy `is_obsolete`, and return their number.
 
-        This sends one range request per standalone object. A pack counts as one object with an empty label.
+        This sends one range request per standalone object. A pack counts as one object without a stamp. So does an
+        archived object, whose header cannot be read and which could otherwise be restored later.
         """
         deleted = 0
         for kind in (names.FEATURES, names.FEATURES_2):
             batch: list[str] = []
-            async for name, size in self._objects.list(names.encoder_prefix(kind, encoder)):
+            async for name, size, _ in self._objects.list(names.encoder_prefix(kind, encoder)):
                 if size > len(ERASED):
                     batch.append(name)
                 if len(batch) == _CONCURRENT_REQUESTS_MAX:
                     deleted, batch = deleted + await self._purge_batch(batch, is_obsolete), []
             deleted += await self._purge_batch(batch, is_obsolete)
         if is_obsolete(EntryVersion()):
-            async for name, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
+            async for name, _, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
                 await self._erase([name])
                 deleted += 1
             self.packs.drop_encoder(encoder)
         return deleted
 
     async def _purge_batch(self, objects: Sequence[str], is_obsolete: Callable[[EntryVersion], bool]) -> int:
-        """Read the label of each object, erase the obsolete objects and return their number."""
-        reads = (
-            download(self._objects, name, 0, ENTRY_VERSION_BYTES, bytes_max=ENTRY_VERSION_BYTES) for name in objects
-        )
-        headers = zip(objects, await asyncio.gather(*reads), strict=True)
-        if obsolete := [
-            name for name, header in headers if header is not None and is_obsolete(read_entry_version(header))
-        ]:
+        """Read the version of each object, erase the obsolete objects and return their number."""
+        headers = zip(objects, await asyncio.gather(*map(self._read_header, objects)), strict=True)
+        obsolete = [name for name, header in headers if is_obsolete(read_entry_version(header or b""))]
+        if obsolete:
             await self._erase(obsolete)
         return len(obsolete)
+
+    async def expire(self, sweep: ExpirySweep) -> int:
+        """Delete the expired objects among those that `sweep` selects from a listing, and return their number."""
+        deleted = 0
+        batch: list[ListedObject] = []
+        async for listed in self._objects.list(names.FEATURES):  # This prefix includes both payload formats.
+            if listed.size > len(ERASED) and names.parse_trailing_digest(listed.name) and sweep.select(listed):
+                batch.append(listed)
+            if len(batch) == _CONCURRENT_REQUESTS_MAX:
+                deleted += await self._expire_batch(batch, sweep)
+                batch = []
+        return deleted + await self._expire_batch(batch, sweep)
+
+    async def _expire_batch(self, batch: Sequence[ListedObject], sweep: ExpirySweep) -> int:
+        headers = await asyncio.gather(*(self._read_header(listed.name) for listed in batch))
+        expired = []
+        for listed, header in zip(batch, headers, strict=True):
+            if sweep.judge(listed, None if header is None else read_entry_version(header).created_s):
+                expired.append(listed.name)
+        if expired:
+            await self._erase(expired)
+        return len(expired)
+
+    async def has_library(self) -> bool:
+        """Return whether any encoder has a pack."""
+        return await anext(self._objects.list(names.PACKS), None) is not None
 
     async def close(self) -> None:
         """Cancel any pack index refreshes in flight."""

@@ -164,10 +164,10 @@ class PackCatalog:
         packs = _EncoderPacks(self._now())
         new: list[tuple[str, int]] = []
         try:
-            async for name, _ in self._objects.list(names.encoder_prefix(names.REMOVED, encoder)):
+            async for name, _, _ in self._objects.list(names.encoder_prefix(names.REMOVED, encoder)):
                 if (digest := names.parse_trailing_digest(name)) is not None and len(packs.removed) <= REMOVED_MAX:
                     packs.removed.add(digest)
-            async for name, size in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
+            async for name, size, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
                 if names.parse_trailing_digest(name) is None or (old is not None and name in old.unusable):
                     continue
                 if old is not None and name in old.indexes:

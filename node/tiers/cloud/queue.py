@@ -5,8 +5,8 @@ to one key run concurrently, and then report the outcome. Failed writes are retr
 others succeed gets only a few attempts. Denied writes are dropped.
 
 Puts are bounded by total size and deletes by count. If a slow uplink or an outage fills the queue, the oldest write is
-dropped. A client's put or delete is then retried from the node's outbox, whereas a cache fill only loses its cloud
-copy.
+dropped, and later retried from the node's outbox. Fills wait elsewhere (`backlog.py`), and appear here only while they
+are in flight, so that a later put or delete of their key lands after them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import chain
 
 from ....compat import StrEnum
 from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ....protocol.payload import read_entry_version
 
-# This holds 200 payloads of 151 KB, or 13 minutes from a camera that sees a new scene every 4 s.
+# This holds 200 payloads of 151 KB.
 PUTS_BYTES_MAX = 32 * 1024 * 1024
 PUTS_MEMORY_SHARE = 1 / 8
 REMOVALS_MAX = 16_384
@@ -49,7 +50,10 @@ class CloudChange:
     """Whether an older payload in the cloud would be wrong, not merely old."""
     attempts: int = 0
     stamp: int = 0
-    """The stamp of the put or delete that this change carries out, or 0."""
+    """The stamp of the put or delete that this change carries out, or that a fill has inherited, or 0."""
+    is_fill: bool = False
+    is_canceled: bool = False
+    """Whether a fill lost its local entry while it was in flight."""
 
     @property
     def nbytes(self) -> int:
@@ -78,6 +82,7 @@ class WriteQueue:
         self._puts: OrderedDict[bytes, CloudChange] = OrderedDict()
         self._removals: OrderedDict[tuple[WriteKind, bytes], CloudChange] = OrderedDict()
         self._in_flight: list[CloudChange] = []
+        self._fills: dict[bytes, CloudChange] = {}
         self._delete_batch_size = DELETE_BATCH_MAX
 
     def __len__(self) -> int:
@@ -117,12 +122,33 @@ class WriteQueue:
         return write
 
     def cancel_uploads(self, name: bytes) -> None:
-        """Cancel waiting puts whose keys start with `name`. A put in flight is removed once it has been written."""
+        """Cancel waiting puts whose keys start with `name`. An upload in flight is removed once it has been written."""
         for key in [name] if len(name) == PACKED_KEY_BYTES else [key for key in self._puts if key.startswith(name)]:
             self._pop_put(key)
         for write in self._in_flight:
             if write.kind is WriteKind.PUT and write.name.startswith(name):
                 self.remove(WriteKind.REMOVE, write.name)
+        for fill in self._fills.values():
+            fill.is_canceled |= fill.name.startswith(name)
+
+    def uploads(self) -> list[CloudChange]:
+        """Return the puts and fills that are waiting or in flight."""
+        puts = [write for write in self._in_flight if write.kind is WriteKind.PUT]
+        return [*self._puts.values(), *puts, *self._fills.values()]
+
+    def start_fill(self, key: bytes, data: memoryview, now: float, *, must_replace: bool) -> CloudChange | None:
+        """Mark a fill as in flight and return it, or return None if another write to `key` must finish first."""
+        if key in self._fills or self.pending(key) is not None:
+            return None
+        stamp = read_entry_version(data).stamp
+        self._fills[key] = CloudChange(WriteKind.PUT, key, data, now, must_replace, stamp=stamp, is_fill=True)
+        return self._fills[key]
+
+    def end_fill(self, fill: CloudChange, *, may_have_landed: bool) -> None:
+        """Release the writes that wait for `fill`, and delete its object if it was canceled too late."""
+        del self._fills[fill.name]
+        if fill.is_canceled and may_have_landed and self.pending(fill.name) is None:
+            self.remove(WriteKind.REMOVE, fill.name)
 
     def pending(self, key: bytes) -> CloudChange | None:
         """Return the queued or in-flight write that determines the final state of `key`, or None."""
@@ -143,7 +169,7 @@ class WriteQueue:
         """
         batch: list[CloudChange] = []
         for write in self._removals.values():
-            if any(write.conflicts_with(other) for other in self._in_flight):
+            if self._is_blocked(write):
                 continue
             if write.kind is WriteKind.REMOVE:
                 batch.append(write)
@@ -217,9 +243,11 @@ class WriteQueue:
     def _ready_puts(self) -> Iterator[CloudChange]:
         """Yield the queued puts that no other write blocks."""
         for put in self._puts.values():
-            is_free = not any(put.conflicts_with(other) for other in self._in_flight)
-            if is_free and not any(slot in self._removals for slot in _covering_deletes(put.name)):
+            if not self._is_blocked(put) and not any(slot in self._removals for slot in _covering_deletes(put.name)):
                 yield put
+
+    def _is_blocked(self, write: CloudChange) -> bool:
+        return any(map(write.conflicts_with, chain(self._in_flight, self._fills.values())))
 
     def _pop_put(self, key: bytes) -> CloudChange | None:
         """Remove and return the queued put for `key`, if there is one."""

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from edgecache.common.objectstore.base import (
     AccessDenied,
+    ListedObject,
     ObjectChanged,
     ObjectStoreError,
     ObjectStream,
@@ -102,8 +103,8 @@ class FaultyObjects:
             await self._call("delete", name)
             self.held.pop(name, None)
 
-    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
+    async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
         await self._call("list", prefix)
         for name in sorted(self.held):
             if name.startswith(prefix):
-                yield name, len(self.held[name])
+                yield ListedObject(name, len(self.held[name]), 0.0)

@@ -147,8 +147,8 @@ async def test_region_redirect_is_followed(s3: S3, caplog: pytest.LogCaptureFixt
     s3.region = "eu-central-1"
     objects = open_store()
     await objects.put("packs/a/b", b"features")
-    assert [name async for name, _ in objects.list("packs/a/")] == ["packs/a/b"]
-    assert [name async for name, _ in open_store().list("packs/a/")] == ["packs/a/b"]
+    assert [name async for name, _, _ in objects.list("packs/a/")] == ["packs/a/b"]
+    assert [name async for name, _, _ in open_store().list("packs/a/")] == ["packs/a/b"]
     assert caplog.text.count("set AWS_REGION=eu-central-1 to save a request") == 2
 
 

@@ -33,7 +33,7 @@ async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
 
 
 async def list_sizes(objects: ObjectStore, prefix: str) -> dict[str, int]:
-    return {name: size async for name, size in objects.list(prefix)}
+    return {name: size async for name, size, _ in objects.list(prefix)}
 
 
 async def test_object_exists_until_deleted(objects: ObjectStore) -> None:

@@ -91,7 +91,7 @@ async def test_invalid_credentials_are_an_error(s3: S3, objects: ObjectStore, co
 async def test_read_only_credentials_can_read(s3: S3, objects: ObjectStore, caplog: pytest.LogCaptureFixture) -> None:
     s3.held["my prefix/packs/a/b"] = b"features"
     s3.rights = frozenset({"GetObject", "ListBucket"})
-    assert [entry async for entry in objects.list("packs/a/")] == [("packs/a/b", 8)]
+    assert [entry[:2] async for entry in objects.list("packs/a/")] == [("packs/a/b", 8)]
     assert await objects.size("features/a") is None
     for _ in range(2):
         with pytest.raises(AccessDenied, match="s3:PutObject is missing"):

@@ -307,7 +307,7 @@ async def test_memory_works_while_the_disk_accepts_nothing(harness: Harness) -> 
 # -- failures ---------------------------------------------------------------------------------------------------
 
 
-async def test_corrupt_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
+async def test_corrupt_entry_is_a_miss_and_is_deleted_from_disk(harness: Harness) -> None:
     for tier, read, counters in (
         (harness.disk, harness.tiers.get_from_disk, harness.on_disk),
         (harness.cloud, harness.tiers.get_from_cloud, harness.in_cloud),
@@ -315,7 +315,7 @@ async def test_corrupt_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
         entry = payload(1)
         tier.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"\xff"
         assert await read(entry.key.packed) is None
-        assert entry.key.packed not in tier.entries
+        assert (entry.key.packed in tier.entries) == (tier is harness.cloud)
         assert (counters.corrupt, counters.hits) == (1, 0)
 
 
@@ -426,11 +426,11 @@ async def test_cloud_is_skipped_if_encoding_is_faster(harness: Harness, monkeypa
     assert await harness.tiers.get_from_cloud(key) is not None
 
 
-async def test_corrupt_cloud_object_is_deleted(harness: Harness) -> None:
+async def test_corrupt_cloud_object_is_a_miss_and_stays(harness: Harness) -> None:
     entry = harness.store_in_cloud_only(1)
     harness.cloud.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"?"
     assert await harness.tiers.get_from_cloud(entry.key.packed) is None
-    assert (harness.in_cloud.corrupt, harness.cloud.entries) == (1, {})
+    assert (harness.in_cloud.corrupt, list(harness.cloud.entries)) == (1, [entry.key.packed])
 
 
 async def test_image_delete_covers_all_tiers_and_encoders(harness: Harness) -> None:

@@ -68,26 +68,26 @@ async def test_replacement_device_sees_only_current_values_after_a_clean_shutdow
 
 
 @in_virtual_time
-async def test_stale_object_is_neither_reported_nor_kept():
+async def test_object_uploaded_after_a_delete_is_hidden_but_left_to_its_site():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         key, node = numbered_key(1), cluster.nodes[0]
         await delete(node, 1)
         fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, 2).data)
         assert await node.lookup.locate(key) is None
         await asyncio.sleep(5)
-        assert not is_in_bucket(fleet, 2)
+        assert is_in_bucket(fleet, 2)
 
 
 @pytest.mark.parametrize("version", [None, "1"])
 @in_virtual_time
-async def test_lookup_keeps_what_another_site_uploads_after_a_clear(version):
+async def test_lookup_serves_and_keeps_what_another_site_uploads_after_a_clear(version):
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         key, node = numbered_key(2), cluster.nodes[0]
         await put_everywhere(cluster, 1)
         await node.invalidator.clear("numbered", version=version)
         await asyncio.sleep(30)
         fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, 2).data)
-        await get(node, 2)
+        assert await get(node, 2) == 2
         await asyncio.sleep(30)
         assert (is_in_bucket(fleet, 1), is_in_bucket(fleet, 2)) == (False, True)
 

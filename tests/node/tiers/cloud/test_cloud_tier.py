@@ -428,7 +428,7 @@ async def test_repeated_read_rejections_are_logged_at_limited_rate(
         assert await tier.flush()
         objects.denied = {"open"}
         for image in range(1, 300):
-            put(tier, payload(image))
+            put(tier, payload(image).with_stamp(1))
             with pytest.raises(OSError, match="the cloud"):
                 await tier.get(payload(1000 + image).key.packed)
             await asyncio.sleep(1)

@@ -1,0 +1,163 @@
+"""Uploads fills to the cloud tier, reading each payload only when its turn comes.
+
+A fill that has waited may have been deleted through another member meanwhile, and nothing in the bucket would tell it
+from another site's new upload. A node with members therefore sends its backlog only within `SYNC_VALID_S` of catching
+up with one. Fresh fills need no member, so a device whose neighbors are switched off goes on uploading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from ...compat import aio
+from ...protocol.keys import DIGEST_BYTES
+from ..peers.peer_search import fetch_in_background
+from ..tiers.cloud.cloud_tier import CLOSE_TIMEOUT_S, RETRY_S
+
+if TYPE_CHECKING:
+    from ...protocol.payload import Payload
+    from ..peers.peer_selector import PeerSelector
+    from ..peers.roster import Roster
+    from ..tiers.cloud.backlog import BacklogFiles, WaitingFill
+    from ..tiers.cloud.cloud_tier import CloudTier
+    from ..tiers.tiered_store import TieredStore
+    from ..validity.admission import ValidityChecker
+
+UPLOADS_MAX = 4  # While lookups are using the link, only one upload runs.
+SYNC_VALID_S = 5.0
+SYNC_RETRY_S = 1.0
+SAVE_S = 5.0
+
+
+async def fetch_current(
+    key: bytes, store: TieredStore, selector: PeerSelector, validity: ValidityChecker, now: Callable[[], float]
+) -> Payload | None:
+    """Fetch `key` locally or from a peer. Return None unless it is valid."""
+    payload = await store.read(key)
+    if payload is None:
+        payload = await fetch_in_background(selector, key, validity.may_serve, now)
+    return payload if payload and validity.may_serve(payload) else None
+
+
+class Uploader:
+    """Drains and saves one node's backlog of fills."""
+
+    def __init__(
+        self,
+        cloud: CloudTier,
+        files: BacklogFiles,
+        *,
+        store: TieredStore,
+        validity: ValidityChecker,
+        peer_selector: PeerSelector,
+        roster: Roster,
+        now: Callable[[], float],
+    ) -> None:
+        self._cloud = cloud
+        self._backlog = cloud.backlog
+        self._files = files
+        self._store = store
+        self._validity = validity
+        self._peer_selector = peer_selector
+        self._roster = roster
+        self._now = now
+        self._synced_at = self._asked_at = self._saved_at = -math.inf
+        self._sync_lock = asyncio.Lock()
+
+    async def run(self, *ready: asyncio.Event) -> None:
+        """Wait for the `ready` events, and then upload until canceled."""
+        for event in ready:
+            await event.wait()
+        await asyncio.gather(*map(self._run_worker, range(UPLOADS_MAX)))
+
+    def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+        """Return the background jobs to run now. Call this every second."""
+        self._backlog.age(self._now())
+        is_due = self._backlog.has_changes and self._now() - self._saved_at >= SAVE_S
+        return [self._save] if is_due else []
+
+    async def drain(self) -> None:
+        """Give a healthy cloud a few seconds to take the waiting fills before a shutdown."""
+        with suppress(TimeoutError):
+            async with aio.timeout(CLOSE_TIMEOUT_S):
+                while len(self._backlog) and not (self._cloud.is_degraded or self._cloud.is_backlog_held):  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
+
+    async def close(self) -> None:
+        """Save all waiting fills for the next process. `run` must have ended."""
+        self._backlog.age(math.inf)
+        await self._save()
+
+    async def _save(self) -> None:
+        self._saved_at = self._now()
+        await self._files.save(self._backlog)
+
+    async def _run_worker(self, number: int) -> None:
+        cloud = self._cloud
+        while True:
+            if not len(self._backlog):
+                await cloud.wait_for_fill()
+                continue
+            may_upload = cloud.is_available and (number == 0 or not cloud.is_reading)
+            fill = await self._take() if may_upload else None
+            if fill is None:
+                with suppress(TimeoutError):
+                    await aio.wait_for(cloud.wait_for_fill(), RETRY_S)
+                continue
+            is_done = False
+            try:
+                is_done = await self._upload(fill)
+            finally:
+                if is_done:
+                    self._backlog.finish(fill)
+                else:
+                    self._backlog.put_back(fill)
+            await asyncio.sleep(0 if is_done else RETRY_S)
+
+    async def _take(self) -> WaitingFill | None:
+        """Return the oldest fill that may be uploaded now, or None."""
+        is_held = self._backlog.has_backlog and not await self._catch_up()
+        self._cloud.is_backlog_held = is_held
+        if self._backlog.has_backlog and not is_held:
+            return self._backlog.take_oldest()
+        return self._backlog.take_fresh(self._now())
+
+    async def _catch_up(self) -> bool:
+        """Return whether this node has no members, or has just received all the tombstones of one."""
+        if not self._roster.known.has_members():
+            return True
+        async with self._sync_lock:
+            started = self._now()
+            if started - self._synced_at >= SYNC_VALID_S and started - self._asked_at >= SYNC_RETRY_S:
+                if await self._roster.sync.sync_with_any():
+                    self._synced_at = started
+                self._asked_at = self._now()
+        return self._now() - self._synced_at < SYNC_VALID_S
+
+    async def _upload(self, fill: WaitingFill) -> bool:
+        """Upload the current value of a fill's key, if it still has one. Return False to try again later."""
+        if self._is_obsolete(fill):
+            return True
+        payload = await fetch_current(fill.key, self._store, self._peer_selector, self._validity, self._now)
+        if self._is_obsolete(fill):
+            return True
+        if payload is not None and not payload.is_query:
+            # An unfinished clear is about to delete whatever would make the upload unnecessary.
+            return await self._cloud.upload_fill(payload, must_replace=self._validity.order.is_being_cleared(fill.key))
+        if self._store.is_disk_miss_inconclusive(fill.key):
+            return False
+        if fill.is_image:
+            self._cloud.record_missed_upload()
+        return True
+
+    def _is_obsolete(self, fill: WaitingFill) -> bool:
+        """Return whether a put, a delete or an invalidation has superseded a fill since it was stored."""
+        versions = self._validity.versions
+        encoder = versions.registry.get(fill.key[DIGEST_BYTES:])
+        if encoder is not None and not versions.table.is_current(encoder):
+            return True
+        return self._validity.order.stamp_of_packed(fill.key) > fill.stamp

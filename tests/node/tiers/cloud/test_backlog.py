@@ -1,0 +1,48 @@
+"""The list of waiting fills is bounded, and survives a restart."""
+
+import math
+
+from edgecache.node.tiers.cloud.backlog import CHUNK_KEYS, FRESH_S, BacklogFiles, UploadBacklog, WaitingFill
+
+
+def fill(number):
+    return WaitingFill(number.to_bytes(64, "big"), number, number % 2 == 0)
+
+
+def drain(backlog):
+    numbers = []
+    while (taken := backlog.take_oldest()) is not None:
+        backlog.finish(taken)
+        numbers.append(taken.stamp)
+    return numbers
+
+
+def test_full_backlog_drops_and_reports_the_oldest():
+    backlog = UploadBacklog(4)
+    assert [backlog.add(fill(number), 0) for number in range(7)] == [0, 0, 0, 0, 1, 0, 1]
+    assert backlog.take_fresh(FRESH_S) is None
+    assert (drain(backlog), len(backlog), backlog.images) == ([3, 4, 5, 6], 0, 0)
+
+
+def test_prompt_upload_needs_no_save():
+    backlog = UploadBacklog()
+    backlog.add(fill(1), 0)
+    backlog.finish(backlog.take_fresh(1))
+    assert not backlog.has_changes
+
+
+async def test_saved_backlog_includes_uploads_in_flight_and_survives_a_damaged_file(tmp_path):
+    files, backlog, count = BacklogFiles(tmp_path), UploadBacklog(), 2 * CHUNK_KEYS + 5
+    for number in range(count):
+        backlog.add(fill(number), 0)
+    backlog.age(math.inf)
+    backlog.finish(backlog.take_oldest())
+    backlog.take_oldest()
+    await files.save(backlog)
+    (tmp_path / "9").write_bytes(b"damaged")
+    restored = UploadBacklog()
+    restored.restore(files.load())
+    assert (len(restored), restored.images) == (count - 1, count // 2)
+    assert drain(restored) == [*range(2, count), 1]
+    await files.save(restored)
+    assert [path.name for path in tmp_path.iterdir()] == ["9.corrupt"]

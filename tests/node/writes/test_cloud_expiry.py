@@ -1,0 +1,88 @@
+"""A sweep reads only the objects that have crossed the age limit since the last one."""
+
+import asyncio
+from types import SimpleNamespace
+
+from edgecache.common.objectstore import names
+from edgecache.node.ordering.retention import Retention
+from edgecache.node.tiers.cloud.object_backend import ObjectBackend
+from edgecache.node.writes.cloud_expiry import CloudExpiry, SweptStore
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
+from edgecache.simulations.machines.bucket import Bucket, BucketClient
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+START_S, DAY_S = 1_800_000_000, 86_400
+
+
+class Site(BucketClient):
+    def __init__(self):
+        self.bucket, self.reads, self.day, self.archived = Bucket(), [], 0, set()
+        super().__init__(self.bucket)
+        self.store = SweptStore(ObjectBackend(self, asyncio.get_running_loop().time), "s3://bucket", None)
+
+    async def open(self, name, *arguments):
+        self.reads.append(name)
+        return None if name in self.archived else await super().open(name, *arguments)
+
+    def add(self, number, created_day, modified_day):
+        key = numbered_key(number)
+        version = EntryVersion(0, 0 if created_day is None else START_S + created_day * DAY_S)
+        name = names.feature_name(key.packed)
+        self.bucket.objects[name] = bytes(numbered_payload(key, number).with_entry_version(version).data)
+        self.bucket.modified_s[name] = START_S + modified_day * DAY_S
+        return name
+
+    async def sweep(self, day, max_age_days=30):
+        """Run the jobs of a node that starts on `day`, and return the objects that it read."""
+        self.reads = []
+        retention = Retention(max_age_days * DAY_S, lambda: START_S + day * DAY_S, float)
+        cloud = SimpleNamespace(is_available=True, removals=0)
+        for job in CloudExpiry(cloud, self.store, retention, lambda: True).due_jobs():
+            await job()
+        return set(self.reads)
+
+
+@in_virtual_time
+async def test_each_object_is_read_once_and_only_expired_ones_are_deleted():
+    site = Site()
+    old, ageless, new = site.add(1, 0, 0), site.add(2, None, 0), site.add(3, 10, 10)
+    assert await site.sweep(20) == set()
+    assert await site.sweep(31) == {old, ageless}
+    assert set(site.bucket.objects) == {ageless, new}
+    assert await site.sweep(41) == {new}
+    assert set(site.bucket.objects) == {ageless}
+    assert await site.sweep(41, max_age_days=20) == {ageless}
+
+
+@in_virtual_time
+async def test_sweep_never_passes_an_unexpired_object_or_saves_a_failure():
+    site = Site()
+    early, old = site.add(1, 5, 0), site.add(2, 1, 1)
+    site.bucket.is_down = True
+    await site.sweep(32)
+    assert site.store.last_sweep is None
+    site.bucket.is_down = False
+    assert await site.sweep(32) == {early, old}
+    assert set(site.bucket.objects) == {early}
+    await site.sweep(36)
+    assert not site.bucket.objects
+
+
+@in_virtual_time
+async def test_restored_and_archived_objects_are_deleted():
+    site = Site()
+    site.archived.add(site.add(1, 5, 5))
+    await site.sweep(40)
+    site.add(2, 0, 0)
+    await site.sweep(42)
+    assert not site.bucket.objects
+
+
+@in_virtual_time
+async def test_ignored_library_stays_and_causes_a_warning(caplog):
+    site = Site()
+    site.bucket.objects[names.PACKS + "a/b"] = bytes(100)
+    await site.sweep(40)
+    assert "Ignoring the feature library in s3://bucket" in caplog.text
+    assert len(site.bucket.objects) == 1

@@ -1,0 +1,128 @@
+"""Fills reach a bucket that other sites share, and cleared or deleted ones never do."""
+
+import asyncio
+
+import pytest
+from edgecache.common.objectstore import names
+from edgecache.node.monitoring.health import check_cloud
+from edgecache.node.writes.batches import PutEntry
+from edgecache.protocol.keys import FeatureKey
+from edgecache.protocol.links import label_encoder
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import delete, get, is_in_bucket
+
+
+async def fill(node, *numbers):
+    for number in numbers:
+        key = numbered_key(number)
+        await node.writes.put_many([PutEntry(key, numbered_payload(key, number), True, node.order.clock)])
+
+
+def upload_from_another_site(fleet, number, value, stamp=0):
+    key = numbered_key(number)
+    fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, value).with_stamp(stamp).data)
+
+
+def uploaded(fleet):
+    return [value for value in range(1, 100) if is_in_bucket(fleet, value)]
+
+
+@in_virtual_time
+async def test_fills_outlast_an_outage_and_a_restart():
+    async with (fleet := Fleet(1, has_cloud=True, queue_max=1)).cluster as cluster:
+        fleet.bucket.is_down = True
+        await fill(cluster.nodes[0], *range(1, 61))
+        await asyncio.sleep(30)
+        assert cluster.nodes[0].store.cloud_counters["uploads_waiting"] == 60
+        await fleet.shut_down(0)
+        fleet.bucket.is_down = False
+        await cluster.restart(0)
+        await asyncio.sleep(30)
+        assert uploaded(fleet) == list(range(1, 61))
+        assert cluster.nodes[0].store.cloud_counters["queued"] == 0
+
+
+@in_virtual_time
+async def test_only_evicted_fills_are_reported_as_missed():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        node, fleet.bucket.is_down = cluster.nodes[0], True
+        await fill(node, 1, 2, 3)
+        await asyncio.sleep(10)
+        node.store.evict(numbered_key(1).packed)
+        await delete(node, 2)
+        fleet.bucket.is_down = False
+        await asyncio.sleep(120)
+        assert (uploaded(fleet), node.store.cloud_counters["uploads_missed"]) == ([3], 1)
+        assert check_cloud(node.store.cloud_counters).summary == "Uploads fell behind"
+
+
+@in_virtual_time
+async def test_backlog_waits_for_a_member_that_knows_of_a_delete():
+    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        fleet.bucket.is_down = True
+        await fill(cluster.nodes[0], 1, 2)
+        await asyncio.sleep(10)
+        await fleet.kill(0)
+        fleet.bucket.is_down = False
+        await delete(cluster.nodes[1], 1)
+        await asyncio.sleep(10)
+        await fleet.kill(1)
+        await cluster.restart(0)
+        await asyncio.sleep(30)
+        await fill(cluster.nodes[0], 3)
+        await asyncio.sleep(30)
+        assert uploaded(fleet) == [3]
+        assert check_cloud(cluster.nodes[0].store.cloud_counters).summary == "Uploads are on hold"
+        await cluster.restart(1)
+        await asyncio.sleep(30)
+        assert uploaded(fleet) == [2, 3]
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@in_virtual_time
+async def test_device_that_missed_a_clear_neither_undoes_nor_repeats_it(is_running):
+    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        await fill(cluster.nodes[0], 1)
+        await asyncio.sleep(200)
+        fleet.bucket.is_down = True
+        await fill(cluster.nodes[0], 2)
+        await asyncio.sleep(10)
+        if is_running:
+            fleet.partition(0)
+        else:
+            await fleet.kill(0)
+        await cluster.nodes[1].invalidator.clear("numbered")
+        fleet.bucket.is_down = False
+        await asyncio.sleep(120)
+        assert uploaded(fleet) == []
+        upload_from_another_site(fleet, 1, 11)
+        assert await get(cluster.nodes[1], 1) == 11
+        cluster.network.heal()
+        if not is_running:
+            await cluster.restart(0)
+        await asyncio.sleep(120)
+        assert uploaded(fleet) == [11]
+        assert [await get(node, number) for node in cluster.nodes for number in (1, 2)] == [11, None] * 2
+
+
+@in_virtual_time
+async def test_fill_does_not_replace_the_put_of_another_site():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        upload_from_another_site(fleet, 1, 11, stamp=2**50)
+        await fill(cluster.nodes[0], 1, 2)
+        await asyncio.sleep(5)
+        assert uploaded(fleet) == [2, 11]
+
+
+@pytest.mark.parametrize("is_fill", [False, True])
+@in_virtual_time
+async def test_labels_are_not_uploaded(is_fill):
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        node, image = cluster.nodes[0], numbered_key(1)
+        key = FeatureKey(image.digest, label_encoder(image.encoder.digest))
+        await node.writes.put_many([PutEntry(key, numbered_payload(key, 1), is_fill, 0 if is_fill else None)])
+        await asyncio.sleep(30)
+        assert (key.packed in node.store, fleet.bucket.objects, len(node.order.outbox)) == (True, {}, 0)
