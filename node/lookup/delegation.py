@@ -28,13 +28,14 @@ from ..peers.offer_poller import OFFER_AGE_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S
 from ..peers.offer_table import NO_OFFER, Assignment, DelegationPolicy, Estimate, Load, OfferTable
 from ..peers.peers import DelegatedResult
 from .encoder_queue import BULK_WAITING_MAX, EncoderQueue, Ticket
-from .results import FoundFeatures
+from .results import FoundFeatures, Request
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ..discovery.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
+    from .race import RaceState
 
 # How long to retry while no member accepts the image. The whole lookup stays below the client's 30 s timeout.
 ACCEPT_TIMEOUT_S = 20.0
@@ -55,8 +56,8 @@ _Outcome: TypeAlias = FoundFeatures | ImageError | EncoderUnavailable | None
 class LocalWorker(NamedTuple):
     """The local encoder, as an alternative to delegation."""
 
-    queue: EncoderQueue
-    encode: Callable[[Ticket], Coroutine[Any, Any, FoundFeatures]]
+    state: RaceState
+    encode: Callable[[RaceState, Ticket], Coroutine[Any, Any, FoundFeatures]]
     offers_until: float
     """The deadline for offers while the local encoder has a free lane."""
 
@@ -79,7 +80,7 @@ class _Job:
 
     @property
     def queue(self) -> EncoderQueue | None:
-        return None if self.local is None else self.local.queue
+        return None if self.local is None else self.local.state.queue
 
 
 @dataclass(slots=True)
@@ -132,14 +133,7 @@ class Delegator:
         return worker_choice.count_useful_images(self._estimate_all(Load(encoder, 0, is_bulk=True), queue))
 
     async def encode(
-        self,
-        key: FeatureKey,
-        image: bytes,
-        min_fidelity: float,
-        *,
-        is_bulk: bool,
-        local: LocalWorker | None = None,
-        is_leased: bool = False,
+        self, request: Request, image: bytes, *, local: LocalWorker | None = None, is_leased: bool = False
     ) -> FoundFeatures:
         """Return the features of `image` from a member or from `local`. With `is_leased`, a member claims no lease.
 
@@ -148,13 +142,13 @@ class Delegator:
             EncoderUnavailable: If the `local` encoder fails, or there is none and no member encodes the image in time.
         """
         if local is not None and not self._delegates_for_speed:
-            return await local.encode(Ticket(is_bulk))
+            return await local.encode(local.state, Ticket(request.is_bulk))
         if not self._is_enabled:
             raise StaysHere("--delegate never keeps images on this node", retry_after_s=NO_ENCODER_RETRY_S)
-        load = Load(key.encoder.digest, len(image), is_bulk)
-        job = _Job(key, image, min_fidelity, is_leased, load, local, self._now())
+        load = Load(request.key.encoder.digest, len(image), request.is_bulk)
+        job = _Job(request.key, image, request.options.min_fidelity, is_leased, load, local, self._now())
         try:
-            if is_bulk:
+            if request.is_bulk:
                 await self._assign_in_turn(job)
             while True:
                 if not job.attempts:
@@ -194,7 +188,7 @@ class Delegator:
     async def _wait_for_workers(self, job: _Job) -> list[Estimate]:
         """Return the workers for `job`, best first. Raises `EncoderUnavailable` if none can be expected in time."""
         encoder, until = job.load.encoder, math.inf
-        if job.local is not None and self._estimate_local(job.load, job.local.queue).has_free_lane:
+        if job.local is not None and self._estimate_local(job.load, job.local.state.queue).has_free_lane:
             until = job.local.offers_until
         await self._poller.wait(self._request_offers(job.load, job.queue), encoder, until)
         while not (workers := self._rank_workers(job)):
@@ -332,7 +326,7 @@ class Delegator:
         """Return the worker's features, a member's error, or None if a member gives no usable response."""
         node = assignment.estimate.node
         if job.local is not None and node == self._me:
-            return await job.local.encode(Ticket(job.load.is_bulk, self._me))
+            return await job.local.encode(job.local.state, Ticket(job.load.is_bulk, self._me))
 
         def record_upload() -> None:
             self._offers.record_upload(self._now(), assignment)

@@ -1,4 +1,4 @@
-"""The path of a feature request through the node. Read this file first.
+"""The path of a feature request through the node. Read this file first, starting at "the six steps".
 
 1. Check memory.
 2. If an identical request is in flight, share its result (single-flight).
@@ -46,14 +46,14 @@ from .encoder_queue import Ticket
 from .memory_reader import MemoryReader
 from .prefetch.feed import PrefetchFeed
 from .race import EncodeRace, RaceState
-from .results import FoundFeatures, LookupOptions, LookupScope, Requester
+from .results import FoundFeatures, LookupOptions, LookupScope, Request, Requester
 from .tier_reader import TierReader
 from .tier_search import Tiers, TierSearch
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
-    from ...protocol.payload import EntryVersion, Payload
+    from ...protocol.payload import Payload
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
     from ..peers.reachability import Reachability
@@ -99,7 +99,7 @@ class Lookup:
         self._name = name
         self._store = store
         self._peers = selector.peers
-        self._race = EncodeRace(selector, leases, store, name=name, now=now)
+        self._race = EncodeRace(selector, leases, store, accepts=validity.may_serve, name=name, now=now)
         self._replicator = replicator
         self._writer = writer
         self._fills = fills
@@ -196,8 +196,8 @@ class Lookup:
         if options.stream is not None:
             self._feed.report(options.stream, (key.packed,))
         allow_conversion = allow_conversion and self._has_conversions  # Lets equivalent requests coalesce.
-        attempt = partial(self._find_coalesced, key, options, image, allow_conversion, requester)
-        found = await options.deadline.retry(attempt, self._back_off)
+        request = Request(key, options, image, allow_conversion, requester)
+        found = await options.deadline.retry(partial(self._find_coalesced, request), self._back_off)
         if found is not None and isinstance(key, SearchableKey):
             return await self.make_searchable(found, options.scope)
         return found
@@ -262,26 +262,6 @@ class Lookup:
         """Wait before a retry, but only until the disk opens."""
         await (asyncio.sleep if self._store.is_disk_readable else self._store.wait_disk_readable)(delay_s)
 
-    async def _find_coalesced(
-        self, key: FeatureKey, options: LookupOptions, image: bytes | None, allow_conversion: bool, requester: Requester
-    ) -> FoundFeatures | None:
-        """Check memory, and then start or join a single-flight lookup. The arguments are those of `find`."""
-        if (found := self.reader.read_memory(key, options.min_fidelity)) is not None:
-            return found
-        stamp = self._order.stamp_of(key)  # A request must not join a lookup that began before the last write.
-        kind = image is not None, options.scope, options.min_fidelity, options.deadline.is_patient, allow_conversion
-        # An interactive request must not wait in a bulk job, nor a lessee in a lookup that waits for its lease.
-        role = options.ticket.is_bulk, requester is Requester.LESSEE
-        if (task := self._flights.get(flight := (key.packed, stamp, kind, role))) is not None:
-            self._stats.coalesced += 1
-        else:
-            self._last_image_at = self._now() if image is not None else self._last_image_at
-            task = asyncio.ensure_future(self._load(key, options, image, allow_conversion, requester))
-            self._flights[flight] = task
-            task.add_done_callback(partial(self._finish_flight, flight))
-        # Shield the task, so that the other callers and the cache still get the result if one caller cancels.
-        return await asyncio.shield(task)
-
     def get_from_disk_nowait(self, key: FeatureKey, min_fidelity: float, stream: str) -> FoundFeatures | None:
         """Return and count a disk hit that needs no waiting. After None, the caller must use `find`."""
         started = time.perf_counter()
@@ -298,73 +278,112 @@ class Lookup:
         """Create a reader through which a fast path serves memory hits without calling `find`."""
         return MemoryReader(self._store, self._versions, self._stats, self._feed, access_log)
 
-    async def _load(
-        self,
-        key: FeatureKey,
-        options: LookupOptions,
-        image: bytes | None,
-        allow_conversion: bool = False,
-        requester: Requester = Requester.USER,
-    ) -> FoundFeatures | None:
-        """Resolve a memory miss from disk, peers or the cloud, or by conversion or encoding (steps 3 to 6).
+    # -- the six steps ------------------------------------------------------------------------------------------
 
-        Fetched and encoded features are stored locally. Returns None for a certain miss without an image, and raises
-        the same errors as `find`.
-        """
-        started, (_, scope, min_fidelity, _, hints, ticket) = self._now(), options
-        may_encode = image is not None or self._has_conversions
-        entry_version = self._writer.version_for_fill(key) if may_encode else payloads.NO_ENTRY_VERSION
-        since = max(self._order.clock, entry_version.stamp)
+    async def _find_coalesced(self, request: Request) -> FoundFeatures | None:
+        """Make one attempt at `request`. Steps 3 to 6 run in a task, which identical requests share."""
+        key, options, has_image = request.key, request.options, request.image is not None
+        # 1. Check memory.
+        if (found := self.reader.read_memory(key, options.min_fidelity)) is not None:
+            return found
+
+        # 2. Share the result of an identical request.
+        stamp = self._order.stamp_of(key)  # A request must not join a lookup that began before the last write.
+        kind = has_image, options.scope, options.min_fidelity, options.deadline.is_patient, request.allow_conversion
+        # An interactive request must not wait in a bulk job, nor a lessee in a lookup that waits for its lease.
+        role = request.is_bulk, request.requester is Requester.LESSEE
+        flight = key.packed, stamp, kind, role
+        if (task := self._flights.get(flight)) is not None:
+            self._stats.coalesced += 1
+        else:
+            if has_image:
+                self._last_image_at = self._now()
+            task = self._flights[flight] = asyncio.ensure_future(self._load(request))
+            task.add_done_callback(partial(self._finish_flight, flight))
+        # Shield the task, so that the other callers and the cache still get the result if one caller cancels.
+        return await asyncio.shield(task)
+
+    async def _load(self, request: Request) -> FoundFeatures | None:
+        """Resolve a memory miss. Returns None for a certain miss without an image, and raises the errors of `find`."""
+        key = request.key
+        request.started = self._now()
+        if request.image is not None or self._has_conversions:
+            request.entry_version = self._writer.version_for_fill(key)
+        request.since = max(self._order.clock, request.entry_version.stamp)
+
+        # 3. Check the disk.
         hits: dict[FeatureKey, FoundFeatures] = {}
-        search = TierSearch(self._tiers, [key], options, hits)
+        search = TierSearch(self._tiers, [key], request.options, hits)
         await search.read_local()
         if hits:
             return hits[key]
-        if (queued_image := self._fallback.queue.pop(key)) is not None:
-            image, allow_conversion = image or queued_image, False  # This is the second request, so encode now.
-        delegator = self._delegator if requester is Requester.USER and scope is not LookupScope.LOCAL else None
 
-        async def compute(image: bytes, queue: EncoderQueue, state: RaceState) -> FoundFeatures:
-            if allow_conversion and (converted := await self._convert(key, min_fidelity)) is not None:
-                self._fallback.queue.add(key, image)
-                return converted
-            encode = partial(self._encode, queue, image, min_fidelity, state, entry_version, since)
-            if delegator is None:
-                return await encode(ticket)
-            local = LocalWorker(queue, encode, offers_until=started + queue.costs.fetch_wait_s(state.queue_depth))
-            # A bulk image waits for its worker, so its lease may be granted later.
-            is_leased = state.granted_by is not None or ticket.is_bulk
-            return await delegator.encode(
-                key, image, min_fidelity, is_bulk=ticket.is_bulk, local=local, is_leased=is_leased
-            )
-
-        if image is None or (queue := self._find_queue(key.encoder.digest)) is None:
+        if (queued_image := self._fallback.queue.pop(key)) is not None:  # The first request got converted features.
+            request.image = request.image or queued_image
+            request.allow_conversion = False
+        if request.image is not None and (queue := self._find_queue(key.encoder.digest)) is not None:
+            # 4 and 5. Query the peers and the cloud, and encode the image if none responds soon enough.
+            found: FoundFeatures | None = await self._race_with_encoder(request, request.image, queue)
+        else:
+            # 4. Query the peers and the cloud.
             await search.fetch_remote()
             if hits:
                 return hits[key]
-            found = await self._convert(key, min_fidelity) if allow_conversion else None
-            miss_error = search.unanswered().get(key)
-            if found is None and image is not None:
-                delegated = self._delegate(key, image, options, delegator, self._no_encoder_error(key, miss_error))
-                found = await self.reader.race_with_disk(delegated, key, min_fidelity, hints)
-            if found is None and miss_error is not None:
-                raise miss_error
-        else:
-            accepts = partial(self._validity.may_serve, min_fidelity=min_fidelity)
-            depth = queue.depth + ticket.is_bulk * BULK_ROUNDS_MAX * queue.lanes
-            state = RaceState(key, accepts, scope, started, queue.costs, depth, hints=hints, is_bulk=ticket.is_bulk)
-            if scope is LookupScope.LOCAL or requester is Requester.LESSEE:
-                found = await compute(image, queue, state)
-            else:
-                if delegator is not None:
-                    delegator.prefetch_offers(Load(key.encoder.digest, len(image), ticket.is_bulk), queue)
-                try:
-                    found = await self._race.find_or_compute(state, partial(compute, image, queue, state))
-                except EncoderUnavailable as error:
-                    found = await self._delegate(key, image, options, delegator, error)
-        if found is not None and self._is_worth_caching(found, since):
-            self._writer.store(found.payload, started, cost_s=self._now() - started, hints=hints)
+            # 5. This node cannot encode, so convert old features or delegate the image.
+            found = await self._convert_or_delegate(request, search)
+
+        # 6. Keep another member's result, and respond. The node that encodes an image replicates it, in `_encode`.
+        if found is not None and self._is_worth_caching(found, request.since):
+            cost_s = self._now() - request.started
+            self._writer.store(found.payload, request.started, cost_s=cost_s, hints=request.options.hints)
         return found
+
+    async def _race_with_encoder(self, request: Request, image: bytes, queue: EncoderQueue) -> FoundFeatures:
+        """Return the features from a peer, the cloud or an encoder, whichever delivers first."""
+        queue_depth = queue.depth
+        if request.is_bulk:
+            queue_depth += BULK_ROUNDS_MAX * queue.lanes
+        state = RaceState(request, image, queue, queue_depth)
+        if request.options.scope is LookupScope.LOCAL or request.requester is Requester.LESSEE:
+            return await self._compute(state)
+        if request.may_delegate:
+            self._delegator.prefetch_offers(Load(request.key.encoder.digest, len(image), request.is_bulk), queue)
+        try:
+            return await self._race.find_or_compute(state, self._compute)
+        except EncoderUnavailable as error:
+            return await self._delegate(request, image, error)
+
+    async def _compute(self, state: RaceState) -> FoundFeatures:
+        """Convert old features, or else encode the image here or on a member that would finish sooner."""
+        request = state.request
+        if (converted := await self._convert(request)) is not None:
+            self._fallback.queue.add(request.key, state.image)
+            return converted
+        if not request.may_delegate:
+            return await self._encode(state, request.options.ticket)
+        local = LocalWorker(state, self._encode, offers_until=state.fetch_until)
+        # A bulk image waits for its worker, so its lease may be granted later.
+        is_leased = state.granted_by is not None or request.is_bulk
+        return await self._delegator.encode(request, state.image, local=local, is_leased=is_leased)
+
+    async def _convert_or_delegate(self, request: Request, search: TierSearch) -> FoundFeatures | None:
+        """Return converted features or those of a member's encoder after `search` has missed, or else None."""
+        if (converted := await self._convert(request)) is not None:
+            return converted
+        key, options = request.key, request.options
+        miss_error = search.unanswered().get(key)
+        if request.image is not None:
+            delegated = self._delegate(request, request.image, self._no_encoder_error(key, miss_error))
+            return await self.reader.race_with_disk(delegated, key, options.min_fidelity, options.hints)
+        if miss_error is not None:
+            raise miss_error
+        return None
+
+    def _finish_flight(self, flight: object, task: asyncio.Task[FoundFeatures | None]) -> None:
+        """Remove a completed lookup from the single-flight table."""
+        del self._flights[flight]
+        if not task.cancelled():
+            task.exception()  # Retrieve the exception, or asyncio would log it if all callers have canceled.
 
     def _is_worth_caching(self, found: FoundFeatures, since: int) -> bool:
         """Return whether `found` is another member's stored entry, or an admissible fill that it has computed."""
@@ -372,19 +391,12 @@ class Lookup:
             return self._fills.admits(found.payload.key, found.payload.fidelity, since)
         return found.source is Source.PEER
 
-    async def _delegate(
-        self,
-        key: FeatureKey,
-        image: bytes,
-        options: LookupOptions,
-        delegator: Delegator | None,
-        local_error: EncoderUnavailable,
-    ) -> FoundFeatures:
+    async def _delegate(self, request: Request, image: bytes, local_error: EncoderUnavailable) -> FoundFeatures:
         """Encode `image` on another member. On failure, raise `EncoderUnavailable` that includes `local_error`."""
-        if delegator is None:
+        if not request.may_delegate:
             raise local_error
         try:
-            return await delegator.encode(key, image, options.min_fidelity, is_bulk=options.ticket.is_bulk)
+            return await self._delegator.encode(request, image)
         except EncoderUnavailable as error:
             reasons = f"{str(local_error).removesuffix('.')}; {error}"
             raise type(error)(reasons, min(local_error.retry_after_s, error.retry_after_s)) from error
@@ -402,25 +414,16 @@ class Lookup:
             retry_after_s=60 if miss_error is None or miss_error.is_persistent else RETRY_S,
         )
 
-    async def _encode(
-        self,
-        queue: EncoderQueue,
-        image: bytes,
-        min_fidelity: float,
-        state: RaceState,
-        entry_version: EntryVersion,
-        since: int,
-        ticket: Ticket,
-    ) -> FoundFeatures:
-        """Encode `image` locally, and then quantize, store and, unless the scope is local, replicate its features.
+    async def _encode(self, state: RaceState, ticket: Ticket) -> FoundFeatures:
+        """Encode the image locally, and then quantize, store and, unless the scope is local, replicate its features.
 
-        `entry_version` has the write stamp and creation time from the start of the lookup, so that a later write wins.
-        `since` is the highest stamp at that time. Features that `FillGate` rejects are returned, but not stored.
+        Features that `FillGate` rejects are returned, but not stored.
         """
+        request, options, queue = state.request, state.request.options, state.queue
         began, queue_depth = self._now(), queue.depth
         self._encoding += 1
         try:
-            array = await queue.encode(image, ticket)
+            array = await queue.encode(state.image, ticket)
         except Exception:
             self._stats.encode_failures += 1
             raise
@@ -431,28 +434,31 @@ class Lookup:
             elapsed_s = queue.costs.encode_s(0) or elapsed_s
         self._stats.encodes += 1
         default_fidelity = payloads.EMBEDDING_FIDELITY if len(array) == 1 else payloads.DEFAULT_FIDELITY
-        payload = self._pack(array, state.key, min_fidelity=max(min_fidelity, default_fidelity)).with_entry_version(
-            entry_version
-        )
-        if not self._fills.admits(payload.key, payload.fidelity, since):
+        payload = self._pack(array, request.key, min_fidelity=max(options.min_fidelity, default_fidelity))
+        payload = payload.with_entry_version(request.entry_version)
+        if not self._fills.admits(payload.key, payload.fidelity, request.since):
             state.is_discarded = True
             state.mark_encoded()
             return FoundFeatures(payload, Source.ENCODER, self._name)
-        self._writer.store(payload, state.started, is_new=True, cost_s=elapsed_s, hints=state.hints)
+        self._writer.store(payload, request.started, is_new=True, cost_s=elapsed_s, hints=options.hints)
         state.mark_encoded()
-        if state.scope is not LookupScope.LOCAL:
+        if options.scope is not LookupScope.LOCAL:
             await self._replicator.replicate_in_background(
-                [payload], state.started, queue.costs.replication_wait_s(queue_depth)
+                [payload], request.started, queue.costs.replication_wait_s(queue_depth)
             )
         return FoundFeatures(payload, Source.ENCODER, self._name)
 
-    async def _convert(self, key: FeatureKey, min_fidelity: float) -> FoundFeatures | None:
-        """Return valid features converted from an older encoder's, or None if there are none."""
-        found = await self._fallback.find(key, min_fidelity)
+    async def _convert(self, request: Request) -> FoundFeatures | None:
+        """Return valid features converted from an older encoder's, if there are any and `request` allows them."""
+        if not request.allow_conversion:
+            return None
+        found = await self._fallback.find(request.key, request.options.min_fidelity)
         if found is None or not self._validity.is_valid(found.payload):
             return None
         self._stats.converted += 1
         return found
+
+    # -- the node's own lookups ---------------------------------------------------------------------------------
 
     @property
     def has_pending_reencodes(self) -> bool:
@@ -464,14 +470,9 @@ class Lookup:
         while not self._encoding and self._now() - self._last_image_at >= IDLE_S:
             if (waiting := self._fallback.queue.pop_newest()) is None:
                 return
+            key, image = waiting
             with contextlib.suppress(ImageError, EncoderUnavailable):
-                await self._load(waiting[0], LookupOptions(Deadline(self._now)), waiting[1])
-
-    def _finish_flight(self, flight: object, task: asyncio.Task[FoundFeatures | None]) -> None:
-        """Remove a completed lookup from the single-flight table."""
-        del self._flights[flight]
-        if not task.cancelled():
-            task.exception()  # Retrieve the exception, or asyncio would log it if all callers have canceled.
+                await self._load(Request(key, LookupOptions(Deadline(self._now)), image))
 
     async def fetch(self, key: FeatureKey, scope: LookupScope) -> Payload | None:
         """Return an entry for the node's own use, without counting a request. Raises `InconclusiveMiss`."""
@@ -488,7 +489,7 @@ class Lookup:
         """
         if key.packed not in self._store and self._order.stamp_of(key) <= self._order.horizon:
             with contextlib.suppress(InconclusiveMiss):  # The value may have outlived its tombstone.
-                await self._load(key, LookupOptions(Deadline(self._now)), None)
+                await self._load(Request(key, LookupOptions(Deadline(self._now))))
         return self._writer.version_for_fill(key).stamp
 
     def peek(self, key: FeatureKey) -> FoundFeatures | None:

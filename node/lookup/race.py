@@ -19,7 +19,6 @@ from ...common.tasks import TaskSet, consume_exception
 from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
 from ...protocol.messages import LEASE_FACTOR
-from ..eviction.policy import NO_HINTS, EvictionHints
 from ..peers.cost_model import ENCODE_DEFAULT_S
 from ..peers.lease_table import LeaseBusy, LeaseGrant
 from ..peers.lease_wait import lease_wait_s
@@ -27,13 +26,14 @@ from ..peers.peers import FETCH_TIMEOUT_S
 from .results import FoundFeatures, LookupScope
 
 if TYPE_CHECKING:
-    from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..discovery.node_id import NodeId
     from ..peers.cost_model import CostModel
     from ..peers.lease_coordinator import LeaseCoordinator
     from ..peers.peer_selector import PeerSelector
     from ..tiers.tiered_store import TieredStore
+    from .encoder_queue import EncoderQueue
+    from .results import Request
 
 # The lease duration to request before the first encode has been timed: half of what other nodes would wait.
 FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2
@@ -60,21 +60,16 @@ def _set_signal(signal: asyncio.Future[None]) -> None:
 class RaceState:
     """The state that the search and the local encode of one request share."""
 
-    key: FeatureKey
-    accepts: Callable[[Payload], bool]
-    """Tests whether a payload has a current version, the right shape and enough fidelity."""
-    scope: LookupScope
-    started: float
-    costs: CostModel
-    """The estimates for the key's encoder."""
-    queue_depth: int = 0
+    request: Request
+    image: bytes
+    queue: EncoderQueue
+    """The local encoder for the request's key."""
+    queue_depth: int
     """How many images the encoder must finish first."""
     encode_at: float = 0.0
     """The latest time at which to start encoding."""
     encode_requested: asyncio.Future[None] = field(default_factory=_create_signal)
     """Set when the encode should start immediately."""
-    hints: EvictionHints = NO_HINTS
-    """Hints for the eviction policy."""
     encoded: asyncio.Future[None] = field(default_factory=_create_signal)
     """Set when the local encode has finished. Any features that a peer sends afterwards originated here."""
     is_discarded: bool = False
@@ -86,13 +81,22 @@ class RaceState:
     computing_since: float = 0.0
     lease_wait_until: float = 0.0
     """How long the search may last because another node is encoding the image."""
-    is_bulk: bool = False
+
+    @property
+    def costs(self) -> CostModel:
+        """The estimates for the key's encoder."""
+        return self.queue.costs
+
+    @property
+    def fetch_until(self) -> float:
+        """How long the peers have to themselves, unless one of them is worth a longer wait."""
+        return self.request.started + self.costs.fetch_wait_s(self.queue_depth)
 
     @property
     def leased_encode_s(self) -> float | None:
         """The encode time that sets the duration of this request's lease, and of its wait for another node's."""
         encode_s = self.costs.encode_s(self.queue_depth)
-        return max(encode_s or 0.0, BULK_ENCODE_S) if self.is_bulk else encode_s
+        return max(encode_s or 0.0, BULK_ENCODE_S) if self.request.is_bulk else encode_s
 
     def start_encode(self) -> None:
         """Signal that the local encode should start immediately."""
@@ -124,9 +128,12 @@ class EncodeRace:
         leases: LeaseCoordinator,
         store: TieredStore,
         *,
+        accepts: Callable[..., bool],
         name: str,
         now: Callable[[], float],
     ) -> None:
+        """`accepts(payload, min_fidelity=...)` tests for a current version, the right shape and enough fidelity."""
+        self._accepts = accepts
         self._selector = selector
         self._leases = leases
         self._store = store
@@ -134,20 +141,20 @@ class EncodeRace:
         self._now = now
 
     async def find_or_compute(
-        self, state: RaceState, compute: Callable[[], Coroutine[Any, Any, FoundFeatures]]
+        self, state: RaceState, compute: Callable[[RaceState], Coroutine[Any, Any, FoundFeatures]]
     ) -> FoundFeatures:
         """Return the features from a peer, the cloud or `compute`, which starts if the search misses or is slow.
 
         The slower task is canceled, and an unused encode lease is released.
         """
-        state.encode_at = state.started + state.costs.fetch_wait_s(state.queue_depth)
+        state.encode_at = state.fetch_until
         searching = asyncio.ensure_future(self._search_fast_sources(state))
         try:
             while state.computing is None:
                 await self._wait_for_encode_start(state, searching)
                 if searching.done() and (found := searching.result()) is not None:
                     return found
-                state.computing, state.computing_since = asyncio.ensure_future(compute()), self._now()
+                state.computing, state.computing_since = asyncio.ensure_future(compute(state)), self._now()
                 if not searching.done():
                     await asyncio.wait({searching, state.computing}, return_when=asyncio.FIRST_COMPLETED)
             if not state.computing.done() and (found := searching.result()) is not None:
@@ -166,7 +173,7 @@ class EncodeRace:
                 if task is not None:
                     task.cancel()
             if state.granted_by is not None:
-                self._leases.abandon(state.granted_by, state.key.packed)
+                self._leases.abandon(state.granted_by, state.request.key.packed)
 
     async def _wait_for_encode_start(self, state: RaceState, searching: asyncio.Future[Any]) -> None:
         """Wait until the search ends, the encode is requested or `state.encode_at`, which may move, has come."""
@@ -183,7 +190,7 @@ class EncodeRace:
 
         Return None if the caller should encode.
         """
-        packed = state.key.packed
+        packed = state.request.key.packed
         owner = self._selector.owner(packed)
         try:
             if owner == self._selector.me and (found := await self._claim(state, owner)) is not None:
@@ -199,7 +206,7 @@ class EncodeRace:
 
     async def _search_beyond_replicas(self, state: RaceState, deadline: float) -> FoundFeatures | None:
         """Try members that list the key, then those with unknown key lists, then the cloud. Return None on a miss."""
-        packed = state.key.packed
+        packed = state.request.key.packed
         selector = self._selector
         listed = self._cheaper_than_encoding(state, selector.extra_holders(packed))
         others = self._cheaper_than_encoding(state, selector.unsynced_peers(selector.holders(packed)))
@@ -209,12 +216,12 @@ class EncodeRace:
             confirmed = await self._probe_holders(packed, others, deadline)
             if (found := await self._fetch_hedged(state, confirmed, deadline)) is not None:
                 return found
-        if state.scope is not LookupScope.ANY or (remaining_s := deadline - self._now()) <= 0:
+        if state.request.options.scope is not LookupScope.ANY or (remaining_s := deadline - self._now()) <= 0:
             return None
         if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
             state.start_encode()  # A cloud miss would arrive too late to wait for.
-        encode_s = state.costs.encode_s(state.queue_depth)
-        payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.hints)
+        encode_s, hints = state.costs.encode_s(state.queue_depth), state.request.options.hints
+        payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=hints)
         return self._to_result(state, payload, Source.CLOUD, self._name)
 
     def _cheaper_than_encoding(self, state: RaceState, nodes: Sequence[NodeId]) -> list[NodeId]:
@@ -279,10 +286,10 @@ class EncodeRace:
         This may postpone `state.encode_at`, and also claims the lease if `node` owns the key.
         """
         hold_s = state.costs.peer_wait_s(self._now(), node, state.queue_depth)
-        state.encode_at = max(state.encode_at, state.started + hold_s)
-        if node == self._selector.owner(state.key.packed):
+        state.encode_at = max(state.encode_at, state.request.started + hold_s)
+        if node == self._selector.owner(state.request.key.packed):
             return await self._claim(state, node, timeout_s)
-        reply = await self._selector.get(node, state.key.packed, timeout_s)
+        reply = await self._selector.get(node, state.request.key.packed, timeout_s)
         return self._to_peer_result(state, node, reply.payload if reply is not None else None)
 
     # -- single-flight ------------------------------------------------------------------------------------------
@@ -296,7 +303,7 @@ class EncodeRace:
         encode_s = state.leased_encode_s
         encode_s = FIRST_ENCODE_S if encode_s is None else encode_s
         for attempt in range(CLAIMS_MAX):
-            reply = await self._leases.acquire(owner, state.key.packed, encode_s, timeout_s)
+            reply = await self._leases.acquire(owner, state.request.key.packed, encode_s, timeout_s)
             payload, lease = (None, None) if reply is None else (reply.payload, reply.lease)
             if isinstance(lease, LeaseGrant):
                 state.granted_by = owner
@@ -322,7 +329,7 @@ class EncodeRace:
         A burst slows every response. Without this, it would turn single-flight off when it is needed most.
         """
         encode_s = state.leased_encode_s or 0.0
-        is_stored = owner in self._selector.peers.reported_holders(state.key.packed)
+        is_stored = owner in self._selector.peers.reported_holders(state.request.key.packed)
         if is_stored or state.costs.fetch_s(owner) >= LATE_CLAIM_FRACTION * encode_s:
             return None
         state.start_encode()
@@ -334,7 +341,7 @@ class EncodeRace:
         return lease_wait_s(
             lease.expected_s + 2 * state.costs.fetch_s(owner),
             state.leased_encode_s,
-            elapsed_s=now - state.started,
+            elapsed_s=now - state.request.started,
             encoded_s=0.0 if state.computing is None else now - state.computing_since,
         )
 
@@ -342,7 +349,7 @@ class EncodeRace:
         """Return the lease holder's features, or None if the lease, the local encode or `timeout_s` ends first."""
         state.lease_wait_until = self._now() + timeout_s
         waiting = asyncio.ensure_future(
-            self._leases.wait_for_payload(owner, state.key.packed, timeout_s, state.start_encode)
+            self._leases.wait_for_payload(owner, state.request.key.packed, timeout_s, state.start_encode)
         )
         events: set[asyncio.Future[Any]] = {waiting, state.encoded}
         try:
@@ -361,11 +368,11 @@ class EncodeRace:
 
     def _to_result(self, state: RaceState, payload: Payload | None, source: Source, node: str) -> FoundFeatures | None:
         """Wrap `payload` as a result, or return None if it is missing or the request does not accept it."""
-        if payload is None or not state.accepts(payload):
+        if payload is None or not self._accepts(payload, min_fidelity=state.request.options.min_fidelity):
             return None
         return FoundFeatures(payload, source, node)
 
     def _encode_finish_time(self, state: RaceState) -> float:
         """Return when the local encode is expected to finish, after which a peer's response is useless."""
-        begins_at = max(state.started + state.costs.fetch_wait_s(state.queue_depth), state.encode_at)
+        begins_at = max(state.fetch_until, state.encode_at)
         return begins_at + (state.costs.encode_s(state.queue_depth) or FETCH_TIMEOUT_S)

@@ -1,7 +1,8 @@
-"""The options and results of lookups."""
+"""The requests, options and results of lookups."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -9,12 +10,13 @@ import msgspec
 
 from ...compat import StrEnum
 from ...protocol.features import Features
+from ...protocol.payload import NO_ENTRY_VERSION, EntryVersion
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .encoder_queue import INTERACTIVE, Ticket
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
-    from ...protocol.keys import EncoderIdentity
+    from ...protocol.keys import EncoderIdentity, FeatureKey
     from ...protocol.payload import Payload
     from ..peers.deadline import Deadline
 
@@ -47,6 +49,31 @@ class Requester(Enum):
     """Another member, which delegated the image to this node."""
     LESSEE = "lessee"
     """A member that delegated the image together with its encode lease, or that has already tried to claim it."""
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """A request for the features of one key. `Lookup._load` sets the last three fields when it starts."""
+
+    key: FeatureKey
+    options: LookupOptions
+    image: bytes | None = None
+    allow_conversion: bool = False
+    requester: Requester = Requester.USER
+    started: float = 0.0
+    entry_version: EntryVersion = NO_ENTRY_VERSION
+    """The write stamp and creation time of features that this request computes, so that a later write wins."""
+    since: int = 0
+    """The highest stamp that this node had seen."""
+
+    @property
+    def is_bulk(self) -> bool:
+        return self.options.ticket.is_bulk
+
+    @property
+    def may_delegate(self) -> bool:
+        """Whether another member may encode the image. An image that was delegated to this node stays here."""
+        return self.requester is Requester.USER and self.options.scope is not LookupScope.LOCAL
 
 
 class FoundFeatures(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 async def test_fetch_that_gives_up_as_the_search_is_canceled_logs_nothing():
     loop, logged = asyncio.get_running_loop(), []
     loop.set_exception_handler(lambda loop, context: logged.append(context["message"]))
-    race = EncodeRace(Mock(), Mock(), Mock(), name="n0", now=loop.time)
+    race = EncodeRace(Mock(), Mock(), Mock(), accepts=Mock(), name="n0", now=loop.time)
     race._encode_finish_time = lambda state: 0.0
 
     async def give_up(state, node, timeout_s):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-from edgecache.node.lookup.results import LookupOptions
+from edgecache.node.lookup.results import LookupOptions, Request
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
@@ -322,6 +322,4 @@ async def test_reasons_are_joined_without_a_stray_period(cluster):
     lookup = (await cluster.start()).lookup
     key = FeatureKey(bytes(32), EncoderIdentity.declared("model", "1"))
     with pytest.raises(EncoderUnavailable, match="check the token; no reachable member"):
-        await lookup._delegate(
-            key, b"image", LookupOptions(None), lookup._delegator, EncoderUnavailable("check the token.", 1)
-        )
+        await lookup._delegate(Request(key, LookupOptions(None)), b"image", EncoderUnavailable("check the token.", 1))
