@@ -53,7 +53,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || 
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-arm bench-restart constraints clean
+.PHONY: help install demo test test-cloud test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-arm bench-restart constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -109,7 +109,14 @@ test-python%: $(CONDA_ENVS)/%/bin/pip
 	$(<D)/$(INSTALL) --editable '.[dev]'
 	$(<D)/python -m pytest $(PARALLEL) $(ARGS)
 
-soak: $(VENV)/ready  ## run the slow fault-injection tests (SEEDS=N)
+MINIO_SERVER := $(abspath $(CONDA_ENVS)/minio/bin/minio)
+$(MINIO_SERVER):
+	$(CONDA) create --quiet --yes --prefix $(abspath $(CONDA_ENVS)/minio) --override-channels --channel conda-forge minio-server
+
+test-cloud: $(VENV)/ready $(MINIO_SERVER)  ## test sites that share a bucket on conda-forge's MinIO (needs micromamba)
+	MINIO=$(MINIO_SERVER) $(BIN)/python -m pytest -m 'soak or not soak' tests/system/test_sites.py $(ARGS)
+
+soak: $(VENV)/ready test-cloud  ## run the slow fault-injection tests and test-cloud (SEEDS=N)
 	$(BIN)/python -m pytest -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
 	$(BIN)/edgecache-sim soak --seeds $(SEEDS)
 
