@@ -9,9 +9,12 @@ import logging
 import os
 import signal
 import sys
+from collections import Counter
 
 import pytest
 from hypothesis import settings
+
+from tests import prerequisites
 
 # Tests may import these runtimes before `edgecache.encoder` has opted out.
 os.environ.update(ORT_DISABLE_TELEMETRY="1", OPENVINO_TELEMETRY_OPTOUT="1", HF_HUB_DISABLE_TELEMETRY="1")
@@ -59,6 +62,31 @@ def _clean_up_after_file():
         del loggers[name]
     gc.collect()
     gc.freeze()  # What survives is mostly modules that were imported late.
+
+
+@pytest.fixture(scope="session")
+def dinov2_small():
+    """Download the preset from the Hub unless it is cached, so that no timeout in a test includes the download."""
+    from edgecache.encoder.load import load
+    from edgecache.protocol.errors import EncoderUnavailable
+
+    try:
+        load("dinov2-small")
+    except EncoderUnavailable as error:
+        prerequisites.report_missing("hub", str(error))
+
+
+def pytest_sessionstart(session):
+    if not hasattr(session.config, "workerinput"):
+        prerequisites.check_installation()
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Say which prerequisites were missing, since a count of skipped tests is easy to overlook."""
+    reasons = Counter(str(report.longrepr[-1]) for report in terminalreporter.stats.get("skipped", ()))
+    for text, count in reasons.items():
+        if reason := text.partition(prerequisites.SKIP_PREFIX)[2]:
+            terminalreporter.write_line(f"Skipped {count} of the tests: {reason}", yellow=True)
 
 
 def pytest_collection():

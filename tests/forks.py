@@ -20,6 +20,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.fork_server import STARTUP_VARIABLES
+
 SERVER = Path(__file__).with_name("fork_server.py")
 
 # Stands in for the interpreter: it hands its job to the server and exits with the fork's status.
@@ -60,6 +62,11 @@ class ForkServer:
     def __init__(self, *modules: str) -> None:
         self._modules = modules
         self._environment = dict(os.environ)  # Before any test has patched it.
+
+    @property
+    def startup_variables(self) -> dict[str, str]:
+        """The variables that a caller's environment must include. Otherwise, `python` starts a new interpreter."""
+        return {name: value for name, value in self._environment.items() if name.startswith(STARTUP_VARIABLES)}
 
     @functools.cached_property
     def python(self) -> str:

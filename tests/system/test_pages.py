@@ -23,20 +23,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache import SyncClient
-from edgecache.encoder.load import load
 from edgecache.node.daemon.private_node.lock import displace_private_node
 from safetensors.numpy import save_file
 
-from tests.system import warm
+from tests import forks
+from tests.system import page_programs
 from tests.system.nodes import Nodes
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 URL = "http://127.0.0.1:7440"
 PRESET = "dinov2-small"
+FORKS = forks.ForkServer(*page_programs.MODULES)
 
 # Prefixes of commands that are skipped. For edgecache-node, edgecache-sim and edgecache-encoder only the arguments
-# are checked, and for `python -m` only that the module exists (warm.py).
+# are checked, and for `python -m` only that the module exists (page_programs.py).
 NOT_RUN = {
     r"(pip|pipx|uv|git|python3 -m venv)\b": "changes what is installed",
     r"(sudo|ssh|scp|journalctl|systemctl)\b": "is for a device",
@@ -101,26 +102,21 @@ class Running:
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def running(tmp_path_factory: pytest.TempPathFactory, dinov2_small: None) -> Iterator[Running]:
     if shutil.which("curl") is None or shutil.which("bash") is None:
         pytest.skip("the pages are for bash and curl")
     directory = tmp_path_factory.mktemp("pages")
-    nodes, path, programs = Nodes(directory, is_forked=True), directory / "programs", directory / "bin"
+    nodes, programs = Nodes(directory, is_forked=True), directory / "bin"
     programs.mkdir()
-    warm.install(programs, path)
-    load(PRESET)  # Download outside the pages' timeouts.
     defaults = ("--no-mdns", "--cluster", "default", "--disk", "64MiB")
-    with subprocess.Popen([sys.executable, warm.__file__, str(path)], stdout=subprocess.PIPE) as process:
-        try:
-            first = nodes.start("--name", "camera-1", *defaults, "--encoder", PRESET)
-            nodes.start("--name", "camera-2", *defaults, "--no-encoder", "--seed", first.peer)
-            first.until_loaded()
-            assert process.stdout is not None
-            process.stdout.readline()
-            yield Running(nodes, programs)
-        finally:
-            process.kill()
-            nodes.kill_all()
+    try:
+        first = nodes.start("--name", "camera-1", *defaults, "--encoder", PRESET)
+        nodes.start("--name", "camera-2", *defaults, "--no-encoder", "--seed", first.peer)
+        page_programs.install(programs, FORKS.python)
+        first.until_loaded()
+        yield Running(nodes, programs)
+    finally:
+        nodes.kill_all()
 
 
 @pytest.fixture
@@ -248,8 +244,8 @@ ended() { local status=$?; printf '\\036%s\\036' "$failed"; return $status; }
 
 def _run(command: list[str], running: Running, folder: Path) -> str:
     """Run `command` and return its output, with the node's URL replaced by the documented one."""
-    environment = {"PATH": f"{running.programs}:{os.environ['PATH']}", "HOME": str(folder), "LANG": "C.UTF-8"}
-    environment |= {warm.URL_VARIABLE: running.url, "EDGECACHE_AUTOSTART": "0"}
+    environment = {"PATH": f"{running.programs}:{os.environ['PATH']}", "HOME": str(folder), **FORKS.startup_variables}
+    environment |= {page_programs.URL_VARIABLE: running.url, "EDGECACHE_AUTOSTART": "0"}
     result = subprocess.run(
         [word.replace(URL, running.url) for word in command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         stdin=subprocess.DEVNULL, text=True, cwd=folder, env=environment, timeout=60, check=False,
