@@ -53,7 +53,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || 
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-cloud test-fast test-install test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-arm bench-restart constraints clean
+.PHONY: help install demo test test-cloud test-fast test-install test-pythons test-vllm coverage soak soak-memory agreement lint lint-platforms format bench bench-arm bench-restart constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -89,6 +89,10 @@ test: $(VENV)/ready  ## run the tests on all cores
 
 test-fast: $(VENV)/ready  ## run the tests of the protocol, the node's core logic and simulated clusters
 	$(BIN)/python -m pytest --numprocesses auto $(FAST_TESTS) $(ARGS)
+
+# Tracing slows the tests down, so they get a longer timeout. Nodes and commands in other processes are not measured.
+coverage: $(VENV)/ready  ## run the tests and report the lines and branches that they miss
+	$(BIN)/python -m pytest $(PARALLEL) --timeout 600 --cov --cov-report term --cov-report html $(ARGS)
 
 lint-platforms: $(VENV)/ready | .venv/mypy/edgecache  ## type-check everything for macOS and the client for Windows
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin

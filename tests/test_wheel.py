@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.prerequisites import report_missing
 from tests.system.nodes import photo
 
 ROOT = Path(__file__).parent.parent
@@ -79,7 +80,7 @@ def repository() -> str:
     """The URL from which pip installs this commit."""
     # pip makes a partial clone. From a shallow repository, git 2.39 then starts fetches without end.
     if git("rev-parse", "--is-shallow-repository") != ["false"]:
-        pytest.skip("needs git and a full clone")
+        report_missing("history", "Installing from a git URL needs git and a full clone.")
     return f"git+file://{ROOT}"
 
 

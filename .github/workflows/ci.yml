@@ -23,6 +23,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"   # the version that constraints.txt applies to
-          cache: pip
-          cache-dependency-path: constraints.txt
-      - run: .ci/run
+      # Only root can create the network namespaces in which devices find each other.
+      - run: sudo --preserve-env --set-home env "PATH=$PATH" .ci/run
+        env:
+          TESTS_REQUIRE: browser,extensions,hub,namespaces

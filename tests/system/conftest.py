@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests import forks
+from tests.prerequisites import report_missing
 from tests.system.lan import Lan
 from tests.system.nodes import Nodes
 
@@ -30,15 +31,16 @@ def high_priority() -> Iterator[None]:
 @pytest.fixture
 def lan() -> Iterator[Lan]:
     if not sys.platform.startswith("linux") or shutil.which("ip") is None:
-        pytest.skip("network namespaces need Linux and the command ip")
+        report_missing("namespaces", "Network namespaces need Linux and the command ip.")
     if os.geteuid() != 0:
-        pytest.skip("making network namespaces needs root")
+        report_missing("namespaces", "Only root can create network namespaces.")
     lan = Lan()
     try:
         try:
             lan.add_switch()
         except subprocess.CalledProcessError as error:
-            pytest.skip(f"no network namespaces here: {error.stderr.decode(errors='replace').strip()}")
+            cause = error.stderr.decode(errors="replace").strip()
+            report_missing("namespaces", f"This machine cannot create network namespaces: {cause}")
         yield lan
     finally:
         lan.remove()

@@ -16,7 +16,9 @@ DEMO = "edgecache.client.cli.demo"
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
-def test_demo_finds_every_photo_on_every_node(tmp_path: Path, is_offline: bool) -> None:
+def test_demo_finds_every_photo_on_every_node(request: pytest.FixtureRequest, tmp_path: Path, is_offline: bool) -> None:
+    if not is_offline:
+        request.getfixturevalue("dinov2_small")
     offline = {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "empty")} if is_offline else {}
     for number in range(2):
         (tmp_path / f"photo-{number}.jpg").write_bytes(photo(number))

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from edgecache import SyncClient
 
+from tests.prerequisites import report_missing
 from tests.system.nodes import until
 from tests.system.test_released import RELEASES
 
@@ -39,7 +40,7 @@ def extract_release(release, tmp_path):
         ["git", "archive", release], cwd=Path(__file__).parents[2], capture_output=True, check=False
     )
     if archive.returncode:
-        pytest.skip(f"{release} is not in the git history")
+        report_missing("history", f"{release} is not in the git history. Run git fetch --unshallow.")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
         tar.extractall(tmp_path / "release" / "edgecache")

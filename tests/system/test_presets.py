@@ -40,7 +40,7 @@ def embed(node, model, *inputs):
     return np.array([item["embedding"] for item in response.json()["data"]])
 
 
-def test_nodes_share_dinov2_features_even_if_a_download_fails(nodes, tmp_path):
+def test_nodes_share_dinov2_features_even_if_a_download_fails(dinov2_small, nodes, tmp_path):
     first, second = start_pair(nodes, "dinov2-small")
     image = (PHOTOS / "coffee.jpg").read_bytes()
     features = first.request("POST", "/v1/features", image).array()

@@ -5,16 +5,13 @@ import re
 import shlex
 from pathlib import Path
 
-from edgecache.encoder.load import load
-
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/python.md"
 
 
-def test_tutorial_prints_what_it_shows(nodes, monkeypatch):
+def test_tutorial_prints_what_it_shows(dinov2_small, nodes, monkeypatch):
     text = PAGE.read_text()
     flags = shlex.split(re.search(r"^edgecache-node (.*)", text, re.M)[1])
-    load(flags[flags.index("--encoder") + 1])  # Download outside the client's timeout.
     monkeypatch.setenv("EDGECACHE_URL", nodes.start(*flags, "--no-mdns").url)
     monkeypatch.chdir(ROOT)
     # doctest would take a closing fence for output.

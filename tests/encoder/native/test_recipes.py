@@ -18,6 +18,7 @@ from edgecache.encoder.presets import PRESETS
 from edgecache.protocol.errors import EncoderUnavailable
 
 from tests.encoder.native.models import noise
+from tests.prerequisites import report_missing
 
 PHOTOS = sorted((Path(__file__).parents[3] / "docs" / "photos").glob("*.jpg"))
 
@@ -38,7 +39,7 @@ def test_recipes_are_accurate_and_reproducible(name, holds_int16, digest, tmp_pa
     try:
         directory = fetch_preset(preset)
     except EncoderUnavailable as error:
-        pytest.skip(str(error))
+        report_missing("hub", str(error))
     images = [decode_image(path.read_bytes(), preset.preprocessing.side_min) for path in PHOTOS]
     pixels = np.stack([preprocess_image(image, preset.preprocessing) for image in images])
     with torch.inference_mode():
