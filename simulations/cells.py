@@ -93,15 +93,20 @@ class NumberParser:
         return int(number)
 
     def parse_size(self, text: str, column: str, maximum: int) -> int:
-        """Parse an integer from 1 to `maximum`. Raises a `ValueError` that names `column` otherwise."""
+        """Parse an integer up to `maximum`. Raises a `ValueError` that names `column` otherwise.
+
+        Logs write an unknown size as 0, "-" or nothing, and all of these give 0.
+        """
+        if text.strip() in ("", "-"):
+            return 0
         try:
             size = self.parse_int(text)
         except AmbiguousValue as error:
             raise ValueError(f"{column} {error}") from None
         except ValueError:
-            size = 0
-        if not 1 <= size <= maximum:
-            raise ValueError(f"{column} {text[:80]!r} is not an integer from 1 to {maximum}")
+            size = -1
+        if not 0 <= size <= maximum:
+            raise ValueError(f"{column} {text[:80]!r} is not an integer from 0 to {maximum}")
         return size
 
     def _parse_with_separators(self, text: str) -> float:

@@ -63,4 +63,4 @@ def parse_access_log(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tu
             skipped["not an image URL"] += 1
         else:
             size = match["bytes"] if match["status"] == "200" else ""
-            yield number, (match["time"], match["device"], match["url"], "" if size in ("0", "-") else size)
+            yield number, (match["time"], match["device"], match["url"], size)

@@ -18,6 +18,9 @@ from .workloads.catalog import create_workload
 from .workloads.log import read_log
 from .workloads.requests import HOUR_S, Requests
 
+MANY_DEVICES = 100
+"""A log with this many devices more likely lists the addresses of visitors."""
+
 
 def fit_to_log(scenario: Scenario) -> Scenario:
     """Return `scenario` with the devices, duration and model of its log, if it has one. Explicit settings win.
@@ -93,6 +96,11 @@ def load_requests(scenario: Scenario) -> Requests:
         names = [f"{first} +{len(others)}" if others else first for first, *others in groups]
     elif len(names) < devices:
         warnings.append(f"the log has only {len(names):,} of the {devices:,} devices; the others just store replicas")
+    elif devices >= MANY_DEVICES and "devices" not in scenario.explicit:
+        warnings.append(
+            f"each of the log's {devices:,} clients became a device; if they are a web server's visitors, "
+            "pass the number of devices that would serve them, as in --devices 4"
+        )
     entry_sizes = _choose_entry_sizes(scenario, log, warnings)
     if models.is_size(scenario.model) and "encode_ms" not in scenario.device_numbers:
         warnings.append(f"the inference time is unknown, so that of {scenario.timed_model} applies; pass --encode-ms")

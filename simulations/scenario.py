@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -226,9 +227,9 @@ def apply_overrides(scenario: Scenario, overrides: Mapping[str, Any]) -> Scenari
     for key, value in sorted(overrides.items(), key=lambda change: change[0] != "workload"):
         if key == "workload" and isinstance(value, Mapping):
             parameters = {name: setting for name, setting in value.items() if name != "kind"}
-            parsed["workload"] = _parse_name("workload.kind", value.get("kind", scenario.workload))
+            parsed["workload"] = _parse_workload("workload.kind", value.get("kind", scenario.workload))
         elif key == "workload":
-            parsed["workload"], parameters = _parse_name(key, value), {}
+            parsed["workload"], parameters = _parse_workload(key, value), {}
         elif key == "device":
             table = value if isinstance(value, Mapping) else {"kind": value}
             parsed["device"] = _parse_name(key, table.get("kind", scenario.device))
@@ -269,6 +270,13 @@ def _parse_name(key: str, value: object) -> str:
     if not isinstance(value, str) or not value:
         raise InvalidValue(f"{key} = {value!r}: expected a name")
     return value
+
+
+def _parse_workload(key: str, value: object) -> str:
+    """Parse a workload's name or a log's path. A bare name such as `access_log` is a path if that file exists."""
+    name = _parse_name(key, value)
+    is_bare_file = name not in WORKLOADS and not is_path(name) and os.path.isfile(name)
+    return f"./{name}" if is_bare_file else name
 
 
 def _parse_helper(key: str, value: object) -> str:

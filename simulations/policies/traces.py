@@ -54,7 +54,7 @@ def _read_u64(name: str, path: Path) -> Trace:
 
 
 def _read_table(name: str, path: Path) -> Trace:
-    """Read a tabular trace and sort it by time. Each key gets its number and size from its first occurrence.
+    """Read a tabular trace and sort it by time. Each key gets the first size given for it, or else the mean.
 
     The same key is a separate entry for each encoder. The `entry_bytes` of a node's log take precedence over `size`.
     """
@@ -63,29 +63,28 @@ def _read_table(name: str, path: Path) -> Trace:
     ids_by_encoder: defaultdict[int, dict[str, int]] = defaultdict(dict)
     keys: list[int] = []
     sizes: list[int] = []
-    times, has_sizes = array("d"), False
+    times = array("d")
     entry_sizes, key_encoders = array("q"), array("q")
     for line, (timestamp, key, size, encoder, version, entry_size) in table.rows():
         encoder_number = encoders.record(encoder, version)
         key_ids = ids_by_encoder[encoder_number]
         try:
             times.append(table.times.parse(timestamp))
-            if not keys:
-                has_sizes = bool(size)
             if (key_id := key_ids.get(key)) is None:
                 key_id = key_ids[key] = key_ids.setdefault(_parse_key(key), len(sizes))
                 if key_id == len(sizes):
-                    sizes.append(table.numbers.parse_size(size, "size", SIZE_MAX) if has_sizes else 1)
+                    sizes.append(0)
                     entry_sizes.append(0)
                     key_encoders.append(encoder_number)
+            if size and not sizes[key_id]:
+                sizes[key_id] = table.numbers.parse_size(size, "size", SIZE_MAX)
             if entry_size and not entry_sizes[key_id]:
                 entry_sizes[key_id] = table.numbers.parse_size(entry_size, "entry_bytes", SIZE_MAX)
         except ValueError as error:
             raise InvalidValue(f"{path}, line {line}: {error}") from None
         keys.append(key_id)
-    if any(entry_sizes):
-        known = fill_from_encoder(np.array(entry_sizes), np.array(key_encoders))
-        sizes = np.where(known > 0, known, round(known[known > 0].mean())).tolist()
+    known = fill_from_encoder(np.array(entry_sizes), np.array(key_encoders)) if any(entry_sizes) else np.array(sizes)
+    sizes = np.where(known > 0, known, round(known[known > 0].mean()) if known.any() else 1).tolist()
     order = np.argsort(np.array(times, np.float64), kind="stable")
     has_cache_keys = table.header_names[1] == "key" and len(ids_by_encoder) == 1  # Unlike images, these need no model.
     warnings = table.warnings() + ([] if has_cache_keys else encoders.warnings(has_sizes=any(entry_sizes)))

@@ -61,10 +61,10 @@ def read_log(path: Path) -> Requests:
                 entry_sizes.append(0)
                 image_encoders.append(encoder_number)
             if size and not sizes[image]:
-                sizes[image] = table.numbers.parse_size(size, "bytes", IMAGE_BYTES_MAX) if size.strip() else 0
+                sizes[image] = table.numbers.parse_size(size, "bytes", IMAGE_BYTES_MAX)
             # Only the row of a call's miss includes the memory of its image's secret, and it may not come first.
             is_call = is_calls_version(encoder, version or encoder)
-            if (is_call or not entry_sizes[image]) and entry_size.strip():
+            if (is_call or not entry_sizes[image]) and entry_size:
                 nbytes = table.numbers.parse_size(entry_size, "entry_bytes", PAYLOAD_BYTES_MAX)
                 entry_sizes[image] = max(entry_sizes[image], nbytes)
         except ValueError as error:

@@ -74,3 +74,17 @@ def test_every_command_reports_deviations(command: str, tmp_path: Path, capsys: 
     for text in ("dropped 2 of 3 requests", "merged the log's 3 devices into 1", "best possible", "rpi5, estimated"):
         assert text in output
     assert output.splitlines()[-1].startswith("The log is too short for a verdict: it gave 1 of the 1,000")
+
+
+def test_published_log_needs_no_extension_or_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("apache_logs", "retail"):
+        Path(name).write_text("time,device,image,bytes,entry_bytes\n0,a,x,0,-\n1,a,y,-,0\n2,a,x,500,\n")
+    assert load_requests(fitted(Path("apache_logs"))).sizes.tolist() == [500, 0]
+    assert not fitted(Path("retail")).is_log
+
+
+def test_hundreds_of_addresses_suggest_fewer_devices(tmp_path: Path) -> None:
+    log = write_log(tmp_path, 200, 1)
+    assert "--devices 4" in load_requests(fitted(log)).warnings[0]
+    assert load_requests(fitted(log, devices=200)).warnings == [NO_SIZES]

@@ -58,6 +58,11 @@ def test_trace_is_read_in_every_export_format(tmp_path: Path, text: str) -> None
     assert traces.read(write_trace(tmp_path / "street.CSV", text)) == Trace("street", [0, 1, 0], [100, 7])
 
 
+def test_unknown_size_comes_from_another_row_or_the_mean(tmp_path: Path) -> None:
+    trace = traces.read(write_trace(tmp_path / "street.csv", "0,a,-\n1,b,0\n2,c,30\n3,a,10\n4,d\n"))
+    assert trace.sizes == [10, 20, 30, 20]
+
+
 def test_entry_size_defaults_to_one(tmp_path: Path) -> None:
     assert traces.read(write_trace(tmp_path / "street.csv", "0,a\n1,b\n")).sizes == [1, 1]
 
@@ -65,15 +70,13 @@ def test_entry_size_defaults_to_one(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("2,c", "size '' is not an integer from 1 to 1000000000000000"),
         ("2,c,3,4", "'2,c,3,4' is not time,key[,size]"),
         ("noon,c,3", "time 'noon' is not a number"),
         ("nan,c,3", "time 'nan' is not a number"),
         ("2,,3", "missing key"),
-        ("2,c,0", "size '0' is not an integer from 1 to 1000000000000000"),
-        ("2,c,-1", "size '-1' is not an integer from 1 to 1000000000000000"),
-        ("2,c,1000000000000001", "size '1000000000000001' is not an integer from 1 to 1000000000000000"),
-        ("2,c,many", "size 'many' is not an integer from 1 to 1000000000000000"),
+        ("2,c,-1", "size '-1' is not an integer from 0 to 1000000000000000"),
+        ("2,c,1000000000000001", "size '1000000000000001' is not an integer from 0 to 1000000000000000"),
+        ("2,c,many", "size 'many' is not an integer from 0 to 1000000000000000"),
     ],
 )
 def test_malformed_line_is_reported(tmp_path: Path, line: str, reason: str) -> None:

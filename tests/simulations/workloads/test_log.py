@@ -142,9 +142,8 @@ def test_header_selects_columns(tmp_path: Path) -> None:
         (f"1,,{A}\n", "line 1: missing device"),
         (f"1,cam,{A}\n2,cam,{'x' * 200_000}\n", "line 2: field larger than field limit"),
         ("1,cam,cafe\n", "line 1: digest 'cafe' is not 64 hexadecimal digits"),
-        (f"1,cam,{A},-3\n", "line 1: bytes '-3' is not an integer from 1 to 9999999999"),
-        (f"1,cam,{A},0\n", "line 1: bytes '0' is not an integer from 1 to 9999999999"),
-        (f"1,cam,{A},{10**10}\n", "line 1: bytes '10000000000' is not an integer from 1 to 9999999999"),
+        (f"1,cam,{A},-3\n", "line 1: bytes '-3' is not an integer from 0 to 9999999999"),
+        (f"1,cam,{A},{10**10}\n", "line 1: bytes '10000000000' is not an integer from 0 to 9999999999"),
         ("", "the file contains no requests"),
         ("time,device,digest\n", "the file contains no requests"),
         (
