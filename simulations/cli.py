@@ -29,7 +29,9 @@ from .parser import build_parser as _build_parser
 from .policies import policies, policies_report, traces
 from .replay import fit_to_log, load_requests
 from .results import comparison, plan, plots, report, sweep, sweep_plots
+from .results.assumptions import describe_assumptions
 from .results.conclusion import describe_short_log
+from .results.measure import best_hit_rates, describe_scenario
 from .scenario import SEED_MAX, Scenario, apply_overrides, load_scenario
 from .world import InvariantViolation
 
@@ -147,7 +149,7 @@ def run_cluster(arguments: argparse.Namespace) -> int:
     else:
         raise InvalidValue("expected --scenario NAME, or --workload FILE for a request log")
     scenario = fit_to_log(scenario)
-    _announce(scenario, quiet=arguments.quiet)
+    _announce(scenario, "The simulation", arguments.jobs, quiet=arguments.quiet)
     with outputs.progress_bar("simulating", quiet=arguments.quiet) as progress:
         records = comparison.run_setups(scenario, progress.update, arguments.jobs)
     result = comparison.summarize(scenario, records)
@@ -161,7 +163,8 @@ def run_cluster(arguments: argparse.Namespace) -> int:
 
 def _collect_overrides(arguments: argparse.Namespace, *extra: str) -> dict[str, Any]:
     """Return the scenario settings that were given as flags: those that `cluster` and `plan` share, and `extra`."""
-    names = ("workload", "device", "devices", "model", "link", "hours", "seed", "policy", *extra)
+    names: tuple[str, ...] = ("workload", "device", "devices", "model", "link", "hours", "seed", "policy", "disk")
+    names += ("sites", "library", "cloud_ms", *extra)
     overrides = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.encode_ms is not None:
         kind = {} if arguments.device is None else {"kind": arguments.device}
@@ -169,23 +172,30 @@ def _collect_overrides(arguments: argparse.Namespace, *extra: str) -> dict[str, 
     return overrides
 
 
-def _announce(scenario: Scenario, *, quiet: bool) -> None:
-    """Say how a log was interpreted, so that a mistake shows before a long run rather than after it."""
-    if scenario.is_log and not quiet:
-        requests = load_requests(scenario)
+def _announce(scenario: Scenario, work: str, jobs: int | None, *, quiet: bool) -> None:
+    """Say how a log was interpreted and what to expect, so that a mistake shows before a long run."""
+    if quiet:
+        return
+    requests = load_requests(scenario)
+    if scenario.is_log:
         extent = f"{report.format_count('devices', scenario.devices)} over {report.format_duration(scenario.hours)}"
         message = "; ".join([f"Replaying {len(requests):,} requests on {extent}", *requests.warnings])
         echo(wrap_for(sys.stderr, message), file=sys.stderr)
+    if sys.stderr.isatty() and len(requests):
+        bounds = best_hit_rates(requests)["best_hit_rate_by_setup"]
+        preview = report.format_preview(bounds, comparison.estimate_elapsed_s(scenario, len(requests), jobs), work)
+        echo(wrap_for(sys.stderr, preview), end="\n\n", file=sys.stderr, flush=True)
 
 
 def _list_assumptions(scenarios: Sequence[Scenario]) -> list[str]:
-    """Return the distinct device figures and log warnings of a sweep."""
-    lines = [
+    """Return the assumptions, distinct device figures and log warnings of a sweep."""
+    lines = [describe_assumptions([*map(describe_scenario, scenarios)])]
+    lines += [
         report.format_figures(profile.name, profile.describe(scenario.timed_model), has_disk=bool(scenario.disk_bytes))
         for scenario in scenarios
         for profile in (scenario.profile, scenario.profile_of(scenario.nodes - 1))
     ]
-    replays = {(each.workload, each.devices, each.hours): each for each in scenarios if each.is_log}
+    replays = {(each.workload, each.devices, each.hours, each.library): each for each in scenarios if each.is_log}
     for scenario in replays.values():
         lines += [f"Warning: {scenario.workload}: {warning}" for warning in load_requests(scenario).warnings]
     return [escape_controls(line) for line in dict.fromkeys(lines)]
@@ -224,7 +234,7 @@ def run_plan(arguments: argparse.Namespace) -> int:
     scenario = fit_to_log(apply_overrides(Scenario(name="plan", hours=PLAN_HOURS), _collect_overrides(arguments)))
     if (last_seed := scenario.seed + arguments.seeds - 1) > SEED_MAX:
         raise InvalidValue(f"the last seed would be {last_seed}; the limit is {SEED_MAX}. Lower --seed or --seeds.")
-    _announce(scenario, quiet=arguments.quiet)
+    _announce(scenario, "Each configuration that the search tries", 1, quiet=arguments.quiet)
     with outputs.progress_bar("searching", quiet=arguments.quiet) as progress:
         result = plan.plan(scenario, arguments.p95_ms, arguments.seeds, progress.update)
     with outputs.progress_bar("comparing", quiet=arguments.quiet) as progress:

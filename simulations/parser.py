@@ -69,6 +69,11 @@ def _add_scenario_options(parser: argparse.ArgumentParser, *, devices: str, hour
     add("--encode-ms", type=float, metavar="MS", help="inference time on your device, from `edgecache-encoder bench`")
     add("--link", metavar="NAME", help=f"network between devices: {', '.join(LINKS)} (default: wifi)")
     add("--policy", metavar="NAME", help="eviction policy (default: same as edgecache-node)")
+    add("--disk", metavar="SIZE", help="cache disk per device, or 0 (default: 4GiB for a log, otherwise none)")
+    add = parser.add_argument_group("cloud").add_argument
+    add("--sites", type=int, metavar="N", help="sites that share the bucket (default: those in the log, or 1)")
+    add("--library", metavar="P%|FILE", help="prefill the bucket with a share of the catalog or a list of images")
+    add("--cloud-ms", type=float, metavar="MS", help="latency of a small request to the bucket (default: 170 over wan)")
     return workload, hardware
 
 
@@ -86,7 +91,7 @@ def _add_cluster(commands: Commands) -> None:
         "cluster",
         "compare no cache, a local cache per device, a cluster, and a cluster with a cloud tier",
         "--workload access.csv --encode-ms 120",
-        "--scenario retail --hours 1 --plot retail.png",
+        "--scenario retail --sites 20 --hours 1 --plot retail.png",
     )
     parser.epilog = (
         f"Scenarios, which bring their own defaults:\n{scenarios}\n\n"

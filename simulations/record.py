@@ -41,6 +41,8 @@ class Meter:
     """Object store charges."""
     helper_encodes: int = 0
     """How many of `encodes` ran on the helper device."""
+    stored_bytes: int = 0
+    """The size of the objects that the site added to the bucket."""
 
     def since(self, before: Meter) -> Meter:
         """Return the usage since the earlier reading `before`."""

@@ -1,4 +1,4 @@
-"""Turns a scenario into requests. A log determines the devices, duration and model unless the user sets them."""
+"""Turns a scenario into requests. A log determines the sites, devices, duration and model unless the user sets them."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from ..node.daemon.user_settings.config import DEFAULT_DISK_BYTES_MAX
 from ..protocol.errors import InvalidValue
 from .entry_sizes import round_to_classes
+from .library import add_library
 from .machines import models
-from .scenario import DEVICES_MAX, HOURS_MAX, SCENARIOS, Scenario
+from .scenario import DEVICES_MAX, HOURS_MAX, SCENARIOS, SITES_MAX, Scenario
+from .sites import generate_sites, select_first_site
 from .workloads.catalog import create_workload
 from .workloads.log import read_log
 from .workloads.requests import HOUR_S, Requests
@@ -23,14 +26,24 @@ MANY_DEVICES = 100
 
 
 def fit_to_log(scenario: Scenario) -> Scenario:
-    """Return `scenario` with the devices, duration and model of its log, if it has one. Explicit settings win.
+    """Return `scenario` with the defaults that follow from its log, if it has one. Explicit settings win.
 
-    Raises `InvalidValue` if the log is unreadable or exceeds a limit.
+    These are the sites, devices, duration and model of the log, and a real node's disk. A shared bucket turns on the
+    cloud tier. Raises `InvalidValue` if the log is unreadable or exceeds a limit.
     """
-    if not scenario.is_log:
-        return scenario
+    if scenario.is_log:
+        scenario = _adopt_log(scenario)
+    if scenario.shares_bucket and "cloud" not in scenario.explicit:
+        return replace(scenario, cloud=True)
+    return scenario
+
+
+def _adopt_log(scenario: Scenario) -> Scenario:
     path = Path(scenario.workload)
-    log = _load_log(path)
+    scenario = replace(scenario, sites=_choose_sites(scenario, _load_log(path)))
+    if "disk" not in scenario.explicit:
+        scenario = replace(scenario, disk_bytes=scenario.disk_bytes or DEFAULT_DISK_BYTES_MAX)
+    log = select_first_site(_load_log(path), scenario.sites)
     devices = scenario.devices if "devices" in scenario.explicit else len(log.device_names)
     hours = (math.floor(log.times[-1]) + 1) / HOUR_S
     if "hours" in scenario.explicit:
@@ -46,6 +59,21 @@ def fit_to_log(scenario: Scenario) -> Scenario:
     sizes = _choose_entry_sizes(scenario, log, [])
     scenario.check_capacities(models.get_model(scenario.model).payload_bytes if sizes is None else int(sizes.min()))
     return scenario
+
+
+def _choose_sites(scenario: Scenario, log: Requests) -> int:
+    """Return how many of the log's sites take part. Raises `InvalidValue` if it has too few or too many."""
+    logged = len(log.site_names)
+    if scenario.sites > logged:
+        raise InvalidValue(
+            f"sites = {scenario.sites}: {scenario.workload} has only {logged:,}. "
+            "Add the other sites' requests to it, with a site column."
+        )
+    if "sites" in scenario.explicit:
+        return scenario.sites
+    if logged > SITES_MAX:
+        raise InvalidValue(f"{scenario.workload} has {logged:,} sites; the limit is {SITES_MAX:,}. Set --sites N.")
+    return logged
 
 
 def _choose_model(scenario: Scenario, log: Requests) -> str:
@@ -82,10 +110,19 @@ def _choose_entry_sizes(scenario: Scenario, log: Requests, warnings: list[str]) 
 
 def load_requests(scenario: Scenario) -> Requests:
     """Generate the scenario's requests, or read them from its log with a warning for each deviation from the file."""
-    if not scenario.is_log:
-        generator = create_workload(scenario.workload, scenario.parameters)
-        return generator.requests(scenario.devices, scenario.hours, np.random.default_rng([scenario.seed, 1]))
-    log = _load_log(Path(scenario.workload))
+    if scenario.is_log:
+        requests = _read_requests(scenario)
+    else:
+        workload = create_workload(scenario.workload, scenario.parameters)
+        requests = generate_sites(workload, scenario.sites, scenario.devices, scenario.hours, scenario.seed)
+    if not scenario.library:
+        return requests
+    catalog = np.unique(requests.ids) if scenario.is_log else workload.catalog_ids()
+    return add_library(requests, scenario.library, catalog, scenario.seed)
+
+
+def _read_requests(scenario: Scenario) -> Requests:
+    log = select_first_site(_load_log(Path(scenario.workload)), scenario.sites)
     names, devices, warnings = log.device_names, scenario.devices, list(log.warnings)
     kept = int(np.searchsorted(log.times, scenario.hours * HOUR_S))
     if kept < len(log):

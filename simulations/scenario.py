@@ -16,18 +16,21 @@ from ..node.discovery.membership import MEMBERS_MAX
 from ..node.eviction.policies import DEFAULT_POLICY, POLICIES
 from ..protocol.errors import InvalidValue
 from .faults import FAULTS
+from .library import parse_share
 from .machines.devices import DEVICES, DeviceProfile, apply_measurements, get_device_profile
 from .machines.links import get_link
 from .machines.modeled import ENTRY_OVERHEAD_BYTES
 from .machines.models import DEFAULT_MODEL, get_model
 from .tables import is_path
-from .workloads.catalog import WORKLOADS, create_workload
+from .workloads.catalog import WITH_CATALOG, WORKLOADS, create_workload
 from .workloads.log import IMAGE_BYTES_MAX
 
 DEVICES_MAX = MEMBERS_MAX
 SEED_MAX = 2**53 - 1  # The largest integer that JSON and table readers represent exactly.
 SIZE_MAX = 2**50  # The largest memory or disk capacity, in bytes.
 REPLICAS_MAX = 16
+SITES_MAX = 10_000
+CLOUD_MS_MAX = 60_000
 HOURS_MAX = 24.0 * 366
 _MIB = 1024**2
 
@@ -63,7 +66,7 @@ class Scenario:
     memory_bytes: int = 0
     """The memory tier's capacity per device. 0 selects the profile's default."""
     disk_bytes: int = 0
-    """The disk tier's capacity per device. 0 disables the tier."""
+    """The disk tier's capacity per device. 0 disables the tier, but a log needs an explicit 0 for that."""
     policy: str = DEFAULT_POLICY
     replicas: int = 2
     image_bytes: int = 120_000
@@ -73,6 +76,12 @@ class Scenario:
     """Whether the nodes never meet, which leaves each device with a local cache."""
     explicit: frozenset[str] = field(default=frozenset(), compare=False)
     """The settings that came from a file or a flag. A log does not override these."""
+    sites: int = 1
+    """The number of sites that share the bucket, including the simulated one."""
+    library: str = ""
+    """What the bucket holds at the start: a share of the catalog such as "30%", or the path of a list of images."""
+    cloud_ms: float | None = None
+    """The mean latency of a small request from the site to the bucket. None selects Amazon S3 behind the uplink."""
 
     def validate(self) -> Scenario:
         """Validate the scenario and return it. Raises `InvalidValue` for the first invalid setting."""
@@ -99,6 +108,7 @@ class Scenario:
         else:
             create_workload(self.workload, self.parameters)
         _check_range("devices", self.devices, 1, DEVICES_MAX - bool(self.helper))
+        self._check_cloud()
         _check_range("replicas", self.replicas, 1, REPLICAS_MAX)
         _check_range("image_bytes", self.image_bytes, 1, IMAGE_BYTES_MAX)
         _check_range("seed", self.seed, 0, SEED_MAX)
@@ -106,6 +116,20 @@ class Scenario:
             raise InvalidValue(f"hours = {self.hours:g}: expected more than 0 and at most {HOURS_MAX:g}")
         self.check_capacities(0 if self.is_log else get_model(self.model).payload_bytes)  # A log is not read yet.
         return self
+
+    def _check_cloud(self) -> None:
+        _check_range("sites", self.sites, 1, SITES_MAX)
+        if self.cloud_ms is not None and not 0 < self.cloud_ms <= CLOUD_MS_MAX:
+            raise InvalidValue(f"cloud_ms = {self.cloud_ms:g}: expected more than 0 and at most {CLOUD_MS_MAX}")
+        if self.library and parse_share(self.library) is None and not self.is_log:
+            raise InvalidValue(
+                f"library = {self.library!r}: expected a share such as 30%, because only a log's images have names"
+            )
+        if self.shares_bucket and not self.is_log and self.workload not in WITH_CATALOG:
+            raise InvalidValue(
+                f"workload {self.workload} has no catalog for other sites or a library to share; "
+                f"choose from {', '.join(WITH_CATALOG)}, or a log file"
+            )
 
     def check_capacities(self, payload_bytes: int) -> None:
         """Raise `InvalidValue` if a tier is too large, or too small for one entry of `payload_bytes`."""
@@ -125,6 +149,11 @@ class Scenario:
     def is_log(self) -> bool:
         """Whether the workload is a log file."""
         return is_path(self.workload)
+
+    @property
+    def shares_bucket(self) -> bool:
+        """Whether the bucket gets entries from other sites or a library."""
+        return self.sites > 1 or bool(self.library)
 
     @property
     def memory(self) -> int:
@@ -279,9 +308,15 @@ def _parse_workload(key: str, value: object) -> str:
     return f"./{name}" if is_bare_file else name
 
 
-def _parse_helper(key: str, value: object) -> str:
-    """Parse the helper's profile name, mapping "none" to an empty string."""
+def _parse_optional_name(key: str, value: object) -> str:
+    """Parse a name, mapping "none" to an empty string."""
     return "" if value == "none" else _parse_name(key, value)
+
+
+def _parse_library(key: str, value: object) -> str:
+    if not isinstance(value, str) or not value:
+        raise InvalidValue(f'{key} = {value!r}: expected a share such as "30%", or a file name')
+    return _parse_optional_name(key, value)
 
 
 def _parse_int(key: str, value: object) -> int:
@@ -334,12 +369,15 @@ _PARSERS = {
     "devices": ("devices", _parse_int),
     "hours": ("hours", _parse_float),
     "seed": ("seed", _parse_int),
-    "helper": ("helper", _parse_helper),
+    "helper": ("helper", _parse_optional_name),
     "no_encoder": ("no_encoder", _parse_bool),
     "model": ("model", _parse_name),
     "link": ("link", _parse_name),
     "uplink": ("uplink", _parse_name),
     "cloud": ("cloud", _parse_bool),
+    "cloud_ms": ("cloud_ms", _parse_float),
+    "sites": ("sites", _parse_int),
+    "library": ("library", _parse_library),
     "memory": ("memory_bytes", _parse_memory_size),
     "disk": ("disk_bytes", _parse_size),
     "policy": ("policy", _parse_name),

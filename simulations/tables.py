@@ -38,6 +38,7 @@ _COLUMN_ALIASES = {
     "encoder": ("encodername", "model", "modelname"),
     "version": ("encoderversion", "modelversion"),
     "entry_bytes": ("entrybytes", "entrysize"),
+    "site": ("siteid", "sitename"),
 }
 _COLUMN_ALIASES |= {"key": ("digest", *_COLUMN_ALIASES["digest"]), "size": ("bytes", *_COLUMN_ALIASES["bytes"])}
 _NODE_LOG_COLUMNS = ("time", "device", "digest", "encoder", "entry_bytes")

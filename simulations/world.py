@@ -84,8 +84,8 @@ def simulate(
 
 
 def estimate_cpu_s(nodes: int, duration_s: float, requests: int) -> float:
-    """Estimate the cost of a run. On an AMD EPYC, an idle node takes about 0.1 ms per second and a request 2 ms."""
-    return nodes * duration_s * 1e-4 + requests * 2e-3
+    """Estimate the cost of a run. On a 2 GHz Xeon, an idle node takes about 0.2 ms per second and a request 4 ms."""
+    return nodes * duration_s * 2e-4 + requests * 4e-3
 
 
 @contextmanager
@@ -127,7 +127,7 @@ class World:
         self._bodies = BodyPool()
         self._models: dict[str, FeatureModel] = {}
         self._versions = ["1"] * self.devices
-        self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed)
+        self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed, scenario.cloud_ms)
         self._disks = [ModeledDisk(scenario.disk_bytes, self._device, self._bodies) for _ in range(self.devices)]
         self.cluster = Cluster(
             self.devices,
@@ -168,8 +168,10 @@ class World:
             faults = [asyncio.ensure_future(FAULTS[name](self)) for name in self._scenario.faults]
             sampler = asyncio.ensure_future(self._read_meter_hourly())
             ticker = asyncio.ensure_future(self._report_idle_progress())
+            filler = asyncio.ensure_future(self._fill_bucket())
             await self._send_requests()
             ticker.cancel()
+            filler.cancel()
             self._progress(1.0, "all requests completed")
             await asyncio.sleep(max(0.0, self.minutes * 60 - self._elapsed_s() if faults else 0.0))
             sampler.cancel()
@@ -231,6 +233,31 @@ class World:
         self.record.outcomes[index] = outcome
         self.record.latencies[index] = elapsed_s + self._device.answer_s
 
+    async def _fill_bucket(self) -> None:
+        """Add the library, and then each image as another site uploads it. Skip those that nobody here requests."""
+        requests = self._requests
+        if not self._scenario.cloud:
+            return
+        images = np.unique(requests.images)
+        if requests.in_library is not None:
+            for image in images[requests.in_library[images]].tolist():
+                self._add_to_bucket(image, is_packed=True)
+        if requests.shared_at is None:
+            return
+        # The other site encodes the image, checks that the bucket lacks it, and uploads it.
+        delay_s = self._device.encode_s[self._scenario.timed_model] + 2 * self.site.latency_s
+        images = images[np.isfinite(requests.shared_at[images])]
+        for image in images[np.argsort(requests.shared_at[images], kind="stable")].tolist():
+            if (wait_s := float(requests.shared_at[image]) + delay_s - self._elapsed_s()) > 0:
+                await asyncio.sleep(wait_s)
+            self._add_to_bucket(image, is_packed=False)
+
+    def _add_to_bucket(self, image: int, *, is_packed: bool) -> None:
+        """Add features from the first encoder version, because faults upgrade only this site."""
+        model, key = self._model("1"), self._key(image, "1")
+        if key.packed not in self.site:
+            self.site.add(key.packed, model.pack(model.placeholder, key).data, is_packed=is_packed)
+
     async def _report_idle_progress(self) -> None:
         """Keep the progress display moving through gaps in the workload."""
         while True:
@@ -259,6 +286,7 @@ class World:
                 uplink_up=self.site.bytes_up,
                 uplink_down=self.site.bytes_down,
                 store_usd=self.site.store_cost_usd(),
+                stored_bytes=self.site.bytes_stored,
             )
         )
 

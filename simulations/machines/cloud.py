@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from ...node.tiers.cloud.packs import REFRESH_S
 from ...protocol.payload import EntryVersion
 from .disk import PayloadTable
 from .links import PACKET_BYTES, AccessLink, Link, NetworkPath
@@ -18,37 +20,54 @@ if TYPE_CHECKING:
 
 # TCP slow start: an idle connection restarts with ten packets and doubles them each round trip (RFC 6928, RFC 9293).
 _INITIAL_WINDOW_BYTES = 10 * PACKET_BYTES
+_HEADER_BYTES = 600  # The headers of a signed request, or of its response.
+# The store's own time to first byte is uniform within a third of its mean. Amazon S3 quotes 100 to 200 ms.
+_S3_FIRST_BYTE_S, _FIRST_BYTE_SPREAD = 0.15, 1 / 3
 
 
 @dataclass(frozen=True, slots=True)
 class CloudService:
-    """The latencies and prices of a cloud object store and a cloud inference service."""
+    """The prices of a cloud object store, and the latency and price of a cloud inference service."""
 
-    first_byte_s: tuple[float, float] = (0.1, 0.2)
-    """The range of the uniformly distributed time to first byte. Amazon S3 quotes 100 to 200 ms for small objects."""
     encode_s: float = 0.02
     """The estimated time per image on a shared GPU, including queueing."""
     price_per_get: float = 0.4e-6
     """In USD: Amazon S3 Standard, us-east-1."""
     price_per_put: float = 5e-6
+    """A listing costs the same."""
+    price_per_byte_month: float = 0.023e-9
     price_per_byte_out: float = 0.09e-9
     price_per_encode: float = 10e-6
     """An estimate: a small, partly utilized GPU costs USD 0.50 per hour and encodes 50,000 images in that time."""
 
 
+def default_latency_ms(uplink: Link) -> float:
+    """Return the mean latency of a small request to Amazon S3 over `uplink`."""
+    return round(1000 * (uplink.round_trip_s + _S3_FIRST_BYTE_S), 3)
+
+
 class Site:
     """The uplink and object store that all devices at one location share."""
 
-    def __init__(self, uplink: Link, service: CloudService, bodies: BodyPool, seed: object) -> None:
-        self.uplink = uplink
+    def __init__(
+        self, uplink: Link, service: CloudService, bodies: BodyPool, seed: object, latency_ms: float | None = None
+    ) -> None:
+        """`latency_ms` is the mean for a small request, including the uplink. A nearer store shortens the uplink."""
+        self.latency_s = (latency_ms or default_latency_ms(uplink)) / 1000
+        scale = min(1.0, self.latency_s / uplink.round_trip_s)
+        self.uplink = replace(uplink, delay_s=uplink.delay_s * scale, jitter_s=uplink.jitter_s * scale)
         self.service = service
         self.gets = 0
         self.puts = 0
         self.bytes_up = 0
         self.bytes_down = 0
+        self.bytes_stored = 0
+        self.library: set[bytes] = set()
+        """The keys that are in packs."""
+        self._first_byte_s = self.latency_s - self.uplink.round_trip_s
         self._objects = PayloadTable(bodies)
         self._rng = random.Random(f"{seed}:cloud")
-        access, data_center = AccessLink(uplink), AccessLink(_DATA_CENTER)
+        access, data_center = AccessLink(self.uplink), AccessLink(_DATA_CENTER)
         self._up, self._down = NetworkPath(access, data_center, self._rng), NetworkPath(data_center, access, self._rng)
         self._is_reachable = asyncio.Event()
         self._is_reachable.set()
@@ -64,6 +83,12 @@ class Site:
     def __contains__(self, key: object) -> bool:
         return key in self._objects
 
+    def add(self, key: bytes, data: memoryview, *, is_packed: bool = False) -> None:
+        """Store an object that came from elsewhere, at no cost to this site."""
+        self._objects.put(key, data)
+        if is_packed:
+            self.library.add(key)
+
     def store_cost_usd(self) -> float:
         """Return the object store's request and egress charges so far, in USD."""
         return (
@@ -74,41 +99,48 @@ class Site:
 
     async def get(self, key: bytes) -> bytes | None:
         """Download an object with simulated latency. Return None if it does not exist."""
-        await self._is_reachable.wait()
-        loop = asyncio.get_running_loop()
-        self.gets += 1
-        await asyncio.sleep(self._up.transmit(loop.time(), 600) - loop.time())  # The headers of a signed request.
-        await asyncio.sleep(self._rng.uniform(*self.service.first_byte_s))
+        requests = 1 if key in self.library else 2  # Outside packs, a node tries both payload formats at once.
+        await self._send(requests * _HEADER_BYTES)
+        self.gets += requests
         data = self._objects.get(key)
-        size = len(data) if data is not None else 0
-        self.bytes_up += 600
-        self.bytes_down += size + 600
-        arrives_at = self._down.transmit(loop.time(), size + 600)
-        stall_s = slow_start_s(size, self.uplink.down_bytes_per_s, self.uplink.round_trip_s)
-        await asyncio.sleep(arrives_at + stall_s - loop.time())
+        await self._receive(requests * _HEADER_BYTES + len(data or b""))
         return data
 
     async def has(self, key: bytes) -> bool:
         """Return whether an object exists, after the latency of one request."""
-        await self._is_reachable.wait()
-        loop = asyncio.get_running_loop()
+        await self._send(_HEADER_BYTES)
         self.gets += 1
-        self.bytes_up += 600
-        self.bytes_down += 600
-        await asyncio.sleep(self._up.transmit(loop.time(), 600) - loop.time())
-        await asyncio.sleep(self._rng.uniform(*self.service.first_byte_s))
         exists = key in self._objects
-        await asyncio.sleep(self._down.transmit(loop.time(), 600) - loop.time())
+        await self._receive(_HEADER_BYTES)
         return exists
+
+    async def list_packs(self) -> None:
+        """Spend the time and money that it takes to list a library's tombstones and then its packs."""
+        for _ in range(2):
+            await self._send(_HEADER_BYTES)
+            self.puts += 1
+            await self._receive(_HEADER_BYTES)
 
     async def put(self, key: bytes, data: memoryview) -> None:
         """Store an object after the simulated upload time."""
-        await self._is_reachable.wait()
-        loop = asyncio.get_running_loop()
+        await self._send(_HEADER_BYTES + len(data))
         self.puts += 1
-        self.bytes_up += len(data) + 600
-        await asyncio.sleep(self._up.transmit(loop.time(), len(data) + 600) - loop.time())
+        self.bytes_stored += len(data)
         self._objects.put(key, data)
+
+    async def _send(self, size: int) -> None:
+        """Wait until the store has received and processed a request of `size` bytes."""
+        await self._is_reachable.wait()
+        now = asyncio.get_running_loop().time()
+        self.bytes_up += size
+        first_byte_s = self._first_byte_s * (1 + self._rng.uniform(-_FIRST_BYTE_SPREAD, _FIRST_BYTE_SPREAD))
+        await asyncio.sleep(self._up.transmit(now, size) - now + first_byte_s)
+
+    async def _receive(self, size: int) -> None:
+        now = asyncio.get_running_loop().time()
+        self.bytes_down += size
+        stall_s = slow_start_s(size, self.uplink.down_bytes_per_s, self.uplink.round_trip_s)
+        await asyncio.sleep(self._down.transmit(now, size) - now + stall_s)
 
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether any object belongs to `encoder`, after the latency of one request."""
@@ -117,15 +149,16 @@ class Site:
 
     def remove(self, key: bytes) -> bool:
         """Delete an object and return whether it existed."""
+        self.library.discard(key)
         return self._objects.remove(key)
 
     def remove_image(self, digest: bytes) -> int:
         """Delete all objects for an image digest and return how many there were."""
-        return sum(self._objects.remove(key) for key in self._objects.keys_of_image(digest))
+        return sum(self.remove(key) for key in self._objects.keys_of_image(digest))
 
     def remove_encoder(self, encoder: bytes) -> int:
         """Delete all objects for an encoder digest and return how many there were."""
-        return sum(self._objects.remove(key) for key in list(self._objects) if key.endswith(encoder))
+        return sum(self.remove(key) for key in list(self._objects) if key.endswith(encoder))
 
 
 class SiteRemote:
@@ -133,13 +166,18 @@ class SiteRemote:
 
     def __init__(self, site: Site) -> None:
         self._site = site
+        self._listed_at = -math.inf
 
     def is_known_present(self, key: bytes) -> bool:
-        """Return False: nothing is known without a request, because other nodes also write to the store."""
-        return False
+        """Return whether the library has `key`. Anything else takes a request, because others write to the store."""
+        return key in self._site.library
 
     async def get(self, key: bytes) -> bytes | None:
         """Download the payload for `key`, or return None if there is none."""
+        now = asyncio.get_running_loop().time()
+        if now - self._listed_at > REFRESH_S and not self.is_known_present(key):  # It may be in a new pack.
+            self._listed_at = now
+            await self._site.list_packs()
         return await self._site.get(key)
 
     async def has(self, key: bytes) -> bool:
@@ -156,7 +194,7 @@ class SiteRemote:
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Upload `data` if `key` is absent or must be replaced, and return whether it was uploaded."""
-        if not must_replace and await self._site.has(key):
+        if not must_replace and (self.is_known_present(key) or await self._site.has(key)):
             return False
         await self._site.put(key, data)
         return True

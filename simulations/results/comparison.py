@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -20,8 +21,10 @@ from ..world import estimate_cpu_s, simulate
 from . import measure
 from .conclusion import SETUPS, Score, conclude, describe_short_log
 
-SERIAL_CPU_S_MAX = 3.0  # Shorter runs do not repay the startup of worker processes.
+SERIAL_CPU_S_MAX = 6.0  # Shorter runs do not repay the startup of worker processes.
 PARALLEL_NODES_MAX = 300  # A run of this size takes about 1 GiB, so larger ones take turns.
+CLUSTER_RUNS = 2.4  # The cost of all setups, in runs of a cluster. Standalone nodes take 0.4, since they send nothing.
+STARTUP_S_PER_PAIR = 5e-4  # 100 nodes take 5 s to meet.
 
 Records = Mapping[str, RunRecord]
 """The run of each of the `SETUPS`."""
@@ -42,12 +45,32 @@ def run_setups(
     }
     requests = load_requests(scenario)
     if jobs is None:
-        is_long = estimate_cpu_s(scenario.nodes, scenario.hours * HOUR_S, len(requests)) > SERIAL_CPU_S_MAX
-        jobs = len(variants) if is_long and scenario.nodes <= PARALLEL_NODES_MAX else 1
+        jobs = _choose_jobs(scenario, len(requests))
     runs = dict(processes.map_with_progress(partial(simulate, requests=requests), [*variants.values()], jobs, progress))
     records = {setup: runs[index] for index, setup in enumerate(variants)}
     records["no_cache"] = _replay_without_cache(records["local"])
     return {setup: records[setup] for setup in SETUPS}
+
+
+def _estimate_run_s(scenario: Scenario, requests: int) -> float:
+    return estimate_cpu_s(scenario.nodes, scenario.hours * HOUR_S, requests) + STARTUP_S_PER_PAIR * scenario.nodes**2
+
+
+def _choose_jobs(scenario: Scenario, requests: int) -> int:
+    is_long = _estimate_run_s(scenario, requests) > SERIAL_CPU_S_MAX
+    return len(SETUPS) - 1 if is_long and scenario.nodes <= PARALLEL_NODES_MAX else 1
+
+
+def estimate_elapsed_s(scenario: Scenario, requests: int, jobs: int | None) -> float:
+    """Estimate how long `run_setups` takes on an idle machine."""
+    cores = min(jobs or _choose_jobs(scenario, requests), os.cpu_count() or 1)
+    return _estimate_run_s(scenario, requests) * max(1.0, CLUSTER_RUNS / cores)
+
+
+def added_monthly_usd(totals: Mapping[str, Any]) -> float:
+    """Return what the cloud tier adds to a site's monthly cost, given the totals of each setup."""
+    added: float = totals["cluster_cloud"]["monthly_usd"]["all"] - totals["cluster"]["monthly_usd"]["all"]
+    return round(added, 6)
 
 
 def configured_setup(has_cloud: bool) -> str:
@@ -66,7 +89,8 @@ def summarize(scenario: Scenario, records: Records) -> dict[str, Any]:
     return {
         **measure.summarize(records[configured_setup(scenario.cloud)]),
         "comparison": totals,
-        "conclusion": too_short or conclude(scores, has_helper=bool(scenario.helper)),
+        "conclusion": too_short
+        or conclude(scores, has_helper=bool(scenario.helper), cloud_usd=added_monthly_usd(totals)),
     }
 
 

@@ -1,4 +1,4 @@
-"""Decides which setup is worth running, and says so in one sentence."""
+"""Decides which setup is worth running, and says so in a verdict."""
 
 from __future__ import annotations
 
@@ -51,9 +51,24 @@ def describe_short_log(workload: str, requests: int) -> str:
     return f"The log is too short for a verdict: it gave {requests:,} of the {LOG_REQUESTS_MIN:,} requests needed."
 
 
-def conclude(scores: Mapping[str, Score], *, has_helper: bool = False) -> str:
-    """Return a sentence that says whether a cluster is worth it, with the figures behind the verdict."""
-    no_cache, local, cluster, cloud = (scores[setup] for setup in SETUPS)
+def is_cloud_worthwhile(scores: Mapping[str, Score]) -> bool:
+    """Return whether the cloud tier clearly improves a worthwhile cluster, or is what makes a cluster worthwhile."""
+    worthwhile = worthwhile_clusters(scores)
+    return "cluster_cloud" in worthwhile and (
+        "cluster" not in worthwhile or scores["cluster_cloud"].beats(scores["cluster"])
+    )
+
+
+def conclude(scores: Mapping[str, Score], *, has_helper: bool = False, cloud_usd: float | None = None) -> str:
+    """Say whether a cluster and its cloud tier are worth it. `cloud_usd` is what the tier adds to a month's cost."""
+    verdict = "worth it" if is_cloud_worthwhile(scores) else "not worth it"
+    price = "" if cloud_usd is None else f", for {max(0.0, cloud_usd):,.2f} USD per site and month"
+    cloud = f"The cloud tier is {verdict}: mean latency is {scores['cluster_cloud']} with it{price}."
+    return f"{_conclude_on_cluster(scores, has_helper)} {cloud}"
+
+
+def _conclude_on_cluster(scores: Mapping[str, Score], has_helper: bool) -> str:
+    no_cache, local, cluster = scores["no_cache"], scores["local"], scores["cluster"]
     subject = "A cluster with a helper" if has_helper else "A cluster"
     baseline = f"against {local} with a local cache per device"
     if not (worthwhile := worthwhile_clusters(scores)):
@@ -61,6 +76,5 @@ def conclude(scores: Mapping[str, Score], *, has_helper: bool = False) -> str:
             return f"{subject} is not worth it: mean latency is {cluster}, {baseline}."
         return f"{subject} is not worth it: mean latency is {cluster}, {baseline} and {no_cache} with no cache at all."
     if "cluster" not in worthwhile:
-        return f"{subject} is worth it only with a cloud tier: mean latency is {cloud}, {baseline}."
-    tier = f"improves it to {cloud}" if cloud.beats(cluster) else "is not needed"
-    return f"{subject} is worth it: mean latency is {cluster}, {baseline}, and a cloud tier {tier}."
+        return f"{subject} is worth it only with a cloud tier: mean latency is {cluster} without one, {baseline}."
+    return f"{subject} is worth it: mean latency is {cluster}, {baseline}."

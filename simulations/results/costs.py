@@ -10,6 +10,7 @@ from ..record import Meter
 from ..scenario import Scenario
 
 CLOUD = CloudService()
+MONTH_HOURS = 730.0
 
 
 def estimate_with_cache(scenario: Scenario, meter: Meter) -> dict[str, Any]:
@@ -28,6 +29,18 @@ def estimate_with_cache(scenario: Scenario, meter: Meter) -> dict[str, Any]:
             store=meter.store_usd,
         ),
     }
+
+
+def estimate_month(scenario: Scenario, meter: Meter, library_bytes: float) -> dict[str, float]:
+    """Return what one site would pay in USD if the run repeated for a month.
+
+    The bucket keeps a month of the site's uploads, and the sites split the library's storage.
+    """
+    runs = MONTH_HOURS / scenario.hours
+    prices = estimate_with_cache(scenario, meter)["price_usd"]
+    stored_bytes = runs * meter.stored_bytes + (library_bytes / scenario.sites if scenario.cloud else 0)
+    usage = {name: runs * price for name, price in prices.items() if name != "all"}
+    return _with_total(**usage, storage=stored_bytes * CLOUD.price_per_byte_month)
 
 
 def _encoding_joules(scenario: Scenario, meter: Meter) -> float:

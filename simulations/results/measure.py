@@ -15,8 +15,9 @@ from ..machines.modeled import sample_encode_times
 from ..machines.models import get_model
 from ..record import Meter, Outcome, RunRecord
 from ..scenario import Scenario
-from ..workloads.requests import HOUR_S
+from ..workloads.requests import HOUR_S, Requests
 from . import costs
+from .bounds import find_possible_hits
 from .costs import CLOUD, round_significant
 
 TIERS = ("memory", "disk", "peer", "cloud", "encoder")
@@ -43,7 +44,8 @@ def summarize(record: RunRecord) -> dict[str, Any]:
         **totals,
         "not_asked": int((~sent).sum()),
         "unique_images": len(np.unique(record.requests.images[sent])),
-        **best_hit_rates(record.requests.times[sent], record.requests.images[sent]),
+        **best_hit_rates(record.requests, sent),
+        "library_images": record.requests.library_images,
         "latency_ms": {
             **totals["latency_ms"],
             **{tier: _latency_stats(latencies[outcomes == number]) for number, tier in enumerate(TIERS)},
@@ -82,20 +84,29 @@ def summarize_totals(record: RunRecord) -> dict[str, Any]:
     outcomes = record.outcomes[warm]
     totals = _summarize_requests(record, sent, record.meters[-1])
     totals["latency_ms"]["warm"] = _latency_stats(record.latencies[warm[outcomes <= Outcome.ENCODER]])
+    tiers = record.outcomes[sent]
+    library_bytes = record.requests.library_images * float(payload_sizes(record).mean())
     return {
         **totals,
+        "hit_rate_from": {
+            "device": _fraction_true(tiers <= Outcome.DISK),
+            "peers": _fraction_true(tiers == Outcome.PEER),
+            "cloud": _fraction_true(tiers == Outcome.CLOUD),
+        },
+        "monthly_usd": costs.estimate_month(record.scenario, record.meters[-1], library_bytes),
         "hit_rate_warm": _fraction_true(outcomes < Outcome.ENCODER),
         "local_hit_rate_warm": _fraction_true(outcomes <= Outcome.DISK),
     }
 
 
-def best_hit_rates(times: NDArray[np.float64], images: NDArray[np.int64]) -> dict[str, float | None]:
-    """Return the hit rates of an unbounded shared cache, which misses only the first request for each image."""
-    is_repeat = np.ones(len(images), bool)
-    is_repeat[np.unique(images, return_index=True)[1]] = False
+def best_hit_rates(requests: Requests, sent: NDArray[np.bool_] | slice = slice(None)) -> dict[str, Any]:
+    """Return the hit rates that no cache can exceed, overall and for each setup."""
+    possible = find_possible_hits(requests, sent)
+    anywhere = possible["cluster_cloud"]
     return {
-        "best_hit_rate": _fraction_true(is_repeat),
-        "best_hit_rate_warm": _fraction_true(is_repeat[_is_warm(times)]),
+        "best_hit_rate": _fraction_true(anywhere),
+        "best_hit_rate_warm": _fraction_true(anywhere[_is_warm(requests.times[sent])]),
+        "best_hit_rate_by_setup": {setup: _fraction_true(hits) for setup, hits in possible.items()},
     }
 
 
@@ -126,6 +137,9 @@ def describe_scenario(scenario: Scenario) -> dict[str, Any]:
         "policy": scenario.policy,
         "replicas": scenario.replicas,
         "faults": list(scenario.faults),
+        "sites": scenario.sites,
+        "library": scenario.library or "none",
+        "cloud_ms": scenario.cloud_ms,
     }
 
 

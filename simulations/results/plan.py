@@ -132,7 +132,7 @@ def plan(
         best_index = high
     best = min((run for run in candidates if run.meets_target), key=lambda run: run.cost, default=None)
     requests = load_requests(scenario)
-    miss_rate = 1 - (best_hit_rates(requests.times, requests.images)["best_hit_rate_warm"] or 0.0)
+    miss_rate = 1 - (best_hit_rates(requests)["best_hit_rate_warm"] or 0.0)
     return Plan(best, candidates, miss_rate, len(requests), len(np.unique(requests.devices)))
 
 

@@ -13,6 +13,7 @@ from ...common.escaping import escape_controls
 from ...common.plotting import load_matplotlib
 from ..record import Outcome, RunRecord
 from ..workloads.requests import HOUR_S
+from .assumptions import describe_assumptions
 from .comparison import Records, configured_setup
 from .conclusion import SETUPS
 from .measure import TIERS
@@ -41,7 +42,8 @@ def plot(records: Records, result: dict[str, Any], path: Path) -> None:
         figure, (top, bottom) = pyplot.subplots(2, 3, figsize=(16, 10), layout="constrained")
         figure.suptitle(
             f"{format_title(result['scenario'])}\n{result['requests']:,} requests for {result['unique_images']:,} "
-            f"images, {inference['value']:g} ms per inference ({inference['kind']})",
+            f"images, {inference['value']:g} ms per inference ({inference['kind']})\n"
+            + describe_assumptions([result["scenario"]]),
             fontsize=14,
         )
         footer = [*(f"Warning: {warning}" for warning in result["warnings"]), result["conclusion"]]

@@ -8,8 +8,9 @@ from typing import Any
 from ...common.columns import format_columns, wrap_lines
 from ...common.escaping import escape_controls
 from ..machines.models import get_model, is_size
+from .assumptions import describe_assumptions
 from .comparison import configured_setup
-from .conclusion import SETUPS, conclude, describe_short_log, worthwhile_clusters
+from .conclusion import SETUPS, conclude, describe_short_log, is_cloud_worthwhile, worthwhile_clusters
 from .measure import TIERS
 from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, scores, uplink_bytes_per_request
 
@@ -19,6 +20,7 @@ _FIGURES = {
     "answer_ms": "memory hit {:g} ms",
     "message_ms": "peer message {:g} ms",
 }
+_SOURCES = {"device": "  on the device", "peers": "  from peers", "cloud": "  from the cloud"}
 _DISK_FIGURES = {
     "disk_seek_ms": "disk seek {:g} ms",
     "disk_read_mb_per_s": "read {:g} MB/s",
@@ -91,11 +93,22 @@ def _compare(result: dict[str, Any]) -> list[str]:
         f"Cloud inference without a cache, estimated: mean {_format_ms(remote['latency_ms']['mean'])} ms, "
         f"{_format_bytes(sum(remote['bytes'].values()))} of uplink traffic, "
         f"{_format_amount(remote['price_usd']['all'])} USD",
+        describe_assumptions([scenario]),
         format_figures(scenario["device"], result["device_figures"], has_disk=bool(scenario["disk_bytes"])),
     ]
     if result["helper_figures"]:
         lines.append(format_figures(scenario["helper"], result["helper_figures"], has_disk=False))
     return [*lines, *(f"Warning: {warning}" for warning in result["warnings"])]
+
+
+def format_preview(bounds: dict[str, float], elapsed_s: float, work: str) -> str:
+    """Format what is known before a run: each setup's highest possible hit rate, and how long `work` will take."""
+    seconds = max(1.0, float(f"{elapsed_s:.1g}"))
+    return (
+        f"Hit rates can reach {bounds['local']:.1%} with local caches, {bounds['cluster']:.1%} in a cluster "
+        f"and {bounds['cluster_cloud']:.1%} with the cloud.\n"
+        f"{work} will take about {format_duration(round(seconds / 60) / 60 if seconds > 90 else seconds / 3600)}."
+    )
 
 
 def format_figures(device: str, figures: dict[str, dict[str, Any]], *, has_disk: bool) -> str:
@@ -116,6 +129,7 @@ def format_duration(hours: float) -> str:
 def _setup_column(totals: dict[str, Any]) -> dict[str, str]:
     return {
         "hit rate": _format_percent(totals["hit_rate"]),
+        **{label: _format_percent(totals["hit_rate_from"][source]) for source, label in _SOURCES.items()},
         "  after warmup": _format_percent(totals["hit_rate_warm"]),
         **{f"{name} ms": _format_ms(totals["latency_ms"][name]) for name in ("mean", "p50", "p95", "p99")},
         "encodes": f"{totals['encodes']:,}",
@@ -124,6 +138,7 @@ def _setup_column(totals: dict[str, Any]) -> dict[str, str]:
         "uplink traffic": _format_bytes(totals["bytes"]["uplink_up"] + totals["bytes"]["uplink_down"]),
         "kJ above idle": _format_amount(totals["joules"]["all"] / 1000),
         "USD": _format_amount(totals["price_usd"]["all"]),
+        "USD per month": _format_amount(totals["monthly_usd"]["all"]),
     }
 
 
@@ -170,7 +185,7 @@ def _hourly_rows(by_hour: Sequence[dict[str, Any]]) -> list[list[str]]:
 
 
 def format_count(setting: str, value: float) -> str:
-    """Format the value of the replicas, devices or hours setting with its singular or plural noun."""
+    """Format the value of the replicas, devices, sites or hours setting with its singular or plural noun."""
     return f"{value:g} {setting.removesuffix('s') if value == 1 else setting}"
 
 
@@ -216,18 +231,23 @@ def format_sweep(rows: Sequence[Row], rows_max: int = 24, *, for_terminal: bool 
 
 
 def conclude_sweep(averages: Sequence[Row]) -> str:
-    """Return a sentence that says in how many configurations a cluster is worth it."""
+    """Say in how many configurations a cluster and its cloud tier are worth it."""
     for row in averages:
         if too_short := describe_short_log(row["workload"], round(row["requests"])):
             return too_short
     if len(averages) == 1:
-        return conclude(scores(averages[0]), has_helper=averages[0]["helper"] != "none")
+        (row,) = averages
+        return conclude(scores(row), has_helper=row["helper"] != "none", cloud_usd=row["cloud_monthly_usd"])
     winners = [setups for row in averages if (setups := worthwhile_clusters(scores(row)))]
     if not winners:
         return f"A cluster is not worth it in any of the {len(averages)} configurations."
     need_cloud = sum("cluster" not in setups for setups in winners)
     caveat = f", but in {need_cloud} of them only with a cloud tier" if need_cloud else ""
-    return f"A cluster is worth it in {len(winners)} of {len(averages)} configurations{caveat}."
+    clouds = sum(is_cloud_worthwhile(scores(row)) for row in averages)
+    return (
+        f"A cluster is worth it in {len(winners)} of {len(averages)} configurations{caveat}. "
+        f"The cloud tier is worth it in {clouds or 'none'}."
+    )
 
 
 _HEADINGS = {"memory_bytes": "MiB each", "disk_bytes": "MiB disk"}

@@ -19,7 +19,7 @@ from ..outputs import check_writable
 from ..replay import fit_to_log
 from ..scenario import Scenario, apply_overrides, get_preset
 from ..world import InvariantViolation
-from .comparison import run_setups, summarize
+from .comparison import added_monthly_usd, run_setups, summarize
 from .conclusion import SETUPS, Score
 from .measure import TIERS, describe_scenario
 
@@ -80,6 +80,7 @@ def run_scenario(scenario: Scenario, progress: processes.Progress = processes.ig
         "joules": result["joules"]["all"],
         "price_usd": result["price_usd"]["all"],
         "best_hit_rate_warm": result["best_hit_rate_warm"],
+        "cloud_monthly_usd": added_monthly_usd(result["comparison"]),
     }
     for setup, totals in result["comparison"].items():
         row[f"hit_rate_warm_{setup}"] = totals["hit_rate_warm"]
@@ -124,7 +125,7 @@ def run(
     run_keys = [_run_key(flatten_settings(scenario)) for scenario in scenarios]
     rows: list[Row | None] = [None] * len(scenarios)
     for index, key in enumerate(run_keys):
-        if saved.get(key, {}).get("failed_local") is not None:  # Rows from earlier releases lack the comparison.
+        if saved.get(key, {}).get("cloud_monthly_usd") is not None:  # Rows from earlier releases lack some results.
             rows[index] = row = saved[key] | flatten_settings(scenarios[index])  # Undo the CSV escaping.
             yield index, row
     missing = [index for index, row in enumerate(rows) if row is None]
@@ -244,8 +245,8 @@ def _parse_cell(text: str) -> Any:
 
 
 SETTINGS = tuple(flatten_settings(Scenario()))
-# The values of settings that result files from the first release do not have.
-_LEGACY_DEFAULTS: Row = {"helper": "none", "no_encoder": False}
+# The values of settings that result files from earlier releases do not have.
+_LEGACY_DEFAULTS: Row = {"helper": "none", "no_encoder": False, "sites": 1, "library": "none", "cloud_ms": None}
 
 
 def _run_key(row: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Plots a sweep's hit rate against memory, device count and uplink traffic, and compares the setups."""
+"""Plots a sweep's hit rate against memory, devices, sites and uplink traffic, and compares the setups."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 from ...common.escaping import escape_controls
 from ...common.plotting import load_matplotlib
+from .assumptions import describe_assumptions, describe_library
 from .comparison import configured_setup
 from .conclusion import SETUPS
 from .plots import SETUP_COLORS, STYLE
@@ -61,7 +63,8 @@ def plot_sweep(rows: Sequence[Row], path: Path) -> None:
         axes[0][0].set_ylabel("hit rate after warmup (%)")
         _widen_y_axis(axes[0][0])
         runs = f", means of {seeds} seeds" if (seeds := max(row["runs"] for row in averages)) > 1 else ""
-        figure.suptitle(f"{escape_controls(rows[0]['name'])}: {len(rows)} runs{runs}", fontsize=14)
+        assumed = textwrap.fill(describe_assumptions(averages), 110)
+        figure.suptitle(f"{escape_controls(rows[0]['name'])}: {len(rows)} runs{runs}\n{assumed}", fontsize=13)
         figure.supxlabel(textwrap.fill(conclude_sweep(averages), 100), fontsize=13, fontweight="bold")
         figure.savefig(path, dpi=120)
         pyplot.close(figure)
@@ -86,13 +89,14 @@ def _draw_comparison(figure: Any, rows: Sequence[Row]) -> None:
 
 
 def _choose_panels(rows: Sequence[Row]) -> list[_Panel]:
-    """Return a panel for each of memory, device count and uplink traffic that varies, or else a latency panel."""
+    """Return a panel for each of memory, devices, sites and uplink traffic that varies, or else a latency panel."""
     panels = []
     if len({row["memory_bytes"] for row in rows}) > 1:
         memory = "memory per device (MiB)"
         panels.append(_Panel("memory", memory, lambda row: row["memory_bytes"] / 2**20, "memory_bytes"))
-    if len({row["devices"] for row in rows}) > 1:
-        panels.append(_Panel("devices", "devices", lambda row: row["devices"], "devices"))
+    for setting in ("devices", "sites"):
+        if len({row[setting] for row in rows}) > 1:
+            panels.append(_Panel(setting, setting, itemgetter(setting), setting))
     if any(row["uplink_bytes"] for row in rows):
         panels.append(
             _Panel("uplink", "uplink traffic per request (kB)", lambda row: uplink_bytes_per_request(row) / 1e3, None)
@@ -169,8 +173,12 @@ def _label_rows(rows: Sequence[Row], x_setting: str | None) -> list[str]:
 def _format_setting(name: str, value: Any) -> str:
     if name in ("memory_bytes", "disk_bytes"):
         return f"{value / 2**20:g} MiB" + (" disk" if name == "disk_bytes" else "")
-    if name in ("devices", "hours", "replicas"):
+    if name in ("devices", "hours", "replicas", "sites"):
         return format_count(name, value)
+    if name == "library":
+        return describe_library(value)
+    if name == "cloud_ms" and value is not None:
+        return f"cloud at {value:g} ms"
     if name == "cloud":
         return "cloud" if value else "no cloud"
     return escape_controls(str(value))

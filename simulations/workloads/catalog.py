@@ -13,7 +13,6 @@ from .cameras import Cameras
 from .chat import Chat
 from .drones import Drones
 from .kiosks import FlashCrowd, Kiosks
-from .requests import Workload
 from .retail import Retail
 from .street import Street
 from .video import Video
@@ -32,6 +31,8 @@ WORKLOADS: Mapping[str, type[Any]] = MappingProxyType(
         "chat": Chat,
     }
 )
+WITH_CATALOG = tuple(name for name, workload in WORKLOADS.items() if hasattr(workload, "catalog_ids"))
+"""The workloads with images that other sites and a library can have. The rest see only their own surroundings."""
 _FRACTIONS = ("overlap", "novel", "still", "regulars", "changed", "returns")
 ITEMS_MAX = 2**20
 """The limit on products, images, tiles or waypoints, which is more than any site has."""
@@ -42,7 +43,7 @@ _UPPER_LIMITS = MappingProxyType(
 )
 
 
-def create_workload(name: str, parameters: Mapping[str, Any]) -> Workload:
+def create_workload(name: str, parameters: Mapping[str, Any]) -> Any:
     """Create the workload `name` with `parameters`. Raises `InvalidValue` if the name or a parameter is invalid."""
     if name not in WORKLOADS:
         choices = f"{', '.join(WORKLOADS)}, or a log file"
@@ -64,5 +65,4 @@ def create_workload(name: str, parameters: Mapping[str, Any]) -> Workload:
         if not (0 <= value <= maximum and (value or key in _MAY_BE_ZERO)):
             expected = "a fraction" if key in _FRACTIONS else "a number"
             raise InvalidValue(f"{key} = {value!r} of workload {name}: expected {expected} {lower_bound} to {maximum}")
-    instance: Workload = WORKLOADS[name](**parameters)
-    return instance
+    return WORKLOADS[name](**parameters)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
 from .requests import HOUR_S, Requests, check_request_count, pack_ids, poisson_arrivals, sample_zipf, sort_requests
@@ -33,6 +34,10 @@ class Chat:
     def __post_init__(self) -> None:
         if self.pictures > self.turns:
             raise InvalidValue(f"pictures = {self.pictures}, turns = {self.turns}: pictures must not exceed turns")
+
+    def catalog_ids(self) -> NDArray[np.int64]:
+        """Return the IDs of the images that all users share."""
+        return pack_ids(0, 0, np.arange(self.catalogue))
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests at a constant rate. The requests of one turn are simultaneous."""

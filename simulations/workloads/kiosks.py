@@ -26,6 +26,10 @@ class Kiosks:
     exponent: float = 1.0
     lifetime_h: float = 48.0
 
+    def catalog_ids(self) -> NDArray[np.int64]:
+        """Return the IDs of the shared catalog's images at the start, before any is replaced."""
+        return pack_ids(0, np.arange(self.catalogue), 0)
+
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate Poisson requests at a constant rate."""
         times, device_ids = poisson_arrivals(rng, devices, hours, lambda hour: self.per_hour)

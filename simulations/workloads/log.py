@@ -30,33 +30,37 @@ def read_log(path: Path) -> Requests:
     """Read requests from a table with the columns time, device, digest and some optional ones.
 
     Any other image identifier may replace the digest. `bytes` is the image's file size, `entry_bytes` is the size of
-    its cached features, and the first value given for an image is used. Devices are numbered in order of appearance,
-    and times are relative to the first request.
+    its cached features, and the first value given for an image is used. Sites and devices are numbered in order of
+    appearance, and times are relative to the first request.
     An image gets a separate number and digest for each encoder, so that only requests for the same encoder can hit.
 
     Raises:
         InvalidValue: If the log is unreadable, empty or malformed. The message includes the offending line.
     """
-    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes"))
+    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site"))
     encoders = LogEncoders()
     times, device_ids, image_ids = array("d"), array("q"), array("q")
-    devices: dict[str, int] = {}
+    site_ids, ids = array("q"), array("q")
+    sites: dict[str, int] = {}
+    devices: dict[tuple[int, str], int] = {}
     images: dict[bytes, int] = {}
     sizes: list[int] = []
     entry_sizes, image_encoders = array("q"), array("q")
-    for line, (timestamp, device, digest, size, encoder, version, entry_size) in table.rows():
+    for line, (timestamp, device, digest, size, encoder, version, entry_size, site_name) in table.rows():
         if not encoder and "@" in size:  # A node's log without its header, as `tail` or `grep` leaves it.
             encoder, size = size, ""
         try:
             time = table.times.parse(timestamp)
             if not (name := device.strip()):
                 raise ValueError("missing device")
-            number = devices.setdefault(name, len(devices))
-            key = _parse_digest(digest, table.header_names[2])
+            site = sites.setdefault(site_name.strip(), len(sites))
+            number = devices.setdefault((site, name), len(devices))
+            key = content = parse_digest(digest, table.header_names[2])
             if encoder_number := encoders.record(encoder, version):
                 key = sha256(b"%s%d" % (key, encoder_number)).digest()
             image = images.setdefault(key, len(images))
             if image == len(sizes):
+                ids.append(image_id(content))
                 sizes.append(0)
                 entry_sizes.append(0)
                 image_encoders.append(encoder_number)
@@ -72,6 +76,7 @@ def read_log(path: Path) -> Requests:
         if len(times) == REQUESTS_MAX:
             raise InvalidValue(f"{path}, line {line}: more than {REQUESTS_MAX:,} requests")
         times.append(time)
+        site_ids.append(site)
         device_ids.append(number)
         image_ids.append(image)
     if not times:
@@ -88,14 +93,22 @@ def read_log(path: Path) -> Requests:
         np.array(image_ids, np.int64)[order],
         list(images),
         np.array(sizes, np.int64) if any(sizes) else None,
-        list(devices),
+        [name for _, name in devices],
         table.warnings() + encoders.warnings(has_sizes=any(entry_sizes)),
         fill_from_encoder(np.array(entry_sizes), np.array(image_encoders)) if any(entry_sizes) else None,
         encoders.most_requested,
+        ids=np.array(ids, np.int64),
+        sites=np.array(site_ids, np.int64)[order] if len(sites) > 1 else None,
+        site_names=list(sites),
     )
 
 
-def _parse_digest(cell: str, column: str) -> bytes:
+def image_id(digest: bytes) -> int:
+    """Return the ID by which a library's list is matched to a log's images."""
+    return int.from_bytes(sha256(digest).digest()[:8], "little", signed=True)
+
+
+def parse_digest(cell: str, column: str) -> bytes:
     """Parse a hexadecimal SHA-256 digest, or hash any other image identifier.
 
     Raises `ValueError` if the cell is empty, or if `column` is a digest column and the cell is not a digest.

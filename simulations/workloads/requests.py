@@ -16,6 +16,8 @@ HOUR_S = 3600.0
 REQUESTS_MAX = 20_000_000
 """The limit per run. At this size the arrays take a gigabyte and the simulation takes days."""
 _PART_BITS = 26
+SHARED_IDS_END = 2 ** (2 * _PART_BITS)
+"""In a workload with a catalog, an ID of three parts whose first is 0 means the same image at every site."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -37,6 +39,17 @@ class Requests:
     """The payload size of each image's entry (0 if unknown), or None if all have the size of the scenario's model."""
     encoder: str = ""
     """The name, without a version, of the encoder that most of a log's requests are for."""
+    ids: NDArray[np.int64] = field(default_factory=lambda: np.zeros(0, np.int64))
+    """The ID by which other sites and libraries know each image."""
+    sites: NDArray[np.int64] | None = None
+    """The site of each request, or None if they all come from one."""
+    site_names: Sequence[str] = ()
+    shared_at: NDArray[np.float64] | None = None
+    """When another site first requests each image (infinity if none does), or None if there is no other site."""
+    in_library: NDArray[np.bool_] | None = None
+    """Whether the library has each image, or None if there is no library."""
+    library_images: int = 0
+    """The size of the library, including images that nobody requests."""
 
     def __len__(self) -> int:
         return len(self.times)
@@ -60,10 +73,10 @@ class Workload(Protocol):
 def sort_requests(times: NDArray[np.float64], devices: NDArray[np.int64], images: NDArray[np.int64]) -> Requests:
     """Sort requests by time and then device, and renumber the images from 0 in order of first access."""
     order = np.lexsort((devices, times))
-    _, first, numbers = np.unique(images[order], return_index=True, return_inverse=True)
+    ids, first, numbers = np.unique(images[order], return_index=True, return_inverse=True)
     by_first_use = np.empty(len(first), np.int64)
     by_first_use[np.argsort(first)] = np.arange(len(first))
-    return Requests(times[order], devices[order], by_first_use[numbers])
+    return Requests(times[order], devices[order], by_first_use[numbers], ids=ids[np.argsort(first)])
 
 
 def poisson_arrivals(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
 from .requests import HOUR_S, Requests, opening_hours_rate, pack_ids, poisson_arrivals, sample_zipf, sort_requests
@@ -37,6 +38,10 @@ class Retail:
     def __post_init__(self) -> None:
         if not self.opens < self.closes:
             raise InvalidValue(f"opens = {self.opens:g}, closes = {self.closes:g}: closes must be later than opens")
+
+    def catalog_ids(self) -> NDArray[np.int64]:
+        """Return the IDs of the product photos, which every shop of a chain has."""
+        return pack_ids(0, 0, np.arange(self.products))
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests starting at midnight, or at opening time if the run is shorter than a day."""

@@ -1,0 +1,46 @@
+"""States the memory, disk and cloud that a report's figures depend on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from ...common.escaping import escape_controls
+from ..library import parse_share
+from ..machines.cloud import default_latency_ms
+from ..machines.links import LINKS
+
+
+def describe_assumptions(runs: Sequence[Mapping[str, Any]]) -> str:
+    """Return one line for the settings of one or more runs, which are in the form that `describe_scenario` gives."""
+    memory = _list_choices(_format_capacity(run["memory_bytes"]) for run in runs)
+    disk = _list_choices(_describe_disk(run["disk_bytes"]) for run in runs)
+    cloud = _list_choices(map(_describe_distance, runs))
+    sites = _list_choices(f"{run['sites'] - 1:,}" for run in runs)
+    others = {"0": "no other site", "1": "1 other site"}.get(sites, f"{sites} other sites")
+    library = _list_choices(describe_library(run["library"]) for run in runs)
+    return f"Assumed: {memory} of memory and {disk} per device; a cloud {cloud}, with {others} and {library}"
+
+
+def describe_library(library: str) -> str:
+    """Return a phrase for the library setting."""
+    if library == "none":
+        return "no library"
+    return f"the library {escape_controls(library)}" if parse_share(library) is None else f"a {library} library"
+
+
+def _describe_distance(run: Mapping[str, Any]) -> str:
+    return f"{run['cloud_ms'] or default_latency_ms(LINKS[run['uplink']]):g} ms away over {run['uplink']}"
+
+
+def _describe_disk(size: int) -> str:
+    return f"{_format_capacity(size)} of disk" if size else "no disk"
+
+
+def _format_capacity(size: int) -> str:
+    return f"{size / 2**30:g} GiB" if size >= 2**30 else f"{size / 2**20:g} MiB"
+
+
+def _list_choices(phrases: Iterable[str]) -> str:
+    *others, last = dict.fromkeys(phrases)
+    return f"{', '.join(others)} or {last}" if others else last
