@@ -1,6 +1,6 @@
 """Measures the simulator's error by sending the same requests to real nodes and to simulated ones.
 
-    python -m benchmarks.agreement [--seconds S] [--preset NAME] [--only tokens|pooled|function]
+    python -m benchmarks.agreement [--seconds S] [--preset NAME] [--only tokens|pooled|function|sites]
 
 Five node processes run an encoder preset on photographs, and a client calls them over HTTP. Five simulated nodes with
 the same IDs, and therefore the same ring, then replay the requests. Their device profile is calibrated beforehand on
@@ -8,6 +8,8 @@ other images. The tests replace the preset with an encoder that sleeps.
 
 Two clusters of three nodes store small entries in a small memory: pooled vectors, and the results of a cached
 function, which vary in size. Their access logs are replayed as a user would, without a model or the nodes' IDs.
+
+Finally, two sites share a bucket (`agreement_sites.py`).
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ from edgecache.simulations.scenario import Scenario, apply_overrides
 from edgecache.simulations.world import World, simulate
 from PIL import Image
 
+from benchmarks.agreement_sites import compare_sites
 from benchmarks.images import BUNDLED
 from tests.system.nodes import MODELLED, Nodes, RunningNode
 
@@ -214,7 +217,7 @@ def compare_log(kind: str, seconds: float, seed: int, directory: Path, preset: s
             node.terminate()  # A node writes its last rows when it stops.
     (joined := directory / "access.csv").write_bytes(b"".join(log.read_bytes() for log in logs))
     device = {"kind": plan.device, "encode_ms": 1000 * (ENCODE_S if kind == "pooled" else FUNCTION_S)}
-    settings = {"workload": str(joined), "memory": SMALL_MEMORY, "link": plan.link, "device": device}
+    settings = {"workload": str(joined), "memory": SMALL_MEMORY, "disk": 0, "link": plan.link, "device": device}
     replay = simulate(fit_to_log(apply_overrides(Scenario(), settings)))
     assert replay.evictions, "the memory did not fill, so the entries' size had no effect; raise --seconds"
     return hits / len(requests), measure.summarize_totals(replay)["hit_rate"]
@@ -249,7 +252,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=90.0)
     parser.add_argument("--preset", choices=PRESETS, default="dinov2-small")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", choices=("tokens", *SMALL_KINDS))
+    parser.add_argument("--only", choices=("tokens", *SMALL_KINDS, "sites"))
     options = parser.parse_args()
     print("| | Real nodes | Simulation | Error |\n|---|--:|--:|--:|")
     if options.only in (None, "tokens"):
@@ -260,16 +263,27 @@ def main() -> None:
         if options.only in (None, kind):
             with tempfile.TemporaryDirectory() as directory:
                 actual, estimate = compare_log(kind, options.seconds, options.seed, Path(directory), options.preset)
-            errors.append(100 * (estimate - actual))
-            print(f"| Hit rate, {kind} | {actual:.1%} | {estimate:.1%} | {errors[-1]:+.1f} points |")
+            errors.append(print_share(f"Hit rate, {kind}", actual, estimate))
+    if options.only in (None, "sites"):
+        with tempfile.TemporaryDirectory() as directory:
+            sites = compare_sites(options.seconds, options.seed, Path(directory))
+        for site, (measured, predicted) in sites.items():
+            errors.append(print_share(f"Hit rate, site {site}", measured.total, predicted.total))
+            errors.append(print_share(f"Served by the cloud, site {site}", measured.cloud, predicted.cloud))
     if max(map(abs, errors)) > POINTS_MAX:
         raise SystemExit(f"a predicted hit rate is off by more than {POINTS_MAX:g} points")
 
 
+def print_share(label: str, actual: float, estimate: float) -> float:
+    """Print the row for a share of the requests, and return the error in percentage points."""
+    error = 100 * (estimate - actual)
+    print(f"| {label} | {actual:.1%} | {estimate:.1%} | {error:+.1f} points |")
+    return error
+
+
 def print_sides(measured: Side, simulation: Side) -> None:
     for tier in _OUTCOMES:
-        estimate, actual = simulation.shares[tier] * 100, measured.shares[tier] * 100
-        print(f"| Served by {tier} | {actual:.1f}% | {estimate:.1f}% | {estimate - actual:+.1f} points |")
+        print_share(f"Served by {tier}", measured.shares[tier], simulation.shares[tier])
     for name in ("mean_ms", "p50_ms", "p95_ms"):
         estimate, actual = getattr(simulation, name), getattr(measured, name)
         print(
