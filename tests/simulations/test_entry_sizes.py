@@ -41,7 +41,7 @@ def two_passes(size):
     [(1728, {}, 0.5), (1728, {"model": "vit-b16"}, 0.5), (100_000, {}, 0.0), (1728, {"model": "100KB"}, 0.0)],
 )
 def test_hit_rate_follows_the_size(replay, size, settings, hit_rate):
-    record = simulate(replay(two_passes(size), memory="1MiB", policy="lru", **settings))
+    record = simulate(replay(two_passes(size), memory="1MiB", disk=0, policy="lru", **settings))
     assert measure.summarize_totals(record)["hit_rate"] == hit_rate
 
 

@@ -92,7 +92,7 @@ def test_sweep_resumes_from_first_release_file(grid: Path, tmp_path: Path) -> No
     out = tmp_path / "out.csv"
     scenarios = sweep.load_grid(grid)[:1]
     results = dict(sweep.run(scenarios, out, 1, None))
-    added_later = ("helper", "no_encoder", "failed_local", "mean_ms_local")
+    added_later = ("helper", "no_encoder", "failed_local", "sites", "library", "cloud_ms", "cloud_monthly_usd")
     sweep.write([{name: value for name, value in results[0].items() if name not in added_later}], out)
     assert dict(sweep.run(scenarios, out, 1, None)) == results
     assert sweep._read_results(out) == [results[0]]
@@ -217,11 +217,12 @@ def test_pareto_front_is_plotted(grid: Path, tmp_path: Path) -> None:
     [
         (["memory_bytes", "devices", "uplink_bytes"], ["memory", "devices", "uplink"]),
         (["devices"], ["devices"]),
+        (["sites"], ["sites"]),
         (["policy"], ["p95"]),
     ],
 )
 def test_plot_has_panel_per_varying_setting(varied: list[str], panels: list[str]) -> None:
-    same = {"memory_bytes": 8, "devices": 2, "uplink_bytes": 0, "policy": 1}
+    same = {"memory_bytes": 8, "devices": 2, "sites": 1, "uplink_bytes": 0, "policy": 1}
     assert [panel.name for panel in sweep_plots._choose_panels([same, same | dict.fromkeys(varied, 9)])] == panels
 
 
