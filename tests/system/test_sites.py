@@ -1,0 +1,106 @@
+"""Two sites share a directory, a cloud node or MinIO. `make test-cloud` sets `MINIO` to the server's path."""
+
+import os
+import socket
+import subprocess
+import urllib.request
+from hashlib import sha256
+
+import pytest
+from edgecache.common.network.cluster_key import create_key_file
+
+from tests.system.nodes import MODELLED, edgecache, photo, until
+
+CREDENTIALS = {"AWS_ACCESS_KEY_ID": "dummyuser", "AWS_SECRET_ACCESS_KEY": "dummysecret", "AWS_REGION": "us-east-1"}
+
+pytestmark = pytest.mark.soak
+
+
+def is_healthy(endpoint):
+    try:
+        with urllib.request.urlopen(f"{endpoint}/minio/health/cluster", timeout=1):
+            return True
+    except OSError:
+        return False
+
+
+@pytest.fixture
+def minio(tmp_path):
+    if not os.environ.get("MINIO"):
+        pytest.skip("needs MinIO: run make test-cloud")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+    (tmp_path / "minio/bucket").mkdir(parents=True)
+    environment = {
+        "HOME": str(tmp_path),
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+        "MINIO_ROOT_USER": CREDENTIALS["AWS_ACCESS_KEY_ID"],
+        "MINIO_ROOT_PASSWORD": CREDENTIALS["AWS_SECRET_ACCESS_KEY"],
+    }
+    command = [os.environ["MINIO"], "server", tmp_path / "minio", "--address", address, "--quiet"]
+    with subprocess.Popen(command, env=environment) as server:
+        try:
+            until(lambda: is_healthy(f"http://{address}"), "MinIO has started")
+            yield f"http://{address}"
+        finally:
+            server.kill()
+
+
+@pytest.fixture(params=["directory", "cloud node", "MinIO"])
+def start_site(request, nodes, tmp_path):
+    create_key_file(tmp_path / "key")
+    flags, environment = ["--cluster", "shops", "--cluster-key", str(tmp_path / "key")], {}
+    if request.param == "directory":
+        (tmp_path / "bucket").mkdir()
+        url = f"file://{tmp_path / 'bucket'}"
+    elif request.param == "cloud node":
+        url = f"edgecache://{nodes.start('--role', 'cloud', '--disk', '64MiB', *flags).peer}"
+    else:
+        url = "s3://bucket/edgecache"
+        environment = CREDENTIALS | {"AWS_ENDPOINT_URL": request.getfixturevalue("minio")}
+    return lambda: nodes.start("--cloud", url, "--no-mdns", *flags, *MODELLED, environment=environment)
+
+
+def settle(site):
+    def is_settled():
+        stats = site.get("/v1/stats").json()
+        return stats["tiers"]["cloud"]["queued"] == stats["cloud_pending"] == 0
+
+    until(is_settled, "nothing is waiting for the cloud")
+
+
+def encode(site, *seeds):
+    for seed in seeds:
+        assert site.request("POST", "/v1/features", photo(seed), Content_Type="image/jpeg").status == 200
+    settle(site)
+
+
+def run(site, *arguments):
+    result = edgecache(*arguments, url=site.url)
+    assert result.returncode == 0, result.stderr
+    settle(site)
+
+
+def hits(site, *seeds):
+    return [seed for seed in seeds if site.get(f"/v1/features/{sha256(photo(seed)).hexdigest()}").status == 200]
+
+
+def test_upload_after_a_clear_is_served_everywhere(start_site):
+    first, second = start_site(), start_site()
+    encode(second, 1)
+    assert hits(first, 1) == [1]
+    run(first, "clear", "--encoder", "modelled", "--yes")
+    encode(second, 2)
+    assert hits(first, 1, 2) == [2]
+    assert hits(second, 1, 2) == [1, 2]
+    assert hits(start_site(), 1, 2) == [2]
+
+
+def test_delete_removes_one_image_and_invalidation_removes_none(start_site):
+    first, second = start_site(), start_site()
+    encode(second, 1, 2)
+    run(first, "rm", sha256(photo(1)).hexdigest())
+    run(first, "invalidate", "--encoder", "modelled", "--version", "99", "--now")
+    assert hits(first, 1, 2) == []
+    assert hits(start_site(), 1, 2) == [2]
