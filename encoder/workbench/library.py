@@ -142,8 +142,8 @@ class LibraryBuilder:
 
     async def _load_indexes(self, identity: EncoderIdentity) -> None:
         """Fetch the indexes of the packs already stored for this encoder."""
-        packs = [pack async for pack in self._objects.list(names.encoder_prefix(names.PACKS, identity.digest))]
-        packs = [(name, size) for name, size, _ in packs if names.parse_trailing_digest(name) is not None]
+        listed = [pack async for pack in self._objects.list(names.encoder_prefix(names.PACKS, identity.digest))]
+        packs = [(name, size) for name, size, _ in listed if names.parse_trailing_digest(name) is not None]
         for start in range(0, len(packs), _INDEX_CONCURRENCY):
             batch = packs[start : start + _INDEX_CONCURRENCY]
             indexes = await asyncio.gather(*(self._read_index(name, size, identity) for name, size in batch))

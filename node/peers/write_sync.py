@@ -97,7 +97,7 @@ class WriteSync:
         self._on_synced = on_synced
         self._revalidator = Revalidator(connections, membership, store, self._order.history, self.merge)
         self._peers: dict[NodeId, _PeerSyncState] = {}
-        self._tasks: TaskSet[None] = TaskSet()
+        self._tasks: TaskSet[bool] = TaskSet()
         self._now = asyncio.get_running_loop().time
         self._repair_at = self._compare_at = self._digest_at = 0.0
         self._uploads_shared = 0
