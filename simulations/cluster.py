@@ -22,6 +22,7 @@ from ..node.tiers.cloud.cloud_tier import CloudTier
 from ..node.tiers.identity import Identity
 from ..node.tiers.memory.memory_store import MemoryStore
 from ..node.tiers.tier import DiskTier
+from ..node.writes.cloud_expiry import SweptStore
 from ..protocol import payload as payloads
 from ..protocol.conversion import Conversion
 from ..protocol.fingerprints import fingerprint
@@ -61,6 +62,7 @@ class Cluster:
         spares_disk: bool = False,
         disk: Callable[[int], DiskTier | None] = lambda index: None,
         cloud: Callable[[int], CloudTier | None] = lambda index: None,
+        swept_store: Callable[[int], SweptStore | None] = lambda index: None,
         encoder: Callable[[int], SimulatedEncoder | None] = lambda index: ModeledEncoder(),
         link: Callable[[int], Link] = lambda index: LINKS["lan"],
         memory: Callable[[int], MemoryStore | None] = lambda index: None,
@@ -103,6 +105,7 @@ class Cluster:
         self._encoder = encoder
         self._disk = disk
         self._cloud = cloud
+        self._swept_store = swept_store
         self._link = link
         self._memory = memory
         self._pack = pack
@@ -217,6 +220,7 @@ class Cluster:
                 hour=hour_of_the_day,
                 disk=self._disk(index),
                 cloud=self._cloud(index),
+                swept_store=self._swept_store(index),
                 memory=self._memory(index),
                 pack=self._pack(index),
                 conversions=self._conversions,

@@ -100,7 +100,8 @@ class CloudExpiry:
             await self._store.record(LastSweep(self._store.url, self._max_age_s, started_s, sweep.end))
 
     async def _sweep_from(self, start: SweepMark) -> ExpirySweep:
-        sweep = ExpirySweep(start, self._retention.oldest_valid_s(), self._retention.is_expired)
+        retention = self._retention
+        sweep = ExpirySweep(start, retention.oldest_valid_s(), retention.now(), retention.is_expired)
         deleted = await self._store.backend.expire(sweep)
         self._cloud.removals += deleted
         return sweep

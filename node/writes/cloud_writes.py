@@ -40,7 +40,7 @@ class CloudWrites:
             cloud, backlog_files, store=store, validity=validity, peer_selector=peer_selector, roster=roster, now=now
         )
         self._expiry = None
-        if swept_store is not None:
+        if swept_store is not None and validity.retention.max_age_s is not None:
             self._expiry = CloudExpiry(cloud, swept_store, validity.retention, self.repair.is_designated)
 
     def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:

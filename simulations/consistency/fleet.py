@@ -18,7 +18,8 @@ from ...node.tiers.cloud.object_backend import ObjectBackend
 from ...node.tiers.cloud.queue import REMOVALS_MAX, WriteQueue
 from ...node.tiers.disk.disk_store import DiskStore
 from ...node.tiers.disk.executors import InlineExecutor
-from ..cluster import Cluster
+from ...node.writes.cloud_expiry import SweptStore
+from ..cluster import EPOCH_S, Cluster
 from ..machines.bucket import Bucket, BucketClient
 from ..machines.memory_directory import MemoryDirectory
 
@@ -44,7 +45,7 @@ class Fleet:
     ) -> None:
         """`disk_bytes` has the devices whose disks differ from `DISK_BYTES`. `remembers_peers` keeps address books."""
         self.has_cloud = has_cloud
-        self.bucket = Bucket(seed)
+        self.bucket = Bucket(seed, lambda: EPOCH_S + asyncio.get_running_loop().time())
         self.directories: defaultdict[tuple[int, str], MemoryDirectory] = defaultdict(MemoryDirectory)
         self.started_without_log: set[int] = set()
         """The devices that have started on a failing disk."""
@@ -52,6 +53,7 @@ class Fleet:
         self._requests: defaultdict[int, dict[asyncio.Task[None], None]] = defaultdict(dict)
         self._paused: dict[int, asyncio.Event] = {}
         self._backlogs: defaultdict[int, UploadBacklog] = defaultdict(UploadBacklog)
+        self._swept_stores: dict[int, SweptStore] = {}
         self._queue_max = queue_max
         self.disk_bytes = dict(disk_bytes or {})
         self._rng = random.Random(f"{seed}:fleet")
@@ -64,6 +66,7 @@ class Fleet:
             seed=seed,
             disk=self._create_disk,
             cloud=self._create_cloud_tier,
+            swept_store=self._swept_stores.get,
             write_log=self._create_write_log,
             **options,
         )
@@ -179,4 +182,6 @@ class Fleet:
         now = asyncio.get_running_loop().time
         client = self._clients[index] = BucketClient(self.bucket)
         queue = WriteQueue(puts_bytes_max=1024 * self._queue_max, removals_max=self._queue_max)
-        return CloudTier(ObjectBackend(client, now), now=now, rng=self._rng, queue=queue, backlog=self._backlogs[index])
+        backend = ObjectBackend(client, now)
+        self._swept_stores[index] = SweptStore(backend, "memory://", None)
+        return CloudTier(backend, now=now, rng=self._rng, queue=queue, backlog=self._backlogs[index])

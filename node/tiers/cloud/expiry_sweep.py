@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from ....common.objectstore.base import ListedObject
 
+# If an object was modified further in the future, the clocks disagree, and only its header can tell its age.
+SKEW_S_MAX = 900.0
+
 
 class SweepMark(NamedTuple):
     """Where a completed sweep ended."""
@@ -25,7 +28,8 @@ class SweepMark(NamedTuple):
 class ExpirySweep:
     """One pass over a listing. It reads the objects that were modified after `start` and up to `due_s`."""
 
-    def __init__(self, start: SweepMark, due_s: float, is_expired: Callable[[int], bool]) -> None:
+    def __init__(self, start: SweepMark, due_s: float, now_s: float, is_expired: Callable[[int], bool]) -> None:
+        self._future_s = now_s + SKEW_S_MAX
         self._start = start
         self._due_s = due_s
         self._is_expired = is_expired
@@ -39,10 +43,12 @@ class ExpirySweep:
         if listed.modified_s <= self._start.until_s:
             self._skipped += 1
             return False
-        return listed.modified_s <= self._due_s
+        return not self._due_s < listed.modified_s <= self._future_s
 
     def judge(self, listed: ListedObject, created_s: int | None) -> bool:
         """Return whether to delete an object. `created_s` is 0 if it has no age, and None if it is archived."""
+        if listed.modified_s > self._due_s:
+            return bool(created_s and self._is_expired(created_s))
         self._last_s = max(self._last_s, listed.modified_s)
         if created_s == 0:
             self._kept += 1

@@ -78,7 +78,8 @@ async def test_entry_of_unknown_age_is_dropped_from_disk_and_ignored_in_the_buck
     async with (fleet := Fleet(1, has_cloud=True, max_age_s=AGE_S)).cluster as cluster:
         payload = numbered_payload(numbered_key(1), 2).with_entry_version(EntryVersion(0, created_s))
         await cluster.nodes[0].persistence.is_restored.wait()
-        cluster.nodes[0].store.put(payload, is_new=True)
+        cluster.nodes[0].store.put(payload)
+        cluster.nodes[0].store.upload_put(payload)
         await cluster.leave(0)
         assert await get(await cluster.restart(0), 1) is None
         await asyncio.sleep(30)
