@@ -119,7 +119,7 @@ def test_corrupt_cloud_object_is_a_counted_miss_until_it_is_replaced(nodes: Node
 
 
 def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucket: Path) -> None:
-    node = start(nodes, bucket)
+    node = start(nodes, bucket, "--disk", "64MiB")
     disk = bucket.rename(bucket.with_name("disk"))
     bucket.mkdir()  # an empty mount point
     for seed in range(4):
@@ -130,13 +130,13 @@ def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucke
     assert "is not mounted" in ready.json()["parts"]["cloud_trouble"]
     assert node.get(f"/v1/features/{'0' * 64}").status == 504  # the cloud may have them
     node.terminate()
-    restarted = start(nodes, bucket, "--data-dir", str(nodes.directory / "n1"))
+    restarted = start(nodes, bucket, "--disk", "64MiB", "--data-dir", str(nodes.directory / "n1"))
     encoded(restarted, photo(9))
     assert "degraded: " in restarted.log.read_text()
     assert list(bucket.iterdir()) == []
     bucket.rmdir()
     disk.rename(bucket)
-    until(lambda: len(objects(bucket)) == 1, "the upload after recovery")
+    until(lambda: len(objects(bucket)) == 5, "the uploads of both processes after recovery")
     until(lambda: restarted.get("/readyz").json()["parts"]["cloud"] == "ok", "ok again")
 
 
