@@ -100,6 +100,7 @@ class CloudRepair:
         """Retry the changes in the outbox that are not already queued, and pause if the store refuses any."""
         outbox, cloud = self._order.outbox.pending, self._cloud
         start, self._cursor = self._cursor, 0
+        started_at = self._now()
         for rows, resume_at in outbox.scan(cursor=start):
             refused = 0
             for at in range(0, len(rows), CONCURRENCY):
@@ -114,6 +115,9 @@ class CloudRepair:
                     refused += sum(outbox.get(name) == stamp for name, stamp in batch.items())
             if refused:
                 self._cursor, self._retry_at = resume_at, self._now() + min(refused * RETRY_S, RETRY_S_MAX)
+                for purge_at in self._purge_at.values():  # A clear that was only waiting must not miss its turn.
+                    if started_at < purge_at < self._retry_at:
+                        self._cursor, self._retry_at = 0, purge_at
                 break
             await asyncio.sleep(0)
         self._order.confirm_uploads()
