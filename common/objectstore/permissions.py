@@ -93,7 +93,7 @@ class PermissionAwareStore:
             raise self._report_denial("delete", error) from None
 
     async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
-        """Yield each object under `prefix`. Raises `AccessDenied` if only reading is permitted."""
+        """Yield each object under `prefix`. Raises `AccessDenied` if the credentials can read but not list."""
         try:
             async for entry in self._store.list(prefix):
                 yield entry

@@ -367,7 +367,7 @@ class Lookup:
         return await self._delegator.encode(request, state.image, local=local, is_leased=is_leased)
 
     async def _convert_or_delegate(self, request: Request, search: TierSearch) -> FoundFeatures | None:
-        """Return converted features or those of a member's encoder after `search` has missed, or else None."""
+        """After a miss, convert older features or have a member encode the image. Return None if neither works."""
         if (converted := await self._convert(request)) is not None:
             return converted
         key, options = request.key, request.options

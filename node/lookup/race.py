@@ -132,7 +132,7 @@ class EncodeRace:
         name: str,
         now: Callable[[], float],
     ) -> None:
-        """`accepts(payload, min_fidelity=...)` tests for a current version, the right shape and enough fidelity."""
+        """Create a race. `accepts` returns whether a payload has a current version, its shape and enough fidelity."""
         self._accepts = accepts
         self._selector = selector
         self._leases = leases

@@ -33,7 +33,7 @@ class LastSweep(msgspec.Struct, frozen=True):
     url: str
     max_age_s: float
     started_s: float
-    """By the cluster clock."""
+    """The Unix time at which the sweep started, according to the cluster clock."""
     mark: SweepMark
 
 

@@ -49,5 +49,5 @@ class CloudWrites:
         return jobs if self._expiry is None else jobs + self._expiry.due_jobs()
 
     async def drain(self, timeout_s: float) -> None:
-        """Finish as much as possible before a shutdown. The outbox gets `timeout_s`."""
+        """Flush pending writes before a shutdown. Puts and deletes get `timeout_s`, and fills a few seconds."""
         await asyncio.gather(self.repair.drain(timeout_s), self.uploader.drain())

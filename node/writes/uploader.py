@@ -88,7 +88,7 @@ class Uploader:
                     await asyncio.sleep(0.02)
 
     async def close(self) -> None:
-        """Save all waiting fills for the next process. `run` must have ended."""
+        """Save the keys that are still waiting, so that a restart resumes them. Call this after canceling `run`."""
         self._backlog.age(math.inf)
         await self._save()
 

@@ -11,7 +11,7 @@ from ..workloads.requests import Requests
 def find_possible_hits(
     requests: Requests, sent: NDArray[np.bool_] | slice = slice(None)
 ) -> dict[str, NDArray[np.bool_]]:
-    """Return which of the `sent` requests could hit in each setup, if caches were unbounded and transfers instant."""
+    """Return, for each setup, which `sent` requests would hit with unbounded caches and instant transfers."""
     images = requests.images[sent]
     at_site = _is_repeat(images)
     anywhere = at_site.copy()
