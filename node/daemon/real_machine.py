@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     from ...common.network.base import Network
     from ...protocol.conversion import Conversion
     from ..lookup.access_log import AccessLog
-    from ..tiers.cloud.cloud_tier import CloudBackend, CloudTier
+    from ..tiers.cloud.backend import CloudBackend
+    from ..tiers.cloud.cloud_tier import CloudTier
 
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"

@@ -74,7 +74,7 @@ class CloudExpiry:
 
     def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Return the background jobs to run now. Call this every second."""
-        if not self._cloud.is_available:
+        if not self._cloud.link.is_available:
             return []
         now_s, last = self._retention.now(), self._last_sweep()
         jobs = [self._warn_of_library] if now_s >= self._check_library_at_s else []
@@ -103,7 +103,7 @@ class CloudExpiry:
         retention = self._retention
         sweep = ExpirySweep(start, retention.oldest_valid_s(), retention.now(), retention.is_expired)
         deleted = await self._store.backend.expire(sweep)
-        self._cloud.removals += deleted
+        self._cloud.writer.removals += deleted
         return sweep
 
     async def _warn_of_library(self) -> None:

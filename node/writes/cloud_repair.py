@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
+WAITING_CLEARS_MAX = 1024  # A clear that is forgotten only waits for the members again.
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
 # A member that has missed a clear stops sending its backlog after `SYNC_VALID_S`. Its last uploads get 10 s to land.
 LATE_UPLOADS_S = SYNC_VALID_S + 10.0
@@ -67,7 +68,8 @@ class CloudRepair:
         self._purge_at: dict[int, float] = {}  # By the stamp of a clear.
         self._together_s = 0.0  # A clock that stops while a member is unreachable.
         self._written: dict[bytes, tuple[float, bytes, int]] = {}  # Time, name and stamp by image, the oldest first.
-        cloud.on_written, cloud.on_uploads_canceled = self._on_written, self._on_withdrawn
+        cloud.writer.written_listeners.append(self._on_written)
+        cloud.cancellation_listeners.append(self._on_withdrawn)
 
     def remove_encoders(self, encoders: Iterable[EncoderIdentity]) -> None:
         """Delete all objects of outdated encoder versions in the background."""
@@ -94,7 +96,7 @@ class CloudRepair:
 
     def _is_repair_due(self) -> bool:
         """Return whether the outbox has changes, the cloud is available and any retry pause has ended."""
-        return len(self._order.outbox) > 0 and self._cloud.is_available and self._now() >= self._retry_at
+        return len(self._order.outbox) > 0 and self._cloud.link.is_available and self._now() >= self._retry_at
 
     async def repair(self) -> None:
         """Retry the changes in the outbox that are not already queued, and pause if the store refuses any."""
@@ -105,13 +107,13 @@ class CloudRepair:
             refused = 0
             for at in range(0, len(rows), CONCURRENCY):
                 batch = {name: stamp for name, stamp, _ in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)}
-                denials = cloud.denials + self._postponed
+                denials = cloud.writer.denials + self._postponed
                 await asyncio.gather(*map(self._repair, batch))
-                while cloud.is_available and any(map(cloud.is_queued, batch)):  # noqa: ASYNC110
+                while cloud.link.is_available and any(map(cloud.is_queued, batch)):  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
-                if not cloud.is_available:
+                if not cloud.link.is_available:
                     return
-                if cloud.denials + self._postponed > denials:
+                if cloud.writer.denials + self._postponed > denials:
                     refused += sum(outbox.get(name) == stamp for name, stamp in batch.items())
             if refused:
                 self._cursor, self._retry_at = resume_at, self._now() + min(refused * RETRY_S, RETRY_S_MAX)
@@ -161,6 +163,8 @@ class CloudRepair:
         if stamp not in self._purge_at:
             started = self._now()
             is_everywhere = await self._roster.sync.sync_with_all() and not self._roster.known.may_be_split()
+            if len(self._purge_at) >= WAITING_CLEARS_MAX:
+                del self._purge_at[next(iter(self._purge_at))]
             self._purge_at.setdefault(stamp, started if is_everywhere else started + LATE_UPLOADS_S)
         return self._now() >= self._purge_at[stamp]
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ..peers.peer_search import fetch_in_background
-from ..tiers.cloud.cloud_tier import CLOSE_TIMEOUT_S, RETRY_S
+from ..tiers.cloud.writer import CLOSE_TIMEOUT_S, RETRY_S
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
@@ -102,7 +102,7 @@ class Uploader:
             if not len(self._backlog):
                 await cloud.wait_for_fill()
                 continue
-            may_upload = cloud.is_available and (number == 0 or not cloud.is_reading)
+            may_upload = cloud.link.is_available and (number == 0 or not cloud.link.is_reading)
             fill = await self._take() if may_upload else None
             if fill is None:
                 with suppress(TimeoutError):
@@ -150,8 +150,7 @@ class Uploader:
             return await self._cloud.upload_fill(payload, must_replace=self._validity.order.is_being_cleared(fill.key))
         if self._store.is_disk_miss_inconclusive(fill.key):
             return False
-        if fill.is_image:
-            self._cloud.record_missed_upload()
+        self._cloud.record_missed_uploads(int(fill.is_image))
         return True
 
     def _is_obsolete(self, fill: WaitingFill) -> bool:

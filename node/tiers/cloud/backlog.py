@@ -74,7 +74,7 @@ class UploadBacklog:
         self._fresh.append((now, fill))
         self._count += 1
         self.images += fill.is_image
-        return self._trim()
+        return self.trim()
 
     def age(self, now: float) -> None:
         """Move the fills that have waited for `FRESH_S` to the backlog."""
@@ -122,7 +122,7 @@ class UploadBacklog:
         self._changed.update(numbers)
 
     def restore(self, chunks: dict[int, bytes]) -> None:
-        """Load saved chunks into an empty backlog."""
+        """Load saved chunks into an empty backlog. They may exceed `keys_max` until the next call of `trim`."""
         interrupted = chunks.get(_TAKEN, b"")
         self._chunks = {number: bytearray(chunks[number]) for number in sorted(chunks) if number != _TAKEN}
         self._next_number = max([_TAKEN, *chunks]) + 1
@@ -133,7 +133,15 @@ class UploadBacklog:
         for record in _RECORD.iter_unpack(interrupted):
             self._append(WaitingFill(*record))
             self._changed.add(_TAKEN)
-        self._trim()
+
+    def trim(self) -> int:
+        """Drop the oldest fills beyond `keys_max`, and return the number of images among them."""
+        before = self.images
+        while self._count > self.keys_max and (self._chunks or self._fresh):
+            fill = self._pop_oldest() if self._chunks else self._fresh.popleft()[1]
+            self._count -= 1
+            self.images -= fill.is_image
+        return before - self.images
 
     def _release(self, fill: WaitingFill) -> None:
         if fill in self._taken_fresh:
@@ -159,14 +167,6 @@ class UploadBacklog:
             del self._chunks[number]
         self._changed.add(number)
         return fill
-
-    def _trim(self) -> int:
-        before = self.images
-        while self._count > self.keys_max and (self._chunks or self._fresh):
-            fill = self._pop_oldest() if self._chunks else self._fresh.popleft()[1]
-            self._count -= 1
-            self.images -= fill.is_image
-        return before - self.images
 
 
 class BacklogFiles:

@@ -18,7 +18,7 @@ from ....protocol import messages
 from ....protocol.errors import CorruptPayload, InvalidValue
 from ....protocol.keys import EncoderIdentity
 from ....protocol.payload import EntryVersion, parse
-from .cloud_tier import BULK_DELETE_TIMEOUT_S, READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
+from .backend import BULK_DELETE_TIMEOUT_S, READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ....common.network.base import Address, Network

@@ -12,9 +12,11 @@ import pytest
 from edgecache.common.network.circuit_breaker import BreakerState
 from edgecache.common.objectstore import names
 from edgecache.common.objectstore.base import ObjectStoreError
-from edgecache.node.tiers.cloud.cloud_tier import NEGATIVE_TTL_S, SLOW_READ_S, WRITERS, CloudTier
+from edgecache.node.tiers.cloud.cloud_tier import NEGATIVE_TTL_S, CloudTier
+from edgecache.node.tiers.cloud.link import SLOW_READ_S
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
 from edgecache.node.tiers.cloud.queue import DELETE_BATCH_MAX, PUTS_BYTES_MAX, WriteQueue
+from edgecache.node.tiers.cloud.writer import WRITERS
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
@@ -55,7 +57,7 @@ async def until_open(tier: CloudTier) -> None:
     for image in range(1000, 1003):
         with pytest.raises(OSError, match="the cloud"):
             await tier.get(payload(image).key.packed)
-    assert tier.breaker.state is BreakerState.OPEN
+    assert tier.link.breaker.state is BreakerState.OPEN
 
 
 @in_virtual_time
@@ -63,7 +65,7 @@ async def test_internal_error_releases_breaker_trial() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         await until_open(tier)
-        await asyncio.sleep(tier.breaker.deadline())
+        await asyncio.sleep(tier.link.breaker.deadline())
         objects.is_out = False
         objects.versions = None  # type: ignore[assignment]
         objects.held[object_of(payload(1))] = b""
@@ -456,7 +458,7 @@ async def test_remove_and_wait_returns_deleted_count() -> None:
 @in_virtual_time
 async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
     async with cloud() as (tier, objects):
-        tier.set_fallback_encoders(lambda: [ENCODER, DECLARED])
+        tier.writer.set_fallback_encoders(lambda: [ENCODER, DECLARED])
         entry, user_entry = payload(1), payload(1, DECLARED)
         put(tier, entry, user_entry, payload(2))
         await tier.flush()

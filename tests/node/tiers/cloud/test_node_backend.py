@@ -330,11 +330,11 @@ async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
         for image in range(10, 13):
             with pytest.raises(OSError, match="the cloud"):
                 await tier.get(payload(image).key.packed)
-        assert tier.breaker.state is not BreakerState.CLOSED
+        assert tier.link.breaker.state is not BreakerState.CLOSED
         assert await tier.get(entry.key.packed) == entry.data  # This is served from the write queue.
         env.network.thaw("cloud")
         await asyncio.sleep(120)
-        assert (tier.uploads, tier.is_degraded) == (1, False)
+        assert (tier.writer.uploads, tier.is_degraded) == (1, False)
         assert env.cloud.store.keys() == [entry.key.packed]
         await tier.close()
 
@@ -347,7 +347,7 @@ async def test_long_delete_outlasts_the_idle_timeout_unless_the_node_hangs(monke
         tier = CloudTier(env.remote, now=now, rng=random.Random(0), queue=WriteQueue())
         tier.remove_encoder(ENCODER.digest)
         assert await tier.flush()
-        assert (tier.removals, tier.write_failures) == (7, 0)
+        assert (tier.writer.removals, tier.writer.write_failures) == (7, 0)
         env.network.freeze("cloud")
         frozen_at = now()
         with pytest.raises(ObjectStoreError):

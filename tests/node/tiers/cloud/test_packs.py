@@ -56,7 +56,7 @@ async def test_idle_node_finds_a_new_pack_and_does_not_upload_its_entries() -> N
         for image in 2, 3:
             put(tier, payload(image))
         await tier.flush()
-        assert (tier.uploads, tier.uploads_skipped) == (1, 1)
+        assert (tier.writer.uploads, tier.writer.uploads_skipped) == (1, 1)
 
 
 @in_virtual_time

@@ -1,0 +1,60 @@
+"""The interface between the cloud tier and a remote feature store, and the time that each kind of call may take."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from ....common.objectstore.base import Buffer
+    from ....protocol.keys import EncoderIdentity
+    from ....protocol.payload import EntryVersion
+
+READ_TIMEOUT_S = 30.0
+WRITE_TIMEOUT_S = 30.0  # The transfer time on a slow uplink is added to this.
+BULK_DELETE_TIMEOUT_S = 600.0  # An encoder may have millions of entries. A retry continues with those that remain.
+UPLINK_BYTES_PER_S = 50_000
+
+
+class CloudBackend(Protocol):
+    """A remote feature store. Its methods raise `ObjectStoreError` if it is unavailable."""
+
+    def is_known_present(self, key: bytes) -> bool:
+        """Return whether `key` is known to exist, without sending a request."""
+
+    async def get(self, key: bytes) -> Buffer | None:
+        """Return the data for `key`, or None on a miss."""
+
+    async def has(self, key: bytes) -> bool:
+        """Return whether `key` exists."""
+
+    async def encoders(self) -> list[EncoderIdentity]:
+        """Return the encoders that the backend is able to list."""
+
+    async def has_encoder(self, encoder: bytes) -> bool:
+        """Return whether any features exist for an encoder digest."""
+
+    async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
+        """Upload data that this node received `age_s` ago. Returns False if the upload was unnecessary.
+
+        `must_replace` means that any existing value is stale and must not be served. Without it, the data is a fill,
+        which never replaces a value that may be a client's put.
+        """
+
+    async def remove(self, keys: Sequence[bytes]) -> int:
+        """Delete `keys` and return how many existed."""
+
+    async def remove_image(self, digest: bytes) -> int:
+        """Delete all entries for an image digest and return their number."""
+
+    async def remove_encoder(self, encoder: bytes) -> int:
+        """Delete all entries for an encoder digest and return their number."""
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
+        """Delete an encoder digest's features whose versions satisfy `is_obsolete`, and return their number."""
+
+    async def close(self) -> None:
+        """Cancel in-flight operations and close the backend."""

@@ -1,0 +1,107 @@
+"""Tracks whether the cloud is responding. A circuit breaker stops requests during an outage."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
+from ....common.objectstore.base import ObjectStoreError, RequestRejected
+from ....compat import aio
+from .backend import READ_TIMEOUT_S
+
+# A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
+SLOW_READ_S = 5.0
+# The minimum interval between warnings about a flapping cloud.
+LOG_INTERVAL_S = 60.0
+
+_T = TypeVar("_T")
+
+_log = logging.getLogger(__name__)
+
+
+class CloudLink:
+    """The circuit breaker that reads and writes share, and the error that `status` reports."""
+
+    def __init__(self, now: Callable[[], float], rng: random.Random) -> None:
+        self.breaker = CircuitBreaker(rng)
+        self.last_error = ""
+        """The error from the last request, or an empty string if it succeeded."""
+        self._now = now
+        self._logged_error = ""
+        self._next_log_at = 0.0
+        self._reads = 0
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether recent failures have tripped the circuit breaker."""
+        return self.breaker.state is not BreakerState.CLOSED
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the circuit breaker would let a request through."""
+        return self.breaker.would_allow(self._now())
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether a lookup is waiting for the cloud."""
+        return self._reads > 0
+
+    async def read(self, request: Coroutine[Any, Any, _T]) -> _T:
+        """Run a backend read through the circuit breaker and return its result.
+
+        Raises:
+            ObjectStoreError: If the breaker is open or the request fails or times out.
+        """
+        if not self.breaker.try_acquire(self._now()):
+            request.close()
+            raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
+        task = asyncio.ensure_future(request)
+        self._reads += 1
+        try:
+            done, _ = await asyncio.wait({task}, timeout=SLOW_READ_S)
+            if not done:
+                self.record_failure(TimeoutError(f"no response within {SLOW_READ_S:g} s"))
+            response = await aio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
+        except (OSError, TimeoutError) as error:
+            if done:
+                self.record_failure(error)
+            raise ObjectStoreError(f"Request to the cloud failed: {str(error) or 'no response'}") from None
+        # This is usually cancellation. An unfinished trial request would block the breaker forever.
+        except BaseException:
+            task.cancel()
+            self.breaker.record_cancellation(self._now())
+            raise
+        finally:
+            self._reads -= 1
+        if done:
+            self.record_success()
+        return response
+
+    def record_failure(self, error: OSError) -> None:
+        """Report a failure to the circuit breaker.
+
+        Rejections persist, so they are logged immediately. Other errors are logged once the breaker opens.
+        """
+        now = self._now()
+        self.breaker.record_failure(now)
+        self.last_error = str(error) or "no response"
+        is_refusal = isinstance(error, RequestRejected)
+        should_log = (
+            self.last_error != self._logged_error if is_refusal else self.is_degraded and not self._logged_error
+        )
+        if should_log and now >= self._next_log_at:
+            self._logged_error, self._next_log_at = self.last_error, now + LOG_INTERVAL_S
+            problem = "rejects requests" if is_refusal else "is not responding"
+            _log.warning("degraded: the cloud %s (%s). Writes stay queued.", problem, self.last_error)
+
+    def record_success(self) -> None:
+        """Report a success to the circuit breaker, and log the recovery if a failure was logged."""
+        self.last_error = ""
+        self.breaker.record_success()
+        if self._logged_error:
+            self._logged_error = ""
+            _log.info("The cloud has recovered.")
