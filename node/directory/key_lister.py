@@ -24,7 +24,7 @@ async def list_keys_forever(journal: Journal, store: TieredStore, has_hidden_ent
     if store.erasable_disk is not None or has_hidden_entries():
         journal.begin_listing()
         await store.wait_disk_readable(None)
-        while has_hidden_entries() or store.is_withheld is not None:  # noqa: ASYNC110
+        while has_hidden_entries() or store.has_holds:  # noqa: ASYNC110
             await asyncio.sleep(HIDDEN_POLL_S)
         await _list_keys(journal, store)
     while True:
