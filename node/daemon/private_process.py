@@ -20,7 +20,6 @@ from ...common.resources import raise_descriptor_limit, trim_heap_periodically, 
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ..node import Node
-from ..resolved_settings import Settings
 from ..tiers.disk.disk_store import DiskStore
 from ..tiers.identity import Identity
 from .private_node.budget import capacity_for, choose_budget
@@ -31,6 +30,7 @@ from .private_node.versions import VersionEvictor
 from .process import HTTP_BACKLOG, create_http_runner, serve_local_clients, stop_on_signals, wait_for_disk
 from .real_machine import build_machine
 from .user_settings import config as configuration
+from .user_settings.resolve import resolve_settings
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -189,16 +189,9 @@ def _choose_budget(config: Config, environment: Mapping[str, str], data_dir: Pat
 
 async def _create_node(config: Config, identity: Identity) -> Node:
     """Create a node without an encoder, a network or the peers that an earlier user of its directory knew."""
-    config = replace(config, no_encoder=True, no_mdns=True)
-    settings = Settings(
-        name="private",
-        cluster=config.cluster,
-        replicas=config.replicas,
-        memory_bytes=config.memory_bytes or min(MEMORY_BYTES_MAX, configuration.default_memory_bytes()),
-        peer_listen=_NO_ADDRESS,
-        http=_NO_ADDRESS,
-        max_age_s=config.max_age_s,
-    )
+    memory_bytes = config.memory_bytes or min(MEMORY_BYTES_MAX, configuration.default_memory_bytes())
+    config = replace(config, memory_bytes=memory_bytes, no_encoder=True, no_mdns=True)
+    settings = resolve_settings(config, "private", _NO_ADDRESS, http_port=0)
     machine = await build_machine(config, (), identity, settings, None)
     if isinstance(machine.disk, DiskStore):
         machine.disk.evicts_on_full_disk = False  # The user is told that new results are kept in memory only.

@@ -34,13 +34,13 @@ from ..api.http.https import HttpsSite
 from ..api.http.request_memory import choose_limits, usable_ram_bytes
 from ..api.http.server import http_runner
 from ..node import Node
-from ..resolved_settings import Settings
 from ..tiers.identity import Identity, IdentityLock, claim
 from .private_node.directories import mark_regular
 from .private_node.lock import displace_private_node
 from .real_machine import build_machine
 from .user_settings.config import Config, default_memory_bytes
 from .user_settings.parsers import HTTP_PORT
+from .user_settings.resolve import resolve_settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -231,32 +231,10 @@ async def _start_node(
     """Create and start a node on the first available peer address. Raises `PortInUse` if there is none."""
     identity = identity_lock.identity
     name = _node_name(config, identity)
-    is_http_reachable = not is_loopback(config.listen[0])
     addresses = config.peer_candidates(http_port)
     while True:
         address = addresses.pop(0)
-        # Do not advertise a loopback-only HTTP port to remote peers.
-        http_port_for_peers = http_port if is_http_reachable or is_loopback(address[0]) else 0
-        settings = Settings(
-            name=name,
-            cluster=config.cluster,
-            replicas=config.replicas,
-            memory_bytes=config.memory_bytes or default_memory_bytes(),
-            peer_listen=address,
-            http=(config.listen[0], http_port_for_peers),
-            advertise=config.advertise,
-            seeds=config.seeds,
-            eviction=config.eviction,
-            spares_disk=config.disk_admit == "second-use",
-            is_secured=bool(keys),
-            prices=config.energy,
-            delegate=config.delegate,
-            accepts_bulk=config.accept_bulk == "always",
-            is_cloud=config.role == "cloud",
-            share_with=config.share_with,
-            max_age_s=config.max_age_s,
-            strict_width=config.strict_width,
-        )
+        settings = resolve_settings(config, name, address, http_port)
         node = Node(settings, identity, await build_machine(config, keys, identity, settings, access_log))
         try:
             await node.start()
