@@ -167,6 +167,7 @@ class SiteRemote:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._listed_at = -math.inf
+        self._listing: asyncio.Task[None] | None = None
 
     def is_known_present(self, key: bytes) -> bool:
         """Return whether the library has `key`. Anything else takes a request, because others write to the store."""
@@ -175,10 +176,13 @@ class SiteRemote:
     async def get(self, key: bytes) -> bytes | None:
         """Download the payload for `key`, or return None if there is none."""
         now = asyncio.get_running_loop().time()
-        if now - self._listed_at > REFRESH_S and not self.is_known_present(key):  # It may be in a new pack.
+        if now - self._listed_at > REFRESH_S:
             self._listed_at = now
-            await self._site.list_packs()
-        return await self._site.get(key)
+            self._listing = asyncio.ensure_future(self._site.list_packs())
+        data = await self._site.get(key)
+        if data is None and self._listing is not None:  # It may be in a new pack.
+            await asyncio.shield(self._listing)
+        return data
 
     async def has(self, key: bytes) -> bool:
         """Return whether `key` exists, at the cost of one small request."""
@@ -219,7 +223,9 @@ class SiteRemote:
         return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
 
     async def close(self) -> None:
-        """Do nothing: callers wait for all requests."""
+        """Cancel the listing of packs. Callers wait for all other requests."""
+        if self._listing is not None:
+            self._listing.cancel()
 
 
 def slow_start_s(size: int, bytes_per_s: float, round_trip_s: float) -> float:

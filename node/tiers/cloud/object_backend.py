@@ -55,8 +55,15 @@ class ObjectBackend:
 
     async def get(self, key: bytes) -> Buffer | None:
         """Return the data for `key` from a pack or a standalone object, or None on a miss."""
-        if self._reads_libraries and (data := await self.packs.read(key)) is not None:
-            return data
+        if not self._reads_libraries:
+            return await self._get_standalone(key)
+        if self.packs.find(key) is not None:
+            return await self.packs.read(key) or await self._get_standalone(key)
+        # A download that waited for the listing of packs would lose its race with the encoder.
+        self.packs.refresh_if_due(key[DIGEST_BYTES:])
+        return await self._get_standalone(key) or await self.packs.read(key)
+
+    async def _get_standalone(self, key: bytes) -> Buffer | None:
         found = await asyncio.gather(
             *(download(self._objects, name, bytes_max=PAYLOAD_BYTES_MAX) for name in _object_names(key))
         )

@@ -98,14 +98,18 @@ class PackCatalog:
             ObjectStoreError: If the indexes cannot be loaded.
         """
         encoder = key[DIGEST_BYTES:]
-        packs = self._by_encoder.get(encoder)
-        if packs is None:
+        if encoder not in self._by_encoder:
             await self.refresh(encoder)
-        elif self._now() - packs.read_at > REFRESH_S:
-            refresh = self._start_refresh(encoder)
-            if self.find(key) is None:  # It may be in a new pack. A timer would make idle nodes pay for listings.
-                await asyncio.wait([refresh])
+        elif (refresh := self.refresh_if_due(encoder)) is not None and self.find(key) is None:
+            await asyncio.wait([refresh])  # It may be in a new pack.
         return self.find(key)
+
+    def refresh_if_due(self, encoder: bytes) -> asyncio.Task[None] | None:
+        """Return the running refresh, starting one if the indexes are old. A timer would make idle nodes pay."""
+        packs = self._by_encoder.get(encoder)
+        if packs is None or self._now() - packs.read_at > REFRESH_S:
+            return self._start_refresh(encoder)
+        return self._refreshes.get(encoder)
 
     async def read(self, key: bytes) -> Buffer | None:
         """Download `key` from its pack, or return None if it is in none. Raises `ObjectStoreError` on failure."""

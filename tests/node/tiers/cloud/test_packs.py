@@ -172,3 +172,31 @@ async def test_deleted_entries_stay_hidden_beyond_the_tombstone_limit(monkeypatc
         await deleter.remove(keys)
         assert all(names.tombstone_name(key) in objects.held for key in keys)
         assert [await node.get(key) for node in (deleter, other) for key in keys] == [None] * 10
+
+
+@in_virtual_time
+async def test_standalone_hit_does_not_wait_for_the_listing_of_packs():
+    async with cloud() as (tier, objects):
+        put(tier, payload(1))
+        await tier.flush()
+        await packed(objects, payload(2))
+        await asyncio.sleep(REFRESH_S + 1)
+        objects.delay_s, now = 0.1, asyncio.get_running_loop().time
+        started = now()
+        assert await tier.get(payload(1).key.packed) == payload(1).data
+        assert now() - started == pytest.approx(0.1)
+        await asyncio.sleep(1)
+        objects.calls.clear()
+        assert await tier.get(payload(2).key.packed) == payload(2).data
+        assert len(objects.calls) == 1
+
+
+@in_virtual_time
+async def test_lookup_waits_for_an_index_that_another_lookup_is_loading():
+    async with cloud() as (tier, objects):
+        await packed(objects, payload(1), payload(2))
+        objects.delay_s = 0.1
+        first = asyncio.ensure_future(tier.has(payload(1).key.packed))
+        await asyncio.sleep(0.25)  # Both listings are done.
+        assert await tier.has(payload(2).key.packed)
+        assert await first
