@@ -27,7 +27,7 @@ class Site(BucketClient):
 
     def add(self, number, created_day, modified_day):
         key = numbered_key(number)
-        version = EntryVersion(0, 0 if created_day is None else START_S + created_day * DAY_S)
+        version = EntryVersion(0, 0 if created_day is None else START_S + int(created_day * DAY_S))
         name = names.feature_name(key.packed)
         self.bucket.objects[name] = bytes(numbered_payload(key, number).with_entry_version(version).data)
         self.bucket.modified_s[name] = START_S + modified_day * DAY_S
@@ -86,3 +86,32 @@ async def test_ignored_library_stays_and_causes_a_warning(caplog):
     await site.sweep(40)
     assert "Ignoring the feature library in s3://bucket" in caplog.text
     assert len(site.bucket.objects) == 1
+
+
+@in_virtual_time
+async def test_last_sweep_survives_a_restart_unless_the_bucket_has_changed(tmp_path):
+    site, path = Site(), tmp_path / "sweep.json"
+    ageless = site.add(1, None, 0)
+    reads = []
+    for day, url in (40, "s3://bucket"), (42, "s3://bucket"), (44, "s3://other"):
+        site.store = SweptStore(site.store.backend, url, path)
+        reads.append(await site.sweep(day))
+    assert reads == [{ageless}, set(), {ageless}]
+
+
+@in_virtual_time
+async def test_sweeps_are_daily_and_start_over_if_the_clock_goes_back():
+    site = Site()
+    ageless, new = site.add(1, None, 0), site.add(2, 11.25, 11.25)
+    assert await site.sweep(40) == {ageless}
+    assert await site.sweep(40.9) == set()
+    assert await site.sweep(41) == {new}
+    assert await site.sweep(35) == {ageless}
+
+
+@in_virtual_time
+async def test_object_from_the_future_is_judged_by_its_header():
+    site = Site()
+    expired, valid = site.add(1, 0, 100), site.add(2, 30, 100)
+    assert await site.sweep(40) == {expired, valid}
+    assert set(site.bucket.objects) == {valid}

@@ -1,15 +1,18 @@
 """Fills reach a bucket that other sites share, and cleared or deleted ones never do."""
 
 import asyncio
+import itertools
 
 import pytest
 from edgecache.common.objectstore import names
 from edgecache.node.monitoring.health import check_cloud
 from edgecache.node.writes.batches import PutEntry
+from edgecache.node.writes.uploader import UPLOADS_MAX
 from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.links import label_encoder
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .helpers import delete, get, is_in_bucket
@@ -126,3 +129,47 @@ async def test_labels_are_not_uploaded(is_fill):
         await node.writes.put_many([PutEntry(key, numbered_payload(key, 1), is_fill, 0 if is_fill else None)])
         await asyncio.sleep(30)
         assert (key.packed in node.store, fleet.bucket.objects, len(node.order.outbox)) == (True, {}, 0)
+
+
+@pytest.mark.parametrize(("is_reading", "expected"), [(False, UPLOADS_MAX), (True, 1)])
+@in_virtual_time
+async def test_uploads_yield_to_lookups(is_reading, expected, monkeypatch):
+    in_flight, peaks, upload = set(), [], BucketClient.put
+
+    async def slow_upload(client, name, data):
+        in_flight.add(name)
+        peaks.append(len(in_flight))
+        await asyncio.sleep(1)
+        await upload(client, name, data)
+        in_flight.discard(name)
+
+    async def look_up(node):
+        for number in itertools.count(1000):
+            await get(node, number)
+
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        node = cluster.nodes[0]
+        await fill(node, 1)
+        await asyncio.sleep(5)
+        monkeypatch.setattr(BucketClient, "put", slow_upload)
+        readers = [asyncio.ensure_future(look_up(node))] if is_reading else []
+        await asyncio.sleep(1)
+        await fill(node, *range(2, 12))
+        await asyncio.sleep(20)
+        for reader in readers:
+            reader.cancel()
+        assert (max(peaks), uploaded(fleet)) == (expected, list(range(1, 12)))
+
+
+@in_virtual_time
+async def test_fill_of_an_invalidated_version_is_neither_uploaded_nor_missed():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        node, fleet.bucket.is_down = cluster.nodes[0], True
+        node.versions.registry.register(numbered_key(1).encoder)
+        await fill(node, 1)
+        await asyncio.sleep(10)
+        await node.invalidator.invalidate("numbered", "next")
+        fleet.bucket.is_down = False
+        await asyncio.sleep(120)
+        counters = node.store.cloud_counters
+        assert (uploaded(fleet), counters["uploads_missed"], counters["queued"]) == ([], 0, 0)

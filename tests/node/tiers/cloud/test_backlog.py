@@ -2,7 +2,15 @@
 
 import math
 
-from edgecache.node.tiers.cloud.backlog import CHUNK_KEYS, FRESH_S, BacklogFiles, UploadBacklog, WaitingFill
+from edgecache.node.tiers.cloud.backlog import (
+    CHUNK_KEYS,
+    FRESH_S,
+    KEYS_MAX,
+    BacklogFiles,
+    UploadBacklog,
+    WaitingFill,
+    keys_max_for,
+)
 
 
 def fill(number):
@@ -46,3 +54,19 @@ async def test_saved_backlog_includes_uploads_in_flight_and_survives_a_damaged_f
     assert drain(restored) == [*range(2, count), 1]
     await files.save(restored)
     assert [path.name for path in tmp_path.iterdir()] == ["9.corrupt"]
+
+
+async def test_chunk_that_cannot_be_saved_is_saved_later(tmp_path):
+    files, backlog = BacklogFiles(tmp_path / "uploads"), UploadBacklog()
+    backlog.add(fill(1), 0)
+    backlog.age(math.inf)
+    await files.save(backlog)
+    assert files.load() == {}  # This creates the missing directory.
+    await files.save(backlog)
+    restored = UploadBacklog()
+    restored.restore(files.load())
+    assert (drain(restored), backlog.has_changes) == ([1], False)
+
+
+def test_limit_grows_with_memory_between_a_chunk_and_the_maximum():
+    assert [keys_max_for(size << 20) for size in (0, 64, 4096)] == [CHUNK_KEYS, 57_456, KEYS_MAX]
