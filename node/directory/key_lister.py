@@ -21,10 +21,10 @@ SLICE_KEYS = 512
 
 async def list_keys_forever(journal: Journal, store: TieredStore, has_hidden_entries: Callable[[], bool]) -> None:
     """Keep `journal` complete whenever the contents of `store` fit in it and none of them is hidden."""
-    if store.erasable_disk is not None or has_hidden_entries():
+    if store.disk_gate.tier is not None or has_hidden_entries():
         journal.begin_listing()
-        await store.wait_disk_readable(None)
-        while has_hidden_entries() or store.has_holds:  # noqa: ASYNC110
+        await store.disk_gate.wait_until_readable(None)
+        while has_hidden_entries() or store.disk_gate.is_withholding:  # noqa: ASYNC110
             await asyncio.sleep(HIDDEN_POLL_S)
         await _list_keys(journal, store)
     while True:
@@ -36,7 +36,7 @@ async def list_keys_forever(journal: Journal, store: TieredStore, has_hidden_ent
 
 async def _list_keys(journal: Journal, store: TieredStore) -> None:
     journal.begin_listing()
-    await store.wait_disk_readable(None)
+    await store.disk_gate.wait_until_readable(None)
     keys = chain.from_iterable(store.scan_keys())
     while not journal.has_overflowed and (batch := list(islice(keys, SLICE_KEYS))):
         journal.list_keys(batch)

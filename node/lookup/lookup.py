@@ -260,7 +260,10 @@ class Lookup:
 
     async def _back_off(self, delay_s: float) -> None:
         """Wait before a retry, but only until the disk opens."""
-        await (asyncio.sleep if self._store.is_disk_readable else self._store.wait_disk_readable)(delay_s)
+        if self._store.disk_gate.is_readable:
+            await asyncio.sleep(delay_s)
+        else:
+            await self._store.disk_gate.wait_until_readable(delay_s)
 
     def get_from_disk_nowait(self, key: FeatureKey, min_fidelity: float, stream: str) -> FoundFeatures | None:
         """Return and count a disk hit that needs no waiting. After None, the caller must use `find`."""

@@ -69,10 +69,10 @@ class TierReader:
         self, encode: Coroutine[Any, Any, FoundFeatures], key: FeatureKey, min_fidelity: float, hints: EvictionHints
     ) -> FoundFeatures:
         """Await `encode` while the disk opens. If the disk opens first or `encode` fails, try reading `key` from it."""
-        if self._store.is_disk_readable:
+        if self._store.disk_gate.is_readable:
             return await encode
         encoding = asyncio.ensure_future(encode)
-        opened = asyncio.ensure_future(self._store.wait_disk_readable(DISK_OPEN_TIMEOUT_S))
+        opened = asyncio.ensure_future(self._store.disk_gate.wait_until_readable(DISK_OPEN_TIMEOUT_S))
         try:
             await asyncio.wait({encoding, opened}, return_when=asyncio.FIRST_COMPLETED)
             if encoding.done() and encoding.exception() is None:
@@ -100,7 +100,7 @@ class TierReader:
         if not self._store.is_disk_miss_inconclusive(key.packed):
             return None
         return InconclusiveMiss(
-            f"the disk of {self._name} {'is slow' if self._store.is_disk_readable else 'is not open yet'}"
+            f"the disk of {self._name} {'is slow' if self._store.disk_gate.is_readable else 'is not open yet'}"
         )
 
     def cloud_miss_error(self, key: FeatureKey) -> InconclusiveMiss | None:

@@ -112,7 +112,7 @@ def component_states(
 ) -> dict[str, str]:
     """Return each component's state for `/readyz`, given the `issues` of the node's own components."""
     alive = sum(member.state is MemberState.ALIVE for member in others)
-    disk = "none" if store.disk is None else "ok" if store.is_disk_readable else "opening"
+    disk = "none" if store.disk is None else "ok" if store.disk_gate.is_readable else "opening"
     states = {"encoder": encoder, "members": str(alive + 1), "disk": disk}
     if store.cloud is not None:
         states["cloud"] = "ok"

@@ -104,7 +104,7 @@ class Reachability:
 
     def miss_error(self) -> InconclusiveMiss | None:
         """Return the reason why a miss is inconclusive if this node is starting or isolated, otherwise None."""
-        if not self._store.is_disk_readable and self._persistence.has_caught_up.is_set():
+        if not self._store.disk_gate.is_readable and self._persistence.has_caught_up.is_set():
             return InconclusiveMiss(f"the disk of {self.name} is not open yet")
         if self._is_cloud:  # It has no members.
             return None

@@ -51,7 +51,7 @@ class Revalidator:
 
     def tick(self) -> None:
         """Start or resume the checks. Call this every second."""
-        if self._tasks or not self._store.is_disk_readable:
+        if self._tasks or not self._store.disk_gate.is_readable:
             return
         if self._is_scheduled:
             self._is_scheduled, self._pending = False, list(self._membership.in_ring_ids)

@@ -179,7 +179,7 @@ class Roster:
 
     def may_be_held(self, key: bytes) -> bool:
         """Return whether any member holds `key`, even one that is away, or it is too soon after a start to tell."""
-        if key in self._store or not self._store.is_disk_readable or self.directory.is_held(key):
+        if key in self._store or not self._store.disk_gate.is_readable or self.directory.is_held(key):
             return True
         if asyncio.get_running_loop().time() > self._last_arrival_at + LISTING_GRACE_S:
             return False

@@ -23,14 +23,14 @@ _log = logging.getLogger(__name__)
 
 async def sample_per_encoder(store: TieredStore) -> AsyncIterator[Payload]:
     """Yield one payload per encoder on disk. After a restart, these may be the only record of an encoder."""
-    for encoder in store.erasable_disk.encoder_digests() if store.erasable_disk is not None else ():
+    for encoder in store.disk_gate.tier.encoder_digests() if store.disk_gate.tier is not None else ():
         if (payload := await _sample(store, encoder)) is not None:
             yield payload
 
 
 async def _sample(store: TieredStore, encoder: bytes) -> Payload | None:
     """Return a payload of an encoder on disk. After `SAMPLES_MAX` invalid ones, settle for any that is intact."""
-    disk = store.erasable_disk
+    disk = store.disk_gate.tier
     assert disk is not None
 
     def scan() -> Iterator[bytes]:
@@ -51,7 +51,7 @@ async def write_back(store: TieredStore, *, distrusted_below: Callable[[bytes], 
     With `distrusted_below`, a value is also replaced if it has the same stamp, or one below the result for its key.
     It may have been deleted by a write whose tombstone is gone.
     """
-    disk = store.erasable_disk
+    disk = store.disk_gate.tier
     assert disk is not None
     for keys in in_batches(store.memory.keys()):
         for payload in filter(None, map(store.memory.peek, keys)):
@@ -78,7 +78,7 @@ async def finish_erasure(store: TieredStore) -> None:
 
     A service manager kills a slow process without warning, so what remains is logged at intervals.
     """
-    if (disk := store.erasable_disk) is None:
+    if (disk := store.disk_gate.tier) is None:
         return
     erasure = asyncio.ensure_future(store.sweeps.wait_until_erased())
     try:

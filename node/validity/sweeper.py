@@ -33,12 +33,11 @@ class Sweeper:
     """Applies invalidations, tombstones and the age limit to one node's memory and disk."""
 
     def __init__(self, validity: ValidityChecker, store: TieredStore) -> None:
-        self.is_disk_checked = store.erasable_disk is None
-        """Whether the entries that the previous process left on disk have been validated or hidden."""
         self.expiry = Expiry(validity.retention, store)
         self._validity = validity
         self._order = validity.order
         self._store = store
+        self._gate = store.disk_gate
         self._distrusted: dict[bytes, int] = {}
         self._has_trimmed = False
         self._saved_clock = 0
@@ -57,7 +56,7 @@ class Sweeper:
         This includes withheld entries and those in a disk tier that is switched off.
         """
         sweeps = self._store.sweeps.active
-        return self.is_disk_checked and not any(sweep.reason == "forgotten" for sweep in sweeps)
+        return self._gate.is_checked and not any(sweep.reason == "forgotten" for sweep in sweeps)
 
     def drop_outdated(self) -> int:
         """Drop the entries of outdated encoder versions, and return their number."""
@@ -87,7 +86,7 @@ class Sweeper:
 
         This also cancels the store's transfers. A later `check_disk` applies the same limits.
         """
-        if not self.is_disk_checked:
+        if not self._gate.is_checked:
             self._distrust_disk(limits)
         self._store.cancel_transfers()
         self._drop_below(limits, exempt=set())
@@ -98,9 +97,9 @@ class Sweeper:
     async def check_disk(self) -> None:
         """Drop the invalid entries that the previous process left on disk, and restore lost tombstones of puts.
 
-        Requires a disk tier, which may be off but must have been loaded. Sets `is_disk_checked`.
+        Requires a disk tier, which may be off but must have been loaded. Open its gate afterward.
         """
-        disk, order, retention = self._store.erasable_disk, self._order, self._validity.retention
+        disk, order, retention = self._gate.tier, self._order, self._validity.retention
         assert disk is not None
         if self._has_trimmed:  # The disk opened too late to be checked against those tombstones.
             self._distrust_disk(order.limits_since(self._saved_discards))
@@ -124,7 +123,6 @@ class Sweeper:
                 )
             )
         await self._restore_tombstones(disk)
-        self.is_disk_checked = True
 
     async def _restore_tombstones(self, disk: DiskTier) -> None:
         """Record the tombstones of stored puts that a power cut has lost."""
@@ -141,7 +139,7 @@ class Sweeper:
     def is_trim_due(self) -> bool:
         """Whether to call `trim`. The first one waits for the disk to be checked, or for twice the usual limit."""
         order = self._order
-        may_trim = self.is_disk_checked or self._has_trimmed or len(order.tombstones) > 2 * order.trimmer.capacity
+        may_trim = self._gate.is_checked or self._has_trimmed or len(order.tombstones) > 2 * order.trimmer.capacity
         return order.trimmer.needs_trim and may_trim
 
     async def trim(self) -> None:

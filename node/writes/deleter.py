@@ -58,7 +58,7 @@ class Deleter:
         is_inconclusive = (
             self._reachability.miss_error() is not None
             or not self._reachability.unanswered().keys() <= set(self._selector.peers.peer_ids())  # Those are asked.
-            or not self._store.is_disk_readable
+            or not self._store.disk_gate.is_readable
             or self._store.cloud_state == "degraded"
         )
         batches = [names[start : start + KEYS_MAX] for start in range(0, len(names), KEYS_MAX)]

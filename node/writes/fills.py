@@ -91,7 +91,7 @@ class FillGate:
     def _may_be_elsewhere(self, key: bytes) -> bool:
         """Return whether an unopened disk, another node or the cloud may hold a value that was put under `key`."""
         peers, rings = self._selector.peers, self._selector.rings
-        if not self._store.is_disk_readable:
+        if not self._store.disk_gate.is_readable:
             return True
         if is_delete_writer(self._order.tombstones.writer_of(key)):
             return False  # Any put that this node has missed has a higher stamp, and will replace the fill.

@@ -184,7 +184,7 @@ async def test_overwrite_during_the_load_replaces_the_value_on_disk(monkeypatch:
     async with (fleet := Fleet(1, has_cloud=False)).cluster:
         node = await restart_with_slow_load(fleet, monkeypatch)
         await put(node, 0, 2)
-        assert not node.store.is_disk_readable
+        assert not node.store.disk_gate.is_readable
         await asyncio.sleep(15)
         node.store.memory.remove(numbered_key(0).packed)
         assert not files_with(fleet, 1)

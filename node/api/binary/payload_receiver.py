@@ -113,8 +113,8 @@ class PayloadReceiver:
 
     async def _make_room(self, payloads: Sequence[Payload], leaving: str | None) -> None:
         """Evict surplus entries for `payloads`, and wait until the disk knows exactly how much room it has."""
-        if self._store.erasable_disk is not None:
-            await self._store.erasable_disk.ready()
+        if self._store.disk_gate.tier is not None:
+            await self._store.disk_gate.tier.ready()
         # Slots and pages are reused only by entries of a similar size, so free more than the payloads need.
         await self._surplus.evict(2 * sum(payload.nbytes for payload in payloads), leaving)
         await self._store.flush()

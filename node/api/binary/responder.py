@@ -124,7 +124,7 @@ class Responder:
             raise RemoteProtocolError(f"{type(request).__name__}: this is a cloud node, which has no members")
         match request:
             case messages.Get():
-                if request.key not in self._store and not self._store.is_disk_readable:
+                if request.key not in self._store and not self._store.disk_gate.is_readable:
                     return self._after_disk_opens(request.left_ms, lambda: self._handle_get(request))
                 return self._handle_get(request)
             case messages.Claim():
@@ -137,7 +137,7 @@ class Responder:
                 keys = validate_keys(request.keys)
                 if request.is_scan:
                     return self._handle_scan(keys)
-                if not self._store.is_disk_readable and any(key not in self._store for key in keys):
+                if not self._store.disk_gate.is_readable and any(key not in self._store for key in keys):
                     return self._after_disk_opens(
                         request.left_ms, lambda: self._handle_batch_get(keys, request.left_ms)
                     )
@@ -148,7 +148,7 @@ class Responder:
                 return self._check_disk(validate_keys(request.keys))
             case messages.Has():
                 keys, encoders = validate_keys(request.keys), validate_keys(request.encoders, {DIGEST_BYTES})
-                if not self._store.is_disk_readable and any(key not in self._store for key in keys):
+                if not self._store.disk_gate.is_readable and any(key not in self._store for key in keys):
                     return self._after_disk_opens(
                         request.left_ms, lambda: self._handle_has(keys, encoders, request.skips_queries)
                     )
@@ -156,7 +156,8 @@ class Responder:
             case messages.Put() | messages.PutMany():
                 return self._receiver.receive(peer, request, blob)
             case messages.Drop():
-                if self._is_cloud and not self._store.is_disk_readable:  # No tombstone would catch what loads later.
+                if self._is_cloud and not self._store.disk_gate.is_readable:
+                    # No tombstone would catch what loads later.
                     return self._after_disk_opens(_DROP_WAIT_MS, lambda: self._handle_unstamped_delete(request))
                 return self._handle_unstamped_delete(request)
             case messages.Apply():
@@ -165,7 +166,7 @@ class Responder:
                 self._sync.mark_received(peer.id, write.dot)
                 return PeerResponse(applied)
             case messages.GetStamps():
-                if not self._store.is_disk_readable:
+                if not self._store.disk_gate.is_readable:
                     return _NOT_OPEN
                 found = map(self._store.entry_version_of, validate_keys(request.keys))
                 return PeerResponse(messages.Stamps([each.stamp if each else 0 for each in found]))
@@ -214,7 +215,7 @@ class Responder:
         self, timeout_ms: int, respond: Callable[[], PeerResponse | Coroutine[Any, Any, PeerResponse]]
     ) -> PeerResponse:
         """Call `respond` once the disk has opened, or refuse the request after `timeout_ms` (0 selects a default)."""
-        if not await self._store.wait_disk_readable(timeout_ms / 1000 if timeout_ms else OPENING_TIMEOUT_S):
+        if not await self._store.disk_gate.wait_until_readable(timeout_ms / 1000 if timeout_ms else OPENING_TIMEOUT_S):
             return _NOT_OPEN
         response = respond()
         return response if isinstance(response, PeerResponse) else await response
@@ -223,7 +224,7 @@ class Responder:
         """Respond with a presence flag for each key, followed by usage flags for each encoder."""
         present = [self._probe_key(key) and not (skips_queries and self._store.holds_query(key)) for key in keys]
         # Until the disk has opened after a start, it may hold features of any encoder.
-        assumed_flags = 0 if self._store.is_disk_readable else messages.HOLDS
+        assumed_flags = 0 if self._store.disk_gate.is_readable else messages.HOLDS
         usage = [self._versions.registry.usage_flags(encoder) | assumed_flags for encoder in encoders]
         return PeerResponse(messages.HasResult(bytes([*present, *usage])))
 
@@ -391,7 +392,7 @@ class Responder:
 
     async def _handle_scan(self, keys: Sequence[bytes]) -> PeerResponse:
         """Respond with the payloads that fit in a batch, without recording accesses."""
-        if not self._store.is_disk_readable:
+        if not self._store.disk_gate.is_readable:
             return _NOT_OPEN
         count = max(1, bisect_right(list(accumulate(map(self._store.size_of, keys))), BATCH_BYTES_MAX))
         found = {entry.key.packed: entry for entry in await self._lister.read(keys[:count])}

@@ -110,7 +110,7 @@ class DirectoryMerger:
                 for message in _list_deletions(sender, after=0):
                     _apply(message, receiver)
             await _copy_entries(source, target)
-            if (disk := source.store.erasable_disk) is not None:
+            if (disk := source.store.disk_gate.tier) is not None:
                 await source.store.sweeps.remove_encoder(*disk.encoder_digests())
             await source.leave()
         finally:

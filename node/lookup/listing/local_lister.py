@@ -60,7 +60,7 @@ class LocalLister:
 
     async def _read_rows(self, request: ListEntries) -> Rows | None:
         now, encoder, work_s = asyncio.get_running_loop().time, request.encoder, request.work_ms / 1000
-        if not self._store.is_disk_readable and not await self._store.wait_disk_readable(work_s):
+        if not self._store.disk_gate.is_readable and not await self._store.disk_gate.wait_until_readable(work_s):
             return None
         deadline, labels = now() + work_s, label_encoder(encoder).digest
         has_labels = bool(self._store.count_of(labels))

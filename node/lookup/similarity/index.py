@@ -104,7 +104,7 @@ class SimilarityIndex:
         features = FeatureSpace(key[DIGEST_BYTES:], pooling, len(query))
         space = features if where is None else LabelSpace(features, self._stamp_of)
         select = None if where is None else partial(select_sightings, where)
-        if self._store.is_disk_readable and not self._store.count_of(space.encoder):
+        if self._store.disk_gate.is_readable and not self._store.count_of(space.encoder):
             return SimilarityResult([], 0, 0)
         started = asyncio.get_running_loop().time()
         index = self._get_index(space)
@@ -225,7 +225,7 @@ class _SpaceIndex:
 
     async def _update(self) -> None:
         if self._needs_scan:
-            await self._store.wait_disk_readable(None)
+            await self._store.disk_gate.wait_until_readable(None)
             self._needs_scan, self._is_scanning, self._overflow = False, True, 0
             self.table, self._pending, self._failed = self._create_table(), {}, []
             self._unscanned = self._store.count_of(self._space.encoder)

@@ -43,7 +43,7 @@ class Handover:
         self._deadline = deadline
         self._now = now
         self._unusable: set[NodeId] = set()  # Full or unresponsive.
-        self._is_complete = store.is_disk_readable
+        self._is_complete = store.disk_gate.is_readable
 
     async def run(self) -> bool:
         """Send the entries, memory before disk, and return whether other members now have all of them."""

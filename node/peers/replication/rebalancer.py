@@ -111,7 +111,7 @@ class Rebalancer:
         self._rings.tick()
         if self._rings.is_balanced:
             self._settled_nodes = self._rings.ring().nodes
-        if self._task is not None or self._is_closed or not self._store.is_disk_readable:
+        if self._task is not None or self._is_closed or not self._store.disk_gate.is_readable:
             return
         if self._rings.is_balanced:
             if len(self._backlog) and self._now() - self._last_delivery_at >= HINT_RETRY_S:

@@ -124,12 +124,12 @@ async def test_memory_accesses_reach_disk_in_batches(harness: Harness, monkeypat
 
 async def test_disk_serves_nothing_while_reads_are_disabled(harness: Harness) -> None:
     key = harness.store_on_disk_only(1).key.packed
-    harness.tiers.disable_disk_reads()
+    harness.tiers.disk_gate.start_opening()
     assert not harness.tiers.is_on_disk(key)
     assert key not in harness.tiers
     assert await harness.tiers.get_from_disk(key) is None
     harness.tiers.put(payload(2))
-    harness.tiers.enable_disk_reads()
+    harness.tiers.disk_gate.open()
     assert await harness.tiers.get_from_disk(key) is not None
     assert payload(2).key.packed in harness.disk.entries, "it was written to all the while"
 

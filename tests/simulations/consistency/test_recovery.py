@@ -286,7 +286,7 @@ async def test_value_that_a_cut_off_device_replaced_stays_gone_after_it_overflow
         await put(cluster.nodes[0], 1, 2)
         await put_many_others(cluster.nodes[0], numbered_key(0).encoder)
         cluster.nodes[0].store.memory.remove(numbered_key(1).packed)
-        cluster.nodes[0].store.erasable_disk.remove(numbered_key(1).packed)
+        cluster.nodes[0].store.disk_gate.tier.remove(numbered_key(1).packed)
         cluster.network.heal()
         await asyncio.sleep(90)
         assert await values(cluster, 1) == {None}

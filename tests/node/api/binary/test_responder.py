@@ -160,7 +160,7 @@ async def test_a_node_names_the_encoders_that_it_runs_or_may_have_features_of(ha
     assert harness.respond(request) == PeerResponse(messages.HasResult(bytes([0, RUNS, 0, 0])))
     harness.store.put(features(b"a", MINE))
     assert harness.respond(request) == PeerResponse(messages.HasResult(bytes([0, RUNS, HOLDS, 0])))
-    harness.store.disable_disk_reads()
+    harness.store.disk_gate.start_opening()
     request = messages.Has([], encoders=request.encoders)
     assert harness.respond(request) == PeerResponse(messages.HasResult(bytes([RUNS | HOLDS, HOLDS, HOLDS])))
 

@@ -216,7 +216,7 @@ async def test_prefixes_select_entries_in_one_pass_before_any_is_read(ignores_pr
 async def test_a_prefix_that_every_digest_has_is_listed_in_bounded_windows(monkeypatch):
     monkeypatch.setattr(windows, "WINDOW_KEYS", 16)
     async with bare_cluster(1, disk=lambda index: FakeTier()) as cluster:
-        await cluster.nodes[0].store.wait_disk_readable(None)
+        await cluster.nodes[0].store.disk_gate.wait_until_readable(None)
         for number in range(200):
             cluster.nodes[0].store.put(payload(number, ENCODERS[number % 2]))
         assert [key[31] for key in keys_of(await list_pages(cluster.nodes, prefixes=(bytes(4),)))] == list(range(200))

@@ -122,9 +122,9 @@ async def test_unread_falls_steadily_while_an_index_is_built(
 @in_virtual_time
 async def test_search_is_partial_until_the_disk_is_readable() -> None:
     library = Library()
-    library.store.disable_disk_reads()
+    library.store.disk_gate.start_opening()
     assert (await library.search()).unread == 400
-    library.store.enable_disk_reads()
+    library.store.disk_gate.open()
     assert (await library.search()).unread == 0
 
 

@@ -363,10 +363,10 @@ async def test_delete_waits_for_the_disk_index(method: str) -> None:
     key = payload(1).key
     name = {"remove": [key.packed], "remove_image": key.digest, "remove_encoder": ENCODER.digest}[method]
     async with harness() as env:
-        env.cloud.store.disable_disk_reads()
+        env.cloud.store.disk_gate.start_opening()
         delete = asyncio.ensure_future(getattr(env.remote, method)(name))
         await asyncio.sleep(4 * IDLE_TIMEOUT_S)
         env.cloud.store.put(payload(1))  # The entry appears only once the index has loaded.
-        env.cloud.store.enable_disk_reads()
+        env.cloud.store.disk_gate.open()
         assert await delete == 1
         assert await env.remote.get(key.packed) is None
