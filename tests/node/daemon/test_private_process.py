@@ -10,6 +10,7 @@ from edgecache import Client, SyncClient, cached
 from edgecache.client import autostart
 from edgecache.common import private_node
 from edgecache.common.network import local
+from edgecache.compat import aio
 from edgecache.node.daemon import private_process as private_process
 
 
@@ -24,17 +25,17 @@ def root(monkeypatch):
 
 @pytest.fixture
 async def serving(root, monkeypatch):
-    """Provide `await serving()`, which returns the node's task and data directory."""
+    """Provide `await serving(**variables)`, which returns the node's task and data directory."""
     monkeypatch.setattr(private_process, "POLL_S", 0.01)
     monkeypatch.setattr(private_process, "stop_on_signals", lambda: stop)
     monkeypatch.setattr(private_process, "tune_allocator", lambda: None)
     stop, ready, tasks = asyncio.Event(), asyncio.get_running_loop().create_future(), []
 
-    async def start():
+    async def start(**variables):
         directory = private_node.create_run_directory(root)
         tasks.append(
             asyncio.ensure_future(
-                private_process.serve(directory, root, {}, lambda data_dir, _: ready.set_result(data_dir))
+                private_process.serve(directory, root, variables, lambda data_dir, _: ready.set_result(data_dir))
             )
         )
         return tasks[0], await ready
@@ -55,6 +56,29 @@ async def test_node_without_a_writable_home_serves_from_memory_until_it_is_idle(
         assert await client.has(bytes(32))
     await task
     assert not autostart.is_serving()
+
+
+async def test_variables_set_the_sizes_of_the_tiers_but_not_the_cluster(serving):
+    await serving(EDGECACHE_MEMORY="3MiB", EDGECACHE_DISK="17MiB", EDGECACHE_CLUSTER="office")
+    async with Client(private_node.URL) as client:
+        stats, node = await client.stats(), (await client.cluster())["node"]
+    assert (stats["capacity_bytes"], stats["tiers"]["disk"]["capacity_bytes"]) == (3 * 1024**2, 17 * 1024**2)
+    assert (node["name"], node["cluster"], node["mdns"], node["encoder"]) == ("private", "default", False, None)
+
+
+async def test_default_memory_is_smaller_than_that_of_a_regular_node(serving, monkeypatch):
+    monkeypatch.setattr(private_process, "MEMORY_BYTES_MAX", 2 * 1024**2)
+    await serving()
+    async with Client(private_node.URL) as client:
+        assert (await client.stats())["capacity_bytes"] == 2 * 1024**2
+
+
+async def test_max_age_variable_expires_entries(serving):
+    await serving(EDGECACHE_MAX_AGE="2s")
+    async with Client(private_node.URL, encoder="model", version="1") as client, aio.timeout(30):
+        assert await client.put(bytes(32), [1.0]) == 1
+        while await client.has(bytes(32)):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
 
 @pytest.mark.skipif(not local.HAS_ABSTRACT_SOCKETS, reason="needs Linux")
