@@ -155,23 +155,6 @@ class Lookup:
             self.counter.record(key.packed, found, time.perf_counter() - started, follows_miss=follows_miss)
         return found
 
-    async def get_many(
-        self,
-        keys: Sequence[FeatureKey],
-        *,
-        scope: LookupScope = LookupScope.ANY,
-        min_fidelity: float = -1.0,
-        wait_s: float | None = None,
-    ) -> dict[FeatureKey, FoundFeatures]:
-        """Call `find_many` for a request that needs only this one lookup, count it and return the hits."""
-        found: dict[FeatureKey, FoundFeatures] = {}
-        try:
-            await self.find_many(keys, LookupOptions(Deadline(self._now, wait_s), scope, min_fidelity), found)
-        finally:
-            for key in dict.fromkeys(keys):
-                self.counter.record(key.packed, found.get(key))
-        return found
-
     # -- lookups ------------------------------------------------------------------------------------------------
 
     async def find(

@@ -16,6 +16,7 @@ from ...node.writes.errors import NotSaved
 from ...protocol.keys import EncoderIdentity, FeatureKey
 from .history import RECONNECT_S, Outage
 from .numbered import numbered_key, numbered_payload, value_of
+from .reading import read_one
 from .workload import BULK, BULK_KEYS, KEYS
 
 if TYPE_CHECKING:
@@ -273,6 +274,6 @@ class FaultInjector:
             for node in nodes:
                 found = None
                 with suppress(InconclusiveMiss):
-                    found = await node.lookup.get(key)
+                    found = await read_one(node, key)
                 if found is None or value_of(found.payload) != value:
                     self._workload.report(key, f"lost write: another cluster lost put {value} when a device joined it")

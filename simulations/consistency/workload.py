@@ -24,6 +24,7 @@ from ...protocol.listing import Cursor, join_frames
 from .client import FailoverClient, NoResponse
 from .history import History, Outage, RecordedWrite, find_reachable
 from .numbered import NumberedEncoder, numbered_image, numbered_key, numbered_payload, value_of
+from .reading import read_batch, read_one
 
 if TYPE_CHECKING:
     from ...node.node import Node
@@ -171,7 +172,7 @@ class Workload:
         exported = node.writes.clock()
         if (await node.lister.list_page([MODEL], Cursor(exported), 1, exported=exported)).unanswered:
             return
-        found = await node.lookup.get_many(keys)
+        found = await read_batch(node, keys)
         entries = [hit.payload.with_buffer(memoryview(bytes(hit.payload.data))) for hit in found.values()]
         if entries:
             self._exports.append((exported, entries))
@@ -215,11 +216,11 @@ class Workload:
 
     async def read_many(self, keys: list[FeatureKey], device: int) -> dict[FeatureKey, int]:
         """Do what `read` does for a batch, and return the hits."""
-        lookup, started_at = self._nodes[device].lookup, self._now()
+        node, started_at = self._nodes[device], self._now()
         if len(keys) == 1 and self._rng.random() < 0.8:
-            found = {key: hit for key in keys if (hit := await lookup.get(key)) is not None}
+            found = {key: hit for key in keys if (hit := await read_one(node, key)) is not None}
         else:
-            found = await lookup.get_many(keys)
+            found = await read_batch(node, keys)
         self.events["checked read"] += len(keys)
         values = {key: value_of(hit.payload) for key, hit in found.items()}
         for key, value in values.items():

@@ -17,6 +17,7 @@ from edgecache.protocol.errors import EncoderUnavailable, UndecodableImage
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
 from tests.seeds import soaked
@@ -131,7 +132,7 @@ async def test_batch_omits_only_cluster_wide_misses() -> None:
         keys = [cluster.key(image) for image in IMAGES] + [cluster.key(b"never seen")]
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
-        found = await newcomer.lookup.get_many(keys)
+        found = await read_batch(newcomer, keys)
         assert set(found) == set(keys[:-1])
         for key, result in found.items():
             assert result.payload.key == key
@@ -147,8 +148,8 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
         assert await requester.lookup.get(key) is not None
         fine = await owner.lookup.get(key, IMAGES[0], min_fidelity=0.9999999, scope=LookupScope.LOCAL)
         assert fine is not None
-        assert key in await requester.lookup.get_many([key], min_fidelity=0.9)
-        batch = await requester.lookup.get_many([key], min_fidelity=0.9999999)
+        assert key in await read_batch(requester, [key], min_fidelity=0.9)
+        batch = await read_batch(requester, [key], min_fidelity=0.9999999)
         assert batch[key].payload.fidelity == fine.payload.fidelity > coarse.payload.fidelity
 
 

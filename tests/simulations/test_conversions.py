@@ -13,6 +13,7 @@ from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
@@ -101,7 +102,7 @@ async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
                 assert found.to_features().converted_from == "modelled@1"
                 assert key(image).packed not in node.store
         assert node.stats.converted == 2 * len(IMAGES)
-        assert await node.lookup.get_many([key(image) for image in IMAGES]) == {}
+        assert await read_batch(node, [key(image) for image in IMAGES]) == {}
         assert encoded(device) == []
 
 

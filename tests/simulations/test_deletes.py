@@ -11,6 +11,7 @@ from edgecache.node.lookup.results import LookupScope
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.seeds import soaked
@@ -73,7 +74,7 @@ async def test_deleted_entry_from_stale_peer_is_rejected() -> None:
         cluster.nodes[1].store.put(make_payload(1.0))
         cluster.nodes[0].order.record([(digest_of(IMAGE), 7, 1)])
         assert await cluster.nodes[0].lookup.get(make_payload(1.0).key) is None
-        assert await cluster.nodes[0].lookup.get_many([make_payload(1.0).key]) == {}
+        assert await read_batch(cluster.nodes[0], [make_payload(1.0).key]) == {}
 
 
 @in_virtual_time

@@ -18,6 +18,7 @@ from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.virtual_time import run
 
@@ -176,7 +177,7 @@ def test_new_node_queries_peers_without_synced_directory() -> None:
             assert cluster.nodes[2].store.put(entry)
             newcomer = await cluster.join()
             await cluster.wait_until(lambda: len(newcomer.membership.in_ring()) == 5)
-            found = await newcomer.lookup.get_many([m.key for m in entries])
+            found = await read_batch(newcomer, [m.key for m in entries])
             assert [(m.source, m.node) for m in found.values()] == [(Source.PEER, "n2")]
             await cluster.wait_until(lambda: not newcomer.peers.unsynced_peers(), 30.0)
 

@@ -18,6 +18,7 @@ from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
@@ -84,7 +85,7 @@ async def test_restarted_node_serves_its_disk_entries(scope: LookupScope) -> Non
         found, with_image, batch, location = await asyncio.gather(
             node.lookup.get(payload.key, scope=scope),
             node.lookup.get(payload.key, b"an image that it cannot encode", scope=scope),
-            node.lookup.get_many([payload.key], scope=scope),
+            read_batch(node, [payload.key], scope=scope),
             node.lookup.locate(payload.key, node.lookup.options(FeatureQuery(scope=scope), None)),
         )
         assert None not in (found, with_image)
@@ -110,7 +111,7 @@ async def test_peer_request_waits_for_disk_to_open() -> None:
         await cluster.wait_until(cluster.membership_converged)
         found, batch, location = await asyncio.gather(
             requester.lookup.get(payload.key),
-            requester.lookup.get_many([payload.key]),
+            read_batch(requester, [payload.key]),
             requester.lookup.locate(payload.key),
         )
         assert found is not None
@@ -129,7 +130,7 @@ async def test_hung_replica_is_awaited_until_request_timeout() -> None:
         cluster.network.freeze(owner.name)
         for lookup in (
             lambda: requester.lookup.get(payload.key, wait_s=0.5),
-            lambda: requester.lookup.get_many([payload.key], wait_s=0.5),
+            lambda: read_batch(requester, [payload.key], wait_s=0.5),
             lambda: requester.lookup.locate(payload.key, requester.lookup.options(FeatureQuery(), 0.5)),
         ):
             with pytest.raises(InconclusiveMiss, match=f"^{owner.name} did not respond"):

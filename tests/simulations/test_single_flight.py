@@ -13,11 +13,13 @@ from edgecache.node.peers.lease_table import LEASE_FACTOR, LEASE_S_MIN
 from edgecache.node.peers.lease_watchdog import POLL_ATTEMPTS, POLL_INTERVAL_MAX_S, RETRY_DELAY_S_MIN
 from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.node.peers.peers import FETCH_TIMEOUT_S
+from edgecache.node.validity.versions.errors import StaleVersion
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, UndecodableImage
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel, sample_encode_times
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
@@ -409,7 +411,7 @@ async def test_batch_does_not_wait_for_hung_replica() -> None:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         keys = [cluster.key(image) for image in IMAGES]
-        assert set(await cluster.nodes[2].lookup.get_many(keys)) == set(keys)
+        assert set(await read_batch(cluster.nodes[2], keys)) == set(keys)
         assert loop.time() - started_at < FETCH_TIMEOUT_S / 4
 
 
@@ -420,5 +422,6 @@ async def test_outdated_version_from_stale_peer_is_rejected() -> None:
         cluster.nodes[1].store.put(payloads.encode(np.ones((2, 4), np.float32), key))
         cluster.nodes[0].versions.table.make_current("mine", "2")
         assert await cluster.nodes[0].lookup.get(key) is None
-        assert await cluster.nodes[0].lookup.get_many([key]) == {}
+        with pytest.raises(StaleVersion):
+            await read_batch(cluster.nodes[0], [key])
         assert key.packed not in cluster.nodes[0].store

@@ -12,6 +12,7 @@ from edgecache.node.peers.inconclusive import WAIT_DEFAULT_S, InconclusiveMiss
 from edgecache.node.validity.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol.features import Source
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
@@ -85,7 +86,7 @@ async def test_batch_uses_all_tiers_and_peers() -> None:
         for packed in (in_memory, on_disk, in_cloud):
             other.store.memory.remove(packed)
             del devices.disks[1].entries[packed]
-        found = await node.lookup.get_many(keys)
+        found = await read_batch(node, keys)
         assert [source(found.get(key)) for key in keys] == [
             Source.MEMORY, Source.DISK, Source.PEER, Source.CLOUD, None
         ]  # fmt: skip

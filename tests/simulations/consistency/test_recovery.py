@@ -17,6 +17,7 @@ from edgecache.simulations.consistency.numbered import (
     pack_exactly,
     value_of,
 )
+from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.consistency.workload import MODEL
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -349,7 +350,7 @@ async def test_added_since_omits_only_what_some_member_has_had_for_longer():
         await asyncio.sleep(100)
         since = cluster.nodes[0].validity.retention.wall() - 50
         await load(cluster.nodes[0], range(8, 14), is_fill=True)
-        await cluster.nodes[1].lookup.get_many([token_payload(number).key for number in range(10)])
+        await read_batch(cluster.nodes[1], [token_payload(number).key for number in range(10)])
         assert (await list_all(cluster.nodes[2], since))[0] == set(range(8, 14))
         for index in range(3):
             await fleet.shut_down(index)
