@@ -99,10 +99,9 @@ class Cache:
         )
         disk.start()
         memory = MemoryStore(self._memory_bytes, POLICIES["predictive-lru-k"](self._memory_bytes))
-        self.store = TieredStore(memory, disk=disk)
         labels = label_encoder(ENCODER.digest)
-        retention = LabelRetention({labels.digest: labels}.get, self.store.__contains__)
-        self.store.set_reprieve(in_memory=retention.reprieve, on_disk=retention.is_needed)
+        retention = LabelRetention({labels.digest: labels}.get, lambda key: key in self.store, lambda: True)
+        self.store = TieredStore(memory, disk=disk, retention=retention)
         await warm_memory(self.store)
 
     async def request(self, images: Sequence[int], *, is_labeled: bool = False) -> float:

@@ -19,7 +19,10 @@ COUNT = 1_000_000
 
 
 def opened(path):
-    order, log = WriteOrder(random.Random()), WriteLog(partial(RealDirectory, path), ThreadedExecutor(1))
+    order, log = (
+        WriteOrder(random.Random(), is_in_minority=lambda: False),
+        WriteLog(partial(RealDirectory, path), ThreadedExecutor(1)),
+    )
     log.open(order, Retention())
     return order, log
 

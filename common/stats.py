@@ -78,7 +78,6 @@ class Stats:
     """Peer handshakes rejected because the cluster, key, protocol or node did not match."""
     refused_datagrams: int = 0
     """Datagrams that were not authenticated with the cluster key."""
-    observer: RequestObserver = field(default_factory=RequestObserver, compare=False, repr=False)
 
     def hit_ratios(self) -> dict[str, float | None]:
         """Return the fraction of completed requests that each tier served, or None per tier if there were none."""

@@ -83,8 +83,8 @@ class FakeTier:
         self.withdrawn: list[bytes] = []
         self.touched: list[bytes] = []
         self.last_error: str | None = None
-        self.reprieve: Callable[[bytes], bool] = lambda key: False
-        self.on_drop: Callable[[bytes], None] | None = None
+        self.kept_by: list[Callable[[bytes], bool]] = []
+        self.drop_listeners: list[Callable[[bytes], None]] = []
         self.evictions = 0
         self.backlog = UploadBacklog()
         self.written_bytes = 0

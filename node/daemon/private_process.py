@@ -141,7 +141,7 @@ async def _keep_house(stack: AsyncExitStack, node: Node, config: Config, data_di
     background: TaskSet[None] = TaskSet()
     stack.push_async_callback(background.close)
     evictor = VersionEvictor(node)
-    node.versions.registry.on_put = evictor.handle_put
+    node.versions.registry.put_listeners.append(evictor.handle_put)
     background.start(evictor.restore())
     background.start(trim_heap_periodically())
 

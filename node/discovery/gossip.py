@@ -66,9 +66,16 @@ class MergeResult:
 class Gossip:
     """Builds outgoing gossip, merges incoming gossip and decides when a push/pull is needed."""
 
-    def __init__(self, membership: Membership, versions: Versions, order: WriteOrder, rumors: RumorQueue) -> None:
-        self.absences: Callable[[], list[messages.Absence]] = list
-        """Returns the departed members to include in the state."""
+    def __init__(
+        self,
+        membership: Membership,
+        versions: Versions,
+        order: WriteOrder,
+        rumors: RumorQueue,
+        absences: Callable[[], list[messages.Absence]],
+    ) -> None:
+        """`absences` returns the departed members to include in the state."""
+        self._absences = absences
         self._membership = membership
         self._versions = versions
         self._order = order
@@ -148,7 +155,7 @@ class Gossip:
             remote_keys = {_state_key(member) for member in remote_state.members}
             me = self._membership.me  # Always included, because only a `State` with members counts as a full state.
             members = [member for member in members if member.id == me or _state_key(member) not in remote_keys]
-        state = messages.State(members, encoders, self.current_versions(), self.pending_versions(), 0, self.absences())
+        state = messages.State(members, encoders, self.current_versions(), self.pending_versions(), 0, self._absences())
         if len(messages.encode(state)) <= HEAD_BYTES_MAX:
             return state
         state = msgspec.structs.replace(state, members=[])

@@ -56,35 +56,25 @@ class _EntrySize:
 _Row = tuple[float, bytes, EncoderIdentity, _EntrySize]
 
 
-class AccessLog:
-    """Buffers one device's accesses and appends them to a file between `start` and `close`."""
+class AccessRecorder:
+    """Turns one node's requests into rows of its `AccessLog`."""
 
-    def __init__(self, path: Path, device: str, clock: Callable[[], float] = time.time) -> None:
-        self.size_of: Callable[[bytes], int] = lambda key: 0
-        """Returns the size of the entry that this node stores under a packed key, or 0."""
-        self._path = path
-        self._device = csv_cell(device)
-        self._clock = clock
-        self._rows: deque[_Row] = deque(maxlen=ROWS_MAX)  # Drops the oldest rows if the disk stalls.
+    def __init__(self, log: AccessLog, size_of: Callable[[bytes], int]) -> None:
+        """`size_of` returns the size of the entry that this node stores under a packed key, or 0."""
+        self._log = log
+        self._size_of = size_of
         self._missed: OrderedDict[bytes, None] = OrderedDict()  # Packed keys.
         self._unsized: OrderedDict[bytes, _EntrySize] = OrderedDict()  # By packed key.
         self._bookkeeping: deque[int] = deque(maxlen=MISSED_MAX)  # Sizes that no row includes yet.
-        self._last: float | None = None  # The timestamp of the file's last row, once known.
-        self._is_failing = False
-        self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._write_loop, name="access log", daemon=True)
-
-    # -- requests -------------------------------------------------------------------------------------------------
 
     def record_requests(self, digests: Iterable[bytes], encoder: EncoderIdentity) -> None:
         """Record that a client requested the features of these images. Thumbnails and labels involve no inference."""
         if not is_pseudo_encoder(encoder):
-            now = self._clock()
             for digest in digests:
-                self._rows.append((now, digest, encoder, self._find_size(digest + encoder.digest)))
+                self._log.add_row(digest, encoder, self._find_size(digest + encoder.digest))
 
     def _find_size(self, key: bytes) -> _EntrySize:
-        if nbytes := self.size_of(key):
+        if nbytes := self._size_of(key):
             return _EntrySize(nbytes)
         size = self._unsized.setdefault(key, _EntrySize())
         if len(self._unsized) > MISSED_MAX:
@@ -99,7 +89,7 @@ class AccessLog:
     def on_store_change(self, key: bytes) -> None:
         """Record the size of `key` if a logged request is still waiting for it."""
         if key in self._unsized:
-            self.record_size(key, self.size_of(key))
+            self.record_size(key, self._size_of(key))
 
     def record_misses(self, digests: Sequence[bytes], encoder: EncoderIdentity) -> None:
         """Record requests that missed. The uploads that follow them are not logged as new requests."""
@@ -121,7 +111,7 @@ class AccessLog:
             self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)
         elif holds_calls(key.encoder):
             nbytes = payload.nbytes + (self._bookkeeping.popleft() if self._bookkeeping else 0)
-            self._rows.append((self._clock(), key.digest, key.encoder, _EntrySize(min(nbytes, PAYLOAD_BYTES_MAX))))
+            self._log.add_row(key.digest, key.encoder, _EntrySize(min(nbytes, PAYLOAD_BYTES_MAX)))
 
     def record_upload(self, digest: bytes, encoder: EncoderIdentity) -> None:
         """Record an image upload as a request, unless it follows a miss for the same image and encoder."""
@@ -130,7 +120,22 @@ class AccessLog:
         else:
             self.record_requests([digest], encoder)
 
-    # -- the file -------------------------------------------------------------------------------------------------
+
+class AccessLog:
+    """Buffers one device's accesses and appends them to a file between `start` and `close`."""
+
+    def __init__(self, path: Path, device: str, clock: Callable[[], float] = time.time) -> None:
+        self._path = path
+        self._device = csv_cell(device)
+        self._clock = clock
+        self._rows: deque[_Row] = deque(maxlen=ROWS_MAX)  # Drops the oldest rows if the disk stalls.
+        self._last: float | None = None  # The timestamp of the file's last row, once known.
+        self._is_failing = False
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._write_loop, name="access log", daemon=True)
+
+    def add_row(self, digest: bytes, encoder: EncoderIdentity, size: _EntrySize) -> None:
+        self._rows.append((self._clock(), digest, encoder, size))
 
     def start(self) -> None:
         """Start the thread that writes buffered rows once per second."""

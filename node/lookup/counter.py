@@ -8,15 +8,16 @@ from ...protocol.features import Source
 from .bookkeeping import is_bookkeeping
 
 if TYPE_CHECKING:
-    from ...common.stats import Stats
+    from ...common.stats import RequestObserver, Stats
     from .results import FoundFeatures
 
 
 class RequestCounter:
     """Updates a node's request, hit and miss counters. The fast paths add their memory hits inline (`MemoryReader`)."""
 
-    def __init__(self, stats: Stats) -> None:
+    def __init__(self, stats: Stats, observer: RequestObserver) -> None:
         self._stats = stats
+        self._observer = observer
 
     def record(
         self, key: bytes, found: FoundFeatures | None, seconds: float | None = None, *, follows_miss: bool = False
@@ -27,7 +28,7 @@ class RequestCounter:
         """
         if found is not None and is_bookkeeping(found.payload):
             return
-        stats, observer = self._stats, self._stats.observer
+        stats, observer = self._stats, self._observer
         if seconds is not None:
             observer.on_latency("miss" if found is None else found.source, seconds)
         if found is not None and found.source is not Source.ENCODER:

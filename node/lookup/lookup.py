@@ -51,7 +51,7 @@ from .tier_reader import TierReader
 from .tier_search import Tiers, TierSearch
 
 if TYPE_CHECKING:
-    from ...common.stats import Stats
+    from ...common.stats import RequestObserver, Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..peers.lease_coordinator import LeaseCoordinator
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from ..validity.admission import ValidityChecker
     from ..writes.fills import FillGate
     from ..writes.local_writer import LocalWriter
-    from .access_log import AccessLog
+    from .access_log import AccessRecorder
     from .delegation import Delegator
     from .encoder_queue import EncoderQueue
     from .query import FeatureQuery
@@ -92,6 +92,7 @@ class Lookup:
         delegator: Delegator,
         now: Callable[[], float],
         stats: Stats,
+        observer: RequestObserver,
         pack: Callable[..., Payload] = payloads.encode,
     ) -> None:
         """`find_queue` returns the local encoder with a digest. `pack` quantizes its output; simulations replace it."""
@@ -107,7 +108,7 @@ class Lookup:
         self._versions = validity.versions
         self._order = validity.order
         self.reader = TierReader(store, name)
-        self.counter = RequestCounter(stats)
+        self.counter = RequestCounter(stats, observer)
         self._tiers = Tiers(name, store, self.reader, selector, writer, validity, reachability, now)
         self._find_queue = find_queue
         self._delegator = delegator
@@ -115,6 +116,7 @@ class Lookup:
         self._has_conversions = len(validity.conversions) > 0
         self._now = now
         self._stats = stats
+        self._observer = observer
         self._feed = feed
         self._encoding = 0
         self._last_image_at = 0.0  # The time of the last request that might need the encoder.
@@ -146,7 +148,7 @@ class Lookup:
     ) -> FoundFeatures | None:
         """Call `find` for a request that needs only this one lookup, and count it."""
         started, found = time.perf_counter(), None
-        follows_miss = image is not None and self._stats.observer.claim_miss(key.packed)
+        follows_miss = image is not None and self._observer.claim_miss(key.packed)
         hints = self._streams.eviction_hints(stream)
         options = LookupOptions(Deadline(self._now, wait_s), scope, min_fidelity, stream, hints, Ticket(is_bulk))
         try:
@@ -260,9 +262,9 @@ class Lookup:
         """Return whether `find` would miss without consulting the disk, a peer, the cloud or a conversion."""
         return not self._has_conversions and self._tiers.is_certain_miss(packed)
 
-    def memory_reader(self, access_log: AccessLog | None = None) -> MemoryReader[Any]:
+    def memory_reader(self, access_log: AccessRecorder | None = None) -> MemoryReader[Any]:
         """Create a reader through which a fast path serves memory hits without calling `find`."""
-        return MemoryReader(self._store, self._versions, self._stats, self._feed, access_log)
+        return MemoryReader(self._store, self._versions, self._stats, self._observer, self._feed, access_log)
 
     # -- the six steps ------------------------------------------------------------------------------------------
 

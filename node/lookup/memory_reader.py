@@ -13,10 +13,10 @@ from .counter import RequestCounter
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
 
-    from ...common.stats import Stats
+    from ...common.stats import RequestObserver, Stats
     from ..tiers.tiered_store import TieredStore
     from ..validity.versions.versions import Versions
-    from .access_log import AccessLog
+    from .access_log import AccessRecorder
     from .prefetch.feed import PrefetchFeed
 
 PARSED_REQUESTS_MAX = 1024
@@ -38,14 +38,16 @@ class MemoryReader(Generic[_ParsedT]):
         store: TieredStore,
         versions: Versions,
         stats: Stats,
+        observer: RequestObserver,
         feed: PrefetchFeed,
-        access_log: AccessLog | None = None,
+        access_log: AccessRecorder | None = None,
     ) -> None:
         self.peek, self.peek_many = store.peek, store.peek_many
         self._store = store
         self._versions = versions
         self._stats = stats
-        self._counter = RequestCounter(stats)
+        self._observer = observer
+        self._counter = RequestCounter(stats, observer)
         self._feed = feed
         self._access_log = access_log
         self._parsed: dict[Hashable, _ParsedT] = {}
@@ -78,7 +80,7 @@ class MemoryReader(Generic[_ParsedT]):
         count = len(requested)
         self._stats.requests += count
         self._stats.hits[Source.MEMORY] += count
-        self._stats.observer.on_memory_hits(requested, count)
+        self._observer.on_memory_hits(requested, count)
         self._store.memory.accesses.record_unchecked(keys)
         if stream is not None:
             for key in keys:
@@ -126,6 +128,6 @@ class MemoryReader(Generic[_ParsedT]):
             count = round(count * len(requested) / len(recent_keys))
         self._stats.requests += count
         self._stats.hits[Source.MEMORY] += count
-        self._stats.observer.on_memory_hits(requested, count)
+        self._observer.on_memory_hits(requested, count)
         self._store.memory.accesses.record(recent_keys)
         self._feed.report(LOCAL_STREAM, recent_keys)

@@ -40,7 +40,7 @@ class CloudOutbox:
         All nodes restore tombstones as `UNKNOWN_WRITER`, so each may have `missed` some of them. Without these stamps,
         they would wait for each other forever, and the cloud would stay behind.
         """
-        self.on_change: Callable[[Change, Sequence[Row]], None] = lambda *_: None
+        self.change_listeners: list[Callable[[Change, Sequence[Row]], None]] = []
         self._tombstones = tombstones
         self._progress = progress
         self._dot_of = dot_of
@@ -68,12 +68,14 @@ class CloudOutbox:
             elif self.pending.raise_to(name, stamp):
                 new.append((name, stamp))
         if new:
-            self.on_change(Change.OUTBOX_ADD, new)
+            for listener in self.change_listeners:
+                listener(Change.OUTBOX_ADD, new)
 
     def remove(self, name: bytes, up_to: int) -> None:
         """Mark the cloud change for `name` as complete, unless its stamp is higher than `up_to`."""
         if self.pending.discard(name, up_to):
-            self.on_change(Change.OUTBOX_REMOVE, [(name, up_to)])
+            for listener in self.change_listeners:
+                listener(Change.OUTBOX_REMOVE, [(name, up_to)])
 
     def record_missed(self, dot: int) -> None:
         """Add a peer's discarded `dot` to `missed`, and remember what this node could have confirmed until now."""

@@ -24,8 +24,8 @@ UNCONFIRMED_S = 5
 class MajorityTracker:
     """Tracks which of this node's writes most of its cluster could have received."""
 
-    def __init__(self, history: History, discarded: StampVector) -> None:
-        self.is_in_minority: Callable[[], bool] = lambda: False
+    def __init__(self, history: History, discarded: StampVector, is_in_minority: Callable[[], bool]) -> None:
+        self.is_in_minority = is_in_minority
         """Returns whether this node is cut off from most of its cluster."""
         self.shared_stamp = 0
         """The writes up to this stamp were made while this node could reach at least half of its cluster."""

@@ -129,9 +129,8 @@ class WriteLog:
             self.saved_wall_s, self._files = legacy.saved_at, []
         self._legacy = None
         self._saved = self._checkpoint()
-        order.on_recorded = lambda rows, link: self._append(_ChangeEntry(Change.TOMBSTONE, rows, link))  # type: ignore[arg-type]
-        order.outbox.on_change = lambda change, rows: self._append(_ChangeEntry(change, rows, None))  # type: ignore[arg-type]
-        order.is_saved = lambda: self._committed in self._files
+        order.record_listeners.append(lambda rows, link: self._append(_ChangeEntry(Change.TOMBSTONE, rows, link)))  # type: ignore[arg-type]
+        order.outbox.change_listeners.append(lambda change, rows: self._append(_ChangeEntry(change, rows, None)))  # type: ignore[arg-type]
         if self.error is not None:
             return
         try:
@@ -143,6 +142,11 @@ class WriteLog:
             self._fail(error)
         else:
             self._reserve()
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the changes recorded so far would survive a restart."""
+        return self._committed in self._files
 
     def is_due(self, now: float) -> bool:
         """Return whether to call `save`."""

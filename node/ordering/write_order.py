@@ -72,6 +72,7 @@ class WriteOrder:
         rng: random.Random,
         capacity: int = TOMBSTONES_MAX,
         *,
+        is_in_minority: Callable[[], bool],
         has_cloud: bool = False,
         uptime: Callable[[], float] = float,
     ) -> None:
@@ -83,7 +84,7 @@ class WriteOrder:
         self.scopes = DiscardScopes()
         self.clears = ClearIndex(self.tombstones)
         self.outbox = CloudOutbox(self.tombstones, self.progress, self._dot_of, has_cloud=has_cloud)
-        self.majority = MajorityTracker(self.history, self.progress.discarded)
+        self.majority = MajorityTracker(self.history, self.progress.discarded, is_in_minority)
         self.trimmer = TombstoneTrimmer(
             self.tombstones,
             capacity,
@@ -98,9 +99,7 @@ class WriteOrder:
         """This process's writer ID for puts, chosen at its first write in the current history."""
         self.recorded = 0
         """The number of tombstones added or raised since startup."""
-        self.on_recorded: Callable[[Sequence[Tombstone], Link | None], None] = lambda *_: None
-        self.is_saved: Callable[[], bool] = lambda: True
-        """Returns whether the tombstones recorded so far would survive a restart."""
+        self.record_listeners: list[Callable[[Sequence[Tombstone], Link | None], None]] = []
         self._rng = rng
         self._issued: dict[int, int] = {}  # The last stamp by writer ID.
         self._early: dict[int, int] = {}  # Dots by their predecessors.
@@ -245,7 +244,8 @@ class WriteOrder:
                 self.progress.latest.add(make_dot(stamp + 1, UNKNOWN_WRITER))
         self.recorded += len(new)
         if new:
-            self.on_recorded(new, link)
+            for listener in self.record_listeners:
+                listener(new, link)
         return new
 
     def _is_tie(self, row: Tombstone) -> bool:

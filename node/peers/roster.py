@@ -117,7 +117,6 @@ class Roster:
         self._lan: tuple[str, ...] = ()
         rumors = RumorQueue()
         self.membership = Membership(me, boot, rumors, gossip_loopback=gossip_loopback)
-        self.gossip = Gossip(self.membership, validity.versions, validity.order, rumors)
         self.connections = ConnectionPool(
             advertiser=advertiser,
             network=network,
@@ -135,6 +134,7 @@ class Roster:
             validity=validity,
             sweep=sweep,
             store=store,
+            acquaintances={peer.id for peer in address_book.peers()},
             on_synced=self._check_caught_up,
         )
         self._bootstrapper = PeerBootstrapper(
@@ -159,7 +159,7 @@ class Roster:
         )
         rng = random.Random(f"{seed}:{me}:absences")
         self._reviewer = AbsenceReviewer(self.known, self.membership, self.connections, rng)
-        self.gossip.absences = self.known.absences
+        self.gossip = Gossip(self.membership, validity.versions, validity.order, rumors, self.known.absences)
         self.isolation = IsolationDetector(self.membership)
         self._swim = SwimDriver(
             membership=self.membership,

@@ -79,14 +79,14 @@ class WriteSync:
         validity: ValidityChecker,
         sweep: Sweeper,
         store: TieredStore,
+        acquaintances: Collection[NodeId],
         on_synced: Callable[[], None],
     ) -> None:
+        """`acquaintances` are the peers that were in the address book at startup."""
         self.has_synced = False
         """Whether this node has received all tombstones of some peer since startup."""
         self.is_catching_up = False
         """Whether a pull of several pages is in progress."""
-        self.acquaintances: Collection[NodeId] = ()
-        """The peers that were in the address book at startup."""
         self.dropped = 0
         """The number of entries that missed writes have superseded. The caller may reset it."""
         self._connections = connections
@@ -94,6 +94,7 @@ class WriteSync:
         self._order, self._retention = validity.order, validity.retention
         self._sweep = sweep
         self._store = store
+        self._acquaintances = acquaintances
         self._on_synced = on_synced
         self._revalidator = Revalidator(connections, membership, store, self._order.history, self.merge)
         self._peers: dict[NodeId, _PeerSyncState] = {}
@@ -354,7 +355,7 @@ class WriteSync:
             None if order.trimmer.needs_trim else order.tombstones.checksum,
             self._retention.reading(),
             order.writer,
-            order.provenance(self._count_companions(), len(self.acquaintances)),
+            order.provenance(self._count_companions(), len(self._acquaintances)),
         )
 
     def _receive_summary(self, node: NodeId, summary: messages.WriteSummary) -> SyncVectors:
@@ -365,7 +366,7 @@ class WriteSync:
         peer.recorded = order.recorded
         peer.writer, peer.history = summary.writer, summary.provenance.histories[-1]
         self._retention.merge(summary.time)
-        contacts = Contacts(self._count_companions(), len(self.acquaintances), node in self.acquaintances, has_synced)
+        contacts = Contacts(self._count_companions(), len(self._acquaintances), node in self._acquaintances, has_synced)
         actions = reconcile(order, theirs, summary.provenance, contacts, self._retention.max_age_s)
         if actions.distrusted:
             self._sweep.distrust(actions.distrusted)

@@ -133,11 +133,11 @@ class DiskTier(Tier, Protocol):
     def has_room(self, data_bytes: int) -> bool:
         """Return whether an entry of `data_bytes` can be written after the queued ones without evicting any."""
 
-    reprieve: Callable[[bytes], bool]
-    """Called with the key of each eviction victim. If it returns True, the entry is queued again."""
+    kept_by: list[Callable[[bytes], bool]]
+    """Rules that see the key of each eviction victim. If one returns True, the entry is queued again."""
 
-    on_drop: Callable[[bytes], None] | None
-    """Called with the key of each entry that is evicted or lost. It may also be called once a `remove` is applied."""
+    drop_listeners: list[Callable[[bytes], None]]
+    """Called with the key of each entry that is evicted or lost. Applying a `remove` may call them too."""
 
     @property
     def last_error(self) -> str | None:

@@ -10,7 +10,7 @@ import msgspec
 from ...protocol.payload import EntryVersion
 
 if TYPE_CHECKING:
-    from ...common.stats import Stats
+    from ...common.stats import RequestObserver, Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..eviction.policy import EvictionHints
@@ -71,11 +71,13 @@ def select_kept(
     return [payload for payload in payloads if selector.me in holders(payload.key.packed)]
 
 
-def count_puts(stats: Stats, entries: Iterable[PutEntry], payloads: Sequence[Payload]) -> None:
+def count_puts(
+    stats: Stats, observer: RequestObserver, entries: Iterable[PutEntry], payloads: Sequence[Payload]
+) -> None:
     stats.puts += len(payloads)
     for entry, payload in zip(entries, payloads, strict=True):
         if entry.is_fill:
-            stats.observer.on_fill(payload)
+            observer.on_fill(payload)
 
 
 def build_results(

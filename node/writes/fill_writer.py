@@ -12,7 +12,7 @@ from ..peers.peers import NO_WAIT_S
 from .batches import Batch, PutEntry, PutResult, build_results, count_puts, select_kept
 
 if TYPE_CHECKING:
-    from ...common.stats import Stats
+    from ...common.stats import RequestObserver, Stats
     from ...protocol.payload import Payload
     from ..ordering.write_order import WriteOrder
     from ..peers.peer_selector import PeerSelector
@@ -36,6 +36,7 @@ class FillWriter:
         order: WriteOrder,
         now: Callable[[], float],
         stats: Stats,
+        observer: RequestObserver,
     ) -> None:
         self._store = store
         self._selector = selector
@@ -45,6 +46,7 @@ class FillWriter:
         self._order = order
         self._now = now
         self._stats = stats
+        self._observer = observer
 
     def version_for(self, fill: PutEntry) -> EntryVersion:
         """Return the key's version. A replica of a put whose tombstone may be gone keeps the stamp of that put."""
@@ -91,7 +93,7 @@ class FillWriter:
 
     async def _bind_fills(self, fills: Sequence[tuple[PutEntry, EntryVersion]], batch: Batch) -> list[Payload]:
         payloads = await offload_if_large(batch.nbytes, lambda: [entry.bind(version) for entry, version in fills])
-        count_puts(self._stats, (entry for entry, _ in fills), payloads)
+        count_puts(self._stats, self._observer, (entry for entry, _ in fills), payloads)
         return payloads
 
     async def _place(

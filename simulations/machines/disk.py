@@ -97,8 +97,8 @@ class ModeledDisk:
         self.index_bytes = 0
         self.written_bytes = 0
         self.last_error: str | None = None
-        self.reprieve: Callable[[bytes], bool] = lambda key: False  # Unused, because no workload has labels.
-        self.on_drop: Callable[[bytes], None] | None = None
+        self.kept_by: list[Callable[[bytes], bool]] = []  # Unused, because no workload has labels.
+        self.drop_listeners: list[Callable[[bytes], None]] = []
         self._payloads = PayloadTable(bodies)
         self._device = device
         self._read_channel = Channel(device.disk_read_bytes_per_s)
@@ -153,8 +153,8 @@ class ModeledDisk:
         while self._payloads.used_bytes > self.capacity_bytes:
             evicted = self._payloads.remove_oldest()
             self.evictions += 1
-            if self.on_drop is not None:
-                self.on_drop(evicted)
+            for listener in self.drop_listeners:
+                listener(evicted)
         self.queued_bytes += size
         self.written_bytes += size
         loop = asyncio.get_running_loop()

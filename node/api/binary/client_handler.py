@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from ....protocol.frames import Buffer
     from ....protocol.messages import Hello
     from ....protocol.payload import Payload
-    from ...lookup.access_log import AccessLog
+    from ...lookup.access_log import AccessRecorder
     from ...lookup.lookup import Lookup
     from ...validity.versions.versions import Versions
     from .client_api import ClientApi
@@ -71,7 +71,7 @@ class ClientHandler:
         lookup: Lookup,
         versions: Versions,
         hello: Callable[[], Hello],
-        access_log: AccessLog | None = None,
+        access_log: AccessRecorder | None = None,
         *,
         api: ClientApi | None = None,
         leases: ClientLeases | None = None,

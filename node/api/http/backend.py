@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from ....common.stats import Stats
+    from ....common.stats import RequestObserver
     from ....protocol.messages import Activity
     from ...encoders.invalidator import Invalidator
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
-    from ...lookup.access_log import AccessLog
+    from ...lookup.access_log import AccessRecorder
     from ...lookup.listing.cluster_lister import ClusterLister
     from ...lookup.lookup import Lookup
     from ...lookup.similarity.cluster_search import ClusterSimilarity
@@ -60,8 +60,8 @@ class Backend(Protocol):
     # Status
     roster: Roster
     reachability: Reachability
-    stats: Stats
-    access_log: AccessLog | None
+    observer: RequestObserver
+    access_log: AccessRecorder | None
     encoder_reporter: EncoderReporter
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]: ...

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from ....common.stats import Stats
+from ....common.stats import RequestObserver, Stats
 from ....protocol.monitoring import COMPONENTS
 
 MEMBER_STATES = ("alive", "suspect", "left", "dead")
@@ -236,9 +236,12 @@ class Metrics:
     """A node's Prometheus registry."""
 
     def __init__(
-        self, counters: Callable[[], Mapping[str, Any]], cluster: Callable[[], Mapping[str, Any]], stats: Stats
+        self,
+        counters: Callable[[], Mapping[str, Any]],
+        cluster: Callable[[], Mapping[str, Any]],
+        observer: RequestObserver,
     ) -> None:
-        self._stats = stats
+        self._observer = observer
         self._registry = CollectorRegistry()
         self._collector = NodeCollector(counters, cluster)
         self._registry.register(self._collector)
@@ -262,7 +265,7 @@ class Metrics:
         """Record the duration of a request that the fast path served from memory."""
         self._latency_for(method, route, status).observe(seconds)
         if method == "GET":
-            self._stats.observer.on_latency("memory", seconds)
+            self._observer.on_latency("memory", seconds)
 
     def middleware(self) -> Middleware:
         """Return middleware that times requests. It labels them by route rather than path to limit cardinality."""

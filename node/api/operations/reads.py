@@ -23,7 +23,7 @@ from ...validity.versions.errors import UnknownEncoder
 if TYPE_CHECKING:
     from ....protocol.features import Source
     from ...encoders.selector import EncoderSelector
-    from ...lookup.access_log import AccessLog
+    from ...lookup.access_log import AccessRecorder
     from ...lookup.lookup import Lookup
     from ...lookup.query import FeatureQuery
     from ...tiers.tiered_store import TieredStore
@@ -55,7 +55,7 @@ class Reads:
     """Resolves a request's encoder, looks up its digests within its timeout, and accounts for it."""
 
     def __init__(
-        self, lookup: Lookup, store: TieredStore, selector: EncoderSelector, access_log: AccessLog | None
+        self, lookup: Lookup, store: TieredStore, selector: EncoderSelector, access_log: AccessRecorder | None
     ) -> None:
         self._lookup = lookup
         self._store = store

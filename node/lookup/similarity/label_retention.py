@@ -26,7 +26,7 @@ class LabelRetention:
         self,
         find_encoder: Callable[[bytes], EncoderIdentity | None],
         is_stored: Callable[[bytes], bool],
-        knows_encoders: Callable[[], bool] = lambda: True,
+        knows_encoders: Callable[[], bool],
     ) -> None:
         """`find_encoder` looks up an encoder digest, and `is_stored` tests whether any member holds a packed key.
 

@@ -47,15 +47,17 @@ class SlotAllocator:
         threads: DiskExecutor,
         stats: DiskStats,
         *,
+        is_kept: Callable[[bytes], bool],
         on_error: Callable[[str, OSError], None],
         on_deleted: Callable[[int], None],
     ) -> None:
         """Create an allocator.
 
-        `on_error` receives each failed action and its error, and `on_deleted` receives the number of each deleted
-        segment.
+        `is_kept` can spare an eviction victim. `on_error` receives each failed action and its error, and `on_deleted`
+        receives the number of each deleted segment.
         """
         self._index = index
+        self._is_kept = is_kept
         self._files = files
         self._threads = threads
         self._stats = stats
@@ -93,7 +95,7 @@ class SlotAllocator:
                     return location
                 if segment is not None and not evicts_on_full_disk:
                     return None
-            if not self._index.evict():
+            if not self._index.evict(self._is_kept):
                 return None
             self._eviction_steps += 1
             if self._eviction_steps % EVICTIONS_PER_YIELD == 0:

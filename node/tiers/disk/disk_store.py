@@ -118,8 +118,8 @@ class DiskStore:
         accesses_max = self._state_bytes_max // ACCESS_BYTES_MAX
         self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
         self._index = DiskIndex(self._limits._replace(entries_max=0))  # A placeholder until the disk has been read.
-        self.reprieve: Callable[[bytes], bool] = lambda key: False
-        self.on_drop: Callable[[bytes], None] | None = None
+        self.kept_by: list[Callable[[bytes], bool]] = []
+        self.drop_listeners: list[Callable[[bytes], None]] = []
         """Called with each key that is evicted or lost, and once a queued delete is applied."""
         self._counts: Counter[bytes] = Counter()  # Entries by encoder digest, taking queued writes into account.
         self._has_progressed = asyncio.Event()
@@ -173,14 +173,14 @@ class DiskStore:
             self._record_failure("be opened", error)
             return
         self._allocator = SlotAllocator(
-            self._index, files, self._threads, self.stats,
+            self._index, files, self._threads, self.stats, is_kept=self._is_kept,
             on_error=self._record_failure, on_deleted=lambda segment: self._dirty.pop(segment, None),
         )  # fmt: skip
         self._scrubber = Scrubber(self._index, files, self._threads)
         self._files, self.last_error = files, None
         self._saved_ticks = dict.fromkeys((HISTORY_FILE, ORDER_FILE), self._index.tick)
-        self._index.on_drop, self._counts = self._on_index_drop, self._index.entries.counts.copy()
-        self._index.reprieve = lambda key: self.reprieve(key)
+        self._counts = self._index.entries.counts.copy()
+        self._index.drop_listeners.append(self._on_index_drop)
         if self.capacity_bytes:
             _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
         else:
@@ -469,8 +469,11 @@ class DiskStore:
     def _on_index_drop(self, key: bytes) -> None:
         if key not in self._queue:  # A queued write has already been counted.
             self._count(key, -1)
-        if self.on_drop is not None:
-            self.on_drop(key)
+        for listener in self.drop_listeners:
+            listener(key)
+
+    def _is_kept(self, key: bytes) -> bool:
+        return any(keeps(key) for keeps in self.kept_by)
 
     # Background writer
 

@@ -48,10 +48,8 @@ class DiskIndex:
         self.slots = SlotTable(limits.capacity_bytes)
         self.history = AccessHistory(accesses_max=limits.accesses_max)
         self.evictions = 0
-        self.on_drop: Callable[[bytes], None] | None = None
+        self.drop_listeners: list[Callable[[bytes], None]] = []
         """Called with each key that is evicted or dropped."""
-        self.reprieve: Callable[[bytes], bool] = lambda key: False
-        """Called with the key of each eviction victim. If it returns True, the entry stays for now."""
         self.to_erase: list[SlotLocation] = []
         """Free slots whose headers must still be wiped."""
         self.to_zero: dict[SlotLocation, int] = {}
@@ -81,7 +79,7 @@ class DiskIndex:
         latest_use = int(np.asarray(self._order.last_used)[: self.entries.end].max())
         self.tick = self._synced_sequence = max(saved.tick, latest_use, self.entries.sequences[rows[-1]])
         while len(self.entries) > self.limits.entries_max:
-            self.evict()
+            self.evict(is_kept=lambda key: False)
 
     def _restore_last_uses(self, rows_by_age: Rows, history: AccessHistory, saved: SavedOrder) -> None:
         last_used = np.asarray(self._order.last_used)
@@ -195,17 +193,20 @@ class DiskIndex:
         self.entries.update(row, old._replace(location=location))
         self.release([old.location])
 
-    def evict(self) -> bool:
-        """Do a bounded amount of eviction work, which usually frees one entry. Returns False if the index is empty."""
+    def evict(self, is_kept: Callable[[bytes], bool]) -> bool:
+        """Do a bounded amount of eviction work, which usually frees one entry. Returns False if the index is empty.
+
+        A victim stays for now if `is_kept` returns True for its key.
+        """
         if not len(self.entries):
             return False
-        if row := self._order.try_evict(self.reprieve, self.slots.occupied_bytes):
+        if row := self._order.try_evict(is_kept, self.slots.occupied_bytes):
             self._remove_entry(self.entries.key_at(row), row)
             self.evictions += 1
         return True
 
     def drop(self, key: bytes) -> None:
-        """Remove `key` if it is present, schedule the erasure of its slots and call `on_drop`."""
+        """Remove `key` if it is present, schedule the erasure of its slots and call the `drop_listeners`."""
         if row := self.entries.find(key):
             self._order.remove(row)
             self._remove_entry(key, row)
@@ -264,11 +265,11 @@ class DiskIndex:
         self._replaced, self._synced_sequence = {}, self.tick
 
     def _remove_entry(self, key: bytes, row: int) -> None:
-        """Remove `key`, free all its slots and call `on_drop`. The caller updates the eviction order."""
+        """Remove `key`, free all its slots and call the `drop_listeners`. The caller updates the eviction order."""
         self.release([self.entries.location_at(row), *self._replaced.pop(key, ())])
         self.entries.remove(row)
-        if self.on_drop is not None:
-            self.on_drop(key)
+        for listener in self.drop_listeners:
+            listener(key)
 
     def check(self) -> None:
         """Assert the index invariants. No write may be in flight."""

@@ -19,7 +19,7 @@ class AccessBuffer:
     """Batches accesses for an eviction policy. Call `flush` before any other operation on the policy."""
 
     def __init__(self, policy: EvictionPolicy[bytes], stored_keys: Container[bytes]) -> None:
-        self.on_flush: Callable[[Sequence[bytes]], None] | None = None
+        self.flush_listeners: list[Callable[[Sequence[bytes]], None]] = []
         """Called with each batch of keys after the policy has received it."""
         self._hits = policy.hit_many if isinstance(policy, SupportsBatchHits) else _make_batch_adapter(policy.hit)
         self._is_stored = stored_keys.__contains__
@@ -40,8 +40,8 @@ class AccessBuffer:
         if self._pending:
             batch, self._pending = self._pending, []
             self._hits(batch)
-            if self.on_flush is not None:
-                self.on_flush(batch)
+            for listener in self.flush_listeners:
+                listener(batch)
 
 
 def _make_batch_adapter(hit: Callable[[bytes], None]) -> Callable[[Sequence[bytes]], None]:

@@ -90,11 +90,11 @@ class MemoryStore:
         self.capacity_bytes = capacity_bytes
         self.evicted: Counter[str] = Counter()
         """Removal counts by reason: `capacity`, or the reason passed to `resize` or `remove`."""
-        self.on_evict: Callable[[Payload], None] | None = None
+        self.eviction_listeners: list[Callable[[Payload], None]] = []
         """Called with each evicted payload."""
-        self.reprieve: Callable[[bytes], bool] = lambda key: False
-        """Called with the key of each eviction victim. If it returns True, the policy admits the entry again."""
-        self.on_change: Callable[[bytes], None] | None = None
+        self.kept_by: list[Callable[[bytes], bool]] = []
+        """Rules that see the key of each eviction victim. If one returns True, the policy admits the entry again."""
+        self.change_listeners: list[Callable[[bytes], None]] = []
         """Called with each key after it is added or removed."""
         self.hidden_by: list[Callable[[bytes, EntryVersion], bool]] = []
         """The rules of running sweeps. Reads treat the entries that they select as absent."""
@@ -199,7 +199,7 @@ class MemoryStore:
         return list(map(self.peek if self.hidden_by else self._payloads.get, keys))
 
     def touch(self, key: bytes) -> None:
-        """Report an access to the eviction policy only, bypassing `accesses.on_flush`. Unknown keys are ignored."""
+        """Report an access to the eviction policy only, bypassing the `flush_listeners`. Unknown keys are ignored."""
         if key in self._payloads:
             self.accesses.flush()
             self._policy.hit(key)
@@ -227,8 +227,8 @@ class MemoryStore:
         self.identities[encoder.digest] = encoder
         self._policy.admit(key, size + self._allocator.entry_bytes, hints)
         self._refill_reserve()
-        if self.on_change is not None:
-            self.on_change(key)
+        for listener in self.change_listeners:
+            listener(key)
         return True
 
     def has_space(self, payload: Payload) -> bool:
@@ -379,18 +379,21 @@ class MemoryStore:
         return True
 
     def _evict(self, reason: str) -> None:
-        """Evict the policy's next victim, count it under `reason` and pass it to `on_evict`."""
+        """Evict the policy's next victim, count it under `reason` and pass it to the `eviction_listeners`."""
         self.accesses.flush()
-        while self.reprieve(key := self._policy.evict()):
+        while self._is_kept(key := self._policy.evict()):
             self._policy.admit(key, self._allocator.footprint(self._payloads[key]) + self._allocator.entry_bytes)
             self._policy.hit(key)  # A policy may pick a new entry as its next victim.
         evicted = self._drop(key)
         self.evicted[reason] += 1
-        if self.on_evict is not None:
-            self.on_evict(evicted)
+        for listener in self.eviction_listeners:
+            listener(evicted)
+
+    def _is_kept(self, key: bytes) -> bool:
+        return any(keeps(key) for keeps in self.kept_by)
 
     def _drop(self, key: bytes) -> Payload:
-        """Remove and return a payload, and call `on_change`. The caller updates the policy."""
+        """Remove and return a payload, and call the `change_listeners`. The caller updates the policy."""
         payload = self._payloads.pop(key)
         self._payload_bytes -= self._allocator.footprint(payload)
         self._allocator.release(payload)
@@ -398,8 +401,8 @@ class MemoryStore:
         self._encoders[encoder] -= 1
         if not self._encoders[encoder]:
             del self._encoders[encoder], self.identities[encoder]
-        if self.on_change is not None:
-            self.on_change(key)
+        for listener in self.change_listeners:
+            listener(key)
         return payload
 
     def check(self) -> None:

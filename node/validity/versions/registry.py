@@ -42,7 +42,7 @@ class Revision:
         """Number of changes to the state that nodes gossip."""
         self.generation = 0
         """Increases whenever a request could resolve to a different encoder than before."""
-        self.on_change: Callable[[], None] = lambda: None
+        self.change_listeners: list[Callable[[], None]] = []
 
     def record_shared_change(self) -> None:
         """Record a change that must be gossiped to other nodes."""
@@ -52,7 +52,8 @@ class Revision:
     def record_local_change(self) -> None:
         """Record a change that only affects how this node resolves requests."""
         self.generation += 1
-        self.on_change()
+        for listener in self.change_listeners:
+            listener()
 
 
 class EncoderRegistry:
@@ -65,7 +66,7 @@ class EncoderRegistry:
         self.local: list[EncoderIdentity] = []
         """The encoders that this node runs, in order of preference, starting with its default."""
         self.in_use: Usage | None = None
-        self.on_put: Callable[[EncoderIdentity], None] = lambda identity: None
+        self.put_listeners: list[Callable[[EncoderIdentity], None]] = []
         """Called before the encoder of a put is registered, which is the time to make room for a new one."""
         self._own_shape: tuple[int, int] | None = None
         self._secondary: Mapping[EncoderIdentity, tuple[int, int]] = {}
@@ -264,7 +265,8 @@ class EncoderRegistry:
             DimensionMismatch: If the encoder's features have another dimension. Unnamed features may have any.
             InvalidValue: If the encoder is new, and `IDENTITIES_MAX` others have entries on this node.
         """
-        self.on_put(identity)
+        for listener in self.put_listeners:
+            listener(identity)
         record = self._dimensions.get(identity.digest)
         has_dimension, known = dim and identity.name != UNNAMED, record.dim
         if (

@@ -30,8 +30,8 @@ class GossipHarness:
         self.membership.announce(hello(node))
         for peer in peers:
             self.membership.handle_handshake(0.0, hello(peer), (f"at-{peer}", 7441), (f"at-{peer}", 7440))
-        self.order = WriteOrder(random.Random(node))
-        self.gossip = Gossip(self.membership, self.versions, self.order, self.rumors)
+        self.order = WriteOrder(random.Random(node), is_in_minority=lambda: False)
+        self.gossip = Gossip(self.membership, self.versions, self.order, self.rumors, absences=list)
 
     def encoded(self, to: str | None = None) -> Sequence[bytes | memoryview]:
         datagram = datagrams.encode_datagram(GossipMessage(), self.gossip.take_piggyback(GossipMessage(), to))

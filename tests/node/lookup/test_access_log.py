@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.node.lookup import access_log
-from edgecache.node.lookup.access_log import AccessLog
+from edgecache.node.lookup.access_log import AccessLog, AccessRecorder
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.links import thumbnail_identity
 from edgecache.simulations.workloads.log import read_log
@@ -31,6 +31,10 @@ def clock() -> Clock:
     return Clock()
 
 
+def record(log):
+    return AccessRecorder(log, size_of=lambda key: 0)
+
+
 def images(path: Path) -> list[bytes]:
     requests = read_log(path)
     return [requests.digest(image) for image in requests.images]
@@ -40,9 +44,9 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
     path = tmp_path / "access.csv"
     for device in ("Tür, vorn", "till-2"):
         log = AccessLog(path, device, clock)
-        log.record_requests([A, B], MODEL)
+        record(log).record_requests([A, B], MODEL)
         clock.now += 1.5
-        log.record_requests([A], MODEL)
+        record(log).record_requests([A], MODEL)
         log.write()
         clock.now -= 0.5  # The clock is set back.
     requests = read_log(path)
@@ -55,16 +59,17 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
 
 def test_device_name_does_not_become_a_formula(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(path := tmp_path / "access.csv", "=1+1", clock)
-    log.record_requests([A], MODEL)
+    record(log).record_requests([A], MODEL)
     log.write()
     assert path.read_text().splitlines()[1].split(",")[1] == "'=1+1"
 
 
 def test_upload_after_miss_is_logged_once(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
-    log.record_misses([A], MODEL)
+    recorder = record(log)
+    recorder.record_misses([A], MODEL)
     for digest in (A, B, A):
-        log.record_upload(digest, MODEL)
+        recorder.record_upload(digest, MODEL)
     log.write()
     assert images(tmp_path / "access.csv") == [A, B, A]
 
@@ -75,11 +80,11 @@ def test_log_rotates_on_size_limit_and_clock_jump(
     monkeypatch.setattr(access_log, "FILE_BYTES_MAX", 240)
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     for digest in (A, B, C):
-        log.record_requests([digest], MODEL)
+        record(log).record_requests([digest], MODEL)
         log.write()
     assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([A, B], [C])
     clock.now -= 3600
-    log.record_requests([A], MODEL)
+    record(log).record_requests([A], MODEL)
     log.write()
     assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([C], [A])
 
@@ -88,7 +93,7 @@ def test_partial_last_line_is_truncated(tmp_path: Path, clock: Clock) -> None:
     path = tmp_path / "access.csv"
     for _ in range(2):
         log = AccessLog(path, "cam", clock)
-        log.record_requests([A], MODEL)
+        record(log).record_requests([A], MODEL)
         log.write()
         with path.open("a") as file:
             file.write("1797584")
@@ -103,11 +108,11 @@ def test_full_disk_drops_rows_and_warns_once(
     monkeypatch.setattr(os, "write", lambda file, data: write(file, data[: free_bytes[0]]))
     log = AccessLog(path, "cam", clock)
     for digest in (A, B):
-        log.record_requests([digest], MODEL)
+        record(log).record_requests([digest], MODEL)
         log.write()
     assert path.read_bytes() == b""
     free_bytes[0] = 1000
-    log.record_requests([C], MODEL)
+    record(log).record_requests([C], MODEL)
     log.write()
     assert images(path) == [C]
     assert [record.getMessage() for record in caplog.records] == [
@@ -119,7 +124,7 @@ def test_unrelated_file_is_not_modified(tmp_path: Path, clock: Clock) -> None:
     path = tmp_path / "photos.csv"
     path.write_text("name,size\na.jpg,1")
     log = AccessLog(path, "cam", clock)
-    log.record_requests([A], MODEL)
+    record(log).record_requests([A], MODEL)
     log.write()
     assert path.read_text() == "name,size\na.jpg,1"
 
@@ -127,7 +132,7 @@ def test_unrelated_file_is_not_modified(tmp_path: Path, clock: Clock) -> None:
 def test_close_flushes_remaining_rows(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     log.start()
-    log.record_requests([A], MODEL)
+    record(log).record_requests([A], MODEL)
     log.close()
     assert images(tmp_path / "access.csv") == [A]
 
@@ -142,7 +147,7 @@ def test_encoders_differ_by_name_version_and_weights_and_stay_text(tmp_path, clo
     weights = [EncoderIdentity("model", "1", fingerprint) for fingerprint in (A, B)]
     others = [EncoderIdentity.declared("model", "2"), EncoderIdentity.declared('=HYPERLINK("a","b")', "1")]
     for encoder in (MODEL, *weights, *others, thumbnail_identity(MODEL), MODEL):
-        log.record_requests([A], encoder)
+        record(log).record_requests([A], encoder)
     log.write()
     assert column(path, "encoder") == [
         "model@1", "model@1~61616161", "model@1~62626262", "model@2", '\'=HYPERLINK("a","b")@1', "model@1",
@@ -152,16 +157,17 @@ def test_encoders_differ_by_name_version_and_weights_and_stay_text(tmp_path, clo
 
 def test_upload_for_another_encoder_is_a_new_request(tmp_path, clock):
     log = AccessLog(path := tmp_path / "access.csv", "cam", clock)
-    log.record_misses([A], MODEL)
-    log.record_upload(A, EncoderIdentity.declared("other", "1"))
-    log.record_upload(A, MODEL)
+    recorder = record(log)
+    recorder.record_misses([A], MODEL)
+    recorder.record_upload(A, EncoderIdentity.declared("other", "1"))
+    recorder.record_upload(A, MODEL)
     log.write()
     assert column(path, "encoder") == ["model@1", "other@1"]
 
 
 def append_after_restart(path, clock):
     log = AccessLog(path, "cam", clock)
-    log.record_requests([A], MODEL)
+    record(log).record_requests([A], MODEL)
     log.write()
 
 
@@ -198,8 +204,7 @@ def test_older_log_is_continued_without_room_for_a_copy(tmp_path, clock, monkeyp
 def test_log_of_the_previous_release_gains_the_size_column(tmp_path, clock):
     (path := tmp_path / "access.csv").write_text(f"time,device,digest,encoder\n1797584399.000,cam,{A.hex()},model@1\n")
     log = AccessLog(path, "cam", clock)
-    log.size_of = lambda key: 1728
-    log.record_requests([B], MODEL)
+    AccessRecorder(log, lambda key: 1728).record_requests([B], MODEL)
     log.write()
     assert column(path, "entry_bytes") == ["", "1728"]
     assert read_log(path).entry_sizes.tolist() == [1728, 1728]
@@ -207,12 +212,12 @@ def test_log_of_the_previous_release_gains_the_size_column(tmp_path, clock):
 
 def test_miss_waits_for_its_size_but_not_forever(tmp_path, clock):
     log, sizes = AccessLog(path := tmp_path / "access.csv", "cam", clock), {A + MODEL.digest: 500}
-    log.size_of = lambda key: sizes.get(key, 0)
-    log.record_requests([A, B, B, C], MODEL)
+    recorder = AccessRecorder(log, lambda key: sizes.get(key, 0))
+    recorder.record_requests([A, B, B, C], MODEL)
     log.write(access_log.SIZE_WAIT_S)
     assert column(path, "entry_bytes") == ["500"]
     sizes[B + MODEL.digest] = 900
-    log.on_store_change(B + MODEL.digest)
+    recorder.on_store_change(B + MODEL.digest)
     log.write(access_log.SIZE_WAIT_S)
     assert column(path, "entry_bytes") == ["500", "900", "900"]
     clock.now += access_log.SIZE_WAIT_S
@@ -223,8 +228,9 @@ def test_miss_waits_for_its_size_but_not_forever(tmp_path, clock):
 def test_only_the_latest_misses_get_their_size(tmp_path, clock, monkeypatch):
     monkeypatch.setattr(access_log, "MISSED_MAX", 2)
     log = AccessLog(path := tmp_path / "access.csv", "cam", clock)
-    log.record_requests([A, B, C], MODEL)
+    recorder = record(log)
+    recorder.record_requests([A, B, C], MODEL)
     for digest in (A, B, C):
-        log.record_size(digest + MODEL.digest, 500)
+        recorder.record_size(digest + MODEL.digest, 500)
     log.write()
     assert column(path, "entry_bytes") == ["", "500", "500"]

@@ -19,7 +19,10 @@ from tests.seeds import soaked
 
 
 def opened(directory, legacy=None):
-    order, log = WriteOrder(random.Random(1), has_cloud=True), WriteLog(lambda: directory, InlineExecutor(), legacy)
+    order, log = (
+        WriteOrder(random.Random(1), is_in_minority=lambda: False, has_cloud=True),
+        WriteLog(lambda: directory, InlineExecutor(), legacy),
+    )
     log.open(order, Retention())
     order.tombstones.check()
     return order, log
@@ -150,15 +153,15 @@ async def test_log_is_compacted_on_a_full_disk_until_the_table_outgrows_its_rese
     for number in range(1000):
         directory.free_bytes = 0
         write(order, number % 10)
-        assert order.is_saved() or await log.save(flushed)
+        assert log.is_saved or await log.save(flushed)
     assert rows(opened(directory.after_process_crash())[0].tombstones) == rows(order.tombstones)
     for number in range(1000):
         write(order, number)
-    assert not order.is_saved()
+    assert not log.is_saved
     assert not await log.save(flushed)
     directory.free_bytes = None
     assert await log.save(flushed)
-    assert order.is_saved()
+    assert log.is_saved
 
 
 async def test_crash_between_the_renames_on_a_full_disk_loses_nothing():

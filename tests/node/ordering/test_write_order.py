@@ -22,7 +22,7 @@ KEY = numbered_key(1)
 
 
 def new_order(seed=0, **options):
-    return WriteOrder(random.Random(seed), **options)
+    return WriteOrder(random.Random(seed), is_in_minority=lambda: False, **options)
 
 
 @pytest.mark.parametrize("buckets", [1, 4096])
@@ -187,7 +187,10 @@ def test_aged_tombstones_concern_only_nodes_that_keep_entries_longer(max_age_s, 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_batch_records_the_same_tombstones_as_its_keys_one_by_one(seed):
-    rng, (batched, single) = random.Random(seed), (WriteOrder(random.Random(0)) for _ in range(2))
+    rng, (batched, single) = (
+        random.Random(seed),
+        (WriteOrder(random.Random(0), is_in_minority=lambda: False) for _ in range(2)),
+    )
     encoders = [rng.randbytes(32) for _ in range(3)]
     names = [rng.randbytes(32) + encoder for encoder in encoders for _ in range(30)]
     names += [name[:32] + encoders[0] for name in names[30:50]]

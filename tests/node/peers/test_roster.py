@@ -73,7 +73,9 @@ class RosterHarness:
         self.listener = RecordingListener()
         self.versions = Versions()
         self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
-        validity = ValidityChecker(self.versions, WriteOrder(random.Random(1)), ConversionTable(()), Retention())
+        validity = ValidityChecker(
+            self.versions, WriteOrder(random.Random(1), is_in_minority=lambda: False), ConversionTable(()), Retention()
+        )
         introduction = Advertiser(
             "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, capabilities=0
         )

@@ -44,7 +44,7 @@ async def test_memory_is_restored_with_its_order_of_eviction() -> None:
     assert await warm_memory(tiers) == 4
     assert {entry.key.packed for entry in tiers.memory} == set(order)
     victims: list[bytes] = []
-    tiers.memory.on_evict = lambda evicted: victims.append(evicted.key.packed)
+    tiers.memory.eviction_listeners.append(lambda evicted: victims.append(evicted.key.packed))
     for image in range(100, 104):
         tiers.put(payload(image))
     assert victims == order

@@ -17,7 +17,7 @@ from aiohttp import web
 from edgecache.node.api.http import server as http_server
 from edgecache.node.api.http.app import http_app
 from edgecache.node.api.http.fast_path import FAST_PATH, RawResponse
-from edgecache.node.lookup.access_log import AccessLog
+from edgecache.node.lookup.access_log import AccessLog, AccessRecorder
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey, digest_of
 
@@ -222,7 +222,8 @@ def is_start(sent: bytes, at: int) -> bool:
 
 
 async def test_hits_are_logged_measured_and_limited(node: LocalNode, start_server: Open, tmp_path: Path) -> None:
-    log = node.access_log = AccessLog(tmp_path / "log.csv", "camera-1")
+    log = AccessLog(tmp_path / "log.csv", "camera-1")
+    node.access_log = AccessRecorder(log, node.store.size_of)
     fast = await start_server()
     await fast.exchange(get(headers="Connection: close\r\n").encode())
     metrics = await fast.exchange(END.replace("healthz", "metrics").encode())

@@ -345,8 +345,8 @@ async def test_the_order_of_evictions_survives_a_restart() -> None:
     order = []
     for instance in (store, reopened):
         evicted = []
-        instance.on_drop = evicted.append
-        while instance._index.evict():
+        instance.drop_listeners.append(evicted.append)
+        while instance._index.evict(is_kept=lambda key: False):
             pass
         order.append(evicted)
     assert order[0] == order[1]

@@ -45,7 +45,7 @@ def test_accesses_are_flushed_before_eviction() -> None:
 def test_only_accesses_to_stored_keys_are_recorded() -> None:
     store, policy, payloads = filled(3)
     recorded: list[bytes] = []
-    store.accesses.on_flush = recorded.extend
+    store.accesses.flush_listeners.append(recorded.extend)
     first, second = payloads[0].key.packed, payloads[1].key.packed
     store.accesses.record([second, b"gone", first, second])
     store.remove(second)
