@@ -50,18 +50,5 @@ class Settings:
     strict_width: bool = False
     """Whether to refuse a put whose width differs from that of its encoder's other features."""
     tombstones_max: int = TOMBSTONES_MAX
-    capabilities: int = (
-        messages.ZSTD
-        | messages.ABORT
-        | messages.DELTA
-        | messages.PAYLOAD_2
-        | messages.IMAGES
-        | messages.CLIENT_GETS
-        | messages.ACTIVITY
-        | messages.SIMILARITY
-        | messages.POOLING
-        | messages.LABELS
-        | messages.QUERIES
-        | messages.ORDERED
-    )
+    capabilities: int = messages.CAPABILITIES
     """The capability flags that this node announces in its Hello."""

@@ -27,7 +27,7 @@ from ..protocol import payload as payloads
 from ..protocol.conversion import Conversion
 from ..protocol.fingerprints import fingerprint
 from ..protocol.keys import FeatureKey, digest_of
-from ..protocol.messages import ABORT, IMAGES, ORDERED, PAYLOAD_2
+from ..protocol.messages import CAPABILITIES, DELTA, ZSTD
 from ..protocol.payload import Payload
 from .machines.discovery import InMemoryDiscovery, Lan
 from .machines.links import LINKS, Link
@@ -70,7 +70,7 @@ class Cluster:
         conversions: Sequence[Conversion] = (),
         delegate: DelegationPolicy = DelegationPolicy.AUTO,
         is_secured: bool = False,
-        capabilities: int = ABORT | PAYLOAD_2 | IMAGES,
+        capabilities: int = CAPABILITIES & ~(ZSTD | DELTA),
         write_log: Callable[[int], WriteLog | None] = lambda index: None,
         address_book: Callable[[int], AddressBook] = lambda index: AddressBook(None),
         can_move: bool = False,
@@ -207,7 +207,7 @@ class Cluster:
                 seeds=tuple(seeds),
                 is_secured=self._is_secured,
                 delegate=self._delegate,
-                capabilities=self._capabilities | ORDERED,
+                capabilities=self._capabilities,
                 **self._settings,
             ),
             Identity(node_id, f"{self._boots:032x}", None, 0),

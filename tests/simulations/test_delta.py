@@ -12,7 +12,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import CorruptPayload
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.messages import ABORT, DELTA, ZSTD
+from edgecache.protocol.messages import CAPABILITIES, DELTA
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS
@@ -48,7 +48,7 @@ async def fetch_stream(cluster: Cluster, entries: Sequence[Payload]) -> int:
     return requester.stats.bytes_in
 
 
-@pytest.mark.parametrize(("capabilities", "share"), [(ABORT | ZSTD, 1.0), (ABORT | ZSTD | DELTA, 0.7)])
+@pytest.mark.parametrize(("capabilities", "share"), [(CAPABILITIES & ~DELTA, 1.0), (CAPABILITIES, 0.7)])
 def test_follower_on_slow_link_receives_only_deltas(capabilities: int, share: float) -> None:
     @in_virtual_time
     async def scenario() -> None:
@@ -70,9 +70,7 @@ async def test_failed_delta_falls_back_to_full_payload(monkeypatch: pytest.Monke
         raise CorruptPayload("as if both held another base")
 
     monkeypatch.setattr(delta, "apply_delta", broken)
-    async with Cluster(
-        2, encoder=lambda index: None, link=lambda index: SLOW, capabilities=ABORT | ZSTD | DELTA
-    ) as cluster:
+    async with Cluster(2, encoder=lambda index: None, link=lambda index: SLOW, capabilities=CAPABILITIES) as cluster:
         await fetch_stream(cluster, frames())
         assert cluster.nodes[1].stats.rejected_payloads > 0
         assert cluster.nodes[1].stats.protocol_errors == 0
