@@ -218,10 +218,10 @@ class EncodeRace:
                 return found
         if state.request.options.scope is not LookupScope.ANY or (remaining_s := deadline - self._now()) <= 0:
             return None
-        if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
+        if self._now() + self._store.cloud.miss_latency_s > state.encode_at:
             state.start_encode()  # A cloud miss would arrive too late to wait for.
         encode_s, hints = state.costs.encode_s(state.queue_depth), state.request.options.hints
-        payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=hints)
+        payload = await self._store.cloud.get(packed, remaining_s, encode_s=encode_s, hints=hints)
         return self._to_result(state, payload, Source.CLOUD, self._name)
 
     def _cheaper_than_encoding(self, state: RaceState, nodes: Sequence[NodeId]) -> list[NodeId]:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from ...protocol.features import Source
 from ..eviction.policy import EvictionHints
 from ..peers.inconclusive import InconclusiveMiss
+from ..tiers.cloud_access import CLOUD_TIMEOUT_S
 from ..tiers.doorkeeper import Doorkeeper
-from ..tiers.tiered_store import CLOUD_TIMEOUT_S
 from .results import FoundFeatures
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class TierReader:
 
     async def read_cloud(self, key: FeatureKey, min_fidelity: float, hints: EvictionHints) -> FoundFeatures | None:
         """Return the features of `key` from the cloud, or None on a miss."""
-        payload = await self._store.get_from_cloud(key.packed, CLOUD_TIMEOUT_S, hints=hints)
+        payload = await self._store.cloud.get(key.packed, CLOUD_TIMEOUT_S, hints=hints)
         return self._to_result(payload, Source.CLOUD, min_fidelity)
 
     def locate(self, packed: bytes) -> tuple[Source, str] | None:
@@ -106,9 +106,9 @@ class TierReader:
     def cloud_miss_error(self, key: FeatureKey) -> InconclusiveMiss | None:
         """Return an error if a cloud miss for `key` is inconclusive, or None if it is definite."""
         # If the key is in memory, it was found but its fidelity was too low.
-        if self._store.is_missing_from_cloud(key.packed) or self._store.peek(key.packed) is not None:
+        if self._store.cloud.is_known_missing(key.packed) or self._store.peek(key.packed) is not None:
             return None
-        return InconclusiveMiss("the cloud did not respond", is_persistent=self._store.cloud_state != "ok")
+        return InconclusiveMiss("the cloud did not respond", is_persistent=self._store.cloud.is_degraded)
 
     def _to_result(self, payload: Payload | None, source: Source, min_fidelity: float) -> FoundFeatures | None:
         """Wrap `payload` as a result, or return None if it is missing or below `min_fidelity`."""

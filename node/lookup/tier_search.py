@@ -51,7 +51,7 @@ class Tiers:
         return not (
             packed in store
             or store.is_disk_miss_inconclusive(packed)
-            or not store.is_missing_from_cloud(packed)
+            or not store.cloud.is_known_missing(packed)
             or self.selector.may_be_on_peer(packed)
             or self.reachability.miss_error()
         )
@@ -104,7 +104,7 @@ class TierSearch:
             await peers.fetch(accept)
             self._record_peers(peers, isolation)
         if options.scope is LookupScope.ANY:
-            in_cloud = [key for key in self._missing() if not tiers.store.is_missing_from_cloud(key.packed)]
+            in_cloud = [key for key in self._missing() if not tiers.store.cloud.is_known_missing(key.packed)]
             await self._read_each(in_cloud, self._read_cloud)
 
     async def locate(self) -> tuple[Source, str] | None:
@@ -120,9 +120,9 @@ class TierSearch:
                 return Source.PEER, tiers.selector.peers.name(node)
             self._record_peers(peers, isolation)
         if scope is LookupScope.ANY:
-            exists = await tiers.store.is_in_cloud(key.packed)
+            exists = await tiers.store.cloud.has(key.packed)
             if exists and tiers.validity.may_reject_cloud(key):
-                exists = True if await tiers.store.get_from_cloud(key.packed) is not None else None
+                exists = True if await tiers.store.cloud.get(key.packed) is not None else None
             if exists:
                 return Source.CLOUD, tiers.name
             self._record(key, tiers.reader.cloud_miss_error(key) if exists is None else None)

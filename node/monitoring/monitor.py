@@ -129,7 +129,7 @@ class Monitor:
             self._disk.check(self._now(), disk_error)
             or check_write_log(self._write_error())
             or check_switched_off_disk(self._store.disk_gate.switched_off_count),
-            check_cloud(self._store.cloud_counters),
+            check_cloud(self._store.cloud.counters()),
         )
         return [issue for issue in issues if issue is not None]
 

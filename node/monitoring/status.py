@@ -114,7 +114,7 @@ def component_states(
     alive = sum(member.state is MemberState.ALIVE for member in others)
     disk = "none" if store.disk is None else "ok" if store.disk_gate.is_readable else "opening"
     states = {"encoder": encoder, "members": str(alive + 1), "disk": disk}
-    if store.cloud is not None:
+    if store.cloud.is_configured:
         states["cloud"] = "ok"
     for issue in issues:
         if issue.component == "cloud":
@@ -215,7 +215,7 @@ def collect_stats(
                 "reads": lower.pending_reads,
                 **asdict(lower.counters),
                 **(_disk_counters(store.disk.tier) if store.disk is not None and name == "disk" else {}),
-                **(store.cloud_counters if name == "cloud" else {}),
+                **(store.cloud.counters() if name == "cloud" else {}),
             }
             for name, lower in store.lower_tiers
         },

@@ -175,7 +175,7 @@ class WriteSync:
                 is_stale = not peer.progress or order.recorded - peer.recorded > order.trimmer.capacity // 4
                 peer.is_due |= is_stale
         has_updates = self._retention.max_age_s is not None or self._uploads_shared != order.progress.uploaded.changes
-        is_waiting = self._store.cloud is not None and order.outbox.is_cloud_behind
+        is_waiting = self._store.cloud.is_configured and order.outbox.is_cloud_behind
         if members and (has_updates or is_waiting) and self._now() >= self._compare_at:
             self._compare_at, self._uploads_shared = self._now() + GOSSIP_S, order.progress.uploaded.changes
             min(map(self._peer, members), key=lambda peer: peer.pulled_at).is_due = True
@@ -336,10 +336,10 @@ class WriteSync:
         for name, stamp, _ in rows:
             if len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) or not 0 < stamp <= STAMP_MAX:
                 raise RemoteProtocolError(f"invalid tombstone: a name of {len(name)} bytes with the stamp {stamp}")
-        order, has_cloud = self._order, self._store.cloud is not None
+        order, has_cloud = self._order, self._store.cloud.is_configured
         rewritten = {name for name, _, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}
         for name, stamp, _ in order.record(rows):
-            self._store.cancel_transfers_for(name)
+            self._store.cloud.cancel_transfers(name)
             dropped = self._sweep.drop_superseded(name)
             self.dropped += dropped
             # The losing side of a partition may have been the last to upload. A clear is never repeated, though,

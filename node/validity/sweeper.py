@@ -88,7 +88,7 @@ class Sweeper:
         """
         if not self._gate.is_checked:
             self._distrust_disk(limits)
-        self._store.cancel_transfers()
+        self._store.cloud.cancel_transfers()
         self._drop_below(limits, exempt=set())
 
     def _distrust_disk(self, limits: Mapping[bytes, int]) -> None:

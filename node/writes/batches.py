@@ -65,7 +65,7 @@ def select_kept(
 
     A node with a cloud tier uploads what it stores, so it stores them all.
     """
-    if not batch.is_bulk or store.cloud is not None or 2 * store.used_bytes < store.capacity_bytes:
+    if not batch.is_bulk or store.cloud.is_configured or 2 * store.used_bytes < store.capacity_bytes:
         return payloads
     holders = selector.rings.ring().holders
     return [payload for payload in payloads if selector.me in holders(payload.key.packed)]

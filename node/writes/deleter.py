@@ -59,7 +59,7 @@ class Deleter:
             self._reachability.miss_error() is not None
             or not self._reachability.unanswered().keys() <= set(self._selector.peers.peer_ids())  # Those are asked.
             or not self._store.disk_gate.is_readable
-            or self._store.cloud_state == "degraded"
+            or self._store.cloud.is_degraded
         )
         batches = [names[start : start + KEYS_MAX] for start in range(0, len(names), KEYS_MAX)]
         results = await asyncio.gather(*(self._delete_batch(batch, by, fence) for batch in batches))
@@ -77,7 +77,7 @@ class Deleter:
             local = self._writer.apply(write)
             remote = self._sender.send_all(write, self._selector.peers.peer_ids())
             self._order.outbox.add((name, write.stamp) for name in names)
-            dropped += await self._store.remove_from_cloud(objects, CLOUD_TIMEOUT_S, write.stamp)
+            dropped += await self._store.cloud.remove(objects, CLOUD_TIMEOUT_S, write.stamp)
             responses = [local, *await remote]
             dropped += sum(response.count for response in responses if response is not None)
             attempts.observe(write, responses)

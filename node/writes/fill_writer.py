@@ -79,7 +79,7 @@ class FillWriter:
         payloads = await self._bind_fills(fills, batch)
         stored = set()
         for payload in select_kept(payloads, batch, self._store, self._selector):
-            is_copy = store.cloud is None  # Otherwise, this node uploads only what it stores.
+            is_copy = not store.cloud.is_configured  # Otherwise, this node uploads only what it stores.
             if is_copy and not store.has_room(payload):
                 continue
             if self._writer.store(payload, started, is_new=True, is_bulk=True, is_copy=is_copy):

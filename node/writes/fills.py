@@ -101,4 +101,4 @@ class FillGate:
         if not all(map(peers.is_healthy, holders)):
             return True
         is_settling = bool(peers.peer_ids()) and self._order.tombstones.get(key) > self._clocks[0]
-        return is_settling or not self._store.is_missing_from_cloud(key)
+        return is_settling or not self._store.cloud.is_known_missing(key)

@@ -55,11 +55,11 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(cluster, serve:
     policy = RecordingPolicy()
     node = await cluster.start(policy=policy, disk=FakeTier(), cloud=FakeTier())
     assert node.store.disk is not None
-    assert node.store.cloud is not None
+    assert node.store.cloud.is_configured
     entries = {image: stored(image) for image in (b"on disk", b"in the cloud", b"at a peer", b"in a batch")}
     for image, tier in (
         (b"on disk", node.store.disk),
-        (b"in the cloud", node.store.cloud),
+        (b"in the cloud", node.store.cloud.lower),
         (b"in a batch", node.store.disk),
     ):
         tier.tier.put(entries[image].key.packed, entries[image].data)

@@ -46,8 +46,8 @@ class Harness:
             doorkeeper=doorkeeper,
         )
         assert self.tiers.disk is not None
-        assert self.tiers.cloud is not None
-        self.on_disk, self.in_cloud = self.tiers.disk.counters, self.tiers.cloud.counters
+        assert self.tiers.cloud.lower is not None
+        self.on_disk, self.in_cloud = self.tiers.disk.counters, self.tiers.cloud.lower.counters
 
     def store_on_disk_only(self, image: int) -> Payload:
         entry = payload(image)
@@ -104,7 +104,7 @@ async def test_cloud_hit_is_promoted_to_memory_and_disk(harness: Harness) -> Non
     entry = harness.store_in_cloud_only(1)
     key = entry.key.packed
     assert key not in harness.tiers
-    assert await harness.tiers.get_from_cloud(key) is harness.tiers.get(key)
+    assert await harness.tiers.cloud.get(key) is harness.tiers.get(key)
     assert harness.disk.entries[key] == bytes(entry.data)
     assert (harness.in_cloud.hits, harness.in_cloud.puts, harness.on_disk.puts) == (1, 0, 1)
 
@@ -138,7 +138,7 @@ async def test_features_in_no_tier_are_a_miss(harness: Harness) -> None:
     key = payload(1).key.packed
     assert await harness.tiers.get_from_disk(key) is None
     assert harness.disk.reads == []  # The index is enough to detect the miss.
-    assert await harness.tiers.get_from_cloud(key) is None
+    assert await harness.tiers.cloud.get(key) is None
     assert harness.in_cloud.misses == 1
 
 
@@ -310,7 +310,7 @@ async def test_memory_works_while_the_disk_accepts_nothing(harness: Harness) -> 
 async def test_corrupt_entry_is_a_miss_and_is_deleted_from_disk(harness: Harness) -> None:
     for tier, read, counters in (
         (harness.disk, harness.tiers.get_from_disk, harness.on_disk),
-        (harness.cloud, harness.tiers.get_from_cloud, harness.in_cloud),
+        (harness.cloud, harness.tiers.cloud.get, harness.in_cloud),
     ):
         entry = payload(1)
         tier.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"\xff"
@@ -345,7 +345,7 @@ async def test_a_request_does_not_wait_for_a_hanging_tier(harness: Harness) -> N
     assert harness.on_disk.late == len(keys)
     assert harness.disk.reading_max == READS_MAX
     in_cloud = harness.store_in_cloud_only(100)
-    assert await harness.tiers.get_from_cloud(in_cloud.key.packed) is not None  # The cloud has its own read limit.
+    assert await harness.tiers.cloud.get(in_cloud.key.packed) is not None  # The cloud has its own read limit.
     harness.disk.gate.set()
 
 
@@ -362,7 +362,7 @@ async def test_reads_beyond_backlog_limit_are_shed(harness: Harness, monkeypatch
 
 @pytest.mark.parametrize("is_image", [False, True])
 async def test_in_flight_read_does_not_restore_deleted_entry(harness: Harness, is_image: bool) -> None:
-    for tier, read in ((harness.disk, harness.tiers.get_from_disk), (harness.cloud, harness.tiers.get_from_cloud)):
+    for tier, read in ((harness.disk, harness.tiers.get_from_disk), (harness.cloud, harness.tiers.cloud.get)):
         entry = payload(1)
         tier.entries[entry.key.packed] = bytes(entry.data)
         tier.gate.clear()
@@ -414,22 +414,22 @@ async def test_only_coordinating_node_deletes_from_cloud(
     harness.tiers.remove(entry.key.packed)
     assert harness.cloud.withdrawn == [entry.key.packed]
     assert entry.key.packed in harness.cloud.entries
-    assert await harness.tiers.remove_from_cloud([entry.key.digest], 1.0) == 1
+    assert await harness.tiers.cloud.remove([entry.key.digest], 1.0) == 1
     assert not harness.cloud.entries
 
 
 async def test_cloud_is_skipped_if_encoding_is_faster(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     key = harness.store_in_cloud_only(1).key.packed
     monkeypatch.setattr(harness.cloud, "should_query", lambda key, instead_s: instead_s is None)
-    assert await harness.tiers.get_from_cloud(key, encode_s=0.01) is None
+    assert await harness.tiers.cloud.get(key, encode_s=0.01) is None
     assert harness.cloud.reads == []
-    assert await harness.tiers.get_from_cloud(key) is not None
+    assert await harness.tiers.cloud.get(key) is not None
 
 
 async def test_corrupt_cloud_object_is_a_miss_and_stays(harness: Harness) -> None:
     entry = harness.store_in_cloud_only(1)
     harness.cloud.entries[entry.key.packed] = bytes(entry.data)[:-1] + b"?"
-    assert await harness.tiers.get_from_cloud(entry.key.packed) is None
+    assert await harness.tiers.cloud.get(entry.key.packed) is None
     assert (harness.in_cloud.corrupt, list(harness.cloud.entries)) == (1, [entry.key.packed])
 
 

@@ -39,13 +39,13 @@ async def test_fills_outlast_an_outage_and_a_restart():
         fleet.bucket.is_down = True
         await fill(cluster.nodes[0], *range(1, 61))
         await asyncio.sleep(30)
-        assert cluster.nodes[0].store.cloud_counters["uploads_waiting"] == 60
+        assert cluster.nodes[0].store.cloud.counters()["uploads_waiting"] == 60
         await fleet.shut_down(0)
         fleet.bucket.is_down = False
         await cluster.restart(0)
         await asyncio.sleep(30)
         assert uploaded(fleet) == list(range(1, 61))
-        assert cluster.nodes[0].store.cloud_counters["queued"] == 0
+        assert cluster.nodes[0].store.cloud.counters()["queued"] == 0
 
 
 @in_virtual_time
@@ -58,8 +58,8 @@ async def test_only_evicted_fills_are_reported_as_missed():
         await delete(node, 2)
         fleet.bucket.is_down = False
         await asyncio.sleep(120)
-        assert (uploaded(fleet), node.store.cloud_counters["uploads_missed"]) == ([3], 1)
-        assert check_cloud(node.store.cloud_counters).summary == "Uploads fell behind"
+        assert (uploaded(fleet), node.store.cloud.counters()["uploads_missed"]) == ([3], 1)
+        assert check_cloud(node.store.cloud.counters()).summary == "Uploads fell behind"
 
 
 @in_virtual_time
@@ -78,7 +78,7 @@ async def test_backlog_waits_for_a_member_that_knows_of_a_delete():
         await fill(cluster.nodes[0], 3)
         await asyncio.sleep(30)
         assert uploaded(fleet) == [3]
-        assert check_cloud(cluster.nodes[0].store.cloud_counters).summary == "Uploads are on hold"
+        assert check_cloud(cluster.nodes[0].store.cloud.counters()).summary == "Uploads are on hold"
         await cluster.restart(1)
         await asyncio.sleep(30)
         assert uploaded(fleet) == [2, 3]
