@@ -20,7 +20,7 @@ from .tier import in_batches
 if TYPE_CHECKING:
     from ...protocol.payload import EntryVersion
     from .memory.memory_store import MemoryStore
-    from .tier import DiskTier, LabelFilter
+    from .tier import DiskTier, EntryVersionFilter
 
 SLICE_KEYS = 128
 BATCH_COST_KEYS = 16  # Even an empty batch has taken time to scan.
@@ -36,7 +36,7 @@ class Sweep:
     rule: Callable[[bytes, EntryVersion], bool] = lambda key, entry_version: True
     encoders: frozenset[bytes] | None = None
     """Limits the sweep to these encoder digests."""
-    prefilter: LabelFilter | None = None
+    prefilter: EntryVersionFilter | None = None
     """A vectorized test that passes at least the entries that `rule` selects, to speed up the scan."""
     reason: str = "forgotten"
     is_memory_pending: bool = True

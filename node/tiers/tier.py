@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import EntryVersion
 
 Bytes = bytes | bytearray | memoryview
-LabelFilter: TypeAlias = Callable[[NDArray[np.uint64], NDArray[np.uint32]], NDArray[np.bool_]]
+EntryVersionFilter: TypeAlias = Callable[[NDArray[np.uint64], NDArray[np.uint32]], NDArray[np.bool_]]
 """Maps columns of write stamps and creation times to a mask."""
 
 SCAN_KEYS = 128
@@ -128,7 +128,7 @@ class DiskTier(Tier, Protocol):
         """Return the size of a payload without any I/O, or 0 if there is no such entry."""
 
     def entry_version_of(self, key: bytes) -> EntryVersion | None:
-        """Return the label of an entry without any I/O, or None if there is no such entry."""
+        """Return the version of an entry without any I/O, or None if there is no such entry."""
 
     def has_room(self, data_bytes: int) -> bool:
         """Return whether an entry of `data_bytes` can be written after the queued ones without evicting any."""
@@ -176,7 +176,7 @@ class DiskTier(Tier, Protocol):
         """Return the digests of the encoders that have entries."""
 
     def scan(
-        self, encoders: Collection[bytes] | None = None, select: LabelFilter | None = None
+        self, encoders: Collection[bytes] | None = None, select: EntryVersionFilter | None = None
     ) -> Iterator[list[bytes]]:
         """Yield batches that include every matching key that stays stored. Other keys and repeats may occur too."""
 

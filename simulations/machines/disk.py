@@ -7,7 +7,7 @@ import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator
 
-from ...node.tiers.tier import EntrySizes, LabelFilter, group_by_encoder, in_batches
+from ...node.tiers.tier import EntrySizes, EntryVersionFilter, group_by_encoder, in_batches
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import EntryVersion, read_entry_version
 from .devices import DeviceProfile
@@ -48,7 +48,7 @@ class PayloadTable:
         return sum(map(len, self._parts.get(key, ())))
 
     def entry_version_of(self, key: bytes) -> EntryVersion | None:
-        """Return the label from the payload's header without counting an access, or None if `key` is absent."""
+        """Return the entry version from the payload's header without counting an access, or None if `key` is absent."""
         parts = self._parts.get(key)
         return None if parts is None else read_entry_version(parts[0])
 
@@ -132,7 +132,7 @@ class ModeledDisk:
         return self._payloads.keys_of_image(digest)
 
     def entry_version_of(self, key: bytes) -> EntryVersion | None:
-        """Return the label from the payload's header, or None if `key` is absent."""
+        """Return the entry version from the payload's header, or None if `key` is absent."""
         return self._payloads.entry_version_of(key)
 
     async def get(self, key: bytes) -> bytes | None:
@@ -192,7 +192,7 @@ class ModeledDisk:
         return list(dict.fromkeys(key[DIGEST_BYTES:] for key in self._payloads))
 
     def scan(
-        self, encoders: Collection[bytes] | None = None, select: LabelFilter | None = None
+        self, encoders: Collection[bytes] | None = None, select: EntryVersionFilter | None = None
     ) -> Iterator[list[bytes]]:
         """Return all keys in batches. The filters are only hints."""
         return in_batches(list(self._payloads))

@@ -37,7 +37,7 @@ from ....compat import aio
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import EntryVersion, read_entry_version
-from ..tier import EntrySizes, LabelFilter, group_by_encoder, in_batches
+from ..tier import EntrySizes, EntryVersionFilter, group_by_encoder, in_batches
 from .allocator import GROW, DiskStats, SlotAllocator
 from .entry_table import Entry
 from .history import ACCESS_BYTES_MAX
@@ -235,7 +235,7 @@ class DiskStore:
         return iter([key for key in dict.fromkeys(chain.from_iterable(self.scan())) if key in self])
 
     def scan(
-        self, encoders: Collection[bytes] | None = None, select: LabelFilter | None = None
+        self, encoders: Collection[bytes] | None = None, select: EntryVersionFilter | None = None
     ) -> Iterator[list[bytes]]:
         """Yield batches that include every matching key that stays stored. Other keys and repeats may occur too."""
         yield from in_batches(list(self._queue))
@@ -279,7 +279,7 @@ class DiskStore:
         return 0 if entry is None else entry.data_bytes
 
     def entry_version_of(self, key: bytes) -> EntryVersion | None:
-        """Return the label of an entry without any I/O, or None if there is no such entry."""
+        """Return the version of an entry without any I/O, or None if there is no such entry."""
         if (put := self._queue.get(key)) is not None:
             return None if put.data is None else read_entry_version(put.data)
         row = self._index.entries.find(key)

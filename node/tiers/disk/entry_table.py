@@ -21,7 +21,7 @@ from .columns import Rows, reserve_bytes, reserve_column
 from .slots import SlotLocation
 
 if TYPE_CHECKING:
-    from ..tier import LabelFilter
+    from ..tier import EntryVersionFilter
 
 ROW_BYTES = 74  # The columns and half a bucket.
 WINDOW_ROWS = 16_384  # A bulk operation on this many rows holds the GIL for a few milliseconds at most.
@@ -160,7 +160,7 @@ class EntryTable:
         for at in range(0, len(rows), SCAN_KEYS):
             yield [self.key_at(row) for row in rows[at : at + SCAN_KEYS].tolist() if self._encoder_ids[row]]
 
-    def scan(self, encoders: Collection[bytes] | None, select: LabelFilter | None) -> Iterator[list[bytes]]:
+    def scan(self, encoders: Collection[bytes] | None, select: EntryVersionFilter | None) -> Iterator[list[bytes]]:
         """Yield batches of matching keys, at least one for each window. The table may change between batches."""
         for start in range(1, self.end, WINDOW_ROWS):
             window = slice(start, min(start + WINDOW_ROWS, self.end))

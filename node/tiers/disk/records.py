@@ -28,7 +28,7 @@ _CHECKSUM = struct.Struct("<Q")
 _MAGIC = b"ECR1"
 
 PREFIX_BYTES = HEADER_BYTES + ENTRY_VERSION_BYTES
-# A record header, followed by the part of the payload header that holds the label.
+# A record header, followed by the part of the payload header that holds the entry version.
 _PREFIX: np.dtype[Any] = np.dtype([
     ("magic", "S4"), ("data_bytes", "<u4"), ("sequence", "<u8"), ("data_checksum", "<u8"), ("digest", "V32"),
     ("encoder", "V32"), ("checksum", "<u8"),
@@ -72,12 +72,12 @@ def verify_headers(prefixes: NDArray[np.uint8]) -> NDArray[np.bool_]:
 def read_prefixes(
     prefixes: NDArray[np.uint8], is_intact: NDArray[np.bool_], slot_bytes: int
 ) -> tuple[NDArray[np.bool_], NDArray[Any]]:
-    """Parse the first `PREFIX_BYTES` of many slots. Return a mask of the valid headers, and their fields and labels."""
+    """Parse the first `PREFIX_BYTES` of many slots. Return a mask of the valid headers, and all their fields."""
     fields = prefixes.view(_PREFIX)[:, 0]
     is_valid = is_intact & (fields["magic"] == _MAGIC) & (fields["data_bytes"] <= slot_bytes - HEADER_BYTES)
     records = fields if is_valid.all() else prefixes[is_valid].view(_PREFIX)[:, 0]
-    has_no_label = records["payload_magic"] != PAYLOAD_MAGIC
-    records["stamp"][has_no_label] = records["created_s"][has_no_label] = 0
+    has_no_version = records["payload_magic"] != PAYLOAD_MAGIC
+    records["stamp"][has_no_version] = records["created_s"][has_no_version] = 0
     return is_valid, records
 
 

@@ -178,7 +178,7 @@ class MemoryStore:
         return any(rule(key, entry_version) for rule in self.hidden_by)
 
     def entry_version_of(self, key: bytes) -> EntryVersion | None:
-        """Return the label of an entry, even a hidden one, or None if there is no such entry."""
+        """Return the version of an entry, even a hidden one, or None if there is no such entry."""
         payload = self._payloads.get(key)
         return None if payload is None else payload.entry_version
 
