@@ -171,5 +171,5 @@ async def test_fill_of_an_invalidated_version_is_neither_uploaded_nor_missed():
         await node.invalidator.invalidate("numbered", "next")
         fleet.bucket.is_down = False
         await asyncio.sleep(120)
-        counters = node.store.cloud_counters
+        counters = node.store.cloud.counters()
         assert (uploaded(fleet), counters["uploads_missed"], counters["queued"]) == ([], 0, 0)
