@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -87,6 +88,8 @@ class FakeTier:
         self.drop_listeners: list[Callable[[bytes], None]] = []
         self.evictions = 0
         self.backlog = UploadBacklog()
+        self.writer = SimpleNamespace(written_listeners=[], set_fallback_encoders=lambda known: None)
+        self.cancellation_listeners = []
         self.written_bytes = 0
         self.gate = asyncio.Event()
         self.gate.set()
@@ -145,7 +148,7 @@ class FakeTier:
 
     is_degraded = False
     miss_latency_s = 0.0
-    is_available = False  # Disables background repair.
+    link = SimpleNamespace(is_available=False)  # Disables background repair.
     is_backlog_held = False
 
     def mark_missing(self, key):
@@ -161,9 +164,6 @@ class FakeTier:
         await asyncio.Event().wait()
 
     def cancel_cleared(self, encoders, stamp):
-        pass
-
-    def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         pass
 
     def should_query(self, key: bytes, encode_s: float | None) -> bool:
