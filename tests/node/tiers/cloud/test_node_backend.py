@@ -363,6 +363,7 @@ async def test_delete_waits_for_the_disk_index(method: str) -> None:
     key = payload(1).key
     name = {"remove": [key.packed], "remove_image": key.digest, "remove_encoder": ENCODER.digest}[method]
     async with harness() as env:
+        await env.cloud.persistence.is_restored.wait()
         env.cloud.store.disk_gate.start_opening()
         delete = asyncio.ensure_future(getattr(env.remote, method)(name))
         await asyncio.sleep(4 * IDLE_TIMEOUT_S)
