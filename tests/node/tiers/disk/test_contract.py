@@ -274,7 +274,7 @@ async def test_deletes_remove_only_their_entries(tier, is_written):
 
 async def test_full_tier_keeps_its_bound_and_reports_each_eviction(tier):
     dropped, keys = [], set()
-    tier.on_drop = dropped.append
+    tier.drop_listeners.append(dropped.append)
     for image in range(30):
         key, data = entry(image, tokens=100)
         keys.add(key)
