@@ -119,3 +119,41 @@ def test_configured_address_overrides_detection() -> None:
         == advertiser.display_addresses()
         == AdvertisedAddresses(("10.0.0.1", 17441), ("10.0.0.1", 7440))
     )
+
+
+def test_hello_names_the_detected_host_only_if_none_is_configured():
+    assert wildcard_advertiser(local_addresses("10.0.0.2")).hello().own_host == "10.0.0.2"
+    advertiser = make_advertiser()
+    assert not advertiser.update_local_addresses(local_addresses("10.0.0.7"))  # It is not listening yet.
+    advertiser.set_listen_address(("10.0.0.3", 7441))
+    for host in "10.0.0.8", "10.0.0.9":
+        assert not advertiser.update_local_addresses(local_addresses(host))
+    advertiser.record_observed_address(("10.0.0.9", 7441))
+    assert advertiser.hello().own_host == ""
+    assert advertiser.advertised_addresses() == AdvertisedAddresses(("10.0.0.3", 7441), ("10.0.0.2", 7440))
+    assert advertiser.display_addresses() == advertiser.advertised_addresses()
+
+
+def test_node_that_moves_advertises_its_new_address_without_waiting_for_a_peer():
+    advertiser = wildcard_advertiser(local_addresses("10.0.0.2"))
+    assert advertiser.update_local_addresses(local_addresses("10.0.0.9"))
+    assert advertiser.advertised_addresses().peer == ("10.0.0.9", 7441)
+
+
+def test_first_observed_local_address_is_kept():
+    advertiser = wildcard_advertiser(local_addresses("10.0.0.2", "10.1.0.2"))
+    for address in ("10.1.0.2", 7441), ("10.0.0.2", 7441), ("10.7.0.1", 0), ("127.0.0.5", 7441):
+        assert not advertiser.record_observed_address(address)
+    assert advertiser.advertised_addresses().peer == ("10.1.0.2", 7441)
+
+
+def test_local_change_behind_a_gateway_is_no_move():
+    advertiser = wildcard_advertiser(local_addresses("172.17.0.2"))
+    advertiser.record_observed_address(("10.0.0.1", 17441))
+    assert not advertiser.record_observed_address(("10.0.0.1", 17441))
+    assert not advertiser.update_local_addresses(local_addresses("172.17.0.3"))
+    assert advertiser.display_addresses() == AdvertisedAddresses(("10.0.0.1", 17441), ("10.0.0.1", 7440))
+
+
+def test_node_without_a_network_displays_its_listening_hosts():
+    assert wildcard_advertiser(local_addresses()).display_addresses().http == ("0.0.0.0", 7440)

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from itertools import pairwise
 from typing import Any
 
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
 from edgecache.common.network.peer_connection import PeerConnection
+from edgecache.node.discovery import bootstrapper as module
 from edgecache.node.discovery.bootstrapper import GIVE_UP_AFTER_S, SEED_RECHECK_S, TARGETS_MAX, PeerBootstrapper
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_connection_pool import PoolHarness
+from .test_connection_pool import PoolHarness, hello
 
 
 class BootstrapHarness:
@@ -117,4 +119,193 @@ async def test_candidate_flood_is_bounded_and_keeps_seed() -> None:
         harness.bootstrapper.add_candidate(make_candidate(f"b{number}"))
     assert len(harness.bootstrapper._targets) == TARGETS_MAX
     assert ("seed", 7441) in harness.bootstrapper._targets
+    await harness.close()
+
+
+def record_dials(harness, duration_s=0.0):
+    """Return a list that receives the time and host of each dial."""
+    dials, dial, loop = [], harness.pool.connections.dial, asyncio.get_running_loop()
+
+    async def record(address):
+        dials.append((loop.time(), address[0]))
+        await asyncio.sleep(duration_s)
+        return await dial(address)
+
+    harness.pool.connections.dial = record
+    return dials
+
+
+@in_virtual_time
+async def test_redials_back_off_quietly_and_end_after_an_hour(caplog):
+    caplog.set_level(logging.INFO)
+    await asyncio.sleep(GIVE_UP_AFTER_S)
+    harness = BootstrapHarness()
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(2 * GIVE_UP_AFTER_S)
+    for turn, ((earlier, _), (later, _)) in enumerate(pairwise(dials)):
+        expected_s = min(module.REDIAL_INITIAL_S * 2**turn, module.REDIAL_MAX_S)
+        assert later - earlier - module.REDIAL_INITIAL_S == pytest.approx(expected_s, rel=0.25)
+    assert GIVE_UP_AFTER_S - 40 < dials[-1][0] - dials[0][0] < GIVE_UP_AFTER_S
+    assert caplog.text == ""
+    await harness.pool.serve("b")
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(0.1)
+    assert harness.connected == ["b"]
+    await harness.close()
+
+
+@in_virtual_time
+async def test_rediscovery_cuts_the_backoff_short_but_a_flood_is_rate_limited():
+    harness = BootstrapHarness()
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(100)
+    dials.clear()
+    for _ in range(100):
+        harness.bootstrapper.add_candidate(make_candidate("b"))
+        await asyncio.sleep(0.01)
+    assert 8 <= len(dials) <= 11
+    await asyncio.sleep(10)
+    assert len(dials) <= 12
+    await harness.close()
+
+
+@in_virtual_time
+async def test_new_node_dials_a_few_members_at_once_and_staggers_the_rest():
+    harness = BootstrapHarness()
+    dials, began = record_dials(harness, 1.0), asyncio.get_running_loop().time()
+    for number in range(6):
+        harness.bootstrapper.add_candidate(make_candidate(f"b{number}"))
+    await asyncio.sleep(4 * module.JOIN_STAGGER_S)
+    assert [at == began for at, _ in dials] == [True] * module.IMMEDIATE_DIALS + [False] * 4
+    await harness.close()
+
+
+@in_virtual_time
+async def test_member_waits_before_dialing_a_newcomer_so_that_gossip_can_spare_the_dial():
+    harness = BootstrapHarness(*"mnopqrstu")
+    dials = record_dials(harness, 5.0)
+    for node in "bc":
+        harness.bootstrapper.add_candidate(make_candidate(node))
+    harness.bootstrapper.add_candidate(make_candidate("m"), is_seed=True)
+    await asyncio.sleep(0.001)
+    assert [host for _, host in dials] == ["m"]
+    harness.pool.membership.handle_handshake(0.0, hello("b"), ("b", 7441), ("", 0))
+    await asyncio.sleep(10 * module.JITTER_PER_MEMBER_S)
+    assert [host for _, host in dials] == ["m", "c"]
+    assert ("b", 7441) not in harness.bootstrapper._targets
+    await harness.close()
+
+
+@pytest.mark.parametrize(
+    ("candidate", "is_dialed"),
+    [
+        (make_candidate("me"), False),
+        (make_candidate("me", boot="2"), True),
+        (make_candidate("b", boot=""), False),
+        (make_candidate("b", "elsewhere", boot=""), True),
+        (make_candidate("b", boot="2"), True),
+        (make_candidate("gone"), True),
+    ],
+)
+@in_virtual_time
+async def test_candidate_is_dialed_unless_it_is_this_node_or_the_known_boot_of_a_member(candidate, is_dialed):
+    harness = BootstrapHarness("b", "gone")
+    harness.pool.membership.handle_leave(0.0, "gone", "1")
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(candidate)
+    assert bool(harness.bootstrapper._targets) == is_dialed
+    await asyncio.sleep(1)
+    assert bool(dials) == is_dialed
+    await harness.close()
+
+
+@in_virtual_time
+async def test_redials_end_once_the_candidate_has_joined_by_gossip():
+    harness = BootstrapHarness()
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(0.05)
+    harness.pool.membership.handle_handshake(0.0, hello("b"), ("b", 7441), ("", 0))
+    await asyncio.sleep(10)
+    assert (len(dials), harness.bootstrapper._targets) == (1, {})
+
+
+@pytest.mark.parametrize("is_reaped", [False, True])
+@in_virtual_time
+async def test_seed_is_dialed_again_only_after_its_node_has_gone(is_reaped):
+    harness = BootstrapHarness("b")
+    await harness.pool.serve("b")
+    await harness.pool.connections.connect("b", 1.0)
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("b"), is_seed=True)
+    await asyncio.sleep(4.5 * SEED_RECHECK_S)
+    assert (harness.connected, len(dials)) == ([], 1)
+    harness.pool.membership.handle_leave(0.0, "b", "1")
+    harness.pool.membership.tick(1e6 if is_reaped else 0.0)
+    await asyncio.sleep(SEED_RECHECK_S)
+    assert dials[1][0] - dials[0][0] == pytest.approx(5 * SEED_RECHECK_S, abs=0.05)
+    await harness.close()
+
+
+@pytest.mark.parametrize("members", ["", "m"], ids=["dialing", "waiting"])
+@in_virtual_time
+async def test_evicted_candidates_and_those_of_a_closed_node_are_not_dialed(monkeypatch, members):
+    monkeypatch.setattr(module, "TARGETS_MAX", 2)
+    harness = BootstrapHarness(*members)
+    dials = record_dials(harness)
+    for node in "bcd":
+        harness.bootstrapper.add_candidate(make_candidate(node))
+    await asyncio.sleep(5)
+    assert {host for _, host in dials} == {"c", "d"}
+    harness.bootstrapper.add_candidate(make_candidate("e"))
+    dials.clear()
+    began = asyncio.get_running_loop().time()
+    await harness.bootstrapper.close()
+    assert ("d", 7441) not in harness.bootstrapper._targets
+    assert asyncio.get_running_loop().time() == began
+    harness.bootstrapper.add_candidate(make_candidate("f"))
+    assert ("f", 7441) not in harness.bootstrapper._targets
+    await asyncio.sleep(60)
+    assert dials == []
+
+
+@in_virtual_time
+async def test_candidate_is_ignored_if_seeds_fill_the_table(monkeypatch):
+    monkeypatch.setattr(module, "TARGETS_MAX", 1)
+    harness = BootstrapHarness()
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("seed"), is_seed=True)
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(5)
+    assert {host for _, host in dials} == {"seed"}
+    await harness.close()
+
+
+@in_virtual_time
+async def test_unreachable_saved_peers_do_not_delay_other_dials():
+    harness = BootstrapHarness()
+    dials = record_dials(harness, 10.0)
+    for number in range(40):
+        harness.bootstrapper.add_candidate(make_candidate(f"{'sn'[number // 20]}{number}"), is_saved=number < 20)
+    await asyncio.sleep(5)
+    kinds = [host[0] for _, host in dials]
+    assert (kinds.count("s"), kinds.count("n")) == (module.CONCURRENT_SAVED_DIALS_MAX, module.CONCURRENT_DIALS_MAX)
+    await harness.close()
+
+
+@in_virtual_time
+async def test_each_new_reason_for_an_unreachable_seed_is_logged(caplog):
+    errors = [OSError(113, "No route"), ValueError("bad name"), ValueError("bad name"), TimeoutError()]
+
+    async def fail(address):
+        raise errors.pop(0) if errors else TimeoutError
+
+    caplog.set_level(logging.INFO)
+    harness = BootstrapHarness()
+    harness.pool.connections.dial = fail
+    harness.bootstrapper.add_candidate(make_candidate("seed"), is_seed=True)
+    await asyncio.sleep(10)
+    assert [message.split(": ")[1] for message in caplog.messages] == ["No route", "bad name", "TimeoutError"]
     await harness.close()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
+import pytest
 from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
@@ -19,9 +21,12 @@ from edgecache.node.discovery.membership import REAP_AFTER_S, Membership
 from edgecache.node.discovery.rumor_queue import RumorQueue
 from edgecache.protocol import messages
 from edgecache.protocol.connection import Event, RequestReceived
+from edgecache.protocol.datagrams import Suspected
+from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.frames import allocate_uninitialized
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+from msgspec.structs import replace
 
 DIGEST = b"what it knows"
 
@@ -37,6 +42,10 @@ class PoolHarness:
         self.network = InMemoryNetwork()
         self.membership = Membership("me", "1", RumorQueue())
         self.lost: list[str] = []
+        self.conflicts: list[messages.Hello] = []
+        self.too_old: list[messages.Hello] = []
+        self.requested: list[str] = []
+        self.stats = Stats()
         self.accepted: list[PeerProtocol] = []
         introduction = Advertiser("me", "1", "me", cluster="home", http=("", 0), capacity_bytes=1, capabilities=0)
         introduction.set_listen_address(("0.0.0.0", 7441))
@@ -44,10 +53,11 @@ class PoolHarness:
             advertiser=introduction,
             network=self.network.host("me"),
             membership=self.membership,
-            stats=Stats(),
+            stats=self.stats,
             on_connected=self._on_connected,
             on_lost=self.lost.append,
-            on_id_conflict=lambda hello: None,
+            on_id_conflict=self.conflicts.append,
+            on_too_old=self.too_old.append,
             receive_into=allocate_uninitialized,
         )
         for node in others:
@@ -56,15 +66,16 @@ class PoolHarness:
     def _on_connected(self, connection: PeerConnection) -> None:
         self.membership.handle_handshake(0.0, connection.hello, connection.address, ("", 0))
 
-    async def serve(self, node: str, host: str = "") -> None:
+    async def serve(self, node: str, host: str = "", boot: str = "1") -> None:
         """Serve `node` on the address `host`, which defaults to the node's name."""
 
         def respond(protocol: PeerProtocol, event: Event) -> None:
             if isinstance(event, RequestReceived):
+                self.requested.append(node)
                 protocol.connection.send_response(event.stream, messages.Ack(DIGEST, 0))
 
         def accept() -> PeerProtocol:
-            protocol = PeerProtocol(hello(node), is_dialer=False, on_event=respond, on_lost=lambda *_: None)
+            protocol = PeerProtocol(hello(node, boot), is_dialer=False, on_event=respond, on_lost=lambda *_: None)
             self.accepted.append(protocol)
             return protocol
 
@@ -172,3 +183,293 @@ async def test_connections_from_removed_local_address_are_aborted() -> None:
     await asyncio.sleep(0.01)
     assert (harness.connections.open_count, harness.lost) == (0, ["b"])
     await harness.connections.close()
+
+
+PING = messages.Ping(b"", 0)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+@contextlib.asynccontextmanager
+async def serving(members, connected=""):
+    """Serve a member for each letter of `members`, and connect to those in `connected`."""
+    harness = PoolHarness(*members)
+    for node in members:
+        await harness.serve(node)
+    for node in connected:
+        assert await harness.connections.connect(node, 1.0)
+    yield harness, harness.connections
+    await harness.connections.close()
+
+
+async def list_open(harness):
+    await asyncio.sleep(0.1)
+    return [protocol.remote for protocol in harness.accepted if protocol.is_open]
+
+
+async def prune(pool, at=None):
+    """Return the nodes that are still connected after pruning."""
+    pool.prune(now() if at is None else at)
+    await asyncio.sleep(0.01)
+    return "".join(sorted(pool._connections))
+
+
+@in_virtual_time
+async def test_least_recently_used_connections_beyond_the_limit_are_closed_unless_busy(monkeypatch):
+    async with serving("bcde", "bcde") as (harness, pool):
+        monkeypatch.setattr(module, "LINKS_MAX", 4)
+        assert await prune(pool) == "bcde"
+        harness.network.freeze("c")
+        request = asyncio.ensure_future(pool._connections["c"].request(PING, 1.0))
+        await asyncio.sleep(0)
+        pool.get("b")
+        monkeypatch.setattr(module, "LINKS_MAX", 3)
+        assert await prune(pool) == "bce"
+        assert await prune(pool, now() + CONNECTION_IDLE_S) == "c"
+        assert harness.lost == []
+        request.cancel()
+
+
+@in_virtual_time
+async def test_use_keeps_a_connection_open():
+    async with serving("bc", "bc") as (_, pool):
+        await asyncio.sleep(1000 - now())
+        pool.get("b")
+        assert await prune(pool) == "b"
+        assert await prune(pool, 1000 + CONNECTION_IDLE_S - 1) == "b"
+        assert await prune(pool, pool._used_at["b"] + CONNECTION_IDLE_S) == ""
+
+
+@pytest.mark.parametrize("change", ["left", "restarted", "reaped"])
+@in_virtual_time
+async def test_connection_to_a_former_member_is_closed(change):
+    async with serving("bc", "bc") as (harness, pool):
+        assert await prune(pool) == "bc"
+        if change == "restarted":
+            harness.membership.handle_handshake(0.0, hello("c", "2"), ("c", 7441), ("", 0))
+        else:
+            harness.membership.handle_leave(0.0, "c", "1")
+            harness.membership.tick(REAP_AFTER_S if change == "reaped" else 0.0)
+        assert await prune(pool) == "b"
+
+
+@in_virtual_time
+async def test_connection_to_a_departed_member_is_closed_without_a_membership_change():
+    async with serving("bc", "b") as (harness, pool):
+        harness.membership.handle_leave(0.0, "c", "1")
+        await prune(pool)
+        assert await pool.connect("c", 1.0)
+        assert await prune(pool) == "b"
+
+
+@in_virtual_time
+async def test_duplicate_connection_is_closed():
+    async with serving("b", "b") as (harness, pool):
+        first = pool.get("b")
+        duplicate, is_new = await pool.dial(("b", 7441))
+        assert (is_new, duplicate.protocol.is_open, pool.get("b")) == (False, False, first)
+        assert len(await list_open(harness)) == 1
+
+
+@in_virtual_time
+async def test_dial_that_loses_to_another_returns_the_pooled_connection():
+    async with serving("b") as (_, pool):
+        (first, _), second = await asyncio.gather(pool.dial(("b", 7441)), pool.connect("b", 1.0))
+        assert second is first
+
+
+@pytest.mark.parametrize(("host", "boot"), [("elsewhere", "1"), ("b", "2")], ids=["moved", "restarted"])
+@in_virtual_time
+async def test_connection_to_a_new_address_or_boot_replaces_the_old_one(host, boot):
+    async with serving("b", "b") as (harness, pool):
+        old = pool.get("b")
+        harness.network.host("b").listeners.clear()
+        await harness.serve("b", host, boot)
+        new, is_new = await pool.dial((host, 7441))
+        await asyncio.sleep(1)
+        assert (is_new, pool.get("b"), old.protocol.is_open, harness.lost) == (True, new, False, [])
+
+
+@pytest.mark.parametrize(("boot", "conflicts"), [("1", 0), ("2", 1)])
+@in_virtual_time
+async def test_connection_to_this_nodes_id_is_closed_and_another_boot_is_a_conflict(boot, conflicts):
+    async with serving("") as (harness, pool):
+        await harness.serve("me", "twin", boot)
+        _, is_new = await pool.dial(("twin", 7441))
+        assert (is_new, len(harness.conflicts), await list_open(harness)) == (False, conflicts, [])
+
+
+@in_virtual_time
+async def test_old_release_is_refused_with_the_remedy():
+    async with serving("b") as (harness, pool):
+        harness.membership.announce(replace(hello("me"), capabilities=messages.MEMBER_CAPABILITIES))
+        with pytest.raises(ConnectionError, match="upgrade the older node"):
+            await pool.dial(("b", 7441))
+        assert ([each.id for each in harness.too_old], await list_open(harness)) == (["b"], [])
+
+
+@in_virtual_time
+async def test_connect_at_dials_the_given_address_only_without_a_connection():
+    async with serving("bc", "b") as (harness, pool):
+        for node in "bcd":
+            await harness.serve(node, f"new-{node}")
+        connections = [await pool.connect_at(node, (f"new-{node}", 7441), 1.0) for node in "bcd"]
+        assert [connection.address[0] for connection in connections] == ["b", "new-c", "new-d"]
+        assert await pool.connect_at("e", ("nowhere", 7441), 1.0) is None
+
+
+@in_virtual_time
+async def test_connect_at_a_members_address_shares_its_dial():
+    async with serving("b") as (harness, pool):
+        await asyncio.gather(pool.connect("b", 1.0), pool.connect_at("b", ("b", 7441), 1.0))
+        assert len(harness.accepted) == 1
+
+
+@in_virtual_time
+async def test_nothing_is_dialed_without_time_or_an_address_or_after_closing():
+    async with serving("b") as (harness, pool):
+        assert await pool.connect("b", 0.0) is await pool.connect("unknown", 1.0) is None
+        assert pool._unhealthy_until == {}
+        await pool.close()
+        assert await pool.connect("b", 1.0) is None
+        await asyncio.sleep(1)
+        assert harness.accepted == []
+
+
+@in_virtual_time
+async def test_dial_outlasts_an_impatient_caller():
+    async with serving("b") as (harness, pool):
+        harness.network.slow_down("b", 0.1)
+        assert await pool.connect("b", 0.01) is None
+        await asyncio.sleep(1)
+        assert pool.open_count == 1
+
+
+@in_virtual_time
+async def test_closing_ends_dials_and_connections_without_reporting_a_loss(caplog):
+    async with serving("bc", "b") as (harness, pool):
+        harness.network.freeze("c")
+        dialing = asyncio.ensure_future(pool.connect("c", 10.0))
+        await asyncio.sleep(0.1)
+        began = now()
+        await pool.close()
+        assert (pool.open_count, await dialing, now() - began) == (0, None, 0)
+        harness.network.thaw("c")
+        assert (harness.lost, await list_open(harness), caplog.text) == ([], [], "")
+
+
+@in_virtual_time
+async def test_suspect_and_undialable_members_come_last_until_they_respond():
+    async with serving("bcd", "b") as (harness, pool):
+        harness.membership.handle_handshake(0.0, hello("a"), ("a", 7441), ("", 0))
+        await pool.connect("a", 1.0)
+        for node in "bc":
+            harness.membership.handle_suspect(0.0, Suspected(node, 0, "me"))
+        assert pool.nodes() == ["d", "a", "b", "c"]
+        await harness.serve("a")
+        (await pool.connect("a", 1.0)).protocol.close()
+        await asyncio.sleep(0.1)
+        assert pool.nodes() == ["a", "d", "b", "c"]
+
+
+@in_virtual_time
+async def test_failed_dials_are_remembered_up_to_a_limit(monkeypatch):
+    monkeypatch.setattr(module, "LINKS_MAX", 2)
+    pool = PoolHarness(*"bcd").connections
+    for node in "bcd":
+        await pool.connect(node, 1.0)
+    assert [pool.is_healthy(node) for node in "bcd"] == [True, False, False]
+
+
+@in_virtual_time
+async def test_slow_connection_is_healthy_again_after_a_short_stall():
+    async with serving("b", "b") as (harness, pool):
+        await asyncio.sleep(100)
+        harness.network.freeze("b")
+        await pool.get("b").request(PING, 0.1)
+        await asyncio.sleep(UNRESPONSIVE_TIMEOUT_S - 0.5)
+        harness.network.thaw("b")
+        await asyncio.sleep(2)
+        pings = len(harness.requested)
+        await asyncio.sleep(60)
+        assert (pool.is_healthy("b"), harness.lost, len(harness.requested)) == (True, [], pings)
+
+
+@in_virtual_time
+async def test_congested_connection_stays_open_while_late_responses_arrive():
+    async with serving("b", "b") as (harness, pool):
+        harness.network.slow_down("b", 1.5)
+        await pool.get("b").request(PING, 0.1)
+        await asyncio.sleep(4 * UNRESPONSIVE_TIMEOUT_S)
+        assert (pool.is_healthy("b"), harness.lost) == (False, [])
+
+
+@in_virtual_time
+async def test_connection_ends_quietly_when_its_member_has_moved():
+    async with serving("bcd", "bc") as (harness, pool):
+        harness.membership.handle_handshake(0.0, hello("c"), ("elsewhere", 7441), ("", 0))
+        for member in harness.membership.all():
+            pool.disconnect_if_moved(member)
+        assert (await prune(pool), harness.lost) == ("b", [])
+
+
+@in_virtual_time
+async def test_protocol_violation_is_counted_and_logged_and_ends_the_connection(caplog):
+    async with serving("b", "b") as (harness, pool):
+        pool.abort_with_error(pool.get("b"), RemoteProtocolError("nonsense"))
+        assert (await prune(pool), harness.stats.protocol_errors) == ("", 1)
+        assert "closing the connection to 'b': nonsense" in caplog.text
+
+
+@in_virtual_time
+async def test_upload_channel_lasts_as_long_as_its_connection():
+    async with serving("b", "b") as (harness, pool):
+        connection = pool.get("b")
+        channel = pool.upload_channel(connection)
+        assert await channel.request(PING, 1.0, b"", lambda: None)
+        assert (pool.upload_channel(connection), len(await list_open(harness))) == (channel, 2)
+        connection.protocol.close()
+        assert (await list_open(harness), pool.upload_channel(connection)) == ([], None)
+
+
+@in_virtual_time
+async def test_ping_of_a_silent_member_does_not_redial_its_address():
+    async with serving("bc", "b") as (harness, pool):
+        harness.network.slow_down("b", 0.3)
+        assert await pool.ping("b", 5.0) == DIGEST
+        assert (await pool.ping("unknown", 1.0), len(harness.accepted)) == (None, 1)
+
+
+@pytest.mark.parametrize(("open_only", "reached"), [(True, ["b"]), (False, ["b", "c"])])
+@in_virtual_time
+async def test_broadcast_returns_the_responses_that_arrive(open_only, reached):
+    async with serving("bcde", "bd") as (harness, pool):
+        for node in "de":
+            harness.network.freeze(node)
+        responses = await pool.broadcast(PING, 1.0, open_only=open_only)
+        assert (responses, harness.requested) == ([messages.Ack(DIGEST, 0)] * len(reached), reached)
+
+
+@pytest.mark.parametrize(
+    ("state", "wait_s", "expected_s"),
+    [
+        ("connected", 0.2, 0.2),
+        ("connected", 0.0, module.BROADCAST_WAIT_S_MIN),
+        ("not connected", 0.2, module.BROADCAST_DIAL_WAIT_S),
+        ("suspect", 0.2, 0.0),
+    ],
+)
+@in_virtual_time
+async def test_broadcast_waits_briefly_for_a_stalled_member_and_still_reaches_it(state, wait_s, expected_s):
+    async with serving("b", "" if state == "not connected" else "b") as (harness, pool):
+        if state == "suspect":
+            harness.membership.handle_suspect(0.0, Suspected("b", 0, "me"))
+        harness.network.freeze("b")
+        began = now()
+        assert await pool.broadcast(PING, 5.0, wait_s=lambda node: wait_s) == []
+        assert now() - began == pytest.approx(expected_s, abs=0.001)
+        harness.network.thaw("b")
+        await asyncio.sleep(1)
+        assert harness.requested == ["b"]

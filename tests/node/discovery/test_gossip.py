@@ -7,16 +7,24 @@ from collections.abc import Sequence
 
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
-from edgecache.node.discovery.gossip import MERGE_BACKLOG_MAX, PUSH_PULL_DELAY_S, Gossip
+from edgecache.node.discovery import gossip as module
+from edgecache.node.discovery.gossip import (
+    MERGE_BACKLOG_MAX,
+    PUSH_PULL_DELAY_S,
+    PUSH_PULL_INTERVAL_S,
+    Gossip,
+    may_be_truncated,
+)
 from edgecache.node.discovery.membership import CHANGES_PER_TURN_MAX, REAP_AFTER_S, Membership, MemberState
 from edgecache.node.discovery.rumor_queue import RumorQueue
 from edgecache.node.ordering.write_order import WriteOrder
+from edgecache.node.validity.versions.feature_dimensions import RUN_WEIGHT
 from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import datagrams, messages
 from edgecache.protocol.datagrams import Alive, Gone, GossipMessage, Suspected, VersionRumor
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.frames import HEAD_BYTES_MAX
-from edgecache.protocol.keys import EncoderIdentity
+from edgecache.protocol.keys import UNNAMED, EncoderIdentity
 
 ENCODER = EncoderIdentity.declared("mine", "1")
 
@@ -224,3 +232,134 @@ def test_merge_backlog_is_bounded() -> None:
         receiver.gossip.merge_backlog(1.0)
     assert not receiver.gossip.has_backlog
     assert receiver.membership.size == 501
+
+
+def test_pending_version_spreads_by_push_pull_and_is_no_difference_in_writes():
+    sender, receiver = GossipHarness("a", "b"), GossipHarness("b", "a")
+    assert sender.gossip.digest() == receiver.gossip.digest()
+    assert sender.gossip.digest()[:8] == sender.membership.digest()  # Earlier releases compute the same.
+    sender.versions.table.make_pending("mine", "2")
+    assert sender.gossip.digest() != receiver.gossip.digest()
+    assert not receiver.gossip.may_differ_in_writes(sender.gossip.digest())
+    assert [receiver.gossip.merge_state(0.0, sender.gossip.local_state()).pending for _ in range(2)] == [["mine"], []]
+    assert sender.gossip.digest() == receiver.gossip.digest()
+
+
+def test_only_the_second_half_of_a_digest_covers_writes():
+    gossip = GossipHarness("a").gossip
+    assert gossip.may_differ_in_writes(gossip.digest()[:8] + bytes(8))
+    assert not gossip.may_differ_in_writes(b"")
+
+
+def test_digest_covers_the_dimension_of_an_encoder_only_if_no_node_runs_it():
+    def digest_with(*record):
+        harness = GossipHarness("a")
+        harness.versions.registry.merge(ENCODER, messages.DimensionRecord(*record))
+        return harness.gossip.digest()
+
+    assert digest_with() == digest_with(0, 1, 0) == digest_with(0, RUN_WEIGHT, 8)
+    assert len({digest_with(), digest_with(0, 1, 8), digest_with(0, 1, 16)}) == 3
+
+
+def test_each_named_encoder_is_announced_once():
+    harness = GossipHarness("a")
+    announced = []
+    for encoder in ENCODER, EncoderIdentity.declared(UNNAMED, "1"), EncoderIdentity.declared("other", "1"):
+        harness.versions.registry.register(encoder)
+        harness.gossip.digest()
+        while rumors := harness.take_rumors():
+            announced += [rumor.name for rumor in rumors if isinstance(rumor, datagrams.EncoderRumor)]
+    assert announced == ["mine"] * 4 + ["other"] * 4
+
+
+def test_encoders_beyond_one_message_follow_in_others(monkeypatch):
+    harness, other = GossipHarness("a"), EncoderIdentity.declared("other", "1")
+    monkeypatch.setattr(harness.versions.registry, "pages", lambda: [[ENCODER], [other]])
+    states = [harness.gossip.local_state(), *harness.gossip.further_encoders()]
+    assert [[encoder.name for encoder in state.encoders] for state in states] == [["mine"], ["other"]]
+    assert not GossipHarness("b").gossip.merge_state(0.0, states[1]).is_full_state
+
+
+def test_truncated_state_is_recognized_and_continues_where_it_ended():
+    harness = GossipHarness("a", *(f"{number:064}" for number in range(300)))
+    harness.versions.table.make_current("m" * 60, "2" * 60)
+    members = 2 * harness.membership.snapshot()
+    first, second = harness.gossip.local_state(), harness.gossip.local_state()
+    assert first.members + second.members == members[: len(first.members) + len(second.members)]
+    assert HEAD_BYTES_MAX - 500 < len(messages.encode(first)) <= HEAD_BYTES_MAX
+    assert may_be_truncated(first)
+    assert not may_be_truncated(GossipHarness("b").gossip.local_state())
+
+
+@pytest.mark.parametrize("field", ["members", "encoders", "current", "coming"])
+def test_state_may_reach_each_limit_but_not_exceed_it(field):
+    version = messages.CurrentVersion("mine", "2", 1)
+    item, limit = {
+        "members": (messages.Member("x", "1", "x", "10.0.0.1", 1), messages.MEMBERS_MAX),
+        "encoders": (messages.Encoder("x", "1", bytes(32)), messages.ENCODERS_MAX),
+    }.get(field, (version, messages.ENCODERS_MAX))
+    gossip, empty = GossipHarness("a").gossip, {"members": [], "encoders": [], "current": []}
+    gossip.merge_state(0.0, messages.State(**empty | {field: [item] * limit}))
+    with pytest.raises(RemoteProtocolError, match="exceeds the limits"):
+        gossip.merge_state(0.0, messages.State(**empty | {field: [item] * (limit + 1)}))
+
+
+@pytest.mark.parametrize(
+    ("has_joined", "count", "queued"), [(False, 64, 65), (False, 65, 2), (True, 65, 66)], ids=["short", "long", "later"]
+)
+def test_only_the_live_members_of_a_long_first_list_are_not_gossiped_back(has_joined, count, queued):
+    sender, receiver = GossipHarness("a", *(f"n{number}" for number in range(count - 1))), GossipHarness("b")
+    sender.membership.handle_suspect(0.0, Suspected("n0", 0, "a"))
+    if has_joined:
+        receiver.gossip.merge_state(0.0, receiver.gossip.local_state())
+    receiver.gossip.merge_state(1.0, sender.gossip.local_state())
+    receiver.gossip.merge_backlog(1.0)
+    assert len(receiver.rumors) == queued
+
+
+def test_state_that_arrives_during_a_backlog_waits_its_turn():
+    sender, receiver = GossipHarness("a", *(f"n{number}" for number in range(150))), GossipHarness("b")
+    receiver.gossip.merge_state(1.0, sender.gossip.local_state())
+    assert receiver.gossip.merge_state(1.0, GossipHarness("c").gossip.local_state()).changed == []
+
+
+def test_only_recent_alive_rumors_about_known_members_are_skipped(monkeypatch):
+    def is_decoded(rumor):
+        return harness.gossip.merge_encoded_rumors(0.0, [datagrams.encode_rumor(rumor)]) is not None
+
+    monkeypatch.setattr(module, "SEEN_RUMORS_MAX", 2)
+    harness = GossipHarness("a", "gone")
+    harness.membership.handle_leave(0.0, "gone", "boot-of-gone")
+    harness.membership.tick(REAP_AFTER_S)
+    b, c, d = (Alive(node, 0, "1", node, node, 7441, "", 0, 1) for node in "bcd")
+    assert [is_decoded(rumor) for rumor in (b, c, b, d, c, b)] == [True, True, False, True, False, True]
+    for rumor in Alive("e", 0, "1", "e", "", 0, "", 0, 1), Suspected("b", 0, "c"):
+        assert is_decoded(rumor)
+        assert is_decoded(rumor)
+    assert not harness.membership.is_alive("b")
+
+
+@pytest.mark.parametrize(("node", "boot", "host"), [("a", "boot-of-a", "x"), ("a", "other", ""), ("b", "other", "x")])
+def test_only_another_boot_of_this_node_with_an_address_is_a_conflict(node, boot, host):
+    rumor = Alive(node, 0, boot, node, host, 7441, "", 0, 1)
+    assert GossipHarness("a").gossip.merge_rumors(0.0, [rumor]).id_conflicts == []
+
+
+@pytest.mark.parametrize(("writes", "turns"), [(0, []), (1, [3, 6, 9])])
+def test_push_pull_runs_periodically_while_writes_keep_the_digest_changing(writes, turns):
+    harness, started = GossipHarness("a", "b"), []
+    harness.order.recorded = writes
+    for turn in range(10):
+        harness.versions.table.make_current("mine", str(turn))
+        if harness.gossip.try_start_push_pull(turn * PUSH_PULL_INTERVAL_S / 3, "b", b"else"):
+            started.append(turn)
+    assert started == turns
+
+
+def test_most_recent_push_pulls_are_remembered(monkeypatch):
+    monkeypatch.setattr(module, "MEMBERS_MAX", 2)
+    gossip = GossipHarness("a").gossip
+    for node in "bcbd":
+        gossip.record_push_pull(node, b"else")
+    gossip.try_start_push_pull(0.0, "b", b"else")
+    assert [node for node in "bcd" if gossip.try_start_push_pull(10.0, node, b"else")] == ["c"]

@@ -85,3 +85,31 @@ def test_stays_offline_during_rejoin_grace_period() -> None:
     assert not contact.is_offline(100.0 + REJOIN_GRACE_S)
     membership.handle_alive(102.0, Alive("a", 0, "boot", "a", "a.lan", 7441, "", 0, 1))
     assert not contact.is_offline(102.0)
+
+
+def test_members_that_left_or_have_just_joined_are_no_sign_of_isolation():
+    membership = members("a", "b")
+    contact = IsolationDetector(membership)
+    contact.record_message(100.0)
+    contact.record_refusal("unknown")
+    membership.handle_leave(101.0, "b", "boot")
+    membership.handle_alive(110.0, Alive("c", 0, "boot", "c", "c.lan", 7441, "", 0, 1))
+    assert not contact.is_isolated(110.0 + CONTACT_TIMEOUT_S)
+    assert contact.is_isolated(110.1 + CONTACT_TIMEOUT_S)
+
+
+def test_refusal_counts_only_until_the_member_restarts():
+    membership = members("a", "b")
+    contact = IsolationDetector(membership)
+    contact.record_refusal("a")
+    assert not contact.is_isolated(100.0)
+    membership.handle_alive(100.0, Alive("a", 1, "later boot", "a", "a.lan", 7441, "", 0, 1))
+    assert contact.is_isolated(200.0)
+
+
+def test_member_that_died_as_the_last_message_arrived_is_no_sign_of_isolation():
+    membership = members("a", "b")
+    contact = IsolationDetector(membership)
+    mark_dead(membership, "a", 100.0)
+    contact.record_message(100.0 + SUSPICION_MAX_S)
+    assert not contact.is_isolated(200.0)

@@ -7,6 +7,7 @@ import math
 import random
 
 import pytest
+from edgecache.node.discovery import membership as module
 from edgecache.node.discovery.advertiser import AdvertisedAddresses
 from edgecache.node.discovery.membership import (
     CHANGES_PER_TURN_MAX,
@@ -22,7 +23,7 @@ from edgecache.node.discovery.membership import (
 from edgecache.node.discovery.rumor_queue import RumorQueue
 from edgecache.protocol import datagrams
 from edgecache.protocol.datagrams import Alive, Gone, Suspected
-from edgecache.protocol.messages import INCARNATION_MAX, Hello
+from edgecache.protocol.messages import INCARNATION_MAX, MEMBER_CAPABILITIES, Hello
 from msgspec.structs import replace
 
 PEER, HTTP = ("10.0.0.2", 7441), ("10.0.0.2", 7440)
@@ -417,3 +418,235 @@ def test_version_survives_a_relay_that_drops_it_but_not_a_restart() -> None:
     assert get_member(membership).version == get_member(observer).version == "0.2.0"
     membership.handle_alive(2.0, alive(incarnation=2, boot="2"))
     assert get_member(membership).version == ""
+
+
+# Releases
+
+
+def current_membership(*nodes):
+    """Return the table of a node that refuses older releases."""
+    membership = Membership("a", "1", RumorQueue())
+    membership.announce(replace(hello("a"), capabilities=MEMBER_CAPABILITIES))
+    for node in nodes:
+        membership.handle_alive(0.0, replace(alive(node, boot="2"), capabilities=MEMBER_CAPABILITIES))
+    return membership
+
+
+def test_old_release_is_refused_for_an_hour_or_until_it_is_upgraded():
+    membership = current_membership()
+    assert membership.handle_alive(0.0, replace(alive("unproven"), capabilities=None)) == []
+    for node in "bc":
+        assert membership.handle_alive(5.0, replace(alive(node), capabilities=0)) == []
+    assert (membership.all(), membership.refused(6.0)) == ([], {"b": "name of b", "c": "name of c"})
+    assert membership.handle_alive(6.0, replace(alive("c", boot="2"), capabilities=MEMBER_CAPABILITIES))
+    assert membership.refused(4.0 + REAP_AFTER_S) == {"b": "name of b"}
+    assert membership.refused(5.0 + REAP_AFTER_S) == {}
+
+
+def test_member_leaves_when_rolled_back_but_not_on_a_report_about_an_earlier_boot():
+    membership = current_membership("b")
+    for boot in "12":
+        assert membership.refuse(1.0, "b", boot, "b") == []
+    assert (membership.is_alive("b"), membership.refused(1.0)) == (True, {})
+    assert membership.handle_alive(2.0, replace(alive("b", 1, "3"), capabilities=0)) == [get_member(membership)]
+    assert get_member(membership).state is MemberState.LEFT
+    assert membership.refuse(3.0, "b", "4", "b") == []
+    membership.check()
+
+
+def test_rumor_without_capabilities_counts_for_a_known_boot():
+    membership = current_membership("b")
+    assert membership.handle_alive(1.0, replace(alive("b", 1, "2"), capabilities=None))
+    assert get_member(membership).capabilities == MEMBER_CAPABILITIES
+
+
+def test_most_recently_refused_nodes_are_remembered(monkeypatch):
+    monkeypatch.setattr(module, "REFUSED_MAX", 2)
+    membership = current_membership()
+    for node in "bcbd":
+        membership.refuse(0.0, node, "1", node)
+    assert list(membership.refused(0.0)) == ["b", "d"]
+
+
+@pytest.mark.parametrize("source", ["rumor", "push/pull"])
+def test_report_that_changes_nothing_else_supplies_the_release_of_its_boot(source):
+    def report(boot, capabilities, version):
+        rumor = replace(alive(boot=boot), capabilities=capabilities, version=version)
+        if source == "rumor":
+            return membership.handle_alive(1.0, rumor)
+        other = membership_with(me="c")
+        other.handle_alive(0.0, rumor)
+        return membership.merge(1.0, other.snapshot()[1:])
+
+    membership = membership_with()
+    membership.handle_alive(0.0, replace(alive(), capabilities=None))
+    membership.record_release(hello("unknown"))
+    assert report("0", 1, "0.1") == report("1", 2, "0.2") == report("1", 3, "0.3") == []
+    assert (get_member(membership).capabilities, get_member(membership).version) == (2, "0.2")
+
+
+# Restarts and addresses
+
+ELSEWHERE = ("10.0.0.7", 7441)
+
+
+@pytest.mark.parametrize(("boot", "expected"), [("1", ("2", 5)), ("2", ("2", 5)), ("3", ("3", 5))])
+def test_handshake_replaces_only_an_earlier_boot_and_keeps_its_incarnation(boot, expected):
+    membership = membership_with()
+    membership.handle_alive(0.0, alive("b", 5, "2"))
+    changed = membership.handle_handshake(1.0, hello(boot=boot), PEER, HTTP)
+    member = get_member(membership)
+    assert (member.boot, member.incarnation) == expected
+    assert changed == ([member] if boot == "3" else [])
+    membership.check()
+
+
+@pytest.mark.parametrize(("boot", "expected"), [("1", ("2", 1, "old")), ("2", ("2", 1, "old")), ("3", ("3", 2, "new"))])
+def test_handshake_with_a_dead_member_records_only_a_later_boot(boot, expected):
+    membership = membership_with()
+    membership.handle_alive(0.0, replace(alive(boot="2"), capabilities=1, version="old"))
+    membership.handle_dead(1.0, Gone("b", 0, False))
+    membership.handle_handshake(2.0, replace(hello(boot=boot), capabilities=2, version="new"), PEER, HTTP)
+    member = get_member(membership)
+    assert (member.boot, member.capabilities, member.version) == expected
+    assert member.state is MemberState.DEAD
+
+
+def test_handshake_with_a_restarted_suspect_keeps_the_checksum_valid():
+    membership = membership_with("b")
+    membership.handle_suspect(1.0, Suspected("b", 0, "a"))
+    membership.handle_handshake(2.0, hello(boot="2"), PEER, HTTP)
+    membership.check()
+    assert get_member(membership).state is MemberState.SUSPECT
+
+
+def test_handshake_with_this_node_adds_no_member():
+    membership = membership_with()
+    assert membership.handle_handshake(0.0, hello("a", "boot-of-a"), PEER, HTTP) == membership.all() == []
+    assert not membership.is_alive("a")
+
+
+def test_restart_replaces_the_description_of_a_member():
+    membership = membership_with()
+    membership.handle_handshake(0.0, replace(hello(), peer_host=""), ELSEWHERE, ELSEWHERE)
+    member = get_member(membership)
+    member.used_bytes = 7
+    membership.handle_alive(1.0, alive("b", 1))
+    assert (member.peer, member.alternate_addresses, member.used_bytes) == (ELSEWHERE, [PEER], 7)
+    membership.handle_alive(2.0, replace(alive("b", 1, "2"), name="renamed", capacity_bytes=9))
+    assert (member.peer, member.http, member.alternate_addresses) == (PEER, HTTP, [ELSEWHERE])
+    assert (member.name, member.capacity_bytes, member.used_bytes, member.since) == ("renamed", 9, 0, 0.0)
+    membership.handle_handshake(3.0, hello(boot="3"), ELSEWHERE, ELSEWHERE)
+    assert (member.peer, member.http) == (ELSEWHERE, ELSEWHERE)
+
+
+def test_version_changes_with_the_ring_and_its_addresses():
+    membership = membership_with()
+    steps = [
+        lambda: membership.handle_alive(0.0, alive()),
+        lambda: membership.handle_handshake(0.0, hello(), ELSEWHERE, HTTP),
+        lambda: membership.handle_leave(0.0, "b", "1"),
+    ]
+    for step in steps:
+        before = membership.version
+        assert step() == [get_member(membership)]
+        assert membership.version > before
+
+
+@pytest.mark.parametrize(("http_host", "shared"), [("127.0.0.1", "10.0.0.2"), ("10.0.0.8", "10.0.0.8")])
+def test_member_reached_over_loopback_is_shared_at_its_own_address(http_host, shared):
+    membership = Membership("a", "1", RumorQueue())
+    wildcard = replace(hello(), peer_host="", own_host="10.0.0.2")
+    membership.handle_handshake(0.0, wildcard, ("127.0.0.1", 7441), (http_host, 7440))
+    assert [(each.peer_host, each.http_host) for each in membership.snapshot()] == [("10.0.0.2", shared)]
+
+
+def test_cluster_on_one_device_gossips_loopback_addresses():
+    membership = Membership("a", "1", RumorQueue(), gossip_loopback=True)
+    membership.handle_alive(0.0, rumor := replace(alive(), peer_host="127.0.0.1"))
+    assert (rumors_of(membership), [each.peer_host for each in membership.snapshot()]) == ([rumor], ["127.0.0.1"])
+
+
+def test_addresses_are_announced_only_after_a_move_and_never_while_leaving():
+    addresses = AdvertisedAddresses(ELSEWHERE, ELSEWHERE)
+    Membership("a", "1", RumorQueue()).set_advertised_addresses(addresses, has_moved=True)
+    membership = membership_with()
+    membership.set_advertised_addresses(addresses, has_moved=False)
+    membership.leave()
+    membership.set_advertised_addresses(addresses, has_moved=True)
+    assert rumors_of(membership) == [Gone("a", 0, True)]
+    other = membership_with("a", me="b")
+    other.merge(1.0, membership.snapshot())
+    assert get_member(other, "a").state is MemberState.LEFT
+
+
+def test_node_adopts_the_incarnation_that_peers_carried_over_and_refutes_another_boot():
+    membership = membership_with()
+    for incarnation in 5, 3:
+        assert membership.handle_alive(0.0, alive("a", incarnation, "boot-of-a")) == []
+    assert (membership.incarnation, membership.refutations) == (5, 0)
+    membership.handle_alive(0.0, alive("a", 5, "another boot"))
+    assert (membership.incarnation, membership.refutations) == (6, 1)
+
+
+def test_node_that_has_not_announced_itself_refutes_nothing():
+    membership = Membership("a", "1", RumorQueue())
+    membership.handle_suspect(0.0, Suspected("a", 0, "b"))
+    assert (membership.incarnation, rumors_of(membership)) == (0, [])
+
+
+# Departures
+
+
+@pytest.mark.parametrize("claim", [Suspected("b", 3, "c"), Gone("b", 3, False), Gone("b", 3, True)])
+def test_accusation_is_applied_and_forwarded_once(claim):
+    membership = membership_with("b")
+    assert apply_rumor(membership, claim) == [get_member(membership)]
+    assert apply_rumor(membership, claim) == []
+    assert [rumor for rumor in rumors_of(membership) if rumor.id == "b"] == [claim]
+    assert membership.accusation_against("b") == datagrams.encode_rumor(claim)
+
+
+def test_leave_of_an_unknown_node_or_another_boot_is_ignored():
+    membership = membership_with("b")
+    assert membership.handle_leave(1.0, "c", "1") == membership.handle_leave(1.0, "b", "0") == []
+    assert membership.accusation_against("c") is None
+
+
+@pytest.mark.parametrize(("others", "expected"), [("c", 1), ("cd", 2), ("cde", 3), ("cdefg", 3)])
+def test_timeout_shrinks_logarithmically_with_the_confirmations_that_are_possible(others, expected):
+    membership = membership_with("b")
+    membership.handle_suspect(10.0, Suspected("b", 0, "a"))
+    for node in others:
+        membership.handle_alive(10.0, alive(node))
+    assert membership.deadline() == 10.0 + SUSPICION_MAX_S
+    membership.handle_suspect(10.0, Suspected("b", 0, "c"))
+    saved_s = (SUSPICION_MAX_S - SUSPICION_MIN_S) * math.log(2, expected + 1)
+    assert membership.deadline() == pytest.approx(10.0 + SUSPICION_MAX_S - saved_s)
+    for node in others:
+        membership.handle_leave(10.0, node, "1")
+        membership.check()
+    assert membership.deadline() == 10.0 + SUSPICION_MIN_S
+
+
+def test_member_is_reaped_an_hour_after_its_latest_departure_unless_it_has_returned():
+    membership = membership_with("b", "c", "d")
+    for node in "bcd":
+        membership.handle_dead(1.0, Gone(node, 0, False))
+    membership.handle_alive(1.0, alive("c", 1))
+    membership.handle_dead(2.0, Gone("d", 0, True))
+    assert membership.deadline() == 1.0 + REAP_AFTER_S
+    membership.tick(1.0 + REAP_AFTER_S)
+    membership.check()
+    assert [member.id for member in membership.all()] == ["c", "d"]
+    assert "b" not in [rumor.id for rumor in rumors_of(membership)]
+
+
+def test_member_that_was_reaped_early_does_not_disturb_the_timer(monkeypatch):
+    monkeypatch.setattr(module, "MEMBERS_MAX", 2)
+    membership = membership_with("b", "c")
+    membership.handle_leave(1.0, "c", "1")
+    membership.handle_leave(2.0, "b", "1")
+    membership.handle_alive(3.0, alive("d"))
+    assert membership.tick(1.0 + REAP_AFTER_S) == []
+    assert [member.id for member in membership.all()] == ["b", "d"]

@@ -15,7 +15,9 @@ from edgecache.node.discovery.prober import (
     PROBE_INTERVAL_S,
     PROBE_TIMEOUT_S,
     RECONNECT_INTERVAL_S,
+    RECONNECT_TCP_EVERY,
     RELAYS_MAX,
+    STALL_S,
     Action,
     Prober,
     PushPull,
@@ -345,3 +347,183 @@ def test_indirect_ack_records_no_round_trip() -> None:
         if isinstance(d, SendDatagram) and isinstance(d.message, IndirectProbe)
     )
     assert harness.prober.handle_message(harness.now, UNKNOWN_ADDRESS, ProbeAck(number, b"", 0), DIGEST, 0) == []
+
+
+def start_probe(harness, node="b", now=0.0):
+    """Probe `node` out of turn, with the periodic probes switched off, and return the sequence number."""
+    harness.prober._next_probe_at = harness.prober._reconnect_at = 1e9
+    (send,) = harness.prober.probe_now(now, node, DIGEST)
+    return send.message.number
+
+
+@pytest.mark.parametrize("health", [0, 2])
+def test_probe_interval_and_timeouts_scale_with_local_health(health):
+    harness = ProberHarness("b")
+    prober = harness.prober
+    prober.health, prober._next_probe_at = health, 10.0
+    ((send,), _) = prober.tick(10.0, DIGEST)
+    assert prober.target_of(send.message.number) == "b"
+    assert prober.deadline() == 10.0 + PROBE_TIMEOUT_S * (1 + health)
+    assert prober.tick(prober.deadline(), DIGEST) == ([TcpPing("b", send.message.number)], [])
+    assert prober.tick(prober.deadline() - 0.1, DIGEST) == ([], [])
+    assert prober.deadline() == 10.0 + PROBE_INTERVAL_S * (1 + health)
+    actions, changed = prober.tick(prober.deadline(), DIGEST)
+    assert (len(actions), len(changed), prober.health) == (1, 1, health)  # There was no relay to send a nack.
+    assert prober.target_of(send.message.number) is None
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("nacks", [0, 2, 5])
+def test_each_missing_nack_of_three_relays_degrades_health(seed, nacks):
+    harness = ProberHarness(*"bcdef", seed=seed)
+    prober, number = harness.prober, start_probe(harness)
+    actions, _ = prober.tick(PROBE_TIMEOUT_S, DIGEST)
+    assert len({action.to for action in actions[:-1]} - {"b"}) == len(actions) - 1 == INDIRECT_PROBES
+    assert prober.handle_tcp_refusal(0.5, number) == []  # A relay may still reach it.
+    for answered in [number + 1, *[number] * nacks]:
+        prober.handle_message(0.5, UNKNOWN_ADDRESS, ProbeNack(answered), DIGEST, 0)
+    prober.tick(PROBE_INTERVAL_S, DIGEST)
+    assert prober.health == max(0, INDIRECT_PROBES - nacks)
+
+
+@pytest.mark.parametrize(("late_s", "health"), [(STALL_S, 0), (2.0, 1)])
+def test_stall_postpones_both_deadlines_of_a_probe(late_s, health):
+    harness = ProberHarness("b")
+    start_probe(harness, now=-PROBE_TIMEOUT_S)
+    actions, _ = harness.prober.tick(late_s, DIGEST)
+    assert (len(actions), harness.prober.health) == (1, health)
+    assert harness.prober.deadline() == pytest.approx(PROBE_INTERVAL_S - PROBE_TIMEOUT_S + health * late_s)
+
+
+def test_stall_gives_every_pending_probe_its_full_time():
+    harness = ProberHarness("b", "c")
+    start_probe(harness, "b")
+    start_probe(harness, "c", now=0.25)
+    actions, _ = harness.prober.tick(5.0, DIGEST)
+    assert [action.node for action in actions if isinstance(action, TcpPing)] == ["b"]
+
+
+def test_member_is_probed_after_a_disconnect_at_most_once_per_interval():
+    harness = ProberHarness("b")
+    probed_at = []
+    for now in 10.0, 10.5, 10.0 + PROBE_INTERVAL_S:
+        for action in harness.prober.probe_after_disconnect(now, "b", DIGEST)[1:]:
+            assert harness.prober.handle_tcp_ack(now, action.number, DIGEST) == []
+            probed_at.append(now)
+    assert probed_at == [10.0, 10.0 + PROBE_INTERVAL_S]
+
+
+def test_probe_after_a_disconnect_pings_over_tcp_only_once():
+    harness = ProberHarness("b")
+    harness.prober._next_probe_at = 1e9
+    number = harness.prober.probe_after_disconnect(0.0, "b", DIGEST)[1].number
+    assert harness.prober.tick(PROBE_TIMEOUT_S, DIGEST) == ([], [])
+    assert harness.prober.target_of(number) == "b"
+
+
+def test_refusal_ends_the_probe():
+    harness = ProberHarness("b")
+    number = start_probe(harness)
+    assert [member.id for member in harness.prober.handle_tcp_refusal(0.1, number)] == ["b"]
+    assert (harness.prober.target_of(number), harness.prober.handle_tcp_refusal(0.1, number)) == (None, [])
+
+
+@pytest.mark.parametrize("method", ["probe_now", "probe_after_disconnect"])
+def test_only_members_without_a_pending_probe_are_probed_out_of_turn(method):
+    others = [f"n{number}" for number in range(PENDING_PROBES_MAX)]
+    harness = ProberHarness("b", "gone", *others)
+    harness.membership.handle_leave(0.0, "gone", "1")
+    start_probe(harness)
+    probe = getattr(harness.prober, method)
+    assert [probe(0.0, node, DIGEST) for node in ("b", "gone", "unknown")] == [[]] * 3
+    assert [bool(probe(0.0, node, DIGEST)) for node in others] == [True] * (PENDING_PROBES_MAX - 1) + [False]
+
+
+def test_probe_of_a_dead_member_accuses_nobody_and_asks_no_relay():
+    harness = ProberHarness("b", "c")
+    prober = harness.prober
+    prober._next_probe_at = prober._reconnect_at = 1e9
+    harness.membership.handle_dead(0.0, Gone("b", 0, False))
+    (send,) = prober.probe_dead_members(0.0, DIGEST)
+    harness.membership.handle_alive(0.0, Alive("b", 1, "1", "b", "b", 7441, "", 0, 1))
+    assert prober.handle_tcp_refusal(0.1, send.message.number) == []
+    assert prober.deadline() == PROBE_INTERVAL_S
+    assert prober.probe_after_disconnect(0.9, "b", DIGEST)
+    assert prober.tick(PROBE_INTERVAL_S, DIGEST) == ([], [])
+
+
+def test_dead_member_is_probed_on_its_own_schedule_and_sometimes_over_tcp():
+    harness = ProberHarness("b")
+    harness.dead = {"b"}
+    harness.membership.handle_dead(0.0, Gone("b", 0, False))
+    harness.run(2 * RECONNECT_TCP_EVERY * RECONNECT_INTERVAL_S)
+    times = [at for at, _ in harness.sent_probes(Probe)]
+    assert times == pytest.approx([times[0] + RECONNECT_INTERVAL_S * turn for turn in range(2 * RECONNECT_TCP_EVERY)])
+    pinged_at = [at for at, action in harness.actions if isinstance(action, TcpPing)]
+    assert pinged_at == pytest.approx(times[RECONNECT_TCP_EVERY - 1 :: RECONNECT_TCP_EVERY])
+
+
+def test_node_without_dead_members_does_not_wake_to_reconnect():
+    prober = ProberHarness("b").prober
+    prober._reconnect_at, prober._next_probe_at = 0.25, 0.5
+    assert prober.deadline() == 0.5
+
+
+@pytest.mark.parametrize("is_reaped", [False, True])
+@pytest.mark.parametrize("is_acked", [False, True])
+def test_member_may_depart_during_its_probe(is_reaped, is_acked):
+    harness = ProberHarness("b")
+    number = start_probe(harness)
+    harness.membership.handle_leave(0.0, "b", "1")
+    if is_reaped:
+        harness.membership.tick(1e6)
+    harness.prober.tick(PROBE_TIMEOUT_S, DIGEST)
+    if is_acked:
+        expected = [] if is_reaped else [PushPull(("b", 7441), "b", b"")]
+        assert harness.prober.handle_tcp_ack(0.5, number, DIGEST) == expected
+    assert harness.prober.tick(PROBE_INTERVAL_S, DIGEST) == ([], [])
+
+
+@pytest.mark.parametrize("digest", [DIGEST, b"another"])
+def test_ack_reports_its_round_trip_and_a_differing_digest(digest):
+    harness = ProberHarness("b")
+    ack = ProbeAck(start_probe(harness, now=2.0), digest, 0)
+    actions = harness.prober.handle_message(2.25, ("b", 7441), ack, DIGEST, 0)
+    assert actions == [RecordRoundTrip("b", 0.25), *[PushPull(("b", 7441), "b", digest)] * (digest != DIGEST)]
+
+
+def test_probe_without_a_digest_from_another_port_is_only_acked():
+    actions = ProberHarness("b").prober.handle_message(0.0, ("b", 50000), Probe(1, "a", "b", b""), DIGEST, 3)
+    assert actions == [SendDatagram(("b", 50000), ProbeAck(1, DIGEST, 3), "b")]
+
+
+@pytest.mark.parametrize("address", [("", 7441), ("c", 0)])
+def test_indirect_probe_without_an_address_is_not_relayed(address):
+    assert ProberHarness().prober.handle_message(0.0, UNKNOWN_ADDRESS, IndirectProbe(1, "c", *address), DIGEST, 0) == []
+
+
+def test_relay_wakes_to_send_its_nack():
+    prober = ProberHarness().prober
+    prober._next_probe_at = 1e9
+    prober.handle_message(1.0, UNKNOWN_ADDRESS, IndirectProbe(1, "c", "c", 7441), DIGEST, 0)
+    assert prober.deadline() == 1.0 + NACK_TIMEOUT_S
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_membership_change_neither_repeats_nor_skips_a_member_in_the_round(seed):
+    harness = ProberHarness(*"bcdefghi", seed=seed)
+    harness.run(3.0)
+    probed = [node for _, node in harness.sent_probes(Probe)]
+    harness.membership.handle_leave(3.0, gone := min(set("bcdefghi") - set(probed)), "1")
+    harness.membership.handle_alive(3.0, Alive("j", 0, "1", "j", "j", 7441, "", 0, 1))
+    harness.run(21.0)
+    targets = [node for _, node in harness.sent_probes(Probe)]
+    assert sorted(targets[:8]) == sorted(targets[8:16]) == sorted(set("bcdefghij") - {gone})
+    assert targets[8:16] != targets[16:]
+
+
+def test_one_refutation_degrades_health_once():
+    harness = ProberHarness()
+    harness.membership.refutations += 1
+    harness.run(10.0)
+    assert harness.prober.health == 1

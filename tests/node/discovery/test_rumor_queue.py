@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from edgecache.node.discovery.rumor_queue import RUMOR_BYTES_MAX, RUMORS_MAX, RumorQueue
+import pytest
+from edgecache.node.discovery.rumor_queue import RUMOR_BYTES_MAX, RUMORS_MAX, SKIPPED_MAX, RumorQueue
 
 
 def test_retransmit_limit_scales_with_cluster_size() -> None:
@@ -53,3 +54,28 @@ def test_oversized_rumor_is_not_queued() -> None:
     rumors = RumorQueue()
     rumors.add("x", bytes(RUMOR_BYTES_MAX + 1))
     assert len(rumors) == 0
+
+
+def test_largest_rumor_is_queued_and_an_oversized_one_still_replaces_it():
+    rumors = RumorQueue()
+    rumors.add("x", bytes(RUMOR_BYTES_MAX))
+    assert rumors.take(RUMOR_BYTES_MAX, 5) == [bytes(RUMOR_BYTES_MAX)]
+    rumors.add("x", bytes(RUMOR_BYTES_MAX + 1))
+    rumors.check()
+    assert len(rumors) == 0
+
+
+@pytest.mark.parametrize(("large", "expected"), [(SKIPPED_MAX - 1, [b"small"]), (SKIPPED_MAX, [])])
+def test_search_for_a_rumor_that_fits_is_bounded(large, expected):
+    rumors = RumorQueue()
+    for number in range(large):
+        rumors.add(str(number), bytes(100))
+    rumors.add("small", b"small")
+    assert rumors.take(99, 5) == expected
+
+
+@pytest.mark.parametrize(("members", "times"), [(1, 4), (9, 4), (10, 8)])
+def test_retransmit_limit_rises_at_ten_members(members, times):
+    rumors = RumorQueue()
+    rumors.add("x", b"x")
+    assert sum(len(rumors.take(1, members)) for _ in range(20)) == times

@@ -78,3 +78,20 @@ def test_next_previous_holder_replaces_one_that_lost_key() -> None:
     assert rebalance_targets(key, second, before, after, lambda key: [first]) == []
     assert rebalance_targets(key, second, before, after, lambda key: []) == ["node-08"]
     assert rebalance_targets(key, first, before, after, lambda key: [second]) == ["node-08"]
+
+
+def test_node_sends_a_key_neither_to_itself_nor_on_behalf_of_a_former_member():
+    before, after = ring(0, replicas=1), ring(1, 2)
+    assert rebalance_targets(KEYS[0], "node-02", before, after, lambda key: ["node-00"]) == ["node-01"]
+
+
+def test_first_rebalance_sends_cached_keys_even_if_a_new_holder_reports_them():
+    assert rebalance_targets(KEYS[0], "node-02", ring(), ring(1, 2), lambda key: ["node-01"]) == ["node-01"]
+
+
+def test_directory_is_not_consulted_for_a_key_that_stays_or_by_its_previous_owner():
+    before, after = ring(0, 1), ring(0, 1, 2)
+    for key in KEYS[:50]:
+        owner, replica = before.holders(key)
+        moves_to = [node for node in after.holders(key) if node == "node-02"]
+        assert rebalance_targets(key, owner if moves_to else replica, before, after, pytest.fail) == moves_to

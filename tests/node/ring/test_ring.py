@@ -98,3 +98,22 @@ def test_holders_are_those_of_uhashring() -> None:
     for number in range(500):
         key = number.to_bytes(64, "big")
         assert list(ring.holders(key)) == [node["nodename"] for node in reference.range(key.hex(), 2)]
+
+
+@pytest.mark.parametrize(
+    ("capacity", "expected"), [(GIB // 2 - 1, 19), (GIB // 2, 34), (2 * GIB, 48), (2 * GIB + 1, 80)]
+)
+def test_weight_is_proportional_only_beyond_a_factor_of_two_from_the_median(capacity, expected):
+    assert Ring({"a": GIB, "b": GIB, "c": capacity}, 2).virtual_nodes["c"] == expected
+
+
+def test_median_of_two_members_is_the_smaller():
+    assert Ring({"a": GIB, "b": 4 * GIB}, 2).virtual_nodes == {"a": 40, "b": 160}
+
+
+def test_ring_dominated_by_a_server_is_compacted_without_moving_a_key():
+    fleet = Ring({"server": 16 * GIB, "a": GIB, "b": GIB}, 2)
+    reference = HashRing({node: {"vnodes": count} for node, count in fleet.virtual_nodes.items()}, hash_fn="ketama")
+    for key in KEYS[:300]:
+        assert list(fleet.holders(key)) == [node["nodename"] for node in reference.range(key.hex(), 2)]
+    assert len(fleet._points._points) < 4 * 4 * 40

@@ -128,3 +128,29 @@ def test_unfinished_rebalance_is_retried() -> None:
     harness.rings.retry()
     assert harness.rings.poll_change() is None
     assert harness.settle() is not None
+
+
+def test_key_has_no_previous_holders_before_the_first_rebalance():
+    harness = HistoryHarness()
+    harness.join("a")
+    assert harness.rings.previous_holders(KEYS[0]) == []
+
+
+def test_change_that_moves_no_keys_keeps_the_previous_ring():
+    harness = three_node_harness()
+    before = harness.rings.ring()
+    harness.join("c")
+    harness.finish()
+    harness.join("c")
+    assert harness.settle() is None
+    assert all(harness.rings.previous_holders(key) == [*before.holders(key)] for key in KEYS)
+
+
+def test_ring_after_leaving_has_only_the_others():
+    assert three_node_harness().rings.ring_after_leaving().nodes == ("a", "b")
+
+
+def test_unchanged_membership_is_not_read_again(monkeypatch):
+    harness = three_node_harness()
+    monkeypatch.setattr(harness.membership, "in_ring", None)
+    assert harness.rings.ring().nodes == ("a", "b", "me")
