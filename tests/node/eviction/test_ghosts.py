@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 
+import numpy as np
 from edgecache.node.eviction.frequency_sketch import key_digest
 from edgecache.node.eviction.ghosts import GhostTable
 
@@ -52,3 +53,23 @@ def test_table_size_matches_reservation() -> None:
     assert abs(len(ghosts) - CAPACITY) <= 4
     ghosts.reserve(1.4 * CAPACITY)
     assert abs(len(ghosts) - CAPACITY) <= 4
+
+
+def test_batches_find_and_replace_the_same_ghosts_as_single_calls():
+    single, batched = GhostTable(), GhostTable()
+    for table in single, batched:
+        table.reserve(64)
+    for first in range(0, 200, 50):
+        digests = [*map(key_digest, range(first, first + 50)), first << 32]  # The tag of the last one would be 0.
+        assert batched.put_many(np.array(digests, np.uint64)).tolist() == list(map(single.put, digests))
+        digests += [*map(key_digest, range(200)), 1 << 32]
+        assert batched.find_many(np.array(digests, np.uint64)).tolist() == list(map(single.find, digests))
+        assert single.find(first << 32) >= 0
+
+
+def test_table_doubles_only_once_it_is_a_third_too_small():
+    ghosts, _ = filled(0)
+    ghosts.reserve(1.5 * CAPACITY)
+    assert len(ghosts) == CAPACITY
+    ghosts.reserve(1.5 * CAPACITY + 1)
+    assert len(ghosts) == 2 * CAPACITY

@@ -1,0 +1,86 @@
+"""The batching, ranking and compressed history of LRU-K leave its victims unchanged."""
+
+import random
+
+import numpy as np
+import pytest
+from edgecache.node.eviction import lru_k
+from edgecache.node.eviction.adaptive_lru_k import AdaptiveLRUK
+from edgecache.node.eviction.lru_k import LRUK
+from edgecache.node.eviction.shadow import ShadowCache
+from edgecache.node.eviction.slots import TIME_MAX
+
+from .test_classical import reference_lru_k
+
+
+def list_victims(policy, trace, capacity):
+    store, victims = ShadowCache(policy, capacity), []
+    for now, key in enumerate(trace):
+        victims += store.access(key, 1)
+        if now % 100 == 0:
+            policy.check()
+    return victims
+
+
+@pytest.mark.parametrize(("k", "share"), [(1, 0.3), (2, 0.0), (2, 0.5), (4, 0.3)])
+@pytest.mark.parametrize("vectorize_min", [1, 10**6])
+def test_victims_are_those_of_the_paper_however_the_work_is_batched(monkeypatch, k, share, vectorize_min):
+    monkeypatch.setattr(lru_k, "VECTORIZE_MIN", vectorize_min)
+    monkeypatch.setattr(lru_k, "CHUNK_SIZE", 3)
+    monkeypatch.setattr(lru_k, "RANKED_MIN", 20)
+    rng = random.Random(0)
+    trace = [int(260 * rng.random() ** 1.5) for _ in range(2500)]
+    assert list_victims(LRUK(k, share, history_per_entry=200), trace, 128) == reference_lru_k(k, share, trace, 128)
+
+
+@pytest.mark.parametrize("gap", [1, 2047, 2048, 5001, 10**8 + 1])
+def test_long_gaps_are_kept_to_a_thousandth(gap):
+    policy = AdaptiveLRUK(1)
+    policy.admit("a")
+    for _ in range(2):
+        policy._now += gap - 1
+        policy.hit("a")
+    policy.k = 3
+    slots = np.array([0])
+    times = [time.item() for time in policy._access_times(slots)]
+    assert times == [1 + 2 * gap, pytest.approx(1 + gap, abs=gap // 1000), pytest.approx(1, abs=gap // 500), 0, 0]
+    assert policy._kth_access_times(slots).item() == times[2]
+
+
+@pytest.mark.parametrize("ticks_left", [500, 501, 502, 503])
+@pytest.mark.parametrize("make", [lambda: LRUK(3), lambda: AdaptiveLRUK(30)], ids=["fixed", "adaptive"])
+def test_clock_overflow_changes_few_victims(make, ticks_left):
+    rng, early, late = random.Random(0), make(), make()
+    trace = [int(80 * rng.random() ** 2) if now > 500 else now // 3 - rng.randrange(20) for now in range(900)]
+    late._now = TIME_MAX - ticks_left
+    assert list_victims(late, trace, 30) == list_victims(early, trace, 30)
+
+
+def test_evictions_without_requests_do_not_pile_up_as_pending_ghosts(monkeypatch):
+    monkeypatch.setattr(lru_k, "PENDING_GHOSTS_MAX", 8)
+    policy = LRUK(2, correlated_share=0.0)
+    for key in range(50):
+        policy.admit(key)
+    for key in range(50):
+        assert policy.evict() == key
+        policy.check()
+
+
+@pytest.mark.parametrize("k", [1, 5])
+def test_queues_stay_bounded_while_victims_are_rarely_needed(k):
+    policy = LRUK(k, correlated_share=0.0)
+    for key in range(40):
+        policy.admit(key)
+    for key in range(40, 70):
+        policy.evict()
+        policy.admit(key)
+        for other in [other for other in range(key) if other in policy][1:]:
+            policy.remove(other)
+            policy.admit(other)
+        policy.check()
+    assert len(policy) == 40
+
+
+def test_least_recent_entry_goes_if_all_are_in_their_correlated_period():
+    policy = LRUK(2, correlated_share=10.0)
+    assert list_victims(policy, [1, 2, 3, 1, 4, 5], 3) == [2, 3]
