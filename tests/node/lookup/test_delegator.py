@@ -1,0 +1,391 @@
+"""When the delegator asks for offers, sends an image, hedges and gives up, against scripted members."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from edgecache.common.stats import Stats
+from edgecache.node.lookup import delegation
+from edgecache.node.lookup.delegation import (
+    ACCEPT_TIMEOUT_S,
+    BUSY_PAUSE_S,
+    FAILED_PAUSE_S,
+    JOINER_POLL_S,
+    LATE_PAUSE_S,
+    Delegator,
+    LocalWorker,
+)
+from edgecache.node.lookup.encoder_queue import Ticket
+from edgecache.node.lookup.results import FoundFeatures, LookupOptions, Request
+from edgecache.node.peers.cost_model import CostModel
+from edgecache.node.peers.offer_poller import OFFER_GRACE_S, OFFER_WAIT_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S
+from edgecache.node.peers.offer_table import NO_OFFER, DelegationPolicy, Load, Offer
+from edgecache.node.peers.peers import DelegatedResult
+from edgecache.node.peers.worker_choice import LATE_BULK_S, LATE_S, LATE_UNTIMED_S
+from edgecache.protocol.errors import EncoderBusy, EncoderUnavailable, StaysHere, UndecodableImage
+from edgecache.protocol.features import Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+KEY = FeatureKey(bytes(32), EncoderIdentity.declared("tiny", "1"))
+HANGS_S = 1000.0
+# An image that was expected in 1 s is late after twice that. The other offers have expired by then, which adds a pause.
+HEDGED_S = 2.0 + LATE_S + BUSY_PAUSE_S
+
+
+class Worker:
+    """Offers `offered_s` per image, takes `actual_s`, and responds with `outcomes` before it returns features."""
+
+    def __init__(self, offered_s, actual_s=None, *, outcomes=(), offer_delay_s=0.0, upload_s=0.0, **offer):
+        self.offer = Offer(**{"wait_s": 0.0, "encode_s": offered_s, "free_bytes": 10**6} | offer)
+        self.actual_s = offered_s if actual_s is None else actual_s
+        self.outcomes, self.offer_delay_s, self.upload_s = list(outcomes), offer_delay_s, upload_s
+        self.is_available = True
+
+    def make_offer(self, sender, free_bytes):
+        return self.offer
+
+
+class Fleet:
+    """Stands in for the peer selector, the peer client and the local encoder, which is the worker called `me`."""
+
+    me = "me"
+
+    def __init__(self, policy=DelegationPolicy.ALWAYS, **workers):
+        self.workers, self.peers, self.costs, self.stats = workers, self, CostModel(), Stats()
+        self.asked, self.sent, self.running = [], [], 0
+        self._clock = asyncio.get_running_loop().time
+        self._began = self._clock()
+        self.delegator = Delegator(
+            self,
+            policy=policy,
+            is_secured=False,
+            accepts=lambda payload, min_fidelity: payload != "invalid",
+            now=self._clock,
+            stats=self.stats,
+        )
+
+    @property
+    def elapsed_s(self):
+        return self._clock() - self._began
+
+    def peer_ids(self):
+        return [node for node in self.workers if node != self.me]
+
+    def is_available(self, node):
+        return self.workers[node].is_available
+
+    def name(self, node):
+        return node
+
+    async def request_offer(self, node, encoder, timeout_s):
+        self.asked.append(node)
+        delay_s = self.workers[node].offer_delay_s
+        await asyncio.sleep(min(delay_s, timeout_s))
+        return self.workers[node].offer if delay_s < timeout_s else None
+
+    async def encode(self, node, request, image, on_uploaded):
+        worker = self.workers[node]
+        self.sent.append((node, self.elapsed_s))
+        self.running += 1
+        try:
+            await asyncio.sleep(worker.upload_s)
+            on_uploaded()
+            await asyncio.sleep(worker.actual_s)
+        finally:
+            self.running -= 1
+        return worker.outcomes.pop(0) if worker.outcomes else DelegatedResult("features", node, True)
+
+    async def _encode_here(self, state, ticket):
+        await self.encode(self.me, None, b"", lambda: None)
+        return FoundFeatures("features", Source.ENCODER, self.me)
+
+    async def request(self, *, is_bulk=False, nbytes=10, patience_s=0.01):
+        local = None
+        if self.me in self.workers:
+            state = SimpleNamespace(queue=self.workers[self.me])
+            local = LocalWorker(state, self._encode_here, self._clock() + patience_s)
+        request = Request(KEY, LookupOptions(None, ticket=Ticket(is_bulk)))
+        return await self.delegator.encode(request, bytes(nbytes), local=local)
+
+    async def run_job(self, count, **options):
+        return await asyncio.gather(*(self.request(is_bulk=True, **options) for _ in range(count)))
+
+
+def at(**times_s):
+    return [(node, pytest.approx(time_s, abs=0.012)) for node, time_s in times_s.items()]
+
+
+# Offers
+
+
+@pytest.mark.parametrize(
+    ("workers", "expected"),
+    [
+        ({"a": Worker(1.0, offer_delay_s=0.02), "b": Worker(2.0)}, at(a=0.02)),
+        ({"a": Worker(1.0, offer_delay_s=0.3), "b": Worker(2.0)}, at(b=OFFER_GRACE_S)),
+        ({"a": Worker(1.0, offer_delay_s=0.3), "b": Worker(2.0, free_bytes=0)}, at(a=0.3)),
+        ({"a": Worker(1.0, offer_delay_s=0.3), "me": Worker(9.0)}, at(me=0.01)),
+        ({"a": Worker(1.0, offer_delay_s=0.3), "me": Worker(9.0, wait_s=9.0)}, at(a=0.3)),
+        ({"a": Worker(1.0, offer_delay_s=2.0), "me": Worker(9.0, wait_s=9.0)}, at(me=OFFER_WAIT_MAX_S)),
+        ({"a": Worker(1.0, free_bytes=9), "b": Worker(2.0, free_bytes=10)}, at(b=0)),
+    ],
+)
+@in_virtual_time
+async def test_image_waits_for_offers_only_as_long_as_it_has_no_good_alternative(workers, expected):
+    fleet = Fleet(**workers)
+    await fleet.request()
+    assert fleet.sent == expected
+    await fleet.delegator.close()
+
+
+@in_virtual_time
+async def test_images_share_one_offer_per_interval():
+    fleet = Fleet(a=Worker(0.01, lanes=4, offer_delay_s=0.001))
+    while fleet.elapsed_s < 2.5 * POLL_INTERVAL_S:
+        await asyncio.gather(fleet.request(), fleet.request())
+    assert fleet.asked == ["a"] * 3
+
+
+@in_virtual_time
+async def test_recent_offer_is_used_while_the_next_is_on_its_way():
+    fleet = Fleet(a=Worker(0.01, offer_delay_s=0.2))
+    await fleet.request()
+    await asyncio.sleep(0.8 - fleet.elapsed_s)
+    await fleet.request()
+    assert fleet.sent == at(a=0.2) + at(a=0.8)
+    await fleet.delegator.close()
+    assert (fleet.elapsed_s < 0.9, len(asyncio.all_tasks())) == (True, 1)
+
+
+@pytest.mark.parametrize(
+    ("policy", "local_s", "asked"),
+    [
+        (DelegationPolicy.ALWAYS, 3.0, ["a", "a"]),
+        (DelegationPolicy.ALWAYS, 2.0, ["a"]),
+        (DelegationPolicy.ALWAYS, 0.001, []),
+        (DelegationPolicy.AUTO, 3.0, []),
+    ],
+)
+@in_virtual_time
+async def test_offers_are_prefetched_only_from_members_that_may_be_chosen(policy, local_s, asked):
+    fleet = Fleet(policy, a=Worker(1.0))
+    for _ in range(2):
+        fleet.delegator.prefetch_offers(Load(KEY.encoder.digest, 10), Worker(local_s))
+        await asyncio.sleep(2)
+    assert fleet.asked == asked
+
+
+@in_virtual_time
+async def test_unhealthy_member_is_asked_only_if_it_has_just_made_an_offer():
+    fleet = Fleet(a=Worker(0.1), b=Worker(0.2))
+    await fleet.request()
+    fleet.workers["a"].is_available = False
+    nodes = []
+    for pause_s in 1.5, SILENCE_MAX_S + 0.1:
+        await asyncio.sleep(pause_s)
+        nodes.append((await fleet.request()).node)
+    assert nodes == ["a", "b"]
+
+
+@in_virtual_time
+async def test_member_that_loads_its_model_during_a_job_takes_part():
+    fleet = Fleet(me=Worker(1.0), a=Worker(1.0))
+    offer, fleet.workers["a"].offer = fleet.workers["a"].offer, NO_OFFER
+    asyncio.get_running_loop().call_later(0.5, setattr, fleet.workers["a"], "offer", offer)
+    await fleet.run_job(12)
+    assert JOINER_POLL_S <= next(time_s for node, time_s in fleet.sent if node == "a") < JOINER_POLL_S + 0.3
+
+
+@in_virtual_time
+async def test_window_counts_only_the_workers_that_take_bulk_images():
+    fleet = Fleet(a=Worker(0.5), declines=Worker(0.5, accepts_bulk=False), full=Worker(0.5, free_bytes=0))
+    await fleet.request()
+    assert [fleet.delegator.suggest_window(KEY.encoder.digest, queue) for queue in (None, Worker(0.5))] == [3, 6]
+
+
+# Hedging
+
+
+@pytest.mark.parametrize(
+    ("workers", "expected"),
+    [
+        ({"a": Worker(1.0, HANGS_S), "b": Worker(1.5)}, at(a=0, b=HEDGED_S)),
+        ({"a": Worker(1.0, HANGS_S), "b": Worker(None, 1.0, wait_s=1.0)}, at(a=0, b=HEDGED_S)),
+        ({"a": Worker(None, HANGS_S), "b": Worker(1.0)}, at(a=0, b=LATE_UNTIMED_S)),
+        ({"a": Worker(None, 9.0), "b": Worker(None, 1.0, wait_s=1.0)}, at(a=0)),
+        ({"a": Worker(1.0, HANGS_S), "b": Worker(1.5), "c": Worker(2.0)}, at(a=0, b=HEDGED_S)),
+        (
+            {"a": Worker(1.0, HANGS_S), "b": Worker(1.5, HANGS_S), "c": Worker(2.0)},
+            at(a=0, b=HEDGED_S, c=2 * HEDGED_S + 1.0),
+        ),
+        ({"a": Worker(1.0, HANGS_S), "me": Worker(3.0)}, at(a=0, me=1.75)),
+        ({"a": Worker(None, 1.0), "me": Worker(3.0)}, at(a=0, me=0)),
+        ({"a": Worker(0.9), "me": Worker(1.0, 9.0)}, at(me=0)),
+    ],
+)
+@in_virtual_time
+async def test_late_image_also_goes_to_the_next_worker_and_the_loser_is_canceled(workers, expected):
+    fleet = Fleet(**workers)
+    await fleet.request()
+    await asyncio.sleep(0)
+    assert (fleet.sent, fleet.running) == (expected, 0)
+
+
+@in_virtual_time
+async def test_member_that_stops_making_offers_is_replaced_even_by_an_untimed_one():
+    fleet = Fleet(a=Worker(None, HANGS_S), b=Worker(None, 1.0, wait_s=1.0))
+    asyncio.get_running_loop().call_later(0.1, setattr, fleet.workers["a"], "offer_delay_s", HANGS_S)
+    await fleet.request()
+    assert fleet.sent[1] == ("b", pytest.approx(SILENCE_MAX_S, abs=0.11))
+
+
+@pytest.mark.parametrize(("stops_offering", "expected_s"), [(True, SILENCE_MAX_S), (False, 20.0 + LATE_S)])
+@in_virtual_time
+async def test_slow_member_keeps_its_image_as_long_as_it_makes_offers(stops_offering, expected_s):
+    fleet = Fleet(a=Worker(10.0, HANGS_S), b=Worker(11.0))
+    if stops_offering:
+        asyncio.get_running_loop().call_later(0.1, setattr, fleet.workers["a"], "offer_delay_s", HANGS_S)
+    await fleet.request()
+    assert expected_s <= fleet.sent[1][1] <= expected_s + 1.1
+
+
+@pytest.mark.parametrize(
+    ("is_bulk", "margin_s", "next_nodes"), [(True, LATE_BULK_S + BUSY_PAUSE_S, "ba"), (False, LATE_S, "aa")]
+)
+@in_virtual_time
+async def test_member_that_was_late_with_a_bulk_image_is_avoided_for_a_while(is_bulk, margin_s, next_nodes):
+    fleet = Fleet(a=Worker(0.1, HANGS_S), b=Worker(0.2))
+    await fleet.request(is_bulk=is_bulk)
+    assert fleet.sent == at(a=0, b=0.2 + margin_s)
+    fleet.workers["a"].actual_s = 0.1
+    for node in next_nodes:
+        assert (await fleet.request()).node == node
+        await asyncio.sleep(LATE_PAUSE_S)
+
+
+@in_virtual_time
+async def test_free_encoder_takes_waiting_bulk_images_before_it_takes_any_back():
+    fleet = Fleet(me=Worker(1.0, 0.1, lanes=4), a=Worker(0.1, 2.0))
+    found = await fleet.run_job(200)
+    assert "a" in [each.node for each in found[:2]]
+
+
+# Failures
+
+
+@pytest.mark.parametrize(
+    ("outcome", "pause_s"),
+    [
+        (None, FAILED_PAUSE_S),
+        (DelegatedResult("invalid", "a", True), FAILED_PAUSE_S),
+        (EncoderUnavailable("busy", retry_after_s=5.0), 5.0),
+        (EncoderUnavailable("busy", retry_after_s=0.0), BUSY_PAUSE_S),
+    ],
+)
+@in_virtual_time
+async def test_only_member_is_tried_again_after_a_pause(outcome, pause_s):
+    fleet = Fleet(a=Worker(0.1, outcomes=[outcome]))
+    assert (await fleet.request()).payload == "features"
+    assert 0.099 + pause_s <= fleet.sent[1][1] <= 0.201 + pause_s
+    assert fleet.stats.delegated_out == 1
+
+
+@in_virtual_time
+async def test_member_that_has_failed_is_a_last_resort_for_other_images():
+    fleet = Fleet(a=Worker(0.1, outcomes=[None]), b=Worker(0.2))
+    assert [(await fleet.request()).node for _ in range(2)] == ["b", "b"]
+    del fleet.workers["b"]
+    await fleet.request()
+    assert fleet.sent[-1:] == at(a=0.5)
+
+
+@pytest.mark.parametrize(
+    ("worker", "message", "elapsed_s"),
+    [
+        (Worker(0.1, free_bytes=0), "all members that run the encoder are at capacity", ACCEPT_TIMEOUT_S),
+        (Worker(0.1, offer_delay_s=HANGS_S), "all members that run the encoder are at capacity", ACCEPT_TIMEOUT_S),
+        (Worker(0.1, outcomes=[EncoderUnavailable("broken", retry_after_s=60.0)]), "a reported: broken", 0.1),
+        (Worker(ACCEPT_TIMEOUT_S, outcomes=[None]), "a did not respond", ACCEPT_TIMEOUT_S),
+        (None, "no reachable member runs the encoder", 0.0),
+    ],
+)
+@in_virtual_time
+async def test_request_fails_as_soon_as_no_member_can_accept_it_in_time(worker, message, elapsed_s):
+    await asyncio.sleep(100)
+    fleet = Fleet(camera=Worker(1.0), **({"a": worker} if worker else {}))
+    fleet.workers["camera"].offer = NO_OFFER
+    with pytest.raises(EncoderUnavailable, match=message):
+        await fleet.request()
+    assert fleet.elapsed_s == pytest.approx(elapsed_s, abs=0.7)
+
+
+@in_virtual_time
+async def test_member_whose_last_refusal_is_old_is_asked_again():
+    fleet = Fleet(a=Worker(0.1))
+    offer, fleet.workers["a"].offer = fleet.workers["a"].offer, NO_OFFER
+    for _ in range(2):
+        with pytest.raises(EncoderUnavailable):
+            await fleet.request()
+    assert fleet.elapsed_s == 0
+    fleet.workers["a"].offer = offer
+    await asyncio.sleep(2)
+    assert (await fleet.request()).node == "a"
+
+
+@pytest.mark.parametrize(("is_bulk", "accepts_bulk"), [(False, False), (True, True)])
+@in_virtual_time
+async def test_image_waits_for_a_full_member_that_would_take_its_kind(is_bulk, accepts_bulk):
+    fleet = Fleet(a=Worker(0.1, free_bytes=0, accepts_bulk=accepts_bulk, offer_delay_s=0.6))
+    free = Worker(0.1, accepts_bulk=accepts_bulk).offer
+    asyncio.get_running_loop().call_later(3, setattr, fleet.workers["a"], "offer", free)
+    assert (await fleet.request(is_bulk=is_bulk)).node == "a"
+
+
+@pytest.mark.parametrize(("offered_s", "expected"), [(0.1, at(a=0, me=0.1)), (None, at(a=0, me=0))])
+@in_virtual_time
+async def test_image_that_a_member_rejects_is_encoded_here_once(offered_s, expected):
+    fleet = Fleet(me=Worker(3.0), a=Worker(offered_s, 0.1, outcomes=[UndecodableImage("no decoder")]))
+    assert ((await fleet.request()).node, fleet.sent) == ("me", expected)
+
+
+@in_virtual_time
+async def test_node_without_an_encoder_passes_on_a_rejection_and_obeys_its_policy():
+    with pytest.raises(UndecodableImage):
+        await Fleet(a=Worker(0.1, outcomes=[UndecodableImage("no decoder")])).request()
+    with pytest.raises(StaysHere):
+        await Fleet(DelegationPolicy.NEVER, a=Worker(0.1)).request()
+
+
+@pytest.mark.parametrize(("is_new", "source"), [(True, Source.ENCODER), (False, Source.PEER)])
+@in_virtual_time
+async def test_result_says_whether_the_member_had_to_encode(is_new, source):
+    fleet = Fleet(a=Worker(0.1, outcomes=[DelegatedResult("features", "holder", is_new)]))
+    assert await fleet.request() == FoundFeatures("features", source, "holder", was_delegated=True)
+
+
+# Bulk images
+
+
+@pytest.mark.parametrize(("nbytes", "expected_s"), [(10, [0, 0, 0.25, 0.25]), (10**5, [0, 0.03, 0.25, 0.28])])
+@in_virtual_time
+async def test_bulk_image_is_sent_the_moment_that_an_upload_or_an_encode_ends(nbytes, expected_s):
+    fleet = Fleet(a=Worker(0.22, upload_s=0.03))
+    await fleet.run_job(4, nbytes=nbytes)
+    assert [time_s for _, time_s in fleet.sent] == pytest.approx(expected_s, abs=0.001)
+    assert fleet.delegator._backlogs == {}
+
+
+@in_virtual_time
+async def test_full_backlog_refuses_only_bulk_images(monkeypatch):
+    monkeypatch.setattr(delegation, "BULK_WAITING_MAX", 2)
+    fleet = Fleet(a=Worker(1.0))
+    job = asyncio.ensure_future(fleet.run_job(2))
+    await asyncio.sleep(0.01)
+    more = asyncio.ensure_future(fleet.run_job(2))
+    await asyncio.sleep(0.01)
+    with pytest.raises(EncoderBusy):
+        await fleet.request(is_bulk=True)
+    await fleet.request()
+    assert fleet.sent[2:3] == at(a=0.02)
+    await asyncio.gather(job, more)

@@ -1,0 +1,235 @@
+"""The samples, averages and bounds by which the disk recognizes a loop, and the files that save them."""
+
+import asyncio
+import random
+
+import numpy as np
+import pytest
+import xxhash
+from edgecache.node.tiers.disk import disk_store, loop_detector, segments
+from edgecache.node.tiers.disk.entry_table import Entry
+from edgecache.node.tiers.disk.eviction_order import RECHECKS, STEPS_MAX
+from edgecache.node.tiers.disk.index import DiskIndex, IndexLimits
+from edgecache.node.tiers.disk.loop_detector import HORIZON, RETURNING_SHARE_MIN, Ghost, LoopDetector, MissAverages
+from edgecache.node.tiers.disk.saved_order import SavedOrder, pack_order, pack_table, unpack_order, unpack_table
+from edgecache.node.tiers.disk.segments import SegmentFiles
+from edgecache.node.tiers.disk.slots import SlotLocation
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .test_disk_store import open_store
+from .test_eviction_order import ARCHIVE, ENTRIES, Cache, key
+
+CAPACITY, SIZE = 2_000_000, 20_000  # Every key of this size is sampled, and moves the averages halfway.
+ENCODER = bytes(32)
+LOOPING = MissAverages(1.0, 100.0, 10.0)
+
+
+def test_averages_follow_the_share_and_the_period_of_returning_keys():
+    loops = LoopDetector(CAPACITY)
+    timeouts = []
+    for number, period in enumerate([80, 80, 20, 80]):
+        loops.record_eviction(key(number), SIZE, 1000)
+        timeouts.append(loops.record_miss(key(number), SIZE, 1000 + period))
+    assert loops.averages == {ENCODER: (0.9375, 60.0, 40.0)}
+    assert timeouts == [0, 0, 0, 1.5 * 60 + 5 * 40]
+    assert loops.record_miss(key(0), SIZE, 2000) == 0
+    assert loops.averages == {ENCODER: (0.9375 / 2, 60.0, 40.0)}
+
+
+@pytest.mark.parametrize(("share", "timeout"), [(RETURNING_SHARE_MIN, 200), (RETURNING_SHARE_MIN - 0.01, 0)])
+def test_key_outside_the_sample_behaves_like_the_others_of_its_encoder(share, timeout):
+    loops = LoopDetector(CAPACITY)
+    loops.restore([], {ENCODER: LOOPING._replace(returning_share=share)})
+    assert [loops.record_miss(key(0, encoder), 0, 1) for encoder in (0, 1)] == [timeout, 0]
+
+
+def test_new_key_of_the_sample_is_no_part_of_a_loop():
+    loops = LoopDetector(100 * CAPACITY)
+    loops.restore([], {ENCODER: LOOPING})
+    assert loops.record_miss(key(0), CAPACITY // 8, 1) == 0
+
+
+def test_small_entries_are_sampled_in_proportion_and_stand_for_the_others():
+    loops = LoopDetector(CAPACITY)
+    for number in range(2000):
+        loops.record_eviction(key(number), 1000, number)
+    assert sum(ghost.weight_bytes for ghost in loops.ghosts()) == pytest.approx(2000 * 1000, rel=0.15)
+    loops.record_miss(key(loops.ghosts()[0].last_used), 1000, 3000)
+    assert loops.averages[ENCODER].returning_share == pytest.approx(1 / 3, abs=0.01)
+
+
+def test_ghosts_cover_the_horizon_and_the_oldest_go_first():
+    loops = LoopDetector(CAPACITY)
+    for number in [*range(HORIZON), 0, HORIZON]:
+        loops.record_eviction(key(number), CAPACITY, number)
+    assert [ghost.last_used for ghost in loops.ghosts()] == [*range(2, HORIZON), 0, HORIZON]
+
+
+def test_restored_ghosts_are_bounded_by_the_capacity():
+    loops = LoopDetector(2 * loop_detector.CAPACITY_PER_GHOST_BYTES)
+    loops.restore([Ghost(number, 1, 0) for number in range(5)], {})
+    assert [ghost.key_hash for ghost in loops.ghosts()] == [2, 3, 4]
+
+
+def test_hits_of_the_most_recently_read_keys_are_counted(monkeypatch):
+    monkeypatch.setattr(loop_detector, "HIT_COUNTS_MAX", 2)
+    loops = LoopDetector(CAPACITY)
+    assert [loops.record_hit(key(number)) for number in (1, 2, 1, 3, 1, 2)] == [False, False, True, False, True, False]
+
+
+# The order
+
+
+def test_eviction_does_a_bounded_amount_of_work():
+    cache, asked = Cache(), []
+    assert cache.order.try_evict(lambda name: not asked.append(name), ENTRIES * SIZE) == 0
+    assert len(asked) == STEPS_MAX
+    earlier, asked = asked, []
+    cache.order.try_evict(lambda name: not asked.append(name), ENTRIES * SIZE)
+    assert [name in earlier for name in asked] == [True] * RECHECKS + [False] * (STEPS_MAX - RECHECKS)
+
+
+def test_last_entry_is_evicted_even_if_it_is_needed():
+    cache = Cache()
+    cache.room = 2
+    cache.request(key(0))
+    cache.needed.update([key(0), key(ARCHIVE[-1])])
+    assert cache.order.try_evict(cache.needed.__contains__, ENTRIES * SIZE)
+
+
+def test_ghost_of_a_reprieved_entry_has_the_tick_of_its_write():
+    cache = Cache()
+    cache.needed.add(key(ARCHIVE[0]))
+    cache.request(key(0))
+    cache.needed.clear()
+    cache.request(key(1))
+    assert [ghost.last_used for ghost in cache.loops.ghosts()] == [2, 1]
+
+
+@pytest.mark.parametrize(("delay", "is_kept"), [(ENTRIES, False), (ENTRIES + 1, True)])
+def test_first_read_of_a_loops_miss_counts_only_if_it_comes_late(delay, is_kept):
+    cache = Cache()
+    cache.run_pass(2 * list(range(1000)))
+    cache.request(key(latest := next(number for number in range(1000) if not cache.count([number]))))
+    row = cache.table.find(key(latest))
+    cache.order.record_hit(row, cache.table.sequences[row] + delay)
+    cache.request(key(5000))
+    assert cache.count([latest]) == is_kept
+
+
+# Restarts
+
+
+def load_index(sequences, accesses=(), saved=None, entries_max=100):
+    index = DiskIndex(IndexLimits(CAPACITY, entries_max, 100), rows_min=len(sequences))
+    index.release = lambda locations: None
+    for number in sequences:
+        index.entries.update(
+            index.entries.add(key(number)), Entry(SlotLocation(0, 0), SIZE, number, EntryVersion(0, 0))
+        )
+    index.finish_loading(accesses, saved or SavedOrder())
+    return index
+
+
+def drain(index):
+    victims = []
+    index.on_drop = victims.append
+    while index.evict():
+        pass
+    return [int.from_bytes(name[:32], "big") for name in victims]
+
+
+def test_hit_in_the_history_ranks_just_after_the_write_that_preceded_it():
+    assert drain(load_index([4, 1, 2, 9], accesses=[1, 2, 4, 1, 3, 9])) == [2, 4, 1, 9]
+    assert drain(load_index([1, 2], accesses=[1, 2, 1])) == [2, 1]
+    assert drain(load_index([3, 2], accesses=[2, 2])) == [2, 3]
+
+
+def test_clock_resumes_after_everything_that_was_saved():
+    assert load_index([], saved=SavedOrder(7)).tick == 7
+    assert load_index([1, 2], saved=SavedOrder(7)).tick == 7
+    assert load_index([1, 2], accesses=[1, 2, 1]).tick == 3
+    index = load_index([1, 5], saved=SavedOrder(uses=[pack_table(np.array([[5, 0]]))]))
+    assert (index.tick, index.is_synced(key(5))) == (5, True)
+
+
+def test_order_ghosts_and_averages_survive_a_restart():
+    index = load_index([1, 2, 3, 4], entries_max=3)
+    index.touch(key(2), 0.0)
+    index._loops.averages[ENCODER] = LOOPING
+    restored = load_index([2, 3, 4], saved=unpack_order(index.prepare_order_file(10_000)()))
+    assert (len(restored._loops.ghosts()), restored._loops.averages) == (1, {ENCODER: LOOPING})
+    assert (drain(restored), restored.evictions) == ([3, 4, 2], 3)
+
+
+def test_reads_from_memory_make_a_key_popular_before_it_reaches_the_disk():
+    index = load_index([1])
+    index.touch(key(7), 0.0)
+    assert index._loops.record_hit(key(7))
+
+
+def test_overwritten_entry_becomes_the_most_recent():
+    index = load_index([1, 2])
+    index.admit(key(1), Entry(SlotLocation(0, 1), SIZE, index.next_sequence(), EntryVersion(0, 0)), 0.0)
+    assert drain(index) == [2, 1]
+
+
+def test_order_file_keeps_whatever_fits_and_never_exceeds_its_limit():
+    order, tables = SavedOrder(7, ghosts=bytes(40)), [np.array([[number, -number]]) for number in range(3)]
+    bare_bytes = len(pack_order(order, [], 1000))
+    for limit in range(bare_bytes - 20, bare_bytes + 90):
+        packed = pack_order(order, tables, limit)
+        assert len(packed) <= limit
+        assert bool(unpack_order(packed).ghosts) == (limit >= bare_bytes)
+    assert [unpack_table(table, 2).tolist() for table in unpack_order(packed).uses] == [[[n, -n]] for n in range(3)]
+
+
+def test_damaged_or_malformed_order_is_rejected():
+    packed = pack_order(SavedOrder(7), [], 1000)
+    with pytest.raises(ValueError, match="truncated or corrupt"):
+        unpack_order(packed[:17] + b"\x08" + packed[18:])
+    with pytest.raises(ValueError, match="malformed"):
+        unpack_order(packed[:8] + xxhash.xxh3_64_digest(b"\x01") + b"\x01")
+    assert unpack_table(b"nonsense", 2).shape == unpack_table(pack_table(np.empty((0, 2))), 2).shape == (0, 2)
+
+
+@in_virtual_time
+async def test_order_is_saved_only_after_enough_use_and_at_shutdown(monkeypatch):
+    async def saves_after(reads):
+        saved.clear()
+        for number in range(reads):
+            store.touch(key(number))
+        await asyncio.sleep(disk_store.SAVE_HISTORY_S + 1)
+        return saved
+
+    saved, save = [], SegmentFiles.save_state
+    monkeypatch.setattr(SegmentFiles, "save_state", lambda *call: (saved.append(call[1]), save(*call)))
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    for number in range(16):
+        store.put(key(number), memoryview(bytes(100)))
+    await store.flush()
+    segment_bytes = store.file_bytes
+    assert await saves_after(0) == ["history", "order"]
+    assert store.file_bytes == segment_bytes + directory.size("history") + directory.size("order")
+    assert await saves_after(0) == []
+    assert await saves_after(2) == ["history"]
+    assert await saves_after(1) == ["history", "order"]
+    assert await saves_after(1) == ["history"]
+    await store.close()
+    assert saved == ["history", "order"]
+    store = await open_store(directory)
+    assert await saves_after(0) == []
+    await store.close()
+
+
+@pytest.mark.parametrize(("spare_bytes", "tick"), [(0, 7), (-1, 0)])
+def test_order_file_beyond_its_limit_is_ignored_with_a_warning(monkeypatch, caplog, spare_bytes, tick):
+    directory, packed = MemoryDirectory(), pack_order(SavedOrder(7), [], 1000)
+    directory.create("history.new", 1)  # A crash has left it behind.
+    SegmentFiles(directory).save_state("order", packed)
+    monkeypatch.setattr(segments, "ORDER_BYTES_MAX", len(packed) + spare_bytes)
+    assert SegmentFiles(directory.after_power_cut(random.Random(0))).load_order().tick == tick
+    assert ("Ignoring the unreadable access order" in caplog.text) == (not tick)
