@@ -378,6 +378,10 @@ class WriteOrder:
         """Return whether the last write that covers a packed key is a clear that the cloud has yet to reflect."""
         return not self.progress.uploaded.covers(self._last_clear(key))
 
+    def is_last_clear(self, key: bytes, stamp: int) -> bool:
+        """Return whether the last write that covers a packed key is a clear with `stamp`."""
+        return self._last_clear(key) >> WRITER_BITS == stamp
+
     def _last_clear(self, key: bytes) -> int:
         """Return the dot of the last write that covers a packed key if it is a clear, or 0."""
         stamp, encoder = self.stamp_of_packed(key), key[DIGEST_BYTES:]

@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.links import is_label
-from ...protocol.payload import STAMP_MAX, read_entry_version
+from ...protocol.payload import PAYLOAD_TAG_BYTES, STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
 from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_clear, is_encoder_wide
@@ -24,6 +24,7 @@ from .key_repair import NO_OBJECT, KeyStamps, Repair
 from .uploader import SYNC_VALID_S, fetch_current
 
 if TYPE_CHECKING:
+    from ...common.objectstore.base import Buffer
     from ...protocol.keys import EncoderIdentity
     from ..peers.peer_selector import PeerSelector
     from ..peers.roster import Roster
@@ -40,6 +41,15 @@ RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is clo
 LATE_UPLOADS_S = SYNC_VALID_S + 10.0
 
 _ALL_IMAGES = sha256(b"edgecache all images").digest()  # With an encoder digest, it names an outdated version.
+
+
+class _RecentChange(NamedTuple):
+    """A change that this node has made to the cloud. `tag` identifies the payload of an upload."""
+
+    at: float
+    name: bytes
+    stamp: int
+    tag: bytes
 
 
 class CloudRepair:
@@ -67,7 +77,7 @@ class CloudRepair:
         self._postponed = 0
         self._purge_at: dict[int, float] = {}  # By the stamp of a clear.
         self._together_s = 0.0  # A clock that stops while a member is unreachable.
-        self._written: dict[bytes, tuple[float, bytes, int]] = {}  # Time, name and stamp by image, the oldest first.
+        self._written: dict[bytes, _RecentChange] = {}  # By image, the oldest first.
         cloud.writer.written_listeners.append(self._on_written)
         cloud.cancellation_listeners.append(self._on_withdrawn)
 
@@ -173,6 +183,9 @@ class CloudRepair:
         order, cloud = self._order, self._cloud
         tombstone = order.stamp_of_packed(key)
         stored = await cloud.get(key, is_fresh=True)
+        if stored is not None and order.is_last_clear(key, pending) and not self._has_uploaded(key, stored):
+            order.outbox.remove(key, pending)  # The purge deletes older objects, so another site's upload is new.
+            return
         stored_stamp = NO_OBJECT if stored is None else read_entry_version(stored).stamp
         stamps = KeyStamps(tombstone, pending, stored_stamp, order.horizon)
         current = None
@@ -197,9 +210,14 @@ class CloudRepair:
             case Repair.KEEP:
                 assert stored is not None
                 await cloud.remove_shadowed(key, memoryview(stored))
-                self._on_written(CloudChange(WriteKind.PUT, key, stamp=stored_stamp))
+                self._on_written(CloudChange(WriteKind.PUT, key, memoryview(stored), stamp=stored_stamp))
             case Repair.DELETE:
                 await cloud.remove_and_wait([key], 0.0, stamps.required)
+
+    def _has_uploaded(self, key: bytes, stored: Buffer) -> bool:
+        """Return whether the object `stored` is what this node last uploaded for `key`."""
+        written = self._written.get(key[:DIGEST_BYTES])
+        return written is not None and written.tag == stored[:PAYLOAD_TAG_BYTES]
 
     def _has_majority(self) -> bool:
         """Return whether most members, counting this node but not those that have left, are alive."""
@@ -220,7 +238,8 @@ class CloudRepair:
         # This change may have landed on top of a newer one from another node.
         order.outbox.add(row for row in rows if row[1] > write.stamp)
         self._written.pop(digest := write.name[:DIGEST_BYTES], None)
-        self._written[digest] = self._together_s, write.name, write.stamp
+        tag = b"" if write.data is None else bytes(write.data[:PAYLOAD_TAG_BYTES])
+        self._written[digest] = _RecentChange(self._together_s, write.name, write.stamp, tag)
         if len(self._written) > RECENT_MAX:
             del self._written[next(iter(self._written))]
 
@@ -230,12 +249,12 @@ class CloudRepair:
         if is_encoder_wide(name):
             stamp, encoders = order.tombstones.get(name), order.clears.encoders_under(name)
             self._cloud.cancel_cleared(encoders, stamp)
-            recent = (key for at, key, _ in self._written.values() if at > recent_since)
+            recent = (each.name for each in self._written.values() if each.at > recent_since)
             order.outbox.add((key, stamp) for key in recent if key[DIGEST_BYTES:] in encoders)
-        elif (written := self._written.get(name[:DIGEST_BYTES])) is not None and written[0] > recent_since:
+        elif (written := self._written.get(name[:DIGEST_BYTES])) is not None and written.at > recent_since:
             # Without a tombstone, the entry was distrusted, and its upload may have replaced a newer value.
-            is_own_upload = written[1] == name and len(name) > DIGEST_BYTES
-            order.outbox.add(order.tombstones.rows_under(name) or ([written[1:]] if is_own_upload else []))
+            is_own_upload = written.name == name and len(name) > DIGEST_BYTES
+            order.outbox.add(order.tombstones.rows_under(name) or ([(name, written.stamp)] if is_own_upload else []))
 
     # Work that one member does for the whole cluster
 

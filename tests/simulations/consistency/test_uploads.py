@@ -112,6 +112,36 @@ async def test_device_that_missed_a_clear_neither_undoes_nor_repeats_it(is_runni
 
 
 @in_virtual_time
+async def test_device_that_missed_a_clear_leaves_another_sites_upload_of_a_key_that_it_had_just_uploaded():
+    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        await fill(cluster.nodes[0], 1)
+        await asyncio.sleep(10)
+        fleet.partition(0)
+        await cluster.nodes[1].invalidator.clear("numbered")
+        await asyncio.sleep(60)
+        upload_from_another_site(fleet, 1, 11)
+        cluster.network.heal()
+        await asyncio.sleep(60)
+        assert uploaded(fleet) == [11]
+        assert [len(node.order.outbox) for node in cluster.nodes] == [0, 0]
+
+
+@in_virtual_time
+async def test_returning_device_removes_what_it_uploaded_after_a_missed_clear():
+    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        await fill(cluster.nodes[0], 1)
+        fleet.partition(0)
+        await cluster.nodes[1].invalidator.clear("numbered")
+        await asyncio.sleep(60)
+        await fill(cluster.nodes[0], 2)
+        await asyncio.sleep(5)
+        assert uploaded(fleet) == [2]
+        cluster.network.heal()
+        await asyncio.sleep(60)
+        assert uploaded(fleet) == []
+
+
+@in_virtual_time
 async def test_fill_does_not_replace_the_put_of_another_site():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         upload_from_another_site(fleet, 1, 11, stamp=2**50)
