@@ -10,7 +10,7 @@ import time
 from contextlib import nullcontext, suppress
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -46,67 +46,116 @@ SHEET_RESULTS_MAX = 100
 
 async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache similar`: print the most similar images in the cluster with their cosine similarities."""
+    _check_arguments(arguments)
     image: str | None = arguments.image
     text = None if arguments.text is None else " ".join(arguments.text)  # Quotes are optional.
-    if (image is None) == (text is None):
+    query = None if image is None else await _read_query(image)
+    among = None
+    if arguments.names and arguments.namespace is not None:
+        among = await _find_paths(arguments.names)  # Nodes cannot list a namespace, so the client names the candidates.
+    results = await _search(cache, arguments, query, text, among)
+
+    own_digest = "" if query is None else _hash_query(query).hex()
+    names = await _find_names(arguments, results, own_digest) if among is None else among
+    if not _is_filtered(arguments):
+        _add_copies(arguments, results, names, own_digest)
+    _print_results(arguments, results, names)
+    if results and arguments.sheet is not None:
+        from .sheet_images import write_sheet  # Deferred because Pillow is optional.
+
+        await write_sheet(arguments.sheet, image or f'"{text}"', query, results, names)
+    _suggest_names(arguments, results, names)
+
+    # A search without results fails even with --partial, so that is no remedy for it.
+    status = report_incomplete(results.warning, allow_partial=arguments.partial or not results)
+    if not results:
+        return fail(NOT_FOUND, await _explain_no_results(cache, arguments, results.encoder))
+    return status
+
+
+def _check_arguments(arguments: argparse.Namespace) -> None:
+    """Raise `InvalidValue` or `Unreadable` if the command cannot work, before the search starts."""
+    if (arguments.image is None) == (arguments.text is None):
         raise InvalidValue("similar: pass exactly one of IMAGE and --text")
     if arguments.sheet is not None:
         _check_sheet(arguments)
-    filters = {"camera": arguments.camera, "since": arguments.since, "until": arguments.until}
-    is_filtered = parse_label_query(**filters, now_s=time.time()) is not None
+    parse_label_query(**_get_filters(arguments), now_s=time.time())
     for folder in arguments.names:
         if are_all_missing([folder]):
             raise Unreadable(folder, "No such file or directory")
-    query = image if image is None or is_digest(image) or is_name(image) else await _read_query(image)
-    folders = arguments.names
-    # Nodes cannot list a namespace, so the client supplies the candidates.
-    among = await _find_paths(folders) if folders and arguments.namespace is not None else None
+
+
+def _get_filters(arguments: argparse.Namespace) -> dict[str, Any]:
+    return {"camera": arguments.camera, "since": arguments.since, "until": arguments.until}
+
+
+def _is_filtered(arguments: argparse.Namespace) -> bool:
+    return any(value is not None for value in _get_filters(arguments).values())
+
+
+async def _search(
+    cache: Client,
+    arguments: argparse.Namespace,
+    query: str | memoryview | None,
+    text: str | None,
+    among: Collection[str] | None,
+) -> similarity.Similar:
+    """Run the search with retries. If no footer or JSON field will name the encoder, name it on stderr."""
+    filters = _get_filters(arguments)
     search = partial(
         cache.similar, query, arguments.count, text=text, among=among, pooling=arguments.pooling, **filters
     )
     similarity.log.disabled = True  # The warning is printed below the results instead.
     try:
-        with nullcontext() if image is None else attribute_errors_to(image):
+        with nullcontext() if arguments.image is None else attribute_errors_to(arguments.image):
             results = await RetryPolicy(cache).run(search)
     finally:
         similarity.log.disabled = False
-    own_digest = "" if query is None else _hash_query(query).hex()
     if results and results.encoder and not arguments.json and not is_terminal():
         fail(SUCCESS, f"searched the images of {results.encoder}")
-    is_labeled = all(result.labels for result in results)
-    if not folders and not is_labeled and image is not None and is_file(image) and is_terminal():
-        folders = [os.path.dirname(image) or "."]  # The results are probably in the same directory.
-    if (names := among) is None:
-        digests = {result.digest for result in results} | {own_digest}
-        names = await _find_paths(folders, digests, math.inf if arguments.names else NAME_SEARCH_TIMEOUT_S)
-    # Byte-identical files share the query's digest, which a node never returns.
-    if not is_filtered and (copies := _exclude_file(names.get(own_digest, []), image or "")):
-        names[own_digest] = copies
-        results[:] = [similarity.SimilarMatch(own_digest, 1.0), *results][: arguments.count]
-    if arguments.json:
-        _print_json(results, names)
-    elif is_terminal():
-        _print_table(results, names, shows_file_times=is_filtered)
-        if results and (footer := format_footer(results.encoder)):
-            say(footer)
-    else:
-        _print_lines(results, names, shows_file_times=is_filtered)
-    if results and arguments.sheet is not None:
-        from .sheet_images import write_sheet  # Deferred because Pillow is optional.
+    return results
 
-        await write_sheet(arguments.sheet, image or f'"{text}"', query, results, names)
-    has_unknown = any(not result.labels and result.digest not in names for result in results)
-    if has_unknown and not arguments.json and not arguments.names and is_terminal():
+
+async def _find_names(
+    arguments: argparse.Namespace, results: similarity.Similar, own_digest: str
+) -> dict[str, list[str]]:
+    """Return the paths of the results and the query by digest, from `--names` or from the directory of IMAGE."""
+    digests = {result.digest for result in results} | {own_digest}
+    if arguments.names:
+        return await _find_paths(arguments.names, digests)
+    image, is_labeled = arguments.image, all(result.labels for result in results)
+    if is_labeled or image is None or not is_file(image) or not is_terminal():
+        return {}
+    return await _find_paths([os.path.dirname(image) or "."], digests, NAME_SEARCH_TIMEOUT_S)
+
+
+def _add_copies(
+    arguments: argparse.Namespace, results: similarity.Similar, names: dict[str, list[str]], own_digest: str
+) -> None:
+    """Put byte-identical copies of IMAGE first. They share the query's digest, which a node never returns."""
+    if copies := _exclude_file(names.get(own_digest, []), arguments.image or ""):
+        names[own_digest] = copies
+        results.insert(0, similarity.SimilarMatch(own_digest, 1.0))
+        del results[arguments.count :]
+
+
+def _suggest_names(arguments: argparse.Namespace, results: similarity.Similar, names: dict[str, list[str]]) -> None:
+    """On a terminal, say how to get file names if some result has none."""
+    if arguments.json or arguments.names or not is_terminal():
+        return
+    if any(not result.labels and result.digest not in names for result in results):
         fail(SUCCESS, "to see file names, store images with put --label, or pass --names DIR")
-    # A search without results fails even with --partial, so that is no remedy for it.
-    status = report_incomplete(results.warning, allow_partial=arguments.partial or not results)
-    if not results:
-        given = "".join(f" --{flag} {value}" for flag, value in filters.items() if value is not None)
-        message = f"found no other images for {results.encoder or 'this encoder'}" + (given and f" with{given}")
-        if others := [model for model in await OtherModels(cache).list_all() if _is_other(model, results.encoder)]:
-            message += f"; the cluster also has {others[0]}, which you can search with {format_flags(others[0])}"
-        return fail(NOT_FOUND, message)
-    return status
+
+
+async def _explain_no_results(cache: Client, arguments: argparse.Namespace, encoder: str) -> str:
+    """Return a message that says what was searched, and which other model could be."""
+    message = f"found no other images for {encoder or 'this encoder'}"
+    if flags := [f"--{flag} {value}" for flag, value in _get_filters(arguments).items() if value is not None]:
+        message += f" with {' '.join(flags)}"
+    for model in await OtherModels(cache).list_all():
+        if _is_other(model, encoder):
+            return f"{message}; the cluster also has {model}, which you can search with {format_flags(model)}"
+    return message
 
 
 def _is_other(model: EncoderName, searched: str) -> bool:
@@ -115,6 +164,17 @@ def _is_other(model: EncoderName, searched: str) -> bool:
 
 def _hash_query(query: str | memoryview) -> bytes:
     return digest_bytes(query) if isinstance(query, str) else digest_of(bytes(query))
+
+
+def _print_results(arguments: argparse.Namespace, results: similarity.Similar, names: dict[str, list[str]]) -> None:
+    if arguments.json:
+        _print_json(results, names)
+    elif is_terminal():
+        _print_table(results, names, shows_file_times=_is_filtered(arguments))
+        if results and (footer := format_footer(results.encoder)):
+            say(footer)
+    else:
+        _print_lines(results, names, shows_file_times=_is_filtered(arguments))
 
 
 def _print_json(results: similarity.Similar, names: dict[str, list[str]]) -> None:
@@ -173,8 +233,10 @@ def _exclude_file(paths: Sequence[str], file: str) -> list[str]:
 async def _read_query(path: str) -> str | memoryview:
     """Return the contents of the image at `path`, or only its digest if it is too large to send.
 
-    Unlike bytes, a memoryview is never taken for a digest, whatever its length.
+    Digests and names pass through. Unlike bytes, a memoryview is never taken for a digest, whatever its length.
     """
+    if is_digest(path) or is_name(path):
+        return path
     data = await read_file(path)
     if isinstance(data, OversizedFile):
         return data.digest.hex()

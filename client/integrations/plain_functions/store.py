@@ -122,6 +122,7 @@ class FunctionStore:
 
     def find(self, lookups: Sequence[Lookup], timeout_s: float) -> None:
         """Set the `hit` of each lookup, or else the `slot` for its result."""
+        # Slot 1: the image's digest.
         pending = [lookup for lookup in lookups if lookup.is_one_image]
         for lookup in pending:
             lookup.slot = Slot(self._versions.image, lookup.images[0])
@@ -129,22 +130,37 @@ class FunctionStore:
         pending += [lookup for lookup in lookups if not lookup.is_one_image]
         if not pending:
             return
-        images = {image for lookup in pending for image in lookup.images}
-        if pending[0].is_read_only:
-            secrets, created = self._get_bytes("secret", images, timeout_s), set[bytes]()
-            pending = [lookup for lookup in pending if secrets.keys() >= set(lookup.images)]
-        else:
-            secrets, created = self._get_secrets(images, timeout_s)
-            for lookup in pending if created else ():
+
+        # Slot 2: a digest of the call. No result can be stored under a secret that is missing or new.
+        secrets, created = self._find_secrets(pending, timeout_s)
+        pending = [lookup for lookup in pending if secrets.keys() >= set(lookup.images)]
+        for lookup in pending:
+            lookup.slot = self._derive_slot(lookup.call, lookup.images, secrets)
+        pending = [lookup for lookup in pending if created.isdisjoint(lookup.images)]
+        pending = self._search(pending, self._versions.calls, timeout_s)
+
+        # Slot 3: a digest of the call and its circumstances.
+        for lookup in pending:
+            call = hash_value([*map(lookup.describe, _CIRCUMSTANCES)])
+            lookup.slot = self._derive_slot(call, lookup.images, secrets)
+        self._search(pending, self._versions.calls, timeout_s)
+
+    def _find_secrets(self, lookups: Sequence[Lookup], timeout_s: float) -> tuple[dict[bytes, bytes], set[bytes]]:
+        """Do what `_get_secrets` does for the images of `lookups`, but create no secrets for read-only ones."""
+        images = {image for lookup in lookups for image in lookup.images}
+        if lookups[0].is_read_only:
+            return self._get_bytes("secret", images, timeout_s), set()
+        secrets, created = self._get_secrets(images, timeout_s)
+        if created:
+            for lookup in lookups:
                 lookup.unknown_images = created.intersection(lookup.images)
-        for is_last in (False, True):
-            for lookup in pending:
-                call = hash_value([*map(lookup.describe, _CIRCUMSTANCES)]) if is_last else lookup.call
-                place = derive(call, [secrets[image] for image in lookup.images]) if lookup.images else (call, None)
-                lookup.slot = Slot(self._versions.calls, *place)
-            pending = [lookup for lookup in pending if created.isdisjoint(lookup.images)]  # The others must miss.
-            if not (pending := self._search(pending, self._versions.calls, timeout_s)):
-                break
+        return secrets, created
+
+    def _derive_slot(self, call: bytes, images: Sequence[bytes], secrets: Mapping[bytes, bytes]) -> Slot:
+        """Return the slot for the digest `call`, which is sealed with the secrets of any `images`."""
+        if not images:
+            return Slot(self._versions.calls, call)
+        return Slot(self._versions.calls, *derive(call, [secrets[image] for image in images]))
 
     def store(self, results: Iterable[tuple[Lookup, object]], compute_s: float, **digests: str) -> None:
         """Copy each result, which took `compute_s`, and store it in the background with the digests of its origin."""
