@@ -24,6 +24,7 @@ from .numbered import NumberedEncoder, pack_exactly, values_in
 from .numbered import numbered_key as numbered_key
 from .numbered import numbered_payload as numbered_payload
 from .numbered import value_of as value_of
+from .other_site import OtherSite
 from .workload import IDLE_KEYS, KEYS, MODEL, Workload
 
 SETTLE_S = 60.0
@@ -40,9 +41,10 @@ def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) ->
 
 
 class HistoryChecker:
-    """Generates and checks one history. Odd seeds have a cloud tier; every third seed has tables that overflow.
+    """Generates and checks one history. Every third seed has tables that overflow.
 
-    Half of the fleets have one device with eight times the disk of the others, and only some devices run the encoder.
+    Odd seeds have a cloud tier, which they share with another site. Half of the fleets have one device with eight times
+    the disk of the others, and only some devices run the encoder.
     """
 
     def __init__(self, seed: int, faults: Sequence[str]) -> None:
@@ -80,11 +82,14 @@ class HistoryChecker:
         async with self._cluster:
             workload = Workload(self._fleet, self._rng, deletes_images=self._rng.random() < 0.5)
             workload.clocks_wrong_until = math.inf if self._cluster.clock_errors_s else 0.0
-            injector = FaultInjector(self._fleet, workload, self._rng, self._create_site)
+            injector = FaultInjector(self._fleet, workload, self._rng, self._create_destination)
+            other_site = OtherSite(self._fleet, workload, injector, self._rng)
             await asyncio.gather(*map(workload.put, [*IDLE_KEYS, *KEYS[::2]]))
             await asyncio.sleep(UNSYNCED_S)
             for _ in range(rounds):
                 first_write = len(workload.writes)
+                if self._fleet.has_cloud and (not other_site.uploads or self._rng.random() < 0.5):
+                    await other_site.upload_after_a_clear()
                 load = asyncio.ensure_future(workload.generate())
                 await asyncio.sleep(3)
                 faults = self._rng.sample(self._faults, min(len(self._faults), self._rng.randint(1, 2)))
@@ -96,13 +101,13 @@ class HistoryChecker:
                 # Large tables discard nothing, so only what a device took to another site can have been discarded.
                 self._excuse_distrust(workload, first_write, math.inf if self._overflows else injector.moved_at)
                 workload.mark_forks()
-                await self._check_settled(workload)
+                await self._check_settled(workload, other_site)
                 if workload.violations:
                     raise InvariantViolation(f"{workload.violations[0]} (seed {self._seed})")
         return dict(workload.events)
 
-    def _create_site(self, size: int) -> Fleet:
-        """Create a separate cluster with a small tombstone table and no access to the bucket."""
+    def _create_destination(self, size: int) -> Fleet:
+        """Create the cluster that a device moves to, with a small tombstone table and no access to the bucket."""
         site = Fleet(size, seed=self._rng.getrandbits(32), has_cloud=self._fleet.has_cloud, tombstones_max=SMALL_TABLE)
         site.bucket.is_down = True
         return site
@@ -128,10 +133,12 @@ class HistoryChecker:
                 if encoder in encoders or None in encoders:
                     write.replicas.discard(device)
 
-    async def _check_settled(self, workload: Workload) -> None:
+    async def _check_settled(self, workload: Workload, other_site: OtherSite) -> None:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
         retainable = await asyncio.gather(*(self._check_key(workload, key) for key in workload.histories))
+        await other_site.check_settled()
         current = {value for values in retainable for value in values}
+        current.update(write.value for write in other_site.uploads.values())
         for node in self._cluster.nodes:
             if node.store.sweeps.active:  # A test may have slowed the sweeps down.
                 await aio.wait_for(node.store.sweeps.wait_until_erased(), SETTLE_S)

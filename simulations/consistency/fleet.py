@@ -38,6 +38,7 @@ class Fleet:
         *,
         seed: int = 0,
         has_cloud: bool = False,
+        bucket: Bucket | None = None,
         queue_max: int = REMOVALS_MAX,
         disk_bytes: Mapping[int, int] | None = None,
         remembers_peers: bool = False,
@@ -45,7 +46,7 @@ class Fleet:
     ) -> None:
         """`disk_bytes` has the devices whose disks differ from `DISK_BYTES`. `remembers_peers` keeps address books."""
         self.has_cloud = has_cloud
-        self.bucket = Bucket(seed, lambda: EPOCH_S + asyncio.get_running_loop().time())
+        self.bucket = bucket or Bucket(seed, lambda: EPOCH_S + asyncio.get_running_loop().time())
         self.directories: defaultdict[tuple[int, str], MemoryDirectory] = defaultdict(MemoryDirectory)
         self.started_without_log: set[int] = set()
         """The devices that have started on a failing disk."""

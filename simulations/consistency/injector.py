@@ -6,8 +6,8 @@ import asyncio
 import itertools
 import math
 import random
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -120,6 +120,16 @@ class FaultInjector:
             self._fleet.partition(*side)
             yield
             self._cluster.network.heal()
+
+    @asynccontextmanager
+    async def absence(self, device: int, *, is_cut_off: bool) -> AsyncIterator[None]:
+        """Keep `device` away during the block. If it `is_cut_off`, it goes on running and can reach the bucket."""
+        with self._partition(device) if is_cut_off else self._outage(device):
+            if not is_cut_off:
+                await self._stop(device, self._rng.choice(list(_Stop)))
+            yield
+            if not is_cut_off:
+                await self._cluster.restart(device)
 
     async def _restart(self, device: int, downtime_s: float, how: _Stop) -> None:
         if device in self._fleet.responsive_devices():

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 CLIENTS = 4
 SESSION_INTERVAL_S = 0.21
 BATCH_SHARE, BATCH_MAX = 0.25, 5
+READ_ONLY_SHARE = 0.1
 CLOCK_RESOLUTION_S = 0.1  # Correct clocks order writes that are at least this far apart.
 
 CLEARED, IDLE, BULK = (EncoderIdentity.declared(name, "1") for name in ("cleared", "idle", "bulk"))
@@ -71,6 +72,8 @@ class Workload:
         self.bad_disks: dict[int, list[Outage]] = {device: [] for device in fleet.running_devices()}
         """When each device may have been unable to save a write."""
         self.clocks_wrong_until = 0.0
+        self.read_only_keys: list[FeatureKey] = []
+        """Further keys of one encoder, which the sessions read but never write."""
         self.events: Counter[str] = Counter()
         self.violations: list[str] = []
         self._fleet = fleet
@@ -96,6 +99,8 @@ class Workload:
         while True:
             await asyncio.sleep(rng.expovariate(1 / SESSION_INTERVAL_S))
             (keys,) = rng.choices([HOT_KEYS, KEYS, CLEARED_KEYS, FILLED_KEYS, MIXED_KEYS], [3, 4, 1, 2, 4])
+            if self.read_only_keys and rng.random() < READ_ONLY_SHARE:
+                keys = self.read_only_keys
             key = rng.choice(keys)
             for _ in range(rng.randint(1, 3)):
                 self._sessions.start(self._run_session(rng.choice(self._clients), key, keys))
@@ -110,10 +115,12 @@ class Workload:
             dice, batch = self._rng.random(), [key]
             if self._rng.random() < BATCH_SHARE:
                 batch = list(dict.fromkeys([*self._rng.choices(related, k=self._rng.randint(1, BATCH_MAX)), key]))
+            if key in self.read_only_keys:
+                dice = 1.0
             if key.encoder == MODEL and dice > 0.3:
                 await self._mix(batch, client)
             elif dice < 0.02 and key.encoder == CLEARED:
-                await self._clear(client)
+                await self.clear([*CLEARED_KEYS, *FILLED_KEYS], client=client)
             elif dice < (0.3 if key in FILLED_KEYS else 0.1):
                 await self.delete(key, client=client)
             elif dice < 0.4 and key not in FILLED_KEYS:
@@ -122,7 +129,7 @@ class Workload:
                 with suppress(InconclusiveMiss, asyncio.CancelledError):  # A node that stops cancels its requests.
                     values = await self.read_many(batch, device := self._rng.choice(devices))
                     if key in FILLED_KEYS and (missed := [each for each in batch if each not in values]):
-                        await self._fill(missed, device, client)
+                        await self.fill(missed, device, client)
 
     async def _mix(self, keys: list[FeatureKey], client: FailoverClient) -> None:
         """Encode, fill, export, import or invalidate some of `MIXED_KEYS`."""
@@ -143,7 +150,7 @@ class Workload:
             else:
                 values = await self.read_many(keys, device)
                 if missed := [key for key in keys if key not in values]:
-                    await self._fill(missed, device, client)
+                    await self.fill(missed, device, client)
 
     async def _encode(self, key: FeatureKey, device: int) -> None:
         """Send an image for `key` to `device`, which may encode it or have another device do that."""
@@ -289,15 +296,21 @@ class Workload:
 
         await self._send("ordered delete", [write], send, device, client)
 
-    async def _clear(self, client: FailoverClient) -> None:
+    async def clear(
+        self, keys: list[FeatureKey], *, version: str | None = None, client: FailoverClient | None = None
+    ) -> None:
+        """Clear the encoder of `keys`, which must be all of its keys."""
+        encoder = keys[0].encoder
+
         async def send(node: Node, fence: Fence | None) -> bool:
-            await node.invalidator.clear(CLEARED.name, fence=fence)
+            await node.invalidator.clear(encoder.name, version=version, fence=fence)
             return False
 
-        await self._send("clear", [self.record([*CLEARED_KEYS, *FILLED_KEYS], CLEARED)], send, None, client)
+        await self._send("clear", [self.record(keys, encoder)], send, None, client)
 
-    async def _fill(self, keys: list[FeatureKey], device: int, client: FailoverClient) -> None:
+    async def fill(self, keys: list[FeatureKey], device: int, client: FailoverClient | None = None) -> None:
         """Compute and store features for `keys`, which have just missed on `device`."""
+        client = client or self._rng.choice(self._clients)
         writes, entries = self._record_values(keys, since=self._nodes[device].order.clock)
         for write in writes:
             write.is_fill, write.coordinator, write.witnesses = True, device, {device}

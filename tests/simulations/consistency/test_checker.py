@@ -3,14 +3,20 @@
 import functools
 
 import pytest
+from edgecache.node.encoders.invalidator import Invalidator
 from edgecache.node.ordering.history import History
 from edgecache.node.ordering.stamp_clock import StampClock
+from edgecache.node.ordering.tombstone_names import is_encoder_wide
+from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.node.peers.write_sync import WriteSync
 from edgecache.node.tiers import sweeps, tier
+from edgecache.node.tiers.cloud.cloud_tier import CloudTier
 from edgecache.node.tiers.disk import entry_table
 from edgecache.node.tiers.disk.segments import SegmentFiles
+from edgecache.node.tiers.lower_tier import LowerTier
 from edgecache.node.validity.sweeper import Sweeper
 from edgecache.node.writes import coordinator, deleter
+from edgecache.node.writes.cloud_repair import CloudRepair
 from edgecache.node.writes.local_writer import LocalWriter
 from edgecache.node.writes.recent_requests import RecentRequests
 from edgecache.protocol.fences import WriteClock
@@ -100,3 +106,40 @@ def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, 
     stop_load_after_a_violation(monkeypatch)
     with pytest.raises(InvariantViolation, match=violation):
         [check_history(seed, rounds=1, faults=[fault]) for seed in range(first_seed, first_seed + 40, 2)]
+
+
+def delete_what_predates_a_clear(self, tier, is_servable, init=LowerTier.__init__, **options):
+    if isinstance(tier, CloudTier):
+        options.update(lowest_stamp=lambda key: 0, on_rejected=lambda payload: tier.remove(payload.key.packed))
+    init(self, tier, is_servable, **options)
+
+
+async def purge_outdated_versions(self, *arguments, apply_current=Invalidator._apply_current):
+    known = self._versions.registry.known()
+    self._cloud.remove_encoders(each for each in known if not self._versions.table.is_current(each))
+    return await apply_current(self, *arguments)
+
+
+def repeat_each_clear(self, name, on_withdrawn=CloudRepair._on_withdrawn):
+    on_withdrawn(self, name)
+    if is_encoder_wide(name):
+        self._order.outbox.add([(name, self._order.tombstones.get(name))])
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "sabotage", "violation"),
+    [
+        (LowerTier, "__init__", delete_what_predates_a_clear, "removed upload.* of shared"),
+        (Invalidator, "_apply_current", purge_outdated_versions, "removed upload.* of outdated"),
+        (CloudRepair, "_on_withdrawn", repeat_each_clear, "removed upload.* of shared"),
+        (WriteOrder, "finished_clear", lambda *_: 0, "hidden upload"),
+    ],
+)
+def test_checker_notices_harm_to_another_site(monkeypatch, owner, name, sabotage, violation):
+    monkeypatch.setattr(owner, name, sabotage)
+    with pytest.raises(InvariantViolation, match=violation):
+        check_history(13, rounds=1, faults=[])
+
+
+def test_uploads_of_another_site_stay():
+    assert check_history(13, rounds=1, faults=[])["upload of another site"] > 1
