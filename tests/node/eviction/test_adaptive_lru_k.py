@@ -8,11 +8,12 @@ from collections.abc import Callable
 
 import pytest
 from edgecache.node.eviction import importance
-from edgecache.node.eviction.adaptive_lru_k import AdaptiveLRUK
+from edgecache.node.eviction.adaptive_lru_k import DECAY_PER_TURNOVER, AdaptiveLRUK
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.policy import EvictionHints, EvictionPolicy
 from edgecache.node.eviction.shadow import ShadowCache
+from edgecache.node.eviction.slots import TIME_MAX
 
 CAPACITY = 100
 REQUESTS = 4000
@@ -117,3 +118,68 @@ def test_uniform_hints_barely_affect_hit_ratio() -> None:
     for key in accesses:
         store.access(key, 1, uniform)
     assert store.hits > 0.97 * hits(AdaptiveLRUK(CAPACITY), accesses)
+
+
+def full_policy(clock=0):
+    """Return a policy that has started its shadow caches, and its store of four entries."""
+    policy = AdaptiveLRUK(4)
+    policy._now = clock
+    store = ShadowCache(policy, 4)
+    for key in range(5):
+        store.access(key, 1)
+    return policy, store
+
+
+@pytest.mark.parametrize("clock", [0, TIME_MAX - 6, TIME_MAX - 7])
+@pytest.mark.parametrize(("counts", "k"), [((9, 9, 9, 9, 9), 2), ((10, 9, 9, 9, 9), 1), ((1, 2, 3, 4, 5), 5)])
+def test_k_changes_once_per_turnover_and_only_for_more_hits(counts, k, clock):
+    policy, store = full_policy(clock)
+    for shadow, count in zip(policy._shadows.shadows, counts, strict=True):
+        shadow.hits = count
+    for key in range(5, 8):
+        store.access(key, 1)
+    assert policy.counters() == {"k": 2, "regret": (max(counts) - counts[1]) / 4}
+    store.access(8, 1)
+    assert policy.counters() == {"k": k, "regret": 0}
+    assert policy._shadows.hits == pytest.approx([DECAY_PER_TURNOVER * count for count in counts])
+
+
+def test_shadows_follow_hits_deletes_and_the_capacity():
+    assert AdaptiveLRUK(4).counters()["regret"] == 0
+    policy, store = full_policy()
+    for key in 4, 5:
+        store.access(key, 1)
+    store.remove(5)
+    assert [(list(shadow), shadow.hits) for shadow in policy._shadows.shadows] == [([4], 1)] * 5
+    policy.resize(1)
+    store.access(6, 1)
+    assert [list(shadow) for shadow in policy._shadows.shadows] == [[6]] * 5
+
+
+@pytest.mark.parametrize("hints", [EvictionHints(cost_ms=1.0), EvictionHints(sketch=1)])
+def test_first_hint_of_either_kind_starts_one_importance_model(hints):
+    policy, store = full_policy()
+    store.access(5, 1, hints)
+    model = policy._importance
+    assert (policy.counters()["importance"], policy._scanned_until) == (list(importance.WEIGHTS), 0)
+    store.access(6, 1, hints)
+    assert policy._importance is model
+
+
+@pytest.mark.parametrize(("cost_ms", "victim"), [(1.0, 0), (1000.0, 1)])
+def test_expensive_entry_is_protected_before_its_second_access(cost_ms, victim):
+    policy = AdaptiveLRUK(8)
+    for key in range(8):
+        policy.admit(key, 1, EvictionHints(cost_ms=1.0 if key else cost_ms))
+    policy._importance.weights[:] = 0.1, 0.1, 0.8
+    assert policy.evict() == victim
+
+
+def test_last_access_is_known_for_residents_and_ghosts():
+    policy, store = full_policy()
+    assert policy._last_access(4) == 5
+    for key in range(5, 20):
+        store.access(key, 1)
+    policy._flush_ghosts()
+    assert [policy._last_access(key) for key in (14, 15, 19, 99)] == [15, 16, 20, 0]
+    assert AdaptiveLRUK(1)._last_access(0) == 0

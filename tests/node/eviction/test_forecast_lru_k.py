@@ -202,3 +202,15 @@ def test_history_grows_with_the_store():
         if key in (10, 499):
             policy.evict()
     assert len(policy._ghosts) >= forecast_lru_k.HISTORY_PER_ENTRY * 499 / 1.5
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_buffered_access_stays_with_its_key_when_the_slot_is_reused(is_evicted):
+    policy = ForecastLRUK()
+    policy.admit("a")
+    policy.hit("a")
+    policy._release(0) if is_evicted else policy.remove("a")
+    for key in "ba":
+        policy.admit(key)
+    policy._flush_accesses()
+    assert policy._counts.tolist() == [1, 3 if is_evicted else 1]

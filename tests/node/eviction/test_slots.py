@@ -70,3 +70,13 @@ def test_rebasing_timestamps_preserves_zero() -> None:
     times = array("I", [0, 1, 50, 100, 150])
     rebase_timestamps(times, 100)
     assert times.tolist() == [0, 1, 1, 1, 50]
+
+
+def test_compacting_and_filling_a_partly_consumed_queue_lose_nothing():
+    queue = queue_of(array("I", [0, 0, 0]), [(1, 0), (2, 1), (3, 2), (4, 0)])
+    queue.peek()
+    queue.compact()
+    assert queue.live_slots() == [1, 2, 0]
+    queue.at += 1
+    queue.fill(np.array([0, 1, 2]))
+    assert queue.live_slots() == [1, 2, 0]

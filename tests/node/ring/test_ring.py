@@ -5,6 +5,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 import pytest
+from edgecache.node.ring import ring as module
 from edgecache.node.ring.ring import EXTRA_VIRTUAL_NODES_MAX, Ring, virtual_nodes
 from uhashring import HashRing
 
@@ -117,3 +118,11 @@ def test_ring_dominated_by_a_server_is_compacted_without_moving_a_key():
     for key in KEYS[:300]:
         assert list(fleet.holders(key)) == [node["nodename"] for node in reference.range(key.hex(), 2)]
     assert len(fleet._points._points) < 4 * 4 * 40
+
+
+def test_precomputed_points_are_not_hashed_again():
+    module._hash_block.cache_clear()
+    module.precompute_points("newcomer", GIB)
+    misses = module._hash_block.cache_info().misses
+    assert list(Ring({"newcomer": GIB}, 1).walk(b"key")) == ["newcomer"]
+    assert module._hash_block.cache_info().misses == misses
