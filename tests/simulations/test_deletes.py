@@ -18,7 +18,7 @@ from tests.seeds import soaked
 
 from .test_restart import Devices
 
-IMAGE = b"a photograph"
+IMAGE, KEPT = b"a photograph", b"another photograph"
 
 
 def make_payload(value: float, image: bytes = IMAGE) -> payloads.Payload:
@@ -41,6 +41,7 @@ async def test_delete_reaches_partitioned_node() -> None:
     async with Cluster(5, encoder=lambda index: None) as cluster:
         for node in cluster.nodes:
             node.store.put(make_payload(1.0))
+            node.store.put(make_payload(1.0, KEPT))
         partition(cluster, 3, 4)
         await asyncio.sleep(60)
         await cluster.nodes[0].writes.delete([make_payload(1.0).key.digest])
@@ -49,6 +50,7 @@ async def test_delete_reaches_partitioned_node() -> None:
         assert await cluster.wait_until(lambda: not holders(cluster, make_payload(1.0).key)) < 5
         await asyncio.sleep(30)
         assert holders(cluster, make_payload(1.0).key) == []
+        assert len(holders(cluster, make_payload(1.0, KEPT).key)) == 5
 
 
 @in_virtual_time
@@ -83,6 +85,7 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
     async with devices.cluster as cluster:
         for node in cluster.nodes:
             node.store.put(make_payload(1.0))
+            node.store.put(make_payload(1.0, KEPT))
             assert await node.writes.flush()
         await cluster.crash(2)
         await cluster.nodes[0].writes.delete([digest_of(IMAGE)])
@@ -93,6 +96,7 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
             await asyncio.sleep(0.1)
         assert seen == {None}, "deleted features must never be served"
         assert holders(cluster, make_payload(1.0).key) == []
+        assert len(holders(cluster, make_payload(1.0, KEPT).key)) == 3
         await node.writes.put(make_payload(2.0))
         assert await node.writes.flush()
         await cluster.crash(2)

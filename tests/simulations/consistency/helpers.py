@@ -1,6 +1,7 @@
 """Shorthands for tests that write numbered values."""
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import numpy as np
 from edgecache.node.ordering.ordered_write import OrderedWrite
@@ -9,8 +10,10 @@ from edgecache.protocol.keys import EncoderIdentity, SearchableKey
 from edgecache.protocol.listing import Cursor
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload, value_of
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.consistency.numbered import values_in
 
 SERVER = 0
+BYSTANDER = 1_000_000  # The value of the first of the `bystanders`.
 TOKENS = EncoderIdentity.declared("tokens", "1")
 
 
@@ -81,3 +84,33 @@ async def list_all(node, added_since=None):
         names.update(page.unanswered.values())
         cursor = page.cursor
     return numbers, names
+
+
+async def contents(fleet):
+    """Return the numbered values in the bucket, and in the memory, disk tier and raw files of each running device."""
+    found = {"bucket": set().union(*map(values_in, fleet.bucket.objects.values()))}
+    for index in fleet.running_devices():
+        store, directory = fleet.cluster.nodes[index].store, fleet.directories[index, "features"]
+        in_memory = [bytes(store.peek(key).data) for key in store.memory.keys()]  # noqa: SIM118
+        on_disk = [bytes(await store.read_record(key)) for key in store.keys() if store.is_on_disk(key)]  # noqa: SIM118
+        files = [directory.open(name).content for name in directory.names()]
+        for tier, records in {"memory": in_memory, "disk": on_disk, "files": files}.items():
+            found[f"{tier} of n{index}"] = set().union(*map(values_in, records))
+    return found
+
+
+@asynccontextmanager
+async def bystanders(fleet, *keys):
+    """Store `keys` in every tier of every device, and assert afterward that the block has left them there."""
+    numbers = set(range(BYSTANDER, BYSTANDER + len(keys)))
+    nodes = [fleet.cluster.nodes[index] for index in fleet.running_devices()]
+    for number, key in enumerate(keys, BYSTANDER):
+        await nodes[0].encoders.announce(key.encoder)
+        await nodes[0].writes.put(numbered_payload(key, number))
+        for node in nodes:
+            await node.lookup.get(key)
+    await asyncio.sleep(2)
+    yield
+    for place, found in (await contents(fleet)).items():
+        if place != "bucket" or fleet.has_cloud:
+            assert numbers <= found, f"the {place} has lost an entry that was not deleted"

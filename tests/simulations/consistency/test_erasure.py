@@ -12,7 +12,7 @@ from edgecache.simulations.consistency.checker import numbered_key
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import delete, files_with, get, put, put_everywhere
+from .helpers import TOKENS, bystanders, delete, files_with, get, put, put_everywhere
 
 ENCODER = numbered_key(0).encoder
 COUNT = 3 * sweeps.SLICE_KEYS
@@ -39,11 +39,11 @@ async def restart(fleet, monkeypatch, disk_bytes):
 
 @in_virtual_time
 async def test_clear_returns_once_the_entries_are_zeroed():
-    async with (fleet := Fleet(1)).cluster as cluster:
+    async with (fleet := Fleet(1)).cluster as cluster, bystanders(fleet, numbered_key(0, TOKENS)):
         await fill(node := cluster.nodes[0])
-        assert count_on_disk(fleet) == COUNT
+        assert count_on_disk(fleet) == COUNT + 1
         await node.invalidator.clear(ENCODER.name)
-        assert count_on_disk(fleet) == 0
+        assert count_on_disk(fleet) == 1
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])

@@ -6,6 +6,7 @@ import pytest
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
 from edgecache.node.peers.inconclusive import IncompleteDelete
 from edgecache.node.validity.sweeper import Sweeper
+from edgecache.node.writes.cloud_repair import LATE_UPLOADS_S
 from edgecache.protocol import messages
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity
@@ -14,10 +15,11 @@ from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload, value_of
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import files_with
+from .helpers import TOKENS, bystanders, files_with
 
 FIRST, SECOND = EncoderIdentity.declared("model", "1"), EncoderIdentity.declared("model", "2")
 OLD, NEW = EncoderIdentity("model", "local", b"a" * 32), EncoderIdentity("model", "local", b"b" * 32)
+UNRELATED = numbered_key(0, TOKENS)  # The same image, by another encoder.
 
 
 async def store(cluster, encoder, value, *, is_fill=True):
@@ -48,14 +50,14 @@ async def come_back(fleet, absence):
     else:
         await fleet.cluster.restart(2)
     await fleet.cluster.wait_until(fleet.cluster.membership_converged)
-    await asyncio.sleep(10)
+    await asyncio.sleep(LATE_UPLOADS_S + 5)  # The bucket is cleared that much later if a member did not respond.
 
 
 @pytest.mark.parametrize("is_fill", [False, True])
 @pytest.mark.parametrize("absence", ["shutdown", "partition"])
 @in_virtual_time
 async def test_clearing_a_version_frees_every_tier_and_reaches_an_absent_device(absence, is_fill):
-    async with (fleet := Fleet(3, has_cloud=True)).cluster as cluster:
+    async with (fleet := Fleet(3, has_cloud=True)).cluster as cluster, bystanders(fleet, UNRELATED):
         cleared, kept = with_derived(FIRST), with_derived(SECOND)
         for value, encoder in enumerate([*cleared, *kept]):
             await store(cluster, encoder, value, is_fill=is_fill)
@@ -84,7 +86,7 @@ async def test_clearing_a_function_version_covers_its_three_identities():
 
 @in_virtual_time
 async def test_a_suffix_selects_one_fingerprint():
-    async with Fleet(2).cluster as cluster:
+    async with (fleet := Fleet(2, has_cloud=True)).cluster as cluster, bystanders(fleet, UNRELATED):
         await store(cluster, OLD, 1)
         await store(cluster, NEW, 2)
         with pytest.raises(InvalidValue, match=f"no such fingerprint.*{OLD.version_with(8)}"):
@@ -98,7 +100,7 @@ async def test_a_suffix_selects_one_fingerprint():
 @pytest.mark.parametrize("absence", ["shutdown", "partition"])
 @in_virtual_time
 async def test_invalidation_by_fingerprint_reaches_an_absent_device(absence):
-    async with (fleet := Fleet(3)).cluster as cluster:
+    async with (fleet := Fleet(3)).cluster as cluster, bystanders(fleet, UNRELATED):
         await store(cluster, OLD, 1)
         await store(cluster, NEW, 2)
         await go_away(fleet, absence)
