@@ -1,0 +1,110 @@
+"""Saving the write log and trimming the tombstones take several steps, and writes arrive in between."""
+
+import asyncio
+import random
+
+import pytest
+from edgecache.node.ordering import write_log
+from edgecache.node.ordering.retention import Retention
+from edgecache.node.ordering.stamps import make_dot
+from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
+from edgecache.node.ordering.write_log import WriteLog
+from edgecache.node.ordering.write_order import WriteOrder
+from edgecache.node.tiers.disk.executors import InlineExecutor
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .test_write_log import flushed, opened, rows, write
+
+ENCODER = b"e" * 32
+
+
+class SlowThread(InlineExecutor):
+    """Takes a second for each call."""
+
+    running = running_max = 0
+
+    async def write(self, work, *arguments):
+        self.running += 1
+        self.running_max = max(self.running, self.running_max)
+        await asyncio.sleep(1)
+        self.running -= 1
+        return work(*arguments)
+
+
+@pytest.fixture
+def full_log(monkeypatch):
+    """A log whose next save is a compaction, which takes three seconds."""
+    monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 4000)
+    directory, thread, order = MemoryDirectory(), SlowThread(), WriteOrder(random.Random(1), has_cloud=True)
+    log = WriteLog(lambda: directory, thread)
+    log.open(order, Retention())
+    while not log.is_nearly_full:
+        write(order, len(order.tombstones))
+    return order, log, directory, thread
+
+
+def is_saved(order, directory):
+    return rows(opened(directory.after_process_crash())[0].tombstones) == rows(order.tombstones)
+
+
+@pytest.mark.parametrize("at_s", [0.5, 1.5, 2.5])
+@in_virtual_time
+async def test_write_during_any_step_of_a_compaction_survives_a_kill(full_log, at_s):
+    order, log, directory, _ = full_log
+    saving = asyncio.ensure_future(log.save(flushed))
+    await asyncio.sleep(at_s)
+    write(order, 1000)
+    assert await saving
+    assert is_saved(order, directory)
+
+
+@in_virtual_time
+async def test_save_waits_for_an_earlier_one_even_if_its_caller_has_canceled(full_log):
+    order, log, directory, thread = full_log
+    first = asyncio.ensure_future(log.save(flushed))
+    await asyncio.sleep(0.5)
+    first.cancel()
+    write(order, 1000)
+    assert await log.save(flushed)
+    assert thread.running_max == 1
+    assert is_saved(order, directory)
+
+
+@in_virtual_time
+async def test_close_waits_for_a_running_save_and_refuses_later_ones(full_log):
+    order, log, directory, thread = full_log
+    saving = asyncio.ensure_future(log.save(flushed))
+    await asyncio.sleep(0.5)
+    await log.close()
+    assert thread.running == 0
+    assert await saving
+    assert is_saved(order, directory)
+    assert not await log.save(flushed)
+
+
+def trim(order):
+    while order.trimmer.needs_trim:
+        list(order.trimmer.trim())
+
+
+def test_clear_during_the_pruning_for_an_earlier_one_is_pruned_too():
+    order, clear = WriteOrder(random.Random(1)), EVERY_IMAGE + ENCODER
+    order.record([(b"a" * 32 + ENCODER, 10, 1), (b"b" * 32 + ENCODER, 30, 1), (b"c" * 32 + ENCODER, 50, 1)])
+    order.record([(clear, 20, 1)])
+    next(pruning := order.trimmer.trim())
+    order.record([(clear, 40, 1)])
+    list(pruning)
+    trim(order)
+    assert rows(order.tombstones) == {clear: 40, b"c" * 32 + ENCODER: 50}
+
+
+def test_tombstones_that_a_peer_discards_during_a_trim_are_removed_by_the_next():
+    order = WriteOrder(random.Random(1))
+    order.record([(b"a" * 32, 10, 1), (b"b" * 32, 30, 1), (b"c" * 32, 50, 1)])
+    order.progress.discarded.add(make_dot(10, 1))
+    next(trimming := order.trimmer.trim())
+    order.progress.discarded.add(make_dot(30, 1))
+    list(trimming)
+    trim(order)
+    assert rows(order.tombstones) == {b"c" * 32: 50}
