@@ -32,11 +32,15 @@ class SlowThread(InlineExecutor):
         return work(*arguments)
 
 
+def new_order():
+    return WriteOrder(random.Random(1), has_cloud=True, is_in_minority=lambda: False)
+
+
 @pytest.fixture
 def full_log(monkeypatch):
     """A log whose next save is a compaction, which takes three seconds."""
     monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 4000)
-    directory, thread, order = MemoryDirectory(), SlowThread(), WriteOrder(random.Random(1), has_cloud=True)
+    directory, thread, order = MemoryDirectory(), SlowThread(), new_order()
     log = WriteLog(lambda: directory, thread)
     log.open(order, Retention())
     while not log.is_nearly_full:
@@ -83,13 +87,27 @@ async def test_close_waits_for_a_running_save_and_refuses_later_ones(full_log):
     assert not await log.save(flushed)
 
 
+@in_virtual_time
+async def test_log_that_fills_up_while_the_store_is_flushed_is_compacted(full_log):
+    async def flush_while_writing():
+        while log.is_saved:
+            write(order, len(order.tombstones))
+        return True
+
+    order, log, directory, _ = full_log
+    assert await log.save(flushed)
+    order.progress.discarded.add(make_dot(1, 1))  # Only a save of discards flushes the store.
+    assert await log.save(flush_while_writing)
+    assert is_saved(order, directory)
+
+
 def trim(order):
     while order.trimmer.needs_trim:
         list(order.trimmer.trim())
 
 
 def test_clear_during_the_pruning_for_an_earlier_one_is_pruned_too():
-    order, clear = WriteOrder(random.Random(1)), EVERY_IMAGE + ENCODER
+    order, clear = new_order(), EVERY_IMAGE + ENCODER
     order.record([(b"a" * 32 + ENCODER, 10, 1), (b"b" * 32 + ENCODER, 30, 1), (b"c" * 32 + ENCODER, 50, 1)])
     order.record([(clear, 20, 1)])
     next(pruning := order.trimmer.trim())
@@ -100,7 +118,7 @@ def test_clear_during_the_pruning_for_an_earlier_one_is_pruned_too():
 
 
 def test_tombstones_that_a_peer_discards_during_a_trim_are_removed_by_the_next():
-    order = WriteOrder(random.Random(1))
+    order = new_order()
     order.record([(b"a" * 32, 10, 1), (b"b" * 32, 30, 1), (b"c" * 32, 50, 1)])
     order.progress.discarded.add(make_dot(10, 1))
     next(trimming := order.trimmer.trim())
