@@ -66,7 +66,7 @@ class OtherSite:
             bucket.is_down = False
             self._nodes[present].versions.registry.register(OUTDATED)
             await self._nodes[present].invalidator.invalidate(OUTDATED.name, "2")
-            outboxes = [node.order.outbox for device, node in enumerate(self._nodes) if device != absent]
+            outboxes = [self._nodes[device].order.outbox for device in self._fleet.running_devices()]
             await self._fleet.cluster.wait_until(lambda: not any(outboxes), CLEAR_TIMEOUT_S)
             await self._upload(_UPLOADED_KEYS)
             await asyncio.sleep(UNSYNCED_S)
