@@ -135,8 +135,8 @@ def load_index(sequences, accesses=(), saved=None, entries_max=100):
 
 def drain(index):
     victims = []
-    index.on_drop = victims.append
-    while index.evict():
+    index.drop_listeners.append(victims.append)
+    while index.evict(is_kept=lambda key: False):
         pass
     return [int.from_bytes(name[:32], "big") for name in victims]
 
