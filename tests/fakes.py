@@ -88,7 +88,7 @@ class FakeTier:
         self.drop_listeners: list[Callable[[bytes], None]] = []
         self.evictions = 0
         self.backlog = UploadBacklog()
-        self.writer = SimpleNamespace(written_listeners=[], set_fallback_encoders=lambda known: None)
+        self.writer = SimpleNamespace(written_listeners=[], encoder_sources=[])
         self.cancellation_listeners = []
         self.written_bytes = 0
         self.gate = asyncio.Event()

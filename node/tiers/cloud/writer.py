@@ -53,6 +53,8 @@ class CloudWriter:
         """Why the last upload was refused or abandoned. Only a successful upload clears it."""
         self.written_listeners: list[Callable[[CloudChange], None]] = []
         """Called with each change once it is complete."""
+        self.encoder_sources: list[Callable[[], Iterable[EncoderIdentity]]] = []
+        """They supply the encoders for image deletes if the cloud denies permission to list them."""
         self.is_closed = False
         self._backend = backend
         self._queue = queue
@@ -60,17 +62,12 @@ class CloudWriter:
         self._breaker = link.breaker
         self._now = now
         self._rng = rng
-        self._fallback_encoders: Callable[[], Iterable[EncoderIdentity]] = tuple
         self._corrupt: dict[bytes, None] = {}
         self._delete_waiters: dict[CloudChange, asyncio.Future[int]] = {}
         self._idle_writers: deque[asyncio.Future[None]] = deque()
         self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._writers = [asyncio.ensure_future(self._run_writer()) for _ in range(WRITERS)]
-
-    def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
-        """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
-        self._fallback_encoders = known
 
     def mark_corrupt(self, key: bytes) -> None:
         """Make the next fill of `key` replace its object."""
@@ -287,4 +284,5 @@ class CloudWriter:
         try:
             return await self._backend.remove_image(digest)
         except AccessDenied:  # Listing is denied, so fall back to the encoders that this node knows.
-            return await self._backend.remove([digest + encoder.digest for encoder in self._fallback_encoders()])
+            known = [encoder for source in self.encoder_sources for encoder in source()]
+            return await self._backend.remove([digest + encoder.digest for encoder in known])

@@ -458,7 +458,7 @@ async def test_remove_and_wait_returns_deleted_count() -> None:
 @in_virtual_time
 async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
     async with cloud() as (tier, objects):
-        tier.writer.set_fallback_encoders(lambda: [ENCODER, DECLARED])
+        tier.writer.encoder_sources.append(lambda: [ENCODER, DECLARED])
         entry, user_entry = payload(1), payload(1, DECLARED)
         put(tier, entry, user_entry, payload(2))
         await tier.flush()
