@@ -73,7 +73,8 @@ def _bind_all(
 
 def _bind(family: socket.AddressFamily, sockaddr: Any, kind: socket.SocketKind, backlog: int) -> socket.socket:
     """Return a non-blocking socket bound to `sockaddr`, which is listening if it is a TCP socket."""
-    sock = socket.socket(family, kind)
+    # asyncio sets TCP_NODELAY on an accepted socket only if it names its protocol.
+    sock = socket.socket(family, kind, socket.IPPROTO_TCP if kind == socket.SOCK_STREAM else 0)
     try:
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)

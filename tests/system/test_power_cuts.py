@@ -32,8 +32,7 @@ def read(node, digest, query=QUERY):
 def boot(nodes, tmp_path):
     """Provide `boot(*flags)`. It returns a new node, and a function that cuts its power and returns it restarted."""
     data, records = tmp_path / "data", tmp_path / "records"
-    for name in ("features", "writes"):  # A node relies on the file system to keep the directories that it creates.
-        (data / name).mkdir(parents=True)
+    data.mkdir()
     recording = (
         "from tests.power_cuts import SyncRecorder\n"
         f"SyncRecorder({str(data)!r}, {str(records)!r}).install(delay_s=0.02)\n"

@@ -6,6 +6,7 @@ flock to exclude other processes. Every call blocks and may raise `OSError`, so 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -117,6 +118,8 @@ class RealDirectory:
 
     def __init__(self, path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with contextlib.suppress(OSError):  # The parent may be unreadable.
+            system.sync_directory(path.parent)  # Otherwise a power cut could lose a new directory with its files.
         self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | system.O_NOFOLLOW)
         try:
             self._lock = self._open(LOCK_FILE, os.O_RDWR | os.O_CREAT)

@@ -247,6 +247,13 @@ async def test_closed_datagram_socket_is_silent_and_harms_no_sender(endpoints):
     assert ([data for data, _ in received], missed) == ([b"hello"], [])
 
 
+@on("tcp", "tls")
+async def test_small_writes_are_not_delayed(endpoints):
+    """The simulated network has no Nagle algorithm, which can hold a write back for 40 ms."""
+    for end in await endpoints.connect():
+        assert end.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+
+
 @on("tls")
 async def test_dial_to_a_frozen_process_times_out(endpoints):
     with socket.create_server((HOST, 0)) as frozen, pytest.MonkeyPatch.context() as patch:
