@@ -53,7 +53,7 @@ class UploadBacklog:
         self._fresh: deque[tuple[float, WaitingFill]] = deque()
         self._chunks: dict[int, bytearray] = {}
         self._taken: list[WaitingFill] = []
-        self._taken_fresh: list[WaitingFill] = []
+        self._taken_fresh: list[tuple[float, WaitingFill]] = []
         self._changed: set[int] = set()
         self._next_number = _TAKEN + 1
 
@@ -77,17 +77,20 @@ class UploadBacklog:
         return self.trim()
 
     def age(self, now: float) -> None:
-        """Move the fills that have waited for `FRESH_S` to the backlog."""
+        """Move the fills that have waited for `FRESH_S` to the backlog, including those whose upload hangs."""
         while self._fresh and now - self._fresh[0][0] >= FRESH_S:
             self._append(self._fresh.popleft()[1])
+        while self._taken_fresh and now - self._taken_fresh[0][0] >= FRESH_S:
+            self._taken.append(self._taken_fresh.pop(0)[1])
+            self._changed.add(_TAKEN)
 
     def take_fresh(self, now: float) -> WaitingFill | None:
         """Return a fill that has waited for less than `FRESH_S`, or None. Pass it to `finish` or `put_back`."""
         self.age(now)
         if not self._fresh:
             return None
-        _, fill = self._fresh.popleft()
-        self._taken_fresh.append(fill)
+        added_at, fill = self._fresh.popleft()
+        self._taken_fresh.append((added_at, fill))
         return fill
 
     def take_oldest(self) -> WaitingFill | None:
@@ -144,11 +147,12 @@ class UploadBacklog:
         return before - self.images
 
     def _release(self, fill: WaitingFill) -> None:
-        if fill in self._taken_fresh:
-            self._taken_fresh.remove(fill)
-        else:
-            self._taken.remove(fill)
-            self._changed.add(_TAKEN)
+        for position, (_, fresh) in enumerate(self._taken_fresh):
+            if fresh == fill:
+                del self._taken_fresh[position]
+                return
+        self._taken.remove(fill)
+        self._changed.add(_TAKEN)
 
     def _append(self, fill: WaitingFill) -> None:
         number = self._next_number - 1

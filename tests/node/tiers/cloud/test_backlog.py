@@ -70,3 +70,15 @@ async def test_chunk_that_cannot_be_saved_is_saved_later(tmp_path):
 
 def test_limit_grows_with_memory_between_a_chunk_and_the_maximum():
     assert [keys_max_for(size << 20) for size in (0, 64, 4096)] == [CHUNK_KEYS, 57_456, KEYS_MAX]
+
+
+def test_first_upload_that_hangs_is_saved_like_any_other():
+    backlog = UploadBacklog()
+    backlog.add(fill(1), 0)
+    taken = backlog.take_fresh(1)
+    backlog.age(FRESH_S)
+    restored = UploadBacklog()
+    restored.restore(backlog.collect_changes())
+    assert drain(restored) == [1]
+    backlog.finish(taken)
+    assert backlog.collect_changes() == {0: b""}
