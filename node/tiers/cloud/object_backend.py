@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ....common.objectstore import names
@@ -199,18 +200,22 @@ class ObjectBackend:
         self._described.discard(encoder)
         deleted = 0
         for kind in (names.FEATURES, names.FEATURES_2, names.PACKS, names.REMOVED):
-            batch: list[str] = []
-            async for name, _, _ in self._objects.list(names.encoder_prefix(kind, encoder)):
-                batch.append(name)
-                if len(batch) == _DELETE_BATCH_SIZE:
-                    await self._objects.delete(batch)
-                    deleted, batch = deleted + len(batch), []
-            if batch:
-                await self._objects.delete(batch)
-                deleted += len(batch)
+            deleted += await self._delete_all(names.encoder_prefix(kind, encoder))
         if await self._objects.size(descriptor := names.descriptor_name(encoder)) is not None:
             await self._objects.delete([descriptor])
         return deleted
+
+    async def _delete_all(self, prefix: str) -> int:
+        deleted = 0
+        batch: list[str] = []
+        async for name, _, _ in self._objects.list(prefix):
+            batch.append(name)
+            if len(batch) == _DELETE_BATCH_SIZE:
+                await self._objects.delete(batch)
+                deleted, batch = deleted + len(batch), []
+        if batch:
+            await self._objects.delete(batch)
+        return deleted + len(batch)
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete an encoder digest's objects whose versions satisfy `is_obsolete`, and return their number.
@@ -231,6 +236,8 @@ class ObjectBackend:
             async for name, _, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
                 await self._erase([name])
                 deleted += 1
+            with suppress(AccessDenied):  # Tombstones that remain only hide entries of a rebuilt library.
+                await self._delete_all(names.encoder_prefix(names.REMOVED, encoder))
             self.packs.drop_encoder(encoder)
         return deleted
 

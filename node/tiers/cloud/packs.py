@@ -165,6 +165,7 @@ class PackCatalog:
     async def _read_indexes(self, encoder: bytes) -> None:
         """List an encoder's tombstones and packs, and download the indexes of new packs."""
         old = self._by_encoder.get(encoder)
+        removed_before = set() if old is None else set(old.removed)
         packs = _EncoderPacks(self._now())
         new: list[tuple[str, int]] = []
         try:
@@ -182,8 +183,8 @@ class PackCatalog:
             self._by_encoder[encoder] = _EncoderPacks(self._now(), are_listed=False)
             return
         if old is not None:
-            if len(old.removed) <= REMOVED_MAX or packs.indexes:  # Replacing the packs ends an overflow.
-                packs.removed.update(islice(old.removed - packs.removed, REMOVED_MAX + 1 - len(packs.removed)))
+            unlisted = old.removed - removed_before - packs.removed  # This node wrote them during the listing.
+            packs.removed.update(islice(unlisted, REMOVED_MAX + 1 - len(packs.removed)))
             packs.unusable = old.unusable
         self._by_encoder[encoder] = packs
         packs.is_partial = bool(new or packs.indexes)

@@ -200,3 +200,16 @@ async def test_lookup_waits_for_an_index_that_another_lookup_is_loading():
         await asyncio.sleep(0.25)  # Both listings are done.
         assert await tier.has(payload(2).key.packed)
         assert await first
+
+
+@in_virtual_time
+async def test_rebuilt_library_has_the_entries_that_were_deleted_from_a_cleared_one():
+    async with cloud() as (tier, objects):
+        other, entry = ObjectBackend(objects, asyncio.get_running_loop().time), payload(1)
+        await packed(objects, entry, payload(2))
+        await tier.remove_and_wait([entry.key.packed], 10)
+        assert await other.get(entry.key.packed) is None
+        await tier.purge(ENCODER.digest, lambda entry_version: True)
+        await packed(objects, entry, payload(2))
+        await asyncio.sleep(REFRESH_S + 1)
+        assert [await site.get(entry.key.packed) for site in (tier, other)] == [entry.data] * 2
