@@ -252,8 +252,10 @@ class CloudRepair:
             recent = (each.name for each in self._written.values() if each.at > recent_since)
             order.outbox.add((key, stamp) for key in recent if key[DIGEST_BYTES:] in encoders)
         elif (written := self._written.get(name[:DIGEST_BYTES])) is not None and written.at > recent_since:
-            # Without a tombstone, the entry was distrusted, and its upload may have replaced a newer value.
             is_own_upload = written.name == name and len(name) > DIGEST_BYTES
+            if is_own_upload and written.stamp == order.stamp_of_packed(name):
+                return  # No write has followed, so a newer object is another site's.
+            # Without a tombstone, the entry was distrusted, and its upload may have replaced a newer value.
             order.outbox.add(order.tombstones.rows_under(name) or ([(name, written.stamp)] if is_own_upload else []))
 
     # Work that one member does for the whole cluster

@@ -203,3 +203,18 @@ async def test_fill_of_an_invalidated_version_is_neither_uploaded_nor_missed():
         await asyncio.sleep(120)
         counters = node.store.cloud.counters()
         assert (uploaded(fleet), counters["uploads_missed"], counters["queued"]) == ([], 0, 0)
+
+
+@in_virtual_time
+async def test_expiry_of_a_recent_upload_does_not_repeat_an_earlier_delete():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        node = cluster.nodes[0]
+        await delete(node, 1)
+        await fill(node, 1)
+        await asyncio.sleep(5)
+        assert uploaded(fleet) == [1]
+        fleet.bucket.objects.clear()
+        upload_from_another_site(fleet, 1, 11, stamp=2**60)
+        node.store.remove(numbered_key(1).packed, "expired")
+        await asyncio.sleep(60)
+        assert uploaded(fleet) == [11]
