@@ -197,6 +197,7 @@ def _replace(path: Path, lines: list[str]) -> None:
     except OSError:
         Path(temporary).unlink(missing_ok=True)
         raise
+    system.sync_directory(path.parent)  # Otherwise a power failure can undo the rename.
 
 
 def _write(descriptor: int, content: bytes) -> None:
