@@ -27,7 +27,7 @@ from . import top as client_top
 from .absent_members import warn_of_absent_members
 from .formatting import NO_NODE, NOT_FOUND, SUCCESS, format_checks, format_encoder_table, format_peers, format_status
 from .keyboard import capture_keys
-from .other_sites import LOCAL_COPIES, explain_invalidation, has_cloud
+from .other_sites import LOCAL_COPIES, explain_invalidation, explain_pending_deletes, has_cloud
 from .remedies import reword
 from .terminal import say
 
@@ -65,7 +65,7 @@ async def clear(cache: Client, arguments: argparse.Namespace) -> int:
     name, version = arguments.encoder, arguments.version
     check_names(name, version)
     label = name if version is None else f"{name}@{version}"
-    if await has_cloud(cache):
+    if is_in_cloud := await has_cloud(cache):
         say(f"Clearing the cloud affects every site. {LOCAL_COPIES}", sys.stderr)
     if not arguments.yes and not _confirm(f"Delete all features of {label} from every device and the cloud?"):
         echo("Nothing was deleted.", file=sys.stderr)
@@ -74,6 +74,8 @@ async def clear(cache: Client, arguments: argparse.Namespace) -> int:
     fields = {"encoder": name, "forgotten": dropped} | ({} if version is None else {"version": version})
     done = f"Cleared {label}. Copies deleted: {dropped}. Devices that are off will delete theirs when they return."
     _print_result(arguments, fields, done)
+    if is_in_cloud:
+        await explain_pending_deletes(cache)
     return SUCCESS
 
 

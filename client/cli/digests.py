@@ -31,7 +31,7 @@ from .digest_lists import find_digests, parse_digest_list
 from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, features_to_dict, format_features
 from .inputs import hash_file, read_standard_input
 from .other_models import OtherModels, describe_other_models
-from .other_sites import LOCAL_COPIES, has_cloud
+from .other_sites import LOCAL_COPIES, explain_pending_deletes, has_cloud
 from .outputs import STANDARD_OUTPUT, open_safetensors, write_npy, write_safetensors
 from .reporter import Reporter
 from .short_digests import NO_MATCH, describe_refused_delete, describe_unusable, expand_short_digests, is_short_digest
@@ -145,6 +145,7 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
     warn_of_absent_members(cluster)
     if reporter.done and await has_cloud(cache):
         say(LOCAL_COPIES, sys.stderr)
+        await explain_pending_deletes(cache)
     modules = sorted({name for name, _ in encoders if name.startswith(MODULE_PREFIX)})
     if modules and arguments.encoder in (None, *modules):
         note = f"Cached torch modules see only tensors, so rm cannot reach the results of {', '.join(modules)}."

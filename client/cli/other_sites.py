@@ -26,6 +26,14 @@ async def has_cloud(cache: Client) -> bool:
     return False
 
 
+async def explain_pending_deletes(cache: Client) -> None:
+    """Say so if the cloud has not confirmed all of the node's deletes, which go on in the background."""
+    with suppress(EdgeCacheError):
+        if (await cache.stats()).get("cloud_pending"):
+            note = "The cloud is not up to date yet. It is once `edgecache status` on this node shows 0 waiting."
+            say(note, sys.stderr)
+
+
 def explain_invalidation(name: str, version: str, known: Iterable[str]) -> None:
     """Print how to delete the outdated versions from the cloud. `known` has the cluster's NAME@VERSION strings."""
     current = without_fingerprint(version)

@@ -80,6 +80,7 @@ def test_delete_reaches_the_cloud(nodes: Nodes, bucket: Path) -> None:
     later = start(nodes, bucket)
     result = edgecache("rm", digest, url=later.url)  # No device stores the entry.
     assert (result.returncode, "keep their local copies" in result.stderr) == (0, True)
+    assert "not up to date" not in result.stderr
     assert [path.name for path in objects(bucket)] == [retained]
     assert edgecache("rm", digest, url=later.url).returncode == 1
     assert later.get(f"/v1/features/{digest}").status == 404
@@ -138,6 +139,17 @@ def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucke
     disk.rename(bucket)
     until(lambda: len(objects(bucket)) == 5, "the uploads of both processes after recovery")
     until(lambda: restarted.get("/readyz").json()["parts"]["cloud"] == "ok", "ok again")
+
+
+def test_deletes_say_that_they_have_not_reached_the_cloud(nodes: Nodes, bucket: Path) -> None:
+    node = start(nodes, bucket)
+    digest = encoded(node, photo(1))
+    until(lambda: len(objects(bucket)) == 1, "uploaded")
+    bucket.rename(bucket.with_name("disk"))
+    bucket.mkdir()  # an empty mount point
+    assert "The cloud is not up to date yet" in edgecache("rm", digest, url=node.url).stderr
+    name = node.get("/v1/cluster").json()["node"]["encoder"].partition("@")[0]
+    assert "The cloud is not up to date yet" in edgecache("clear", "--encoder", name, "--yes", url=node.url).stderr
 
 
 def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> None:
