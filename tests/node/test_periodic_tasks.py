@@ -5,6 +5,7 @@ import contextlib
 
 from edgecache.common import resources
 from edgecache.common.discovery.address_book import AddressBook
+from edgecache.common.discovery.candidates import PeerCandidate
 from edgecache.common.network.peer_connection import dial
 from edgecache.compat import aio
 from edgecache.node.api.binary import inbound
@@ -22,7 +23,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from tests.cluster import LocalCluster
 from tests.node.monitoring.test_meter import MINE, entry
 from tests.node.tiers.disk.test_disk_store import start_store
-from tests.simulations.consistency.helpers import delete
+from tests.simulations.consistency.helpers import delete, put, values
 
 
 @in_virtual_time
@@ -133,3 +134,19 @@ async def test_key_whose_put_was_evicted_everywhere_is_cached_again_once_the_key
         await asyncio.sleep(SETTLING_S + 5)
         await node.lookup.get(key, b"image")
         assert await node.lookup.get(key) is not None
+
+
+@in_virtual_time
+async def test_entry_that_another_cluster_replaced_long_ago_is_dropped_after_the_two_meet():
+    async with Fleet(2, standalone=True, tombstones_max=16).cluster as cluster:
+        early, late = cluster.nodes
+        await put(early, 1, 1)
+        await put(early, 2, 2)
+        await asyncio.sleep(5)
+        await put(late, 1, 11)
+        for number in range(100, 140):
+            await put(late, number, number)
+        await asyncio.sleep(10)
+        early.roster.add_candidate(PeerCandidate("", "", "", late.peer_address), is_seed=True)
+        await asyncio.sleep(10)
+        assert (await values(cluster, 1), await values(cluster, 2)) == ({11}, {2})

@@ -157,3 +157,8 @@ def test_local_change_behind_a_gateway_is_no_move():
 
 def test_node_without_a_network_displays_its_listening_hosts():
     assert wildcard_advertiser(local_addresses()).display_addresses().http == ("0.0.0.0", 7440)
+
+
+def test_hello_is_reused_until_the_address_changes():
+    advertiser = wildcard_advertiser(local_addresses("10.0.0.2"))
+    assert advertiser.hello() is advertiser.hello()

@@ -309,3 +309,35 @@ async def test_each_new_reason_for_an_unreachable_seed_is_logged(caplog):
     await asyncio.sleep(10)
     assert [message.split(": ")[1] for message in caplog.messages] == ["No route", "bad name", "TimeoutError"]
     await harness.close()
+
+
+@pytest.mark.parametrize(
+    ("node", "is_seed", "expected"), [("me", True, ["all", "c"]), ("me", False, ["all"]), ("b", True, ["all"])]
+)
+@in_virtual_time
+async def test_other_addresses_of_a_name_are_dialed_only_for_a_seed_that_led_to_this_node(node, is_seed, expected):
+    async def getaddrinfo(host, port, **_):
+        return [(0, 0, 0, "", (address, port)) for address in ("all", "c")]
+
+    harness = BootstrapHarness()
+    asyncio.get_running_loop().getaddrinfo = getaddrinfo
+    await harness.pool.serve(node, host="all")
+    await harness.pool.connections.dial(("all", 7441))
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("", host="all", boot=""), is_seed=is_seed)
+    await asyncio.sleep(0.15)
+    assert [host for _, host in dials] == expected
+    await harness.close()
+
+
+@in_virtual_time
+async def test_evicted_dial_does_not_remove_its_successor_at_the_same_address(monkeypatch):
+    monkeypatch.setattr(module, "TARGETS_MAX", 1)
+    harness = BootstrapHarness()
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(1)
+    for node in "cb":
+        harness.bootstrapper.add_candidate(make_candidate(node))
+    await asyncio.sleep(1)
+    assert list(harness.bootstrapper._targets) == [("b", 7441)]
+    await harness.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 from edgecache.common.network.peer_connection import PeerConnection
@@ -176,7 +177,7 @@ async def test_connections_from_removed_local_address_are_aborted() -> None:
     await harness.serve("b")
     await harness.connections.connect("b", 1.0)
     harness.connections.retain_local_hosts({"me", "another"})
-    await asyncio.sleep(0)
+    await asyncio.sleep(0.01)
     assert harness.connections.open_count == 1
     harness.network.change_address("me", "me-anew")
     harness.connections.retain_local_hosts({"me-anew"})
@@ -331,7 +332,7 @@ async def test_connect_at_a_members_address_shares_its_dial():
 async def test_nothing_is_dialed_without_time_or_an_address_or_after_closing():
     async with serving("b") as (harness, pool):
         assert await pool.connect("b", 0.0) is await pool.connect("unknown", 1.0) is None
-        assert pool._unhealthy_until == {}
+        assert (pool._unhealthy_until, pool._pending_dials) == ({}, {})
         await pool.close()
         assert await pool.connect("b", 1.0) is None
         await asyncio.sleep(1)
@@ -473,3 +474,48 @@ async def test_broadcast_waits_briefly_for_a_stalled_member_and_still_reaches_it
         harness.network.thaw("b")
         await asyncio.sleep(1)
         assert harness.requested == ["b"]
+
+
+@in_virtual_time
+async def test_slow_member_that_refuses_pings_is_pinged_once_per_interval():
+    async def refuse(message, timeout_s):
+        pinged_at.append(now() - began)
+        await asyncio.sleep(0.25)
+
+    async with serving("b", "b") as (_, pool):
+        connection, pinged_at, began = pool.get("b"), [], now()
+        connection.request, connection.is_slow = refuse, True
+        connection.changed.set()
+        await asyncio.sleep(2.5)
+        assert pinged_at == pytest.approx([0, 1, 2])
+
+
+@in_virtual_time
+async def test_unexpected_response_to_a_ping_has_no_digest():
+    async def respond(message, timeout_s):
+        return SimpleNamespace(response=messages.Missing())
+
+    async with serving("b", "b") as (_, pool):
+        pool.get("b").request = respond
+        assert await pool.ping("b", 1.0) == b""
+
+
+@in_virtual_time
+async def test_closing_also_ends_a_connection_that_has_just_opened():
+    async with serving("b") as (_, pool):
+        assert pool.get("b") is None
+        assert await prune(pool) == ""
+        connection, _ = await pool.dial(("b", 7441))
+        await pool.close()
+        assert not connection.protocol.is_open
+
+
+@in_virtual_time
+async def test_pruning_stops_at_the_first_recently_used_connection(monkeypatch):
+    monkeypatch.setattr(module, "LINKS_MAX", 2)
+    await asyncio.sleep(CONNECTION_IDLE_S)
+    async with serving("bc", "b") as (_, pool):
+        await prune(pool)
+        await pool.connect("c", 1.0)
+        pool._is_current = pytest.fail
+        assert await prune(pool) == "bc"

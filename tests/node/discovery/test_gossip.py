@@ -363,3 +363,27 @@ def test_most_recent_push_pulls_are_remembered(monkeypatch):
         gossip.record_push_pull(node, b"else")
     gossip.try_start_push_pull(0.0, "b", b"else")
     assert [node for node in "bcd" if gossip.try_start_push_pull(10.0, node, b"else")] == ["c"]
+
+
+def test_accusation_counts_against_the_size_of_its_datagram():
+    harness, suspect = GossipHarness("a", "s" * 64), "s" * 64
+    harness.membership.handle_suspect(0.0, Suspected(suspect, 0, "a"))
+    for number in range(200):
+        harness.rumors.add(str(number), datagrams.encode_rumor(Gone(str(number), 0, True)))
+    rumors = harness.gossip.take_piggyback(GossipMessage(), suspect)
+    assert 0 <= datagrams.rumor_budget_bytes(GossipMessage(), None) - sum(map(len, rumors)) < 20
+
+
+def test_state_never_exceeds_a_message_and_is_cut_only_if_it_must_be(monkeypatch):
+    harness = GossipHarness("a", *(f"n{number:02}" for number in range(19)))
+    whole_bytes = len(messages.encode(harness.gossip.local_state()))
+    for limit in range(whole_bytes - 70, whole_bytes + 1):
+        monkeypatch.setattr(module, "HEAD_BYTES_MAX", limit)
+        state = harness.gossip.local_state()
+        assert len(messages.encode(state)) <= limit
+        assert (len(state.members) == 20) == (limit == whole_bytes)
+
+
+def test_digest_is_computed_again_only_after_a_change():
+    gossip = GossipHarness("a").gossip
+    assert gossip.digest() is gossip.digest()

@@ -650,3 +650,28 @@ def test_member_that_was_reaped_early_does_not_disturb_the_timer(monkeypatch):
     membership.handle_alive(3.0, alive("d"))
     assert membership.tick(1.0 + REAP_AFTER_S) == []
     assert [member.id for member in membership.all()] == ["b", "d"]
+
+
+def test_earliest_suspicion_sets_the_deadline():
+    membership = membership_with("b", "c")
+    for now, node in (1.0, "b"), (2.0, "c"):
+        membership.handle_suspect(now, Suspected(node, 0, "a"))
+    assert membership.deadline() == 1.0 + SUSPICION_MAX_S
+
+
+def test_rumor_without_a_port_adds_no_member():
+    assert membership_with().handle_alive(0.0, replace(alive(), peer_port=0)) == []
+
+
+def test_address_in_use_is_never_its_own_alternate():
+    membership = membership_with("b")
+    member = get_member(membership)
+    assert not membership.add_alternate_address(member, PEER)
+    membership.handle_handshake(1.0, hello(boot="2"), PEER, ELSEWHERE)
+    assert (member.alternate_addresses, member.http) == ([], ELSEWHERE)
+
+
+def test_node_without_capabilities_accepts_every_release():
+    membership = Membership("a", "1", RumorQueue())
+    membership.announce(replace(hello("a"), capabilities=None))
+    assert membership.is_compatible(0)

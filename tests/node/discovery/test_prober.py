@@ -527,3 +527,21 @@ def test_one_refutation_degrades_health_once():
     harness.membership.refutations += 1
     harness.run(10.0)
     assert harness.prober.health == 1
+
+
+@pytest.mark.parametrize(("reconnect_at", "expected"), [(0.25, 0.25), (0.75, 0.5)])
+def test_node_with_a_dead_member_wakes_for_the_earlier_of_its_two_timers(reconnect_at, expected):
+    harness = ProberHarness("b")
+    harness.membership.handle_dead(0.0, Gone("b", 0, False))
+    harness.prober._reconnect_at, harness.prober._next_probe_at = reconnect_at, 0.5
+    assert harness.prober.deadline() == expected
+
+
+def test_member_that_is_reaped_before_its_turn_is_skipped():
+    harness = ProberHarness("b", "c")
+    harness.run(PROBE_INTERVAL_S)
+    ((_, probed),) = harness.sent_probes(Probe)
+    harness.membership.handle_leave(1.0, "c" if probed == "b" else "b", "1")
+    harness.membership.tick(1e6)
+    harness.run(PROBE_INTERVAL_S)
+    assert [node for _, node in harness.sent_probes(Probe)] == [probed] * 2

@@ -1,6 +1,7 @@
 """When the delegator asks for offers, sends an image, hedges and gives up, against scripted members."""
 
 import asyncio
+import gc
 from types import SimpleNamespace
 
 import pytest
@@ -85,6 +86,7 @@ class Fleet:
         return self.workers[node].offer if delay_s < timeout_s else None
 
     async def encode(self, node, request, image, on_uploaded):
+        assert (node == self.me) == (request is None)
         worker = self.workers[node]
         self.sent.append((node, self.elapsed_s))
         self.running += 1
@@ -128,6 +130,7 @@ def at(**times_s):
         ({"a": Worker(1.0, offer_delay_s=0.3), "me": Worker(9.0)}, at(me=0.01)),
         ({"a": Worker(1.0, offer_delay_s=0.3), "me": Worker(9.0, wait_s=9.0)}, at(a=0.3)),
         ({"a": Worker(1.0, offer_delay_s=2.0), "me": Worker(9.0, wait_s=9.0)}, at(me=OFFER_WAIT_MAX_S)),
+        ({"a": Worker(1.0, offer_delay_s=0.01), "b": Worker(0.5, offer_delay_s=0.03), "c": Worker(2.0)}, at(b=0.03)),
         ({"a": Worker(1.0, free_bytes=9), "b": Worker(2.0, free_bytes=10)}, at(b=0)),
     ],
 )
@@ -264,13 +267,6 @@ async def test_member_that_was_late_with_a_bulk_image_is_avoided_for_a_while(is_
         await asyncio.sleep(LATE_PAUSE_S)
 
 
-@in_virtual_time
-async def test_free_encoder_takes_waiting_bulk_images_before_it_takes_any_back():
-    fleet = Fleet(me=Worker(1.0, 0.1, lanes=4), a=Worker(0.1, 2.0))
-    found = await fleet.run_job(200)
-    assert "a" in [each.node for each in found[:2]]
-
-
 # Failures
 
 
@@ -345,7 +341,7 @@ async def test_image_waits_for_a_full_member_that_would_take_its_kind(is_bulk, a
 @pytest.mark.parametrize(("offered_s", "expected"), [(0.1, at(a=0, me=0.1)), (None, at(a=0, me=0))])
 @in_virtual_time
 async def test_image_that_a_member_rejects_is_encoded_here_once(offered_s, expected):
-    fleet = Fleet(me=Worker(3.0), a=Worker(offered_s, 0.1, outcomes=[UndecodableImage("no decoder")]))
+    fleet = Fleet(me=Worker(3.0), a=Worker(offered_s, 0.1, outcomes=[UndecodableImage("no decoder")]), b=Worker(0.5))
     assert ((await fleet.request()).node, fleet.sent) == ("me", expected)
 
 
@@ -389,3 +385,69 @@ async def test_full_backlog_refuses_only_bulk_images(monkeypatch):
     await fleet.request()
     assert fleet.sent[2:3] == at(a=0.02)
     await asyncio.gather(job, more)
+
+
+@in_virtual_time
+async def test_slower_worker_gets_bulk_images_while_the_fastest_has_no_room():
+    fleet = Fleet(a=Worker(0.1, offer_delay_s=0.001), b=Worker(0.45, offer_delay_s=0.001))
+    await fleet.run_job(12)
+    assert [node for node, time_s in fleet.sent if time_s < 0.05] == ["a", "a", "b", "b"]
+
+
+@in_virtual_time
+async def test_failure_of_an_abandoned_attempt_is_not_logged():
+    async def fail_when_canceled(state, ticket):
+        try:
+            await asyncio.sleep(HANGS_S)
+        finally:
+            raise EncoderUnavailable("stopped")
+
+    logged, fleet = [], Fleet(me=Worker(3.0), a=Worker(None, 0.1))
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: logged.append(context))
+    fleet._encode_here = fail_when_canceled
+    await fleet.request()
+    await asyncio.sleep(1)
+    gc.collect(0)
+    assert logged == []
+
+
+@pytest.mark.parametrize(
+    ("is_bulk", "has_backlog", "is_taken_back"), [(True, True, False), (True, False, True), (False, True, True)]
+)
+@in_virtual_time
+async def test_waiting_bulk_images_go_before_taking_back_a_bulk_image(is_bulk, has_backlog, is_taken_back):
+    fleet = Fleet(me=Worker(1.0), a=Worker(0.1, 2.0))
+    request = asyncio.ensure_future(fleet.request(is_bulk=is_bulk))
+    await asyncio.sleep(0.01)
+    if has_backlog:
+        fleet.delegator._backlogs[KEY.encoder.digest] = delegation._Backlog(1)
+    assert (await request).node == ("me" if is_taken_back else "a")
+
+
+@in_virtual_time
+async def test_member_that_missed_a_poll_is_asked_again_and_used_as_soon_as_it_offers():
+    fleet = Fleet(a=Worker(0.1, offer_delay_s=HANGS_S), b=Worker(1.0, offer_delay_s=3 * SILENCE_MAX_S))
+    asyncio.get_running_loop().call_later(1, setattr, fleet.workers["b"], "offer_delay_s", 0.25)
+    await fleet.request()
+    assert fleet.sent == [("b", pytest.approx(SILENCE_MAX_S + 0.3, abs=0.06))]
+    await fleet.delegator.close()
+
+
+@in_virtual_time
+async def test_wait_for_offers_lasts_as_long_as_the_newest_request_deserves():
+    fleet = Fleet(a=Worker(1.0, offer_delay_s=HANGS_S), me=Worker(9.0, wait_s=9.0))
+    fleet.delegator.prefetch_offers(Load(KEY.encoder.digest, 10), fleet.workers["me"])
+    await asyncio.sleep(1)
+    fleet.workers["b"] = Worker(1.0, offer_delay_s=0.3)
+    await fleet.request()
+    assert fleet.sent == at(b=1.3)
+    await fleet.delegator.close()
+
+
+@in_virtual_time
+async def test_image_that_is_on_time_is_checked_only_a_few_times():
+    fleet, checks = Fleet(a=Worker(2.0, 2.5)), []
+    hedge = fleet.delegator._hedge_if_late
+    fleet.delegator._hedge_if_late = lambda job: checks.append(fleet.elapsed_s) or hedge(job)
+    await fleet.request()
+    assert checks[:7] == pytest.approx([0, 0.5, 1, 1.5, 2, 2.1, 2.2], abs=0.01)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from edgecache.node.lookup.encoder_queue import INTERACTIVE, ROUND_SAMPLES_TTL_S
+from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .test_encoder_queue import Device
@@ -88,3 +89,70 @@ async def test_timeout_of_the_encoder_itself_is_no_refusal():
     with pytest.raises(TimeoutError):
         await device.queue.encode(b"X", INTERACTIVE)
     assert device.refusals == []
+
+
+@in_virtual_time
+async def test_encoder_that_is_never_idle_offers_its_round_time():
+    device = Device()
+    images = device.send("XX")
+    await asyncio.sleep(1.5)
+    await asyncio.gather(*images, *device.send("X"))
+    assert device.queue.make_offer("a", 1).encode_s == 0.75
+
+
+@in_virtual_time
+async def test_speed_is_the_median_of_recent_images_and_ignores_texts():
+    device = await warm_up(times_s=iter([1.0, 1.0, 1.0, 5.0, *[0.01] * 5]))
+    for image in b"X", *[wrap_text("a cat")] * 5:
+        await device.queue.encode(image, INTERACTIVE)
+    assert device.queue.make_offer("a", 1).round_s == 1
+
+
+@in_virtual_time
+async def test_canceled_encode_that_is_still_running_counts_as_an_image_ahead(monkeypatch):
+    device = await warm_up(times_s=iter([1.0] * 3 + [2.0] * 3))
+    monkeypatch.setattr(type(device.encoder), "is_finishing", True)
+    assert device.queue.depth == 1
+    for _ in range(3):
+        await device.queue.encode(b"X", INTERACTIVE)
+    assert device.queue.make_offer("a", 1).round_s == 1
+
+
+@pytest.mark.parametrize(("canceled", "order"), [(1, "abcb"), (4, "abbb")])
+@in_virtual_time
+async def test_canceled_bulk_image_leaves_the_others_in_their_order(canceled, order):
+    device = Device()
+    images = device.send("abbbc")
+    await asyncio.sleep(0.5)
+    images.pop(canceled).cancel()
+    await asyncio.gather(*images)
+    assert (device.order, device.queue.depth) == (order, 0)
+
+
+@in_virtual_time
+async def test_interactive_images_from_before_a_job_do_not_count_as_overtaking_it():
+    device = Device()
+    await asyncio.gather(*device.send("X" * 4))
+    await asyncio.gather(*device.send("XaY"))
+    assert device.order == "XXXXXYa"
+
+
+@in_virtual_time
+async def test_next_image_starts_before_the_caller_gets_its_features():
+    device = Device()
+    started, encode = [], device.encoder.encode
+    device.encoder.encode = lambda image: started.append(image) or encode(image)
+    waiting = device.send("a")
+    await device.queue.encode(b"X", INTERACTIVE)
+    await asyncio.sleep(0)  # The shielded turn takes one more iteration of the event loop.
+    assert started == [b"X", b"a"]
+    await asyncio.gather(*waiting)
+
+
+@in_virtual_time
+async def test_sender_counts_until_its_last_image_has_left():
+    device = Device()
+    images = device.send("XXX")
+    await asyncio.sleep(1.5)
+    assert device.queue.depth == 2
+    await asyncio.gather(*images)

@@ -154,3 +154,7 @@ def test_unchanged_membership_is_not_read_again(monkeypatch):
     harness = three_node_harness()
     monkeypatch.setattr(harness.membership, "in_ring", None)
     assert harness.rings.ring().nodes == ("a", "b", "me")
+
+
+def test_nothing_is_due_after_a_rebalance():
+    assert three_node_harness().settle() is None

@@ -2,11 +2,14 @@
 
 import asyncio
 from hashlib import sha256
+from unittest.mock import AsyncMock
 
 import pytest
 from edgecache.node.api.binary import delegated as module
-from edgecache.protocol.keys import FeatureKey
+from edgecache.node.lookup.results import Requester
+from edgecache.protocol.keys import FeatureKey, QueryKey, SearchableKey, TextKey
 from edgecache.protocol.messages import Encode, NotEncoded
+from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from benchmarks.shared_jobs_simulated import start_fleet
@@ -52,3 +55,32 @@ async def test_bulk_images_leave_room_for_interactive_ones(monkeypatch):
 async def test_node_that_declines_bulk_images_refuses_them_from_any_sender():
     async with start_fleet(1, accepts_bulk=False) as cluster:
         assert (await offer_images(cluster, "bi"))[0] == [0]
+
+
+@pytest.mark.parametrize(
+    ("image", "is_hidden", "flags", "key_type", "requester"),
+    [
+        (b"image", False, {}, SearchableKey, Requester.MEMBER),
+        (b"image", False, {"is_query": True, "is_leased": True}, QueryKey, Requester.LESSEE),
+        (b"image", True, {}, FeatureKey, Requester.MEMBER),
+        (wrap_text("a cat"), False, {}, TextKey, Requester.MEMBER),
+    ],
+)
+@in_virtual_time
+async def test_delegated_image_keeps_its_kind_and_its_senders_lease(image, is_hidden, flags, key_type, requester):
+    async with start_fleet(1) as cluster:
+        node, digest = cluster.nodes[0], sha256(image).digest()
+        node.lookup.find = AsyncMock()
+        key = FeatureKey(bytes(32) if is_hidden else digest, cluster.key(b"").encoder)
+        await node.responder.delegated.encode("sender", Encode(key.packed, digest, 1000, **flags), memoryview(image))
+        call = node.lookup.find.call_args
+        assert (type(call.args[0]), call.kwargs["requester"]) == (key_type, requester)
+
+
+@in_virtual_time
+async def test_offer_gives_the_measured_speed_in_milliseconds():
+    async with start_fleet(0.25) as cluster:
+        for image in b"1", b"2":
+            await cluster.nodes[0].lookup.get(cluster.key(image), image)
+        offer = cluster.nodes[0].responder.delegated.make_offer("sender", cluster.key(b"").encoder.digest)
+        assert (offer.encode_ms, offer.round_ms) == pytest.approx((250, 250), rel=0.3)  # The encoder has jitter.

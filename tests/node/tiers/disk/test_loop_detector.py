@@ -1,6 +1,7 @@
 """The samples, averages and bounds by which the disk recognizes a loop, and the files that save them."""
 
 import asyncio
+import errno
 import random
 
 import numpy as np
@@ -45,10 +46,12 @@ def test_key_outside_the_sample_behaves_like_the_others_of_its_encoder(share, ti
     assert [loops.record_miss(key(0, encoder), 0, 1) for encoder in (0, 1)] == [timeout, 0]
 
 
-def test_new_key_of_the_sample_is_no_part_of_a_loop():
-    loops = LoopDetector(100 * CAPACITY)
+def test_new_key_of_the_sample_is_no_part_of_a_loop(monkeypatch):
+    monkeypatch.setattr(loop_detector, "HORIZON", 1)
+    loops = LoopDetector(1000 * CAPACITY)
     loops.restore([], {ENCODER: LOOPING})
-    assert loops.record_miss(key(0), CAPACITY // 8, 1) == 0
+    assert loops.record_miss(key(0), CAPACITY // 2, 1) == 0
+    assert RETURNING_SHARE_MIN < loops.averages[ENCODER].returning_share < 1
 
 
 def test_small_entries_are_sampled_in_proportion_and_stand_for_the_others():
@@ -119,6 +122,37 @@ def test_first_read_of_a_loops_miss_counts_only_if_it_comes_late(delay, is_kept)
     assert cache.count([latest]) == is_kept
 
 
+def make_order(count, timeout):
+    """Return an index of `count` entries, whose further misses are part of a loop."""
+    index = load_index(range(10, 10 + count))
+    index._loops.record_miss = lambda key, size, tick: timeout
+    return index
+
+
+def add(index, number):
+    index.tick = number
+    index.admit(key(number), Entry(SlotLocation(0, 0), SIZE, number, EntryVersion(0, 0)), 0.0)
+    return index._order.last_used[index.entries.find(key(number))]
+
+
+@pytest.mark.parametrize(("count", "tick", "ordered_as"), [(2, 59, 9), (2, 60, 60), (0, 20, 20)])
+def test_miss_of_a_loop_goes_to_the_old_end_unless_the_oldest_entry_has_timed_out(count, tick, ordered_as):
+    assert add(make_order(count, timeout=50), tick) == ordered_as
+
+
+def test_first_read_of_an_entry_outside_a_loop_counts():
+    index = load_index([1, 2])
+    index.touch(key(1), 0.0)
+    assert drain(index) == [2, 1]
+
+
+@pytest.mark.parametrize(("used_entries", "checks"), [(5, 8), (50, 10)])
+def test_needed_entries_are_evicted_once_they_crowd_the_space_in_use_or_nothing_else_is_left(used_entries, checks):
+    index, asked = make_order(10, timeout=0), set()
+    assert index._order.try_evict(lambda name: not asked.add(name), used_entries * (SIZE + 2000))
+    assert len(asked) == checks
+
+
 # Restarts
 
 
@@ -173,6 +207,7 @@ def test_reads_from_memory_make_a_key_popular_before_it_reaches_the_disk():
 def test_overwritten_entry_becomes_the_most_recent():
     index = load_index([1, 2])
     index.admit(key(1), Entry(SlotLocation(0, 1), SIZE, index.next_sequence(), EntryVersion(0, 0)), 0.0)
+    assert index.entries.location_at(index.entries.find(key(1))) == SlotLocation(0, 1)
     assert drain(index) == [2, 1]
 
 
@@ -233,3 +268,45 @@ def test_order_file_beyond_its_limit_is_ignored_with_a_warning(monkeypatch, capl
     monkeypatch.setattr(segments, "ORDER_BYTES_MAX", len(packed) + spare_bytes)
     assert SegmentFiles(directory.after_power_cut(random.Random(0))).load_order().tick == tick
     assert ("Ignoring the unreadable access order" in caplog.text) == (not tick)
+
+
+@in_virtual_time
+async def test_order_file_of_a_small_store_stays_within_its_share(monkeypatch):
+    limits = []
+    monkeypatch.setattr(DiskIndex, "prepare_order_file", lambda index, limit_bytes: limits.append(limit_bytes) or bytes)
+    store = await open_store(MemoryDirectory(), 3 * 2**20)
+    store.put(key(0), memoryview(bytes(100)))
+    await store.close()
+    assert limits == [2**20 // disk_store.HISTORY_SHARE]
+
+
+@pytest.mark.parametrize(("code", "has_failed"), [(errno.ENOSPC, False), (errno.EIO, True)])
+@in_virtual_time
+async def test_failure_to_save_the_order_is_a_disk_error_unless_the_disk_is_full(monkeypatch, code, has_failed):
+    def fail(files, name, packed):
+        raise OSError(code, "failed")
+
+    monkeypatch.setattr(SegmentFiles, "save_state", fail)
+    store = await open_store(MemoryDirectory())
+    store.put(key(0), memoryview(bytes(100)))
+    await store.close()
+    assert (store.last_error is not None) == has_failed
+
+
+def test_history_of_entries_that_are_gone_is_dropped_at_a_restart():
+    index = load_index([2, 4], accesses=[2, 3, 4, 9, 2])
+    assert index.history.sequences().tolist() == [2, 4, 2]
+    index.drop(key(2))
+    assert drain(index) == [4]
+
+
+def test_reprieved_entries_are_the_first_victims_after_a_restart():
+    index = load_index([1, 5], saved=SavedOrder(uses=[pack_table(np.array([[1, 3], [5, 0]]))]))
+    index._order.check(index.entries.rows().tolist())
+    assert drain(index) == [5, 1]
+
+
+def test_eviction_that_only_grants_reprieves_removes_nothing():
+    index = load_index(range(1, 60))
+    index.reprieve = lambda name: True
+    assert (index.evict(), len(index.entries), index.evictions) == (True, 59, 0)
