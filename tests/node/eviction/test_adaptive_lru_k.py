@@ -6,9 +6,10 @@ import itertools
 import random
 from collections.abc import Callable
 
+import numpy as np
 import pytest
 from edgecache.node.eviction import importance
-from edgecache.node.eviction.adaptive_lru_k import DECAY_PER_TURNOVER, AdaptiveLRUK
+from edgecache.node.eviction.adaptive_lru_k import DECAY_PER_TURNOVER, PROTECTED_IMPORTANCE_MIN, AdaptiveLRUK
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.policy import EvictionHints, EvictionPolicy
@@ -183,3 +184,26 @@ def test_last_access_is_known_for_residents_and_ghosts():
     policy._flush_ghosts()
     assert [policy._last_access(key) for key in (14, 15, 19, 99)] == [15, 16, 20, 0]
     assert AdaptiveLRUK(1)._last_access(0) == 0
+
+
+def test_importance_divides_the_age_of_the_kth_access():
+    policy = AdaptiveLRUK(4)
+    for key in range(4):
+        policy.admit(key, 1, EvictionHints(cost_ms=1.0))
+    policy._now = 50
+    for key in 0, 1:
+        policy.hit(key)
+    policy._restore_history([2, 3])
+    policy._now = 100
+    policy._importance.score = lambda *arguments: np.array([2.0, 1.0, 4.0, PROTECTED_IMPORTANCE_MIN])
+    assert policy._kth_access_times(np.arange(4)).tolist() == [51, 2, 76, 0]
+    assert policy._kth_access_times(np.arange(0)).tolist() == []
+
+
+def test_only_resident_keys_of_the_sample_are_tracked():
+    policy, store = full_policy()
+    store.remove(4)
+    assert (len(policy), sorted(policy._shadows.sampled)) == (3, [1, 2, 3])
+    del policy._shadows.sampled[3]
+    policy.hit(3)
+    assert policy._shadows.accesses == 1

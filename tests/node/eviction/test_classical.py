@@ -266,3 +266,23 @@ def _most_hits(accesses: list[int], resident: frozenset[int], capacity: int) -> 
     if len(resident) < capacity:
         return _most_hits(rest, resident | {first}, capacity)
     return max(_most_hits(rest, resident - {victim} | {first}, capacity) for victim in sorted(resident))
+
+
+def test_belady_drops_stale_priorities_and_keeps_its_order():
+    policy = Belady(trace := "abcde" * 200 + "edcba")
+    victims(policy, trace[:-5], 5)
+    policy.check()
+    policy.remove("b")
+    assert [policy.evict() for _ in range(4)] == list("acde")
+
+
+@pytest.mark.parametrize("make", [ARC, S3FIFO, LIRS, TwoQ, WTinyLFU])
+def test_policy_can_be_drained_and_shrunk_whichever_queue_holds_its_entries(make):
+    policy = make(6)
+    victims(policy, "aabbccddeeffgahbicjd" * 3, 6)
+    policy.resize(2)
+    while len(policy):
+        policy.check()
+        policy.evict()
+    policy.admit("z", 2)
+    assert policy.evict() == "z"

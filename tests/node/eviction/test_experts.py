@@ -246,3 +246,18 @@ def test_change_is_reported_even_if_later_windows_arrive_with_it():
 def test_borderline_reports_are_pinned():
     rng = random.Random(1)
     assert find_changes([20 * (step // 70) + 2 * rng.random() ** 8 for step in range(200)]) == [17, 40, 70, 140, 159]
+
+
+def test_queues_stay_bounded_while_the_forecast_leads_and_unsampled_keys_are_ignored(monkeypatch):
+    monkeypatch.setattr(predictive_lru_k, "SHADOW_ENTRIES", 2)
+    policy = PredictiveLRUK(20)
+    lead(policy, FORECAST)
+    count_hits(ShadowCache(policy, 20), range(400))
+    policy.check()
+    assert len(policy._shadows.sampled) <= 4
+
+
+def test_regret_is_zero_before_any_sampled_access():
+    policy = full_policy(4)
+    policy.evict()
+    assert policy.counters()["regret"] == 0

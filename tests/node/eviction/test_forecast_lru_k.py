@@ -214,3 +214,30 @@ def test_buffered_access_stays_with_its_key_when_the_slot_is_reused(is_evicted):
         policy.admit(key)
     policy._flush_accesses()
     assert policy._counts.tolist() == [1, 3 if is_evicted else 1]
+
+
+def test_midnight_is_a_known_hour(monkeypatch):
+    cache = Recorder(monkeypatch, 1)
+    cache.request(0, hints=EvictionHints(hour=0))
+    cache.request(1)
+    assert cache.rankings[0][0][-1] == 1
+
+
+def test_forgotten_key_counts_as_not_accessed():
+    policy = ForecastLRUK()
+    for key in range(200):
+        policy.admit(key)
+        policy.evict()
+    assert [policy._last_access(key) for key in (0, 199)] == [0, 200]
+
+
+def test_clock_overflow_discards_the_ranking_and_the_samples(monkeypatch):
+    cache = Recorder(monkeypatch, 40)
+    cache.policy._now = TIME_MAX - 42
+    cache.fill().request(40)
+    cache.request(1)
+    cache.policy.evict()
+    assert len(cache.rankings) == 2
+    for key in range(41, 200):
+        cache.request(key)
+    assert cache.batches

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from edgecache.node.eviction import lru_k
 from edgecache.node.eviction.adaptive_lru_k import AdaptiveLRUK
+from edgecache.node.eviction.frequency_sketch import key_digest
 from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.shadow import ShadowCache
 from edgecache.node.eviction.slots import TIME_MAX
@@ -66,19 +67,47 @@ def test_evictions_without_requests_do_not_pile_up_as_pending_ghosts(monkeypatch
         policy.check()
 
 
-@pytest.mark.parametrize("k", [1, 5])
-def test_queues_stay_bounded_while_victims_are_rarely_needed(k):
-    policy = LRUK(k, correlated_share=0.0)
-    for key in range(40):
+def test_cold_queue_stays_bounded_while_entries_behind_its_head_are_replaced():
+    policy = LRUK(2, correlated_share=0.0)
+    for key in range(60):
         policy.admit(key)
-    for key in range(40, 70):
-        policy.evict()
-        policy.admit(key)
-        for other in [other for other in range(key) if other in policy][1:]:
+    for key in range(20):
+        assert policy.evict() == key
+        policy.check()
+        for other in range(30, 60):
             policy.remove(other)
             policy.admit(other)
+
+
+def test_ranking_stays_bounded_while_only_cold_entries_are_evicted():
+    policy = LRUK(2, correlated_share=0.0)
+    for key in range(40):
+        policy.admit(key)
+        policy.hit(key)
+    assert policy.evict() == 0
+    for key in range(100, 120):
+        policy.admit(key)
+        for other in range(1, 40):
+            policy.hit(other)
+        assert policy.evict() == key
         policy.check()
-    assert len(policy) == 40
+
+
+def test_new_k_applies_to_the_entries_that_are_already_ranked():
+    policy = LRUK(1, correlated_share=0.0, k_max=2)
+    assert list_victims(policy, [0, 1, 1, 2, 3], 3) == [0]
+    policy.k = 2
+    assert policy.evict() == 2
+
+
+def test_history_is_restored_once_and_lru_1_keeps_none():
+    policy = LRUK(3, correlated_share=0.0)
+    assert list_victims(policy, "aaba", 1) == ["a", "b"]
+    policy.hit("a")
+    assert policy._kth_access_times(np.array([0])).item() == 2
+    assert policy._ghosts.find(key_digest("a")) == -1
+    list_victims(policy := LRUK(1), range(10), 2)
+    assert len(policy._ghosts) == 0
 
 
 def test_least_recent_entry_goes_if_all_are_in_their_correlated_period():

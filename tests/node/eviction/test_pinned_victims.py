@@ -10,6 +10,8 @@ import zlib
 import pytest
 from edgecache.node.eviction.policies import POLICIES
 from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
+from edgecache.node.eviction.published import w_tinylfu
+from edgecache.node.eviction.published.lirs import LIRS
 
 
 def draw_keys(rng, count):
@@ -24,9 +26,9 @@ def draw_keys(rng, count):
             yield now % 70 if draw < 0.7 else 5000 + now
 
 
-def replay(name, capacities, *, size_of=lambda number: 1, key_of=int, hints_of=lambda number: NO_HINTS):
+def replay(make, capacities, *, size_of=lambda number: 1, key_of=int, hints_of=lambda number: NO_HINTS):
     """Return the hits and a checksum of the victims, with a few deletes and 600 requests at each capacity."""
-    rng, policy, sizes, hits, victims = random.Random(0), POLICIES[name](capacities[0]), {}, 0, []
+    rng, policy, sizes, hits, victims = random.Random(0), make(capacities[0]), {}, 0, []
 
     def make_room(size):
         while sum(sizes.values()) + size > capacity:
@@ -36,8 +38,8 @@ def replay(name, capacities, *, size_of=lambda number: 1, key_of=int, hints_of=l
     for now, number in enumerate(draw_keys(rng, 600 * len(capacities))):
         key = key_of(number)
         if now % 600 == 0:
-            policy.check()
             policy.resize(capacity := capacities[now // 600])
+            policy.check()
             make_room(0)
         if key not in sizes:
             make_room(size_of(number))
@@ -69,7 +71,7 @@ def replay(name, capacities, *, size_of=lambda number: 1, key_of=int, hints_of=l
     ],
 )
 def test_victims_among_entries_of_equal_size(name, expected):
-    assert replay(name, [40, 40, 40, 6, 20, 60]) == expected
+    assert replay(POLICIES[name], [40, 40, 40, 6, 20, 60]) == expected
 
 
 @pytest.mark.parametrize(
@@ -87,7 +89,7 @@ def test_victims_among_entries_of_equal_size(name, expected):
     ],
 )
 def test_victims_among_entries_of_mixed_sizes(name, expected):
-    assert replay(name, [400, 400, 30, 9, 200, 300], size_of=mixed_size, key_of=b"%d".__mod__) == expected
+    assert replay(POLICIES[name], [400, 400, 30, 9, 200, 300], size_of=mixed_size, key_of=b"%d".__mod__) == expected
 
 
 def mixed_size(number):
@@ -101,4 +103,14 @@ def mixed_hints(number):
 
 
 def test_victims_of_adaptive_lru_k_with_costs_and_sketches():
-    assert replay("adaptive-lru-k", [200, 200, 100], size_of=mixed_size, hints_of=mixed_hints) == (566, 1936291145)
+    assert replay(POLICIES["adaptive-lru-k"], [200, 200, 100], size_of=mixed_size, hints_of=mixed_hints) == (
+        566,
+        1936291145,
+    )
+
+
+def test_victims_when_the_queues_for_new_entries_hold_more_than_a_few(monkeypatch):
+    monkeypatch.setattr(w_tinylfu, "WINDOW_SHARE", 0.25)
+    capacities = [160, 160, 12, 200, 40]
+    assert replay(w_tinylfu.WTinyLFU, capacities, size_of=mixed_size) == (578, 990006391)
+    assert replay(lambda capacity: LIRS(capacity, hir_share=0.3), capacities, size_of=mixed_size) == (649, 619855512)

@@ -80,3 +80,25 @@ def test_compacting_and_filling_a_partly_consumed_queue_lose_nothing():
     queue.at += 1
     queue.fill(np.array([0, 1, 2]))
     assert queue.live_slots() == [1, 2, 0]
+
+
+def test_dictionary_is_copied_after_half_of_its_entries_have_been_replaced():
+    slots, copied_at = SlotMap(), []
+    for key in range(100):
+        slots.add(key)
+    for key in range(100, 300):
+        slots.release(key - 100)
+        before = slots.numbers
+        slots.add(key)
+        if slots.numbers is not before:
+            copied_at.append(key)
+    assert set(np.diff(copied_at)) == {51}
+
+
+def test_queue_remembers_its_head_and_is_compacted_only_once_it_is_mostly_stale():
+    queue = queue_of(array("I", [0]), [(stamp, 0) for stamp in range(1, 67)])
+    assert (queue.peek(), queue.at) == (0, 65)
+    queue.compact_if_needed(1)
+    assert len(queue.items) == 66
+    queue.compact_if_needed(0)
+    assert len(queue.items) == 1
