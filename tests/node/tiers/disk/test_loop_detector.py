@@ -308,5 +308,4 @@ def test_reprieved_entries_are_the_first_victims_after_a_restart():
 
 def test_eviction_that_only_grants_reprieves_removes_nothing():
     index = load_index(range(1, 60))
-    index.reprieve = lambda name: True
-    assert (index.evict(), len(index.entries), index.evictions) == (True, 59, 0)
+    assert (index.evict(lambda name: True), len(index.entries), index.evictions) == (True, 59, 0)
