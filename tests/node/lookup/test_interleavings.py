@@ -10,6 +10,8 @@ from edgecache.node.lookup.encoder_queue import Ticket
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.race import RaceState
 from edgecache.node.lookup.results import FoundFeatures, LookupScope, Requester
+from edgecache.node.lookup.similarity import index
+from edgecache.node.lookup.similarity.vectors import VectorTable
 from edgecache.node.lookup.tier_reader import TierReader
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.node.peers.peer_search import PeerSearch
@@ -25,7 +27,7 @@ from edgecache.protocol.pooling import pool_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
-from tests.fakes import OWN, FakeTier, features_of
+from tests.fakes import OWN, FakeEncoder, FakeTier, features_of
 from tests.interleaving import discard_tombstones, interleave
 
 IMAGE = b"image"
@@ -125,6 +127,39 @@ async def test_encode_that_a_write_overtakes_is_returned_but_not_stored(write):
         assert found.source is Source.ENCODER
         stored = node.store.peek(KEY.packed)
         assert is_same(stored, NEW) if write == "put" else stored is None
+        if write != "invalidate":
+            assert not node.leases.is_leased(KEY.packed), "the next request must not wait for these features"
+
+
+@in_virtual_time
+async def test_request_with_an_image_ignores_a_peer_that_has_yet_to_learn_of_a_delete():
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        peer.store.put(OLD)
+        node.order.record([(KEY.digest, 7, 1)])
+        node.encoder.gate.clear()
+        asyncio.get_running_loop().call_later(0.5, node.encoder.gate.set)
+        assert (await node.lookup.get(KEY, IMAGE)).source is Source.ENCODER
+
+
+@in_virtual_time
+async def test_bulk_images_that_wait_for_a_member_get_it_in_their_order_of_arrival():
+    images, encoder = [b"%d" % number for number in range(12)], FakeEncoder()
+    encoder.lanes, encode = 1, encoder.encode
+
+    async def encode_slowly(image):
+        return await asyncio.sleep(0.23, await encode(image))
+
+    async def send(number, image):
+        await asyncio.sleep(0.03 * number)
+        await node.lookup.get(FeatureKey(digest_of(image), OWN), image, is_bulk=True)
+
+    encoder.encode = encode_slowly
+    async with LocalCluster() as cluster:
+        node = await cluster.start(encoder=None)
+        await cluster.add_peer(node, encoder=encoder)
+        await asyncio.gather(*map(send, range(len(images)), images))
+        assert encoder.images == images
 
 
 @in_virtual_time
@@ -285,8 +320,8 @@ async def test_change_of_labels_that_a_delete_overtakes_leaves_no_record(monkeyp
 # -- searches and listings ----------------------------------------------------------------------------------------
 
 
-async def search(node):
-    result = await node.similarity.index.search(bytes(32) + OWN.digest, pool_payload(OLD, "mean"), 10, wait_s=100)
+async def search(node, wait_s=100):
+    result = await node.similarity.index.search(bytes(32) + OWN.digest, pool_payload(OLD, "mean"), 10, wait_s)
     return {digest for digest, _ in result.found}
 
 
@@ -314,6 +349,51 @@ async def test_search_after_a_put_does_not_settle_for_indexing_that_began_before
         await node.writes.put(OLD)
         _, found = await interleave(search(node), node.store, "read_many", put_and_search)
         assert found == {KEY.digest, OTHER_KEY.digest}
+
+
+@in_virtual_time
+async def test_index_does_not_change_between_the_slices_of_a_search(monkeypatch):
+    shortlist, changes = VectorTable.shortlist, []
+
+    def shortlist_slowly(table, *arguments):
+        rows = len(table)
+        for _ in range(20):
+            yield
+            changes.append(len(table) != rows)
+        return (yield from shortlist(table, *arguments))
+
+    async def overwrite():
+        for _ in range(10):
+            await node.writes.put(OLD)
+            assert KEY.digest in await search(node)
+
+    async def read_slowly(keys):
+        for _ in range(30):
+            await asyncio.sleep(0)
+        return await read_many(keys)
+
+    monkeypatch.setattr(index, "SLICE_S", 0)
+    monkeypatch.setattr(VectorTable, "shortlist", shortlist_slowly)
+    async with LocalCluster() as cluster:
+        node = await cluster.start()
+        read_many, node.store.read_many = node.store.read_many, read_slowly
+        writing = asyncio.ensure_future(overwrite())
+        while not writing.done():
+            await search(node, wait_s=0)
+            await asyncio.sleep(0)
+        await writing
+        assert set(changes) == {False}
+
+
+@in_virtual_time
+async def test_member_does_not_list_an_entry_that_it_knows_to_be_deleted():
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        for payload in OLD, OTHER:
+            peer.store.put(payload)
+        peer.order.record([(KEY.digest, 7, 1)])
+        page = await node.lister.list_page([OWN], Cursor(1), 100)
+        assert [entry.key.digest for entry in page.entries] == [OTHER_KEY.digest]
 
 
 @pytest.mark.parametrize("change", ["evict", "overwrite"])

@@ -4,16 +4,21 @@ import asyncio
 
 import pytest
 from edgecache.common.files import SmallFileWriter
+from edgecache.node.ordering.scopes import EVERYTHING
+from edgecache.node.ordering.stamps import make_dot
 from edgecache.node.ordering.tombstone_names import clear_name
 from edgecache.node.tiers import sweeps
 from edgecache.node.validity import sweeper
 from edgecache.node.validity.versions.version_store import VersionStore
 from edgecache.node.validity.versions.versions import Versions
 from edgecache.simulations.consistency.fleet import Fleet
-from edgecache.simulations.consistency.numbered import numbered_key
+from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.cluster import LocalCluster
+from tests.fakes import FakeTier
 from tests.interleaving import interleave
+from tests.node.ordering.test_write_log import opened
 from tests.simulations.consistency.helpers import delete, get, put
 
 ENCODER = numbered_key(0).encoder
@@ -97,3 +102,34 @@ async def test_delete_whose_tombstone_is_discarded_during_the_disk_check_still_r
         await fleet.shut_down(0)
         await interleave(restart(), sweeper, "write_back", overtake)
         assert [await get(cluster.nodes[0], key) for key in (0, 1)] == [None, 1]
+
+
+@in_virtual_time
+async def test_discard_is_saved_only_once_the_running_sweeps_have_finished(monkeypatch):
+    async def saved_horizon():
+        assert await node.persistence.save_writes()
+        return opened(fleet.directories[0, "writes"].after_process_crash())[0].horizon
+
+    monkeypatch.setattr(sweeps, "SLICE_KEYS", 1)
+    monkeypatch.setattr(sweeps, "PAUSE_S", 10)
+    async with (fleet := Fleet(1)).cluster as cluster:
+        await put(node := cluster.nodes[0], 0, 0, is_fill=True)
+        await node.persistence.is_restored.wait()
+        await node.writes.delete([clear_name(ENCODER.name)])
+        node.order.progress.discarded.add(make_dot(5, 1))
+        assert await saved_horizon() == 0
+        await node.store.sweeps.wait()
+        assert await saved_horizon() == 5
+
+
+@in_virtual_time
+async def test_cloud_read_that_began_before_the_node_distrusted_its_entries_stores_nothing():
+    async def distrust():
+        sweeper.Sweeper(node.validity, node.store).distrust({EVERYTHING: 5})
+
+    key = numbered_key(0)
+    async with LocalCluster() as cluster:
+        node = await cluster.start(cloud=(cloud := FakeTier()))
+        cloud.entries[key.packed] = bytes(numbered_payload(key, 0).data)
+        found, _ = await interleave(node.store.cloud.get(key.packed), cloud, "get", distrust)
+        assert found is node.store.peek(key.packed) is None

@@ -4,7 +4,10 @@ import asyncio
 
 import pytest
 from edgecache.node.writes import cloud_repair, uploader
+from edgecache.node.writes.attempts import ATTEMPTS, WriteAttempts
 from edgecache.node.writes.batches import PutEntry
+from edgecache.node.writes.recent_requests import RecentRequests
+from edgecache.protocol.messages import Applied
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload, value_of
 from edgecache.simulations.machines.bucket import BucketClient
@@ -13,7 +16,8 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from tests.cluster import LocalCluster
 from tests.fakes import FakeTier
 from tests.interleaving import discard_tombstones, interleave
-from tests.simulations.consistency.helpers import contents, delete, get, put
+from tests.node.ordering.test_interleavings import new_order
+from tests.simulations.consistency.helpers import contents, delete, get, put, values
 
 KEY = numbered_key(0)
 
@@ -43,6 +47,42 @@ async def test_put_reaches_a_member_that_joins_while_it_is_replicated():
         joiner.store.put(numbered_payload(KEY, 1))
         await interleave(put(node, 0, 2), node.replicator, "replicate", lambda: cluster.join(node, joiner))
         assert await get(joiner, 0) == 2
+
+
+@pytest.mark.parametrize("value", [2, None])
+@in_virtual_time
+async def test_write_just_after_a_restart_with_a_slow_clock_beats_what_was_written_meanwhile(value):
+    async with (fleet := Fleet(2, remembers_peers=True)).cluster as cluster:
+        await fleet.shut_down(1)
+        await put(cluster.nodes[0], 0, 1)
+        cluster.clock_errors_s[1] = -1e6
+        node = await cluster.restart(1)
+        await (delete(node, 0) if value is None else put(node, 0, value))
+        await asyncio.sleep(5)
+        assert await values(cluster, 0) == {value}
+
+
+@pytest.mark.parametrize("value", [2, None])
+@in_virtual_time
+async def test_write_is_repeated_above_a_stamp_that_has_reached_only_another_member(value):
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2, encoder=None)
+        peer.store.put(numbered_payload(KEY, 1).with_stamp(stamp := node.writes.clock() + 10**9))
+        peer.order.record([(KEY.packed, stamp, 1)])
+        await (delete(node, 0) if value is None else put(node, 0, value))
+        assert [held(node), held(peer)] == [value, value]
+
+
+def test_tie_with_another_writer_does_not_use_up_an_attempt():
+    order = new_order()
+    attempts = WriteAttempts(order, RecentRequests(), lambda: 0.0, [KEY.packed], None)
+    count = 0
+    for count, write in enumerate(attempts, 1):
+        order.apply(write)
+        stamp = write.stamp if count == 1 else write.stamp + 1000
+        order.record([(KEY.packed, stamp, write.writer ^ 2)])
+        attempts.observe(write, [Applied(0, stamp + 1, True, [], [KEY.packed])])
+    assert count == ATTEMPTS + 1
 
 
 @pytest.mark.parametrize("is_replica", [False, True])
@@ -156,3 +196,30 @@ async def test_value_that_is_deleted_while_it_is_read_for_the_cloud_is_never_upl
         await interleave(upload(), module, "fetch_current", lambda: delete(node, 0))
         assert not any(b"value=0000000001" in data for data in uploaded)
         assert (await contents(fleet))["bucket"] == {7}
+
+
+@in_virtual_time
+async def test_upload_that_lands_after_the_delete_of_another_member_is_removed_again(monkeypatch):
+    async def land_late(client, name, data):
+        if b"value=0000000001" in bytes(data):
+            await delete(cluster.nodes[1], 0)
+            await asyncio.sleep(2)
+        await send(client, name, data)
+
+    send = BucketClient.put
+    monkeypatch.setattr(BucketClient, "put", land_late)
+    async with (fleet := Fleet(2, has_cloud=True)).cluster as cluster:
+        await put(cluster.nodes[0], 7, 7)
+        await asyncio.sleep(5)
+        await put(cluster.nodes[0], 0, 1)
+        await asyncio.sleep(10)
+        assert (await contents(fleet))["bucket"] == {7}
+
+
+@in_virtual_time
+async def test_value_that_is_deleted_while_it_is_read_is_not_current():
+    async with LocalCluster() as cluster:
+        await put(node := await cluster.start(), 0, 1)
+        now = asyncio.get_running_loop().time
+        fetch = uploader.fetch_current(KEY.packed, node.store, node.peer_selector, node.validity, now)
+        assert await interleave(fetch, node.store, "read", lambda: delete(node, 0)) == (None, 1)
