@@ -1,6 +1,7 @@
 """An encoder serves interactive images first, and the bulk images of several devices in turn."""
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from edgecache.node.lookup import encoder_queue
@@ -86,3 +87,40 @@ async def test_offer_shows_throttling_at_once_and_forgets_it_when_idle():
     assert device.queue.make_offer("a", 1).round_s == 10
     await asyncio.sleep(ROUND_SAMPLES_TTL_S)
     assert device.queue.make_offer("a", 1).round_s == 1
+
+
+@in_virtual_time
+async def test_canceled_image_leaves_the_middle_of_its_senders_queue():
+    device = Device()
+    images = device.send("aaaa")
+    await asyncio.sleep(0.5)
+    images.pop(2).cancel()
+    await asyncio.gather(*images)
+    assert (device.order, device.queue.depth) == ("aaa", 0)
+
+
+@in_virtual_time
+async def test_offer_after_a_pause_shows_the_idle_speed_and_no_stall():
+    device = Device(times_s=iter([1.0] * 3 + [3.0] * 8))
+    for _ in range(3):
+        await device.queue.encode(b"X", INTERACTIVE)
+    await asyncio.sleep(100)
+    images = device.send("X" * 8)
+    await asyncio.sleep(0.5)
+    assert device.queue.make_offer("Y", 1).round_s == 1
+    await asyncio.sleep(3)
+    offer = device.queue.make_offer("Y", 1)
+    assert (offer.encode_s, offer.round_s) == (1, 3)
+    await asyncio.gather(*images)
+
+
+@in_virtual_time
+async def test_canceled_encode_that_is_still_running_counts_as_an_image_ahead():
+    encoder, costs = Mock(is_finishing=True, lanes=1, encode=AsyncMock()), Mock()
+    queue = EncoderQueue(encoder, costs, asyncio.get_running_loop().time, Mock())
+    assert queue.depth == 1
+    await queue.encode(b"X", INTERACTIVE)
+    costs.record_encode.assert_called_once_with(0, 1)
+    encoder.encode.side_effect = TimeoutError("the encoder's own")
+    with pytest.raises(TimeoutError, match="own"):
+        await queue.encode(b"X", INTERACTIVE)

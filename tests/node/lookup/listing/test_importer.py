@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import msgspec
 import numpy as np
@@ -10,9 +11,10 @@ import pytest
 from edgecache.node.api.operations.uploads import InvalidUpload
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.validity.versions.errors import StaleVersion
+from edgecache.node.writes.batches import PutResult
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.fences import STAMPS_PER_S
-from edgecache.protocol.keys import EncoderIdentity, QueryKey, SearchableKey
+from edgecache.protocol.keys import EncoderIdentity, QueryKey, SearchableKey, format_digest
 from edgecache.protocol.label_records import pack_record, record_key
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.listing import IMPORT_ENTRIES_MAX, Cursor, join_frames
@@ -198,3 +200,32 @@ async def test_invalid_batches_store_nothing():
         with pytest.raises(StaleVersion):
             await load(node, payload(), overwrite=True)
         assert not node.store.keys()
+
+
+@pytest.mark.parametrize("outcome", ["stored", "deleted", "no_space", "unsaved"])
+@in_virtual_time
+async def test_entry_that_is_overtaken_dropped_or_unsaved_is_counted_and_named(outcome):
+    async with bare_cluster(1) as cluster:
+        node, entry = cluster.nodes[0], payload()
+        if outcome == "unsaved":
+            node.persistence.save_entries = AsyncMock(return_value=False)
+        elif outcome != "stored":
+            node.writes.put_many = AsyncMock(return_value=[PutResult(0, entry, is_overtaken=outcome == "deleted")])
+        result = msgspec.to_builtins(await node.imports.store(join_frames([entry.data]), node.writes.clock()))
+        skipped = {} if outcome == "stored" else {"skipped": [format_digest(entry.key.digest)]}
+        assert {name: count for name, count in result.items() if count} == {outcome: 1, **skipped}
+
+
+@pytest.mark.parametrize(("stamp", "outcome"), [(5, "deleted"), (payloads.ORDERED_STAMP_MIN, "stored")])
+@in_virtual_time
+async def test_equal_stamp_identifies_the_same_write_unless_it_is_a_counter_of_an_early_release(stamp, outcome):
+    async with bare_cluster(1) as cluster:
+        cluster.nodes[0].order.record([(payload().key.digest, stamp, 1)])
+        assert await load(cluster.nodes[0], payload().with_stamp(stamp)) == {outcome: 1}
+
+
+@in_virtual_time
+async def test_query_image_that_is_held_already_is_present():
+    async with bare_cluster(1) as cluster:
+        query = payloads.encode(payload().array(), QueryKey(payload().key.digest, ENCODER), exact=True)
+        assert [await load(cluster.nodes[0], query) for _ in range(2)] == [{"stored": 1}, {"present": 1}]

@@ -286,3 +286,37 @@ def test_bandwidth_and_memory_limit_prefetching() -> None:
             small.finish_fetch(key, 300_000, 1.0)
             waiting += 300_000
     assert 0 < waiting <= 500_000 + prefetch.PREDICTIONS_PER_REQUEST * 2 * 300_000
+
+
+def test_key_that_is_no_longer_requested_fades_from_its_hour():
+    hours, predicted = HourlyPredictor(), []
+    for day in range(4):
+        hours.observe(9, "first")
+        predicted.append(hours.predict(never_cached))
+        if day == 0:
+            hours.observe(9, "once")
+        for number in range(prefetch.BURST_KEYS):
+            hours.observe(10, f"later {number}")
+    assert predicted == [[], ["once"], ["once"], []]
+
+
+def test_rare_successor_displaces_an_established_one_only_after_wearing_it_down(monkeypatch):
+    monkeypatch.setattr(prefetch, "SUCCESSORS_MAX", 1)
+    monkeypatch.setattr(prefetch, "PROBABILITY_MIN", 0)
+    successors, predicted = SequencePredictor(), []
+    for stream, successor in enumerate("bbbcccc"):
+        observe(successors, f"a {successor}", str(stream))
+        predicted.append("".join(successors.predict("a")))
+    assert predicted == ["", "b", "b", "b", "", "", "c"]
+
+
+def test_oldest_unused_prefetch_counts_as_wasted_beyond_the_limit(monkeypatch):
+    monkeypatch.setattr(prefetch, "UNUSED_MAX", 2)
+    planner = PrefetchPlanner(MEMORY)
+    for key in "abc":
+        planner.start_fetch(key, Forecast.HOUR)
+        planner.finish_fetch(key, 1, 0.0)
+    for key in "abc":
+        planner.observe("camera", key, 1.0, 9, lambda key: True)
+    record = planner.records[Forecast.HOUR]
+    assert (record.issued, record.used, record.wasted) == (3, 2, 1)
