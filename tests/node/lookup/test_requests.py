@@ -71,14 +71,16 @@ async def test_delegated_result_is_cached_and_a_bulk_image_keeps_its_lease(monke
     [(4, -1.0, payloads.DEFAULT_FIDELITY), (1, -1.0, payloads.EMBEDDING_FIDELITY), (4, 1.0, 1.0)],
 )
 @in_virtual_time
-async def test_features_are_quantized_for_their_kind_or_for_the_request(monkeypatch, tokens, wanted, fidelity):
+async def test_features_are_quantized_for_their_kind_or_for_the_request(tokens, wanted, fidelity):
     encoder = FakeEncoder()
     array = np.random.default_rng(0).standard_normal((tokens, 256), np.float32)
-    array[:, 0] = 150  # An outlier, which makes the cheapest codec too coarse for an embedding.
+    array[:, 0] = 15  # An outlier, which makes the cheapest codec too coarse for an embedding.
     encoder.encode = AsyncMock(return_value=array)
     async with LocalCluster() as cluster:
         found = await (await cluster.start(encoder=encoder)).lookup.get(KEY, IMAGE, min_fidelity=wanted)
+        assert found.payload.fidelity >= fidelity
         assert found.payload.data == payloads.encode(array, KEY, min_fidelity=fidelity).data
+        assert (found.payload.data == payloads.encode(array, KEY, min_fidelity=0.0).data) == (fidelity < 0.999)
 
 
 @in_virtual_time
@@ -254,3 +256,18 @@ async def test_only_the_requests_own_timeout_is_reported_as_such():
     with pytest.raises(TimeoutError, match="a peer's"):
         async with deadline(FeatureQuery(timeout_s=1)):
             raise TimeoutError("a peer's")
+
+
+def test_named_entry_is_not_searchable_and_only_a_chosen_timeout_counts():
+    queries = FeatureQuery(), FeatureQuery(is_query=True), FeatureQuery(is_named=True)
+    assert [type(query.key(KEY.digest, OWN)) for query in queries] == [SearchableKey, QueryKey, FeatureKey]
+    assert (FeatureQuery().has_timeout, FeatureQuery(timeout_s=1).has_timeout) == (False, True)
+
+
+@in_virtual_time
+async def test_request_trains_the_prefetcher_only_if_it_names_its_stream(streams):
+    async with LocalCluster() as cluster:
+        node = await cluster.start()
+        for stream in None, "door":
+            await node.lookup.get(KEY, stream=stream)
+        assert streams == ["door"]

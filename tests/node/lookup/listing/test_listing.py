@@ -7,19 +7,20 @@ import itertools
 import math
 import random
 from hashlib import sha256
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
 from edgecache.node.lookup.listing import windows
 from edgecache.node.lookup.listing.cluster_lister import MEMBER_TIMEOUT_S, PAGE_S
+from edgecache.node.lookup.listing.local_lister import BATCH_SIZE
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel, LabelQuery
-from edgecache.protocol.listing import POSITION_END, Cursor, unpack_rows
+from edgecache.protocol.listing import POSITION_END, Cursor, Rows, position_of, unpack_rows
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -260,3 +261,40 @@ async def test_a_listing_reads_only_headers_from_disk():
 def test_malformed_rows_are_a_protocol_error(blob):
     with pytest.raises(RemoteProtocolError):
         unpack_rows(blob)
+
+
+@pytest.mark.parametrize("response", [None, Rows(0, [], [])])
+@in_virtual_time
+async def test_member_without_rows_for_the_range_is_named_and_not_asked_again(response):
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        node.store.put(payload(1))
+        node.peers.list_entries = AsyncMock(return_value=response)
+        page = await node.lister.list_page(ENCODERS, Cursor(1, min(each.digest for each in ENCODERS), 1), 10)
+        assert (len(page.entries), page.unanswered) == (1, {peer.id: peer.name})
+        assert node.peers.list_entries.await_count == 1
+
+
+@pytest.mark.parametrize("added_within_s", [None, 10.0])
+@in_virtual_time
+async def test_disk_that_does_not_open_in_time_yields_no_rows(added_within_s):
+    async with LocalCluster() as cluster:
+        node = await cluster.start(disk=FakeTier())
+        node.store.disk_gate.start_opening()
+        request = messages.ListEntries(1, ENCODERS[0].digest, 0, POSITION_END, 10, 1000, added_within_s)
+        assert await node.lister.local.list_rows(request) is None
+
+
+@in_virtual_time
+async def test_slow_member_responds_with_its_first_batch_once_its_time_is_up():
+    async def read_slowly(*arguments):
+        return await asyncio.sleep(2, await read_many(*arguments))
+
+    async with LocalCluster() as cluster:
+        node = await cluster.start()
+        for number in range(BATCH_SIZE + 1):
+            node.store.put(payload(number))
+        read_many, node.store.read_many = node.store.read_many, read_slowly
+        rows = await node.lister.local.list_rows(messages.ListEntries(1, ENCODERS[0].digest, 0, POSITION_END, 99, 1000))
+        assert len(rows.features) == BATCH_SIZE
+        assert rows.end == max(position_of(payload(number).key.digest) for number in range(BATCH_SIZE + 1))

@@ -320,3 +320,12 @@ def test_oldest_unused_prefetch_counts_as_wasted_beyond_the_limit(monkeypatch):
         planner.observe("camera", key, 1.0, 9, lambda key: True)
     record = planner.records[Forecast.HOUR]
     assert (record.issued, record.used, record.wasted) == (3, 2, 1)
+
+
+def test_hourly_prediction_skips_cached_keys_and_counts_a_burst_once():
+    hours = HourlyPredictor()
+    for key in ["burst"] * 5 + ["cached", "twice", *map(str, range(prefetch.BURST_KEYS)), "twice"]:
+        hours.observe(9, key)
+    hours.observe(10, "later")
+    hours.observe(9, "first")
+    assert hours.predict(lambda key: key == "cached")[:3] == ["twice", "burst", "0"]

@@ -262,3 +262,21 @@ def test_repeated_news_of_a_secondary_encoder_is_not_gossiped_again():
     changes = versions.revision.changes
     versions.registry.merge(SECOND, is_secondary=True)
     assert versions.revision.changes == changes
+
+
+def test_running_encoder_overrides_the_larger_dimension_that_another_node_claims_for_it():
+    (registry := Versions().registry).set_local(OWN, (1, 4))
+    registry.merge(OWN, DimensionRecord(0, registry.dimension(OWN).weight, 8))
+    assert registry.dimension(OWN).dim == 4
+
+
+def test_current_version_resolves_although_this_node_runs_another():
+    versions = knowing(own=OWN)
+    versions.table.make_current(OWN.name, "2")
+    assert versions.resolver.resolve(OWN.name, "2", declare=True) == declared(OWN.name, "2")
+
+
+def test_usual_version_of_unnamed_features_is_tried_first_and_hints_prefer_the_requested_name():
+    versions = knowing(earlier := declared(UNNAMED, "0"), NAMELESS, KNOWN)
+    assert versions.resolver.unnamed_fallbacks(None) == [NAMELESS, earlier]
+    assert versions.table.known_encoders_hint("known") == "; it knows known@1"
