@@ -11,6 +11,7 @@ import asyncio
 import math
 import random
 from collections.abc import Sequence
+from typing import Any
 
 from ...compat import aio
 from ...node.peers.inconclusive import InconclusiveMiss
@@ -53,7 +54,7 @@ class HistoryChecker:
         self._rng = random.Random(f"{seed}:history")
         self._devices = range(self._rng.randint(3, 5))
         self._overflows = seed % 3 == 2
-        limits = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
+        limits: dict[str, Any] = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
         memory_bytes = self._rng.choice([30_000, 2_000_000])
         encode_times_s = [0.05, *self._rng.choices([None, 0.001, 2.0], k=len(self._devices) - 1)]
         encoders = [None if time_s is None else NumberedEncoder(MODEL, time_s) for time_s in encode_times_s]
