@@ -116,7 +116,8 @@ def test_corrupt_cloud_object_is_a_counted_miss_until_it_is_replaced(nodes: Node
     assert second.get("/v1/stats").json()["tiers"]["cloud"]["corrupt"] == 1
     assert object_path.read_bytes().endswith(b"?")
     encoded(second, photo(1))
-    until(lambda: object_path.read_bytes() == intact, "replaced")
+    until(lambda: second.get("/v1/stats").json()["tiers"]["cloud"]["uploads"] == 1, "replaced")
+    assert object_path.read_bytes() == intact
 
 
 def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucket: Path) -> None:
