@@ -195,14 +195,14 @@ class ObjectBackend:
         return await self.remove([digest + encoder for encoder in await self._list_encoder_digests(ENCODERS_MAX)])
 
     async def remove_encoder(self, encoder: bytes) -> int:
-        """Delete everything stored for an encoder digest and return the number of objects deleted."""
+        """Delete the entries, packs and tombstones of an encoder digest, and return the number of objects deleted.
+
+        Its description stays. Other nodes write it only once, and `remove_image` would not find their later uploads.
+        """
         self.packs.drop_encoder(encoder)
-        self._described.discard(encoder)
         deleted = 0
         for kind in (names.FEATURES, names.FEATURES_2, names.PACKS, names.REMOVED):
             deleted += await self._delete_all(names.encoder_prefix(kind, encoder))
-        if await self._objects.size(descriptor := names.descriptor_name(encoder)) is not None:
-            await self._objects.delete([descriptor])
         return deleted
 
     async def _delete_all(self, prefix: str) -> int:

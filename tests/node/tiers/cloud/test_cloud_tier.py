@@ -524,11 +524,11 @@ async def test_has_encoder_is_true_until_last_entry_is_deleted() -> None:
 
 
 @in_virtual_time
-async def test_remove_encoder_deletes_all_its_objects() -> None:
+async def test_remove_encoder_deletes_its_entries_and_keeps_its_description() -> None:
     async with cloud() as (tier, objects):
         put(tier, payload(1), payload(2), payload(3, DECLARED))
         await tier.flush()
         tier.remove_encoder(ENCODER.digest)
         await tier.flush()
-        remaining = {names.descriptor_name(DECLARED.digest), object_of(payload(3, DECLARED))}
-        assert set(objects.held) == remaining
+        descriptions = {names.descriptor_name(encoder.digest) for encoder in (ENCODER, DECLARED)}
+        assert set(objects.held) == {*descriptions, object_of(payload(3, DECLARED))}

@@ -92,3 +92,15 @@ async def test_backlog_that_no_longer_fits_after_a_restart_is_reported_for_an_ho
     await asyncio.sleep(MISSED_UPLOAD_S + 1)
     assert not tier.counters()["is_missing_uploads"]
     await tier.close()
+
+
+@in_virtual_time
+async def test_image_delete_finds_a_fill_that_followed_another_nodes_removal_of_its_encoder():
+    async with cloud() as (tier, objects):
+        other = ObjectBackend(objects, asyncio.get_running_loop().time)
+        await tier.upload_fill(payload(1))
+        await other.remove_encoder(payload(1).key.encoder.digest)
+        for image in 2, 3:
+            await tier.upload_fill(payload(image))
+        assert await other.remove_image(payload(2).key.digest) == 1
+        assert [object_of(payload(image)) in objects.held for image in (1, 2, 3)] == [False, False, True]
