@@ -86,3 +86,10 @@ def test_identical_vectors_end_the_search_immediately(value: float, spare_bytes:
 def test_kernel_rejects_buffers_of_the_wrong_size(sizes: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match="bytes"):
         native.scan_codes(*map(bytearray, sizes))
+
+
+def test_reranking_rejects_a_row_whose_labels_no_longer_match():
+    rows = Embeddings([b"a", b"b"], np.eye(2, dtype=np.float32), np.array([1, 2]))
+    query = np.array([1, 0], np.float32)
+    assert rows.compare(query, None).tolist() == [1, 0]
+    assert rows.compare(query, lambda labels: labels == 2).tolist() == [-np.inf, 0]
