@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
-WAITING_CLEARS_MAX = 1024  # A clear that is forgotten only waits for the members again.
+WAITING_CLEARS_MAX = 1024  # Further clears hold up the outbox while they wait.
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
 # A member that has missed a clear stops sending its backlog after `SYNC_VALID_S`. Its last uploads get 10 s to land.
 LATE_UPLOADS_S = SYNC_VALID_S + 10.0
@@ -173,9 +173,11 @@ class CloudRepair:
         if stamp not in self._purge_at:
             started = self._now()
             is_everywhere = await self._roster.sync.sync_with_all() and not self._roster.known.may_be_split()
+            purge_at = started if is_everywhere else started + LATE_UPLOADS_S
             if len(self._purge_at) >= WAITING_CLEARS_MAX:
-                del self._purge_at[next(iter(self._purge_at))]
-            self._purge_at.setdefault(stamp, started if is_everywhere else started + LATE_UPLOADS_S)
+                await asyncio.sleep(max(0.0, purge_at - self._now()))
+                return True
+            self._purge_at.setdefault(stamp, purge_at)
         return self._now() >= self._purge_at[stamp]
 
     async def _repair_key(self, key: bytes, pending: int) -> None:

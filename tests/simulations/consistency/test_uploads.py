@@ -6,6 +6,7 @@ import itertools
 import pytest
 from edgecache.common.objectstore import names
 from edgecache.node.monitoring.health import check_cloud
+from edgecache.node.writes import cloud_repair
 from edgecache.node.writes.batches import PutEntry
 from edgecache.node.writes.uploader import UPLOADS_MAX
 from edgecache.protocol.keys import FeatureKey
@@ -218,3 +219,19 @@ async def test_expiry_of_a_recent_upload_does_not_repeat_an_earlier_delete():
         node.store.remove(numbered_key(1).packed, "expired")
         await asyncio.sleep(60)
         assert uploaded(fleet) == [11]
+
+
+@in_virtual_time
+async def test_clears_finish_when_more_are_waiting_than_the_table_holds(monkeypatch):
+    monkeypatch.setattr(cloud_repair, "WAITING_CLEARS_MAX", 1)
+    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        node = cluster.nodes[0]
+        await fill(node, 1)
+        await asyncio.sleep(200)
+        await fleet.kill(1)
+        for name in "numbered", "second", "third":
+            await node.invalidator.clear(name)
+        await asyncio.sleep(5)
+        assert uploaded(fleet) == [1]
+        await asyncio.sleep(120)
+        assert (uploaded(fleet), len(node.order.outbox)) == ([], 0)
