@@ -94,7 +94,7 @@ class KnownMembers:
         return bool(self._membership.in_ring_ids) or self.may_be_split()
 
     def may_be_split(self) -> bool:
-        """Return whether a node outside the ring may be running: it has neither handed over nor been retired."""
+        """Return whether a former member may still be running, because it did not leave and was not retired."""
         unretired = (peer for peer in self._departed() if peer.presence is not Presence.RETIRED)
         return any(peer.list_version != _FINAL_VERSION for peer in unretired)
 

@@ -103,13 +103,13 @@ class UploadBacklog:
         return fill
 
     def finish(self, fill: WaitingFill) -> None:
-        """Forget a fill that was taken."""
+        """Remove an in-flight fill that needs no further attempt."""
         self._release(fill)
         self._count -= 1
         self.images -= fill.is_image
 
     def put_back(self, fill: WaitingFill) -> None:
-        """Return a fill that was taken to the end of the backlog."""
+        """Requeue an in-flight fill at the end of the backlog, to retry it later."""
         self._release(fill)
         self._append(fill)
 

@@ -53,7 +53,7 @@ class CloudChange:
     """The stamp of the put or delete that this change carries out, or that a fill has inherited, or 0."""
     is_fill: bool = False
     is_canceled: bool = False
-    """Whether a fill lost its local entry while it was in flight."""
+    """Whether the entry was deleted or replaced during its upload, so that the object must be deleted too."""
 
     @property
     def nbytes(self) -> int:
