@@ -258,7 +258,9 @@ class CloudRepair:
             if is_own_upload and written.stamp == order.stamp_of_packed(name):
                 return  # No write has followed, so a newer object is another site's.
             # Without a tombstone, the entry was distrusted, and its upload may have replaced a newer value.
-            order.outbox.add(order.tombstones.rows_under(name) or ([(name, written.stamp)] if is_own_upload else []))
+            rows = order.tombstones.rows_under(name) or ([(name, written.stamp)] if is_own_upload else [])
+            # With the stamp of a write that a clear has superseded, the recheck would delete another site's upload.
+            order.outbox.add((key, max(stamp, order.stamp_of_packed(key))) for key, stamp in rows)
 
     # Work that one member does for the whole cluster
 

@@ -6,6 +6,8 @@ import itertools
 import pytest
 from edgecache.common.objectstore import names
 from edgecache.node.monitoring.health import check_cloud
+from edgecache.node.tiers import sweeps, tier
+from edgecache.node.tiers.disk import entry_table
 from edgecache.node.writes import cloud_repair
 from edgecache.node.writes.batches import PutEntry
 from edgecache.node.writes.uploader import UPLOADS_MAX
@@ -16,7 +18,7 @@ from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import delete, get, is_in_bucket
+from .helpers import delete, get, is_in_bucket, put
 
 
 async def fill(node, *numbers):
@@ -112,18 +114,29 @@ async def test_device_that_missed_a_clear_neither_undoes_nor_repeats_it(is_runni
         assert [await get(node, number) for node in cluster.nodes for number in (1, 2)] == [11, None] * 2
 
 
+@pytest.mark.parametrize("is_put", [False, True])
+@pytest.mark.parametrize("is_sweep_slow", [False, True])
 @in_virtual_time
-async def test_device_that_missed_a_clear_leaves_another_sites_upload_of_a_key_that_it_had_just_uploaded():
+async def test_device_that_missed_a_clear_leaves_another_sites_upload_of_a_key_that_it_had_just_uploaded(
+    monkeypatch, is_put, is_sweep_slow
+):
+    if is_sweep_slow:  # As on a large disk, the device drops its entries after it has rechecked their objects.
+        for module, name in (tier, "SCAN_KEYS"), (entry_table, "SCAN_KEYS"), (sweeps, "SLICE_KEYS"):
+            monkeypatch.setattr(module, name, 1)
+        monkeypatch.setattr(sweeps, "PAUSE_S", 2.0)
+    numbers = range(1, 7)
     async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
-        await fill(cluster.nodes[0], 1)
+        for number in numbers:
+            await (put(cluster.nodes[0], number, number) if is_put else fill(cluster.nodes[0], number))
         await asyncio.sleep(10)
         fleet.partition(0)
         await cluster.nodes[1].invalidator.clear("numbered")
         await asyncio.sleep(60)
-        upload_from_another_site(fleet, 1, 11)
+        for number in numbers:
+            upload_from_another_site(fleet, number, 10 + number)
         cluster.network.heal()
-        await asyncio.sleep(60)
-        assert uploaded(fleet) == [11]
+        await asyncio.sleep(90)
+        assert uploaded(fleet) == [10 + number for number in numbers]
         assert [len(node.order.outbox) for node in cluster.nodes] == [0, 0]
 
 
