@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 import os
 import re
@@ -26,13 +25,12 @@ from .. import autostart
 from ..defaults import HTTP_PORT
 from ..errors import NO_DETAILS, Refused
 from .channels import Channel, ChannelSelector, WrongClusterKey
+from .request_body import SLICE_BYTES, SlicedBody
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
 
 _PORT_HINT = f"nodes serve HTTP on port {HTTP_PORT} unless --listen sets another"
-# aiohttp sends a larger body in chunks only if it is a file object.
-_UNCHUNKED_BYTES_MAX = 512 * 1024
 # aiohttp treats a timeout of 0 as unlimited.
 _TIMEOUT_MIN_S = 1e-6
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*", re.ASCII)  # RFC 6750, 2.1
@@ -179,7 +177,7 @@ class HttpSender:
     ) -> HttpResponse:
         """Make one HTTP request and buffer the response. Raises `CorruptPayload` if the body exceeds `bytes_max`."""
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(self.connect_timeout_s, timeout_s))
-        data = io.BytesIO(body) if body is not None and len(body) > _UNCHUNKED_BYTES_MAX else body
+        data = SlicedBody(bytes(body)) if body is not None and len(body) > SLICE_BYTES else body
         async with session.request(
             method,
             channel.rewrite(url),

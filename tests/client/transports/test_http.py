@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import random
 import time
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -13,8 +16,12 @@ import pytest
 from edgecache import Client, InvalidValue, NoNodeAnswers, Refused
 from edgecache.client.encoding import EAGER_UPLOAD_BYTES_MAX
 from edgecache.client.transports import http as client_nodes
+from edgecache.client.transports.http_sender import HttpSender
+from edgecache.client.transports.request_body import SLICE_BYTES
 from edgecache.protocol.errors import EdgeCacheError
+from edgecache.protocol.fences import WriteClock
 from edgecache.protocol.keys import digest_of
+from yarl import URL
 
 PHOTO = b"\xff\xd8\xff a photograph"
 DIGEST = digest_of(PHOTO)
@@ -285,6 +292,37 @@ async def test_request_is_retried_on_a_stale_connection() -> None:
         for _ in range(2):
             assert await cache.get_many([DIGEST]) == {}
     assert requests == 3
+
+
+async def test_large_body_arrives_intact_after_a_retry_and_is_not_copied() -> None:
+    body = np.random.default_rng(0).bytes(16 * SLICE_BYTES + 5)
+    received: list[bytes] = []
+
+    async def respond_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for response in (ALIVE, b""):
+            assert b"content-length: %d\r\n" % len(body) in (await reader.readuntil(b"\r\n\r\n")).lower()
+            digest, remaining = hashlib.sha256(), len(body)
+            while remaining and (chunk := await reader.read(remaining)):
+                digest.update(chunk)
+                remaining -= len(chunk)
+            received.append(digest.digest())
+            writer.write(response)
+        writer.close()
+
+    listening = await asyncio.start_server(respond_once, "127.0.0.1", 0)
+    url = URL(f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}/")
+    sender = HttpSender([], [], WriteClock(random.Random(0)), 5.0)
+    tracemalloc.start()
+    try:
+        async with listening:
+            for _ in range(2):
+                assert (await sender.send("PUT", url, {}, body, 30.0, 1024)).status == 200
+            peak_bytes = tracemalloc.get_traced_memory()[1]
+            await sender.detach_sessions()[0].close()
+    finally:
+        tracemalloc.stop()
+    assert received == 3 * [digest_of(body)]
+    assert peak_bytes < len(body) / 2
 
 
 def test_password_in_url_is_rejected_without_echoing_it() -> None:

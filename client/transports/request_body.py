@@ -1,0 +1,35 @@
+"""Hands a request body to aiohttp without copying it."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import Payload
+from aiohttp.abc import AbstractStreamWriter
+
+# Other tasks run between two slices, and a slow connection buffers at most one.
+SLICE_BYTES = 1024 * 1024
+
+
+class SlicedBody(Payload):
+    """A body that is sent in slices of its own memory.
+
+    aiohttp writes `bytes` in one piece, and copies a `BytesIO` twice.
+    """
+
+    _autoclose = True  # There is nothing to close.
+
+    def __init__(self, body: bytes) -> None:
+        super().__init__(body)
+        self._body = body
+        self._size = len(body)
+
+    def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
+        return self._body.decode(encoding, errors)
+
+    async def write(self, writer: AbstractStreamWriter) -> None:
+        view = memoryview(self._body)
+        for start in range(0, len(view), SLICE_BYTES):
+            if start:
+                await asyncio.sleep(0)
+            await writer.write(view[start : start + SLICE_BYTES])
