@@ -41,7 +41,7 @@ FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2
 BULK_ENCODE_S = 5.0
 # A request claims the lease again when its holder fails, up to this many times in total.
 CLAIMS_MAX = 3
-# An owner that is too slow to wait for is still asked for the lease if a fetch takes less than this share of an encode.
+# An owner that is too slow to wait for is still asked for the lease if a fetch costs less than this share of an encode.
 LATE_CLAIM_FRACTION = 0.5
 
 
@@ -330,7 +330,7 @@ class EncodeRace:
         """
         encode_s = state.leased_encode_s or 0.0
         is_stored = owner in self._selector.peers.reported_holders(state.request.key.packed)
-        if is_stored or state.costs.fetch_s(owner) >= LATE_CLAIM_FRACTION * encode_s:
+        if is_stored or state.costs.fetch_cost_s(owner) >= LATE_CLAIM_FRACTION * encode_s:
             return None
         state.start_encode()
         return await self._claim(state, owner, LEASE_FACTOR * encode_s)

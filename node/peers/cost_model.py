@@ -249,6 +249,10 @@ class CostModel:
         quick_s = self._encode_quantile(0.25, queued)
         return min(REPLICATION_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
 
+    def fetch_cost_s(self, node: NodeId) -> float:
+        """Return the expected latency of a fetch from `node`, plus the price of the radio's energy."""
+        return self.fetch_s(node) + self._energy_cost_s(self._prices.joules_per_byte * self._network.payload_bytes)
+
     def cheaper_than_encoding(self, now: float, nodes: Iterable[NodeId], queued: int) -> list[NodeId]:
         """Return the `nodes` from which fetching is cheaper than encoding locally, cheapest first.
 
@@ -261,9 +265,8 @@ class CostModel:
         costs: list[tuple[float, int, NodeId]] = []
         for index, node in enumerate(nodes):
             odds = self._failure_odds(now, node)
-            fetch = self.fetch_s(node) + self._energy_cost_s(self._prices.joules_per_byte * self._network.payload_bytes)
             is_in_time = self._is_in_time(now, node, queued)
-            if (cost := fetch + odds * wait_s) < encode and is_in_time:
+            if (cost := self.fetch_cost_s(node) + odds * wait_s) < encode and is_in_time:
                 costs.append((cost, index, node))
         return [node for _, _, node in sorted(costs)]
 

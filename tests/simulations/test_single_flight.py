@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from edgecache.node.lookup.results import FoundFeatures
 from edgecache.node.node import Node
+from edgecache.node.peers.cost_model import EnergyPrices
 from edgecache.node.peers.lease_table import LEASE_FACTOR, LEASE_S_MIN
 from edgecache.node.peers.lease_watchdog import POLL_ATTEMPTS, POLL_INTERVAL_MAX_S, RETRY_DELAY_S_MIN
 from edgecache.node.peers.offer_table import DelegationPolicy
@@ -114,6 +115,17 @@ async def test_bursts_encode_once_despite_inference_jitter() -> None:
         for image in IMAGES:
             await asyncio.gather(*(timed(node, cluster, image) for node in cluster.nodes))
         assert encodes(cluster) == before + len(IMAGES)
+
+
+@pytest.mark.parametrize(("joules_per_byte", "source"), [(0.0, Source.PEER), (1.0, Source.ENCODER)])
+@in_virtual_time
+async def test_node_with_an_expensive_radio_does_not_fetch_what_the_owner_has_just_encoded(joules_per_byte, source):
+    async with Cluster(2, copies=1, prices=EnergyPrices(1.0, joules_per_byte, 0.0)) as cluster:
+        await warm_up(cluster)
+        image = owned_by(cluster, 0)
+        await timed(cluster.nodes[0], cluster, image)
+        found, _ = await timed(cluster.nodes[1], cluster, image)
+        assert found.source is source
 
 
 @in_virtual_time
