@@ -25,7 +25,10 @@ class CacheInfo:
     misses: int
     """The samples that were looked up and then computed."""
     saved_s: float
-    """The time that the hits originally took to compute, less the time spent on lookups."""
+    """The time that the hits originally took to compute, less the time spent on lookups.
+
+    It is negative if those cost more.
+    """
     bypasses: dict[str, int]
     """The number of calls that were not cached, by reason."""
     hits_from_other_code: int = 0
