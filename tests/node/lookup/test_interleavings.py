@@ -221,6 +221,16 @@ async def test_late_report_of_a_lease_withdraws_an_encode_only_until_it_has_fini
     assert (task.cancelled(), state.computing) == ((False, task) if is_encoded else (True, None))
 
 
+@in_virtual_time
+async def test_owner_that_outruns_the_lease_holder_reports_its_own_encode_and_not_a_hit():
+    async with LocalCluster() as cluster:
+        nodes = await cluster.start_many(2)
+        holder, owner = sorted(nodes, key=lambda node: node.peer_selector.is_owner(KEY.packed))
+        owner.leases.claim(KEY.packed, holder.id, 1000.0)
+        found = await owner.lookup.get(KEY, IMAGE)  # Storing the features also ends its own wait for the holder.
+        assert (found.source, owner.encoder.images) == (Source.ENCODER, [IMAGE])
+
+
 # -- misses -------------------------------------------------------------------------------------------------------
 
 
@@ -349,6 +359,26 @@ async def test_search_after_a_put_does_not_settle_for_indexing_that_began_before
         await node.writes.put(OLD)
         _, found = await interleave(search(node), node.store, "read_many", put_and_search)
         assert found == {KEY.digest, OTHER_KEY.digest}
+
+
+@in_virtual_time
+async def test_search_whose_index_is_dropped_while_it_waits_indexes_no_more_and_counts_what_it_left_out(monkeypatch):
+    async def search_and_drop_the_index():
+        await node.writes.put(OTHER)
+        waiting = asyncio.ensure_future(similarity.search(bytes(32) + OWN.digest, query, 10))
+        await asyncio.sleep(1)
+        await similarity.search(bytes(32) + OWN.digest, query[:4], 10, wait_s=0)  # This needs another index.
+        return await waiting
+
+    monkeypatch.setattr(index, "INDEXES_MAX", 1)
+    async with LocalCluster() as cluster:
+        node = await cluster.start()
+        similarity, query = node.similarity.index, pool_payload(OLD, "mean")
+        await node.writes.put(OLD)
+        await search(node)
+        await node.writes.put(NEW)
+        _, result = await interleave(search(node), node.store, "read_many", search_and_drop_the_index)
+        assert (result.compared, result.unread) == (0, 2)
 
 
 @in_virtual_time

@@ -1,6 +1,7 @@
 """A write that is canceled or overtaken still leaves every tier and member with the latest value."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from edgecache.node.writes import cloud_repair, uploader
@@ -17,7 +18,7 @@ from tests.cluster import LocalCluster
 from tests.fakes import FakeTier
 from tests.interleaving import discard_tombstones, interleave
 from tests.node.ordering.test_interleavings import new_order
-from tests.simulations.consistency.helpers import contents, delete, get, put, values
+from tests.simulations.consistency.helpers import contents, delete, get, is_in_bucket, put, values
 
 KEY = numbered_key(0)
 
@@ -214,6 +215,61 @@ async def test_upload_that_lands_after_the_delete_of_another_member_is_removed_a
         await put(cluster.nodes[0], 0, 1)
         await asyncio.sleep(10)
         assert (await contents(fleet))["bucket"] == {7}
+
+
+@in_virtual_time
+async def test_put_of_another_member_is_uploaded_again_if_an_earlier_delete_lands_after_it(monkeypatch):
+    async def land_late(client, names):
+        monkeypatch.undo()
+        await put(cluster.nodes[1], 0, 2)
+        await cluster.wait_until(lambda: is_in_bucket(fleet, 2) and not len(cluster.nodes[1].order.outbox))
+        await client.delete(names)
+
+    async with (fleet := Fleet(2, has_cloud=True)).cluster as cluster:
+        await put(cluster.nodes[1], 7, 7)
+        await put(cluster.nodes[1], 0, 1)
+        await asyncio.sleep(5)
+        monkeypatch.setattr(BucketClient, "delete", land_late)
+        await delete(cluster.nodes[0], 0)
+        await asyncio.sleep(10)
+        assert (await contents(fleet))["bucket"] == {2, 7}
+
+
+@in_virtual_time
+async def test_repair_does_not_take_a_put_that_has_just_been_queued_for_an_uploaded_one(monkeypatch):
+    async def put_and_repair(repair, name):
+        monkeypatch.undo()
+        monkeypatch.setattr(BucketClient, "put", lambda *_: asyncio.Event().wait())
+        await put(node, 0, 3)
+        await repair._repair(name)
+
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        stamp = (await put(node := cluster.nodes[0], 0, 1)).payload.stamp
+        await asyncio.sleep(5)
+        monkeypatch.setattr(cloud_repair.CloudRepair, "_repair", put_and_repair)
+        node.order.outbox.add([(KEY.packed, stamp)])
+        await asyncio.sleep(5)
+        assert (held(node), (await contents(fleet))["bucket"]) == (3, {1})
+        await fleet.kill(0)
+        monkeypatch.undo()
+        await cluster.restart(0)
+        await asyncio.sleep(10)
+        assert (await contents(fleet))["bucket"] == {3}
+
+
+@in_virtual_time
+async def test_uploads_of_a_backlog_share_one_sync_with_a_member():
+    async with (fleet := Fleet(2, has_cloud=True)).cluster as cluster:
+        node, fleet.bucket.is_down = cluster.nodes[0], True
+        for number in range(8):
+            await put(node, number, number, is_fill=True)
+        await asyncio.sleep(30)
+        sync = node.roster.sync
+        sync.sync_with_any = AsyncMock(wraps=sync.sync_with_any)
+        fleet.bucket.is_down = False
+        await interleave(asyncio.sleep(60), sync, "sync_with_any", lambda: asyncio.sleep(2))  # The others wake up.
+        assert (await contents(fleet))["bucket"] == set(range(8))
+        assert sync.sync_with_any.call_count == 1
 
 
 @in_virtual_time
