@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from edgecache.node.ordering.majority import UNCONFIRMED_S
+from edgecache.node.peers.revalidator import Revalidator
 from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.listing import Cursor, join_frames
@@ -25,6 +26,7 @@ from .helpers import (
     SERVER,
     TOKENS,
     delete,
+    get,
     list_all,
     load,
     put,
@@ -371,22 +373,27 @@ def test_addition_log_calls_nothing_old_that_it_has_forgotten():
 
 
 @in_virtual_time
-async def test_comparison_with_a_returning_device_resumes_after_a_restart():
-    async with (fleet := Fleet(3, tombstones_max=LIMIT, remembers_peers=True)).cluster as cluster:
-        await put_everywhere(cluster, 1)
+async def test_comparison_with_a_returning_device_resumes_after_a_restart(monkeypatch):
+    async with (fleet := Fleet(3, tombstones_max=LIMIT, remembers_peers=True, copies=1)).cluster as cluster:
+        # The device is the key's only replica, so it sends its value to nobody, and only a comparison reveals it.
+        key = next(key for key in range(2, 100) if cluster.nodes[2].peer_selector.is_owner(numbered_key(key).packed))
+        await put_everywhere(cluster, 1, key)
         fleet.partition(2)
-        await put(cluster.nodes[2], 1, 11)
-        await put_many_others(cluster.nodes[2])
-        for node in cluster.nodes[:2]:
-            node.roster.sync._revalidator.tick = lambda: None
-        cluster.network.heal()
-        await cluster.wait_until(cluster.membership_converged, 120)
+        await asyncio.sleep(60)  # A connection that outlasted the partition would still deliver the delete.
+        await delete(cluster.nodes[2], key)
+        await put(cluster.nodes[2], key, 111, is_fill=True, since=cluster.nodes[2].order.clock)
+        await delete(cluster.nodes[2], *range(100, 100 + 3 * LIMIT))
         await asyncio.sleep(5)
-        for index in range(2):
-            await fleet.kill(index)
-            await cluster.restart(index)
+        with monkeypatch.context() as patch:
+            patch.setattr(Revalidator, "_check_pending", lambda self: asyncio.Event().wait())
+            cluster.network.heal()
+            await cluster.wait_until(cluster.membership_converged, 120)
+            await asyncio.sleep(20)
+            assert await get(cluster.nodes[0], key) == key
+            await fleet.kill(0)
+        await cluster.restart(0)
         await asyncio.sleep(20)
-        assert await values(cluster, 1) == {11}
+        assert (await values(cluster, key), await values(cluster, 1)) == ({111}, {1})
 
 
 @in_virtual_time
