@@ -4,14 +4,17 @@ import asyncio
 import os
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from edgecache import Client, SyncClient, cached
 from edgecache.client import autostart
-from edgecache.common import private_node
+from edgecache.common import private_node, resources
 from edgecache.common.network import local
 from edgecache.compat import aio
 from edgecache.node.daemon import private_process as private_process
+
+from tests.cluster import wait_until
 
 
 @pytest.fixture
@@ -71,6 +74,13 @@ async def test_default_memory_is_smaller_than_that_of_a_regular_node(serving, mo
     await serving()
     async with Client(private_node.URL) as client:
         assert (await client.stats())["capacity_bytes"] == 2 * 1024**2
+
+
+async def test_private_node_returns_free_heap_pages(serving, monkeypatch):
+    monkeypatch.setattr(resources, "TRIM_INTERVAL_S", 0.01)
+    monkeypatch.setattr(resources, "release_free_memory", release := Mock())
+    await serving()
+    await wait_until(lambda: release.call_count > 1)
 
 
 async def test_max_age_variable_expires_entries(serving):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import time
 from collections.abc import AsyncIterator
 
 import numpy as np
 import pytest
 from edgecache.client.models import RequestOptions
-from edgecache.client.transports.shared_memory import attach_memory
+from edgecache.client.transports.shared_memory import HEARTBEAT_TIMEOUT_NS, attach_memory
 from edgecache.node.api.binary import shared_memory_server as module
 from edgecache.node.api.binary.shared_memory_server import REPORTED_KEYS_MAX, SharedMemoryServer
 from edgecache.node.eviction.lru import LRU
@@ -82,6 +83,23 @@ async def test_client_accesses_are_reported(sharing: Shares) -> None:
     await until(lambda: len(sharing) == 0)
     assert sum(count for count, _ in sharing.heard) == 2 * layout.RING
     assert {key for _, keys in sharing.heard for key in keys} == {KEYS[1].packed}
+
+
+async def test_connected_client_keeps_seeing_a_heartbeat_and_having_its_accesses_collected(sharing: Shares) -> None:
+    for _ in range(2):  # Polling stops with the last client, and starts again with the next.
+        memory, program = await attach_memory(ADDRESS, "n1")
+        memory.record_encoder(ASK, MINE, memory.generation)
+        for key in KEYS:
+            sharing.heard.clear()
+            sharing.memory._store(layout.HEARTBEAT_WORD, time.monotonic_ns() - 2 * HEARTBEAT_TIMEOUT_NS)
+            assert memory.get(key.digest, ASK) is None
+            await until(lambda memory=memory: memory.is_alive)
+            assert memory.get(key.digest, ASK) is not None
+            await until(lambda: sharing.heard)
+            assert sharing.heard == [(1, [key.packed])]
+        program.close()
+        await until(lambda: len(sharing) == 0)
+        await asyncio.sleep(2 * module.IDLE_TICK_S)
 
 
 async def test_corrupt_access_page_is_harmless(sharing: Shares) -> None:
