@@ -83,8 +83,10 @@ async def test_put_then_forget(connect: Connect, node: LocalNode) -> None:
     assert str(fetched.key.encoder) == "mine@1"
     np.testing.assert_allclose(fetched.array, ARRAY, atol=0.01)
     assert await cache.has(DIGEST, **MINE)
+    await cache.put(other := bytes(32), ARRAY, **MINE)
     assert await cache.forget(DIGEST)
     assert not await cache.has(DIGEST, **MINE)
+    assert await cache.has(other, **MINE)
 
 
 async def test_vector_is_stored_as_one_token(connect: Connect, node: LocalNode) -> None:
@@ -130,11 +132,15 @@ async def test_min_fidelity_is_sent_to_the_node(connect: Connect, node: LocalNod
 async def test_invalidation_drops_older_versions(connect: Connect, node: LocalNode) -> None:
     cache = await connect(node)
     await cache.put(DIGEST, ARRAY, **MINE)
+    kept = {"encoder": "mine", "version": "2"}, {"encoder": "yours", "version": "1"}
+    for options in kept:
+        await cache.put(DIGEST, ARRAY, **options)
     assert await cache.invalidate("mine", np.int64(2)) == 1  # type: ignore[arg-type]
     for call in (cache.get, cache.has):
         with pytest.raises(Refused, match="2 is current") as refused:
             await call(DIGEST, **MINE)
         assert refused.value.status == 409
+    assert [await cache.has(DIGEST, **options) for options in kept] == [True, True]
 
 
 async def test_cluster_and_stats(connect: Connect, node: LocalNode) -> None:

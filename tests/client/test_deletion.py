@@ -31,8 +31,11 @@ async def test_deleting_a_frame_deletes_its_link(connect, node, scope):
     cache = await connect(node, **NAMED)
     await cache.put(EARLIER, ONES)
     await cache.link(FRAME, EARLIER)
+    await cache.link(other := "ef" * 32, EARLIER)
     assert await cache.forget(FRAME, **scope)
     assert await cache.get(FRAME, reuse=0.99) is None
+    assert await cache.has(EARLIER)
+    assert await cache.get(other, reuse=0.99) is not None
 
 
 @pytest.mark.parametrize("scope", [{}, {"encoder": MINE["encoder"]}])
@@ -42,6 +45,7 @@ async def test_deleting_a_frame_deletes_its_thumbnail(connect, node, scope, is_p
         return any(not isinstance(entry, str) for held in node.store.memory for entry in held.note().values())
 
     cache = await connect(node, **MINE)
+    await cache.put(EARLIER, ONES, encoder="yours", version="1")
     stream = cache.stream("door")
     frame = await stream.encode(capture(CORRIDOR))
     await (stream.close() if is_published else stream._shared._publish_tasks.close())
@@ -49,6 +53,7 @@ async def test_deleting_a_frame_deletes_its_thumbnail(connect, node, scope, is_p
     await cache.forget(frame.key.digest, **scope)
     await stream.close()
     assert not has_pixels()
+    assert await cache.has(EARLIER, encoder="yours", version="1")
 
 
 @pytest.mark.parametrize(
@@ -57,9 +62,11 @@ async def test_deleting_a_frame_deletes_its_thumbnail(connect, node, scope, is_p
 async def test_clear_needs_confirmation(run, connect, node, monkeypatch, flags, typed, status):
     cache = await connect(node, **NAMED)
     await cache.put(FRAME, ONES)
+    await cache.put(FRAME, ONES, encoder="yours", version="1")
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     assert (await run("clear", "--encoder", "mine", *flags))[0] == status
     assert await cache.has(FRAME) == (status != 0)
+    assert await cache.has(FRAME, encoder="yours", version="1")
 
 
 async def test_clear_refuses_a_typo_a_namespace_and_a_list_of_images(run, connect, client, node):

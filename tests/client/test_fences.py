@@ -34,6 +34,7 @@ def user(url):
 @pytest.mark.parametrize("is_batch", [False, True])
 def test_delete_during_a_computation_wins_and_the_next_computation_is_stored(cache, user, action, is_batch):
     image, calls = os.urandom(40), []
+    user.put(other := os.urandom(32), VALUES, encoder="bystander", version="1")
 
     def model(_):
         if not calls:
@@ -44,6 +45,7 @@ def test_delete_during_a_computation_wins_and_the_next_computation_is_stored(cac
     for is_stored in (False, True):
         cache.encode_many([image], encode=model) if is_batch else cache.encode(image, encode=model)
         assert cache.has(digest_of(image)) == is_stored
+    assert cache.has(other, encoder="bystander", version="1")
 
 
 def test_clear_during_a_cached_call_wins_and_the_next_call_is_stored(cache, user):

@@ -113,9 +113,11 @@ def test_deferred_write_does_not_replace_the_put_of_another_client(cache, other)
 
 
 def test_deferred_write_does_not_undo_a_delete_and_the_image_stays_cacheable(cache, other) -> None:
+    kept = cache.encode(os.urandom(40)).key.digest
     digest = cache.encode(image := os.urandom(40)).key.digest
     other.forget(digest)
     assert not cache.has(digest)
+    assert cache.has(kept)
     cache.encode(image)
     assert cache.has(digest)
 

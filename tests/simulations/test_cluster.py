@@ -255,21 +255,26 @@ async def test_a_second_put_replaces_old_features_on_every_node() -> None:
 async def test_delete_propagates_to_all_nodes() -> None:
     async with Cluster(4) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
+        kept = (await encoded_on(cluster.nodes[0], cluster, IMAGES[1])).payload.key
         for node in cluster.nodes:
             await node.lookup.get(key)
+            await node.lookup.get(kept)
         await asyncio.sleep(0.1)
         assert await cluster.nodes[2].writes.delete([key.digest]) == 4
         assert [await node.lookup.get(key) for node in cluster.nodes] == [None] * 4
+        assert replica_count(cluster, kept) == 4
 
 
 @in_virtual_time
 async def test_image_deleted_during_encode_is_not_stored() -> None:
     async with Cluster(3) as cluster:
         encoding = asyncio.ensure_future(encoded_on(cluster.nodes[0], cluster, IMAGES[0]))
+        other = asyncio.ensure_future(encoded_on(cluster.nodes[2], cluster, IMAGES[1]))
         await asyncio.sleep(0.03)
         await cluster.nodes[1].writes.delete([digest_of(IMAGES[0])])
         key = (await encoding).payload.key
         assert replica_count(cluster, key) == 0
+        assert replica_count(cluster, (await other).payload.key) >= 2
 
 
 @in_virtual_time
@@ -277,8 +282,10 @@ async def test_an_invalidation_removes_older_features_on_every_node() -> None:
     async with Cluster(5, encoder=lambda index: None) as cluster:
         old = external_payload(IMAGES[0], 1.0)
         await cluster.nodes[0].writes.put(old)
+        current = await cluster.nodes[0].writes.put(external_payload(IMAGES[1], 2.0, "2"))
         await cluster.nodes[1].invalidator.invalidate("mine", "2")
         assert replica_count(cluster, old.key) == 0
+        assert replica_count(cluster, current.payload.key) == current.copies >= 2
         for node in cluster.nodes:
             assert not node.versions.table.is_current(old.key.encoder)
         assert (await cluster.nodes[2].writes.put(old)).copies == 0  # a late put of the old version
@@ -288,9 +295,10 @@ async def test_an_invalidation_removes_older_features_on_every_node() -> None:
 @in_virtual_time
 async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
     async with Cluster(3, encoder=lambda index: None) as cluster:
-        old = external_payload(IMAGES[0], 1.0)
+        old, current = external_payload(IMAGES[0], 1.0), external_payload(IMAGES[0], 2.0, "2")
         for node in cluster.nodes:
             await node.writes.put(old)
+            node.store.put(current)
         cluster.network.cut("n0", "n2")
         cluster.network.cut("n1", "n2")
         await cluster.nodes[0].invalidator.invalidate("mine", "2")
@@ -300,6 +308,7 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
         took_s = await cluster.wait_until(lambda: not cluster.nodes[2].versions.table.is_current(old.key.encoder))
         assert took_s < 10
         assert replica_count(cluster, old.key) == 0
+        assert replica_count(cluster, current.key) == 3
 
 
 # -- device failures --------------------------------------------------------------------------------------------------

@@ -199,6 +199,7 @@ async def test_deleted_features_are_not_converted() -> None:
         assert await node.lookup.get(key(IMAGES[0])) is None
         await node.writes.delete([key(IMAGES[1]).packed])
         assert await node.lookup.get(key(IMAGES[1])) is None
+        assert (await node.lookup.get(key(IMAGES[2]))).converted_from == OLD.known.identity
 
 
 @in_virtual_time

@@ -65,6 +65,7 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
     devices = Devices(3)
     async with devices.cluster as cluster:
         await encoded(cluster, cluster.nodes[0])
+        await put(cluster.nodes[0], 1, 1)
         await asyncio.sleep(1)
         await cluster.crash(0)
         await cluster.nodes[1].invalidator.invalidate("modelled", "2", immediately=True)
@@ -75,7 +76,7 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
             await asyncio.sleep(0.1)
         assert seen == {None}, "outdated features must never be served"
         assert node.store.disk is not None
-        assert len(node.store.disk.tier) == 0
+        assert list(node.store.disk.tier) == [numbered_key(1).packed]
 
 
 @pytest.mark.parametrize("writer", [0, 1])  # Node 1 never stored the previous value.

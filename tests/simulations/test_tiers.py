@@ -17,6 +17,8 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
 
+from .test_cluster import external_payload
+
 IMAGE = b"a photograph"
 
 
@@ -152,8 +154,11 @@ async def test_delete_reaches_every_disk_and_cloud() -> None:
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
+        await cluster.nodes[0].writes.put(kept := external_payload(b"another", 1.0))
+        for node in cluster.nodes:
+            await node.lookup.get(kept.key)
         await cluster.nodes[1].writes.delete([key.digest])
-        assert not any(tier.entries for tier in (*devices.disks, devices.bucket))
+        assert [list(tier.entries) for tier in (*devices.disks, devices.bucket)] == [[kept.key.packed]] * 4
         assert await cluster.nodes[2].lookup.get(key) is None
 
 
@@ -163,10 +168,11 @@ async def test_outdated_versions_are_deleted_from_disk() -> None:
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
+        await cluster.nodes[0].writes.put(kept := external_payload(IMAGE, 1.0))
         evict_from_memory(cluster.nodes)
         await cluster.nodes[0].invalidator.invalidate("modelled", "2", immediately=True)
         await asyncio.sleep(1.0)
-        assert not any(disk.entries for disk in devices.disks)
+        assert [list(disk.entries) for disk in devices.disks] == [[kept.key.packed]] * 2
 
 
 @in_virtual_time

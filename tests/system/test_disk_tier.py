@@ -48,12 +48,15 @@ def test_invalidation_survives_a_full_restart(nodes: Nodes, tmp_path: Path) -> N
     flags = (*FLAGS, "--data-dir", str(tmp_path / "kept"))
     node = nodes.start(*flags)
     assert put(node, 1, durable=True) == 201
+    current = url(1).replace("version=1", "version=2")
+    assert node.request("PUT", current + "&durable=true", npy(2)).status == 201
     response = node.request("POST", "/v1/invalidations", b'{"encoder": "mine", "version": "2"}')
     assert response.status == 200
     node.kill()
     restarted = nodes.start(*flags)
-    until(lambda: restarted.get("/v1/stats").json()["tiers"]["disk"]["items"] == 0, "an empty disk")
+    until(lambda: restarted.get("/v1/stats").json()["tiers"]["disk"]["items"] == 1, "one entry on disk")
     assert restarted.get(url(1)).status == 409, "another version is current"
+    assert restarted.get(current).status == 200
 
 
 def test_durable_put_without_a_disk_is_refused(nodes: Nodes) -> None:

@@ -101,9 +101,12 @@ async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node
 async def test_has_and_rm_set_the_exit_status(run: Run, photo: Path) -> None:
     assert await run("has", DIGEST) == (1, f"{DIGEST}  no\n", "")
     await run("put", photo)
+    (other := photo.with_name("other.jpg")).write_bytes(PHOTO + b"2")
+    await run("put", other)
     assert await run("has", DIGEST) == (0, f"{DIGEST}  yes  {ROOT}\n", "")
     assert await run("rm", DIGEST) == (0, f"{DIGEST}  forgotten\n", "")
     assert await run("rm", DIGEST) == (1, "", f"edgecache: {DIGEST}: no features to delete\n")
+    assert (await run("has", other))[0] == 0
 
 
 async def test_put_stores_precomputed_features_by_image_or_digest(run: Run, photo: Path, tmp_path: Path) -> None:

@@ -33,7 +33,9 @@ def test_late_fill_loses_to_other_writes_and_the_next_one_refills(url, tokens, m
 def test_first_fill_after_a_clear_is_stored(url) -> None:
     with SyncClient(url, encoder="cleared", version="1") as client:
         client.put(DELETED, np.ones(64))
+        client.put(DELETED, np.ones(64), encoder="spared")
         client.clear("cleared")
+        assert (client.has(DELETED), client.has(DELETED, encoder="spared")) == (False, True)
         cache = ModelCache(client, exact=True)
         assert cache.probe_node()
         assert not cache.get([FIRST], "cleared", "1", 10)

@@ -191,6 +191,7 @@ async def test_entry_removed_during_pinning_is_not_returned(node: Node, monkeypa
     assert is_intact(memory.view(key(3).digest, OPTIONS), 3)
     assert len(tries) == 2
     assert memory.view(key(3).digest, OPTIONS) is None
+    assert is_intact(memory.view(key(4).digest, OPTIONS), 4)
     assert node.pinned_bytes() == 0
     connection.close()
 

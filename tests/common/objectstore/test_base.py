@@ -44,9 +44,11 @@ async def test_object_exists_until_deleted(objects: ObjectStore) -> None:
     assert await download(objects, "features/a/b", 1000, 1300, bytes_max=1 << 20) == data[1000:1300]
     await objects.put("features/a/b", b"newer")
     assert await download(objects, "features/a/b", bytes_max=1 << 20) == b"newer"
+    await objects.put("features/a/bc", b"kept")
     await objects.delete(["features/a/b"])
     assert await objects.size("features/a/b") is None
     assert await download(objects, "features/a/b", bytes_max=1 << 20) is None
+    assert await download(objects, "features/a/bc", bytes_max=1 << 20) == b"kept"
 
 
 async def test_empty_object_exists(objects: ObjectStore) -> None:
@@ -85,8 +87,9 @@ async def test_directory_concurrency_is_limited(tmp_path: Path, monkeypatch: pyt
 async def test_bulk_delete_ignores_missing_objects(objects: ObjectStore) -> None:
     await objects.put("features/a/1", b"1")
     await objects.put("features/a/3", b"3")
+    await objects.put("features/a/30", b"30")
     await objects.delete(["features/a/1", "features/a/2", "features/a/3"])
-    assert await list_sizes(objects, "features/") == {}
+    assert await list_sizes(objects, "features/") == {"features/a/30": 2}
 
 
 async def test_large_object_uses_multipart_upload(tmp_path: Path) -> None:

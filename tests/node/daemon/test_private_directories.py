@@ -128,6 +128,7 @@ async def test_busy_machines_share_deletes_and_are_merged_afterward(volume):
 async def test_delete_reaches_a_machine_that_keeps_running(volume):
     async with volume.node("first") as first:
         await put(first, [0, 1])
+        await put(first, [0], encoder="function:other")
         async with volume.node("second") as second:
             await second.clear(FUNCTION["encoder"])
             volume.switch_to("first")
@@ -136,6 +137,7 @@ async def test_delete_reaches_a_machine_that_keeps_running(volume):
                     break
                 await asyncio.sleep(0.002)
             assert await held(first) == []
+            assert await held(first, encoder="function:other") == [0]
 
 
 async def test_directories_of_an_earlier_release_are_merged_with_their_deletes(volume, monkeypatch):

@@ -59,8 +59,10 @@ async def test_delete_of_an_image_cancels_the_read_of_an_entry_that_the_disk_has
 
     harness = Harness()
     harness.store_on_disk_only(1)
+    kept = harness.store_on_disk_only(2)
     found, _ = await interleave(harness.tiers.get_from_disk(KEY), harness.disk, "get", evict_and_delete)
     assert found is harness.tiers.get(KEY) is None
+    assert await harness.tiers.get_from_disk(kept.key.packed) is not None
 
 
 @in_virtual_time

@@ -81,8 +81,9 @@ async def test_oldest_sweep_finishes_when_too_many_are_running(monkeypatch):
 async def test_remove_encoder_returns_only_when_the_deletes_are_synced():
     _, store = await filled_store()
     disk = store.disk.tier
+    store.put(other := payload(0, encoder=OTHER))
     assert await store.sweeps.remove_encoder(MINE.digest) == len(OLD)
-    assert not len(disk)
+    assert list(disk) == list(store.memory.keys()) == [other.key.packed]
     assert disk._synced_number == disk._queue.last_number
     disk.flush = AsyncMock(return_value=False)
     with pytest.raises(OSError, match="could not be synced"):
@@ -132,10 +133,12 @@ async def test_memory_expires_while_disk_sweeps_are_stalled():
     store, _, task = await expiring_store()
     store.disk.tier.scan = lambda *_: iter([[]] * 100)
     store.disk.tier.wait_for_backlog = asyncio.Event().wait
-    await asyncio.sleep(58)
-    assert len(store.memory)
+    await asyncio.sleep(30)
+    store.put(young := payload(0, encoder=OTHER).with_entry_version(EntryVersion(0, 1_800_000_030)))
+    await asyncio.sleep(28)
+    assert len(store.memory) > 1
     await asyncio.sleep(2)
-    assert not len(store.memory)
+    assert list(store.memory.keys()) == [young.key.packed]
     assert len(store.sweeps.active) < sweeps.SWEEPS_MAX
     task.cancel()
     await store.close()

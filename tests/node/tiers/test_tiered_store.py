@@ -308,6 +308,7 @@ async def test_memory_works_while_the_disk_accepts_nothing(harness: Harness) -> 
 
 
 async def test_corrupt_entry_is_a_miss_and_is_deleted_from_disk(harness: Harness) -> None:
+    other = harness.store_on_disk_only(2)
     for tier, read, counters in (
         (harness.disk, harness.tiers.get_from_disk, harness.on_disk),
         (harness.cloud, harness.tiers.cloud.get, harness.in_cloud),
@@ -317,6 +318,7 @@ async def test_corrupt_entry_is_a_miss_and_is_deleted_from_disk(harness: Harness
         assert await read(entry.key.packed) is None
         assert (entry.key.packed in tier.entries) == (tier is harness.cloud)
         assert (counters.corrupt, counters.hits) == (1, 0)
+    assert list(harness.disk.entries) == [other.key.packed]
 
 
 async def test_payload_with_wrong_key_counts_as_corrupt(harness: Harness) -> None:
@@ -363,10 +365,12 @@ async def test_reads_beyond_backlog_limit_are_shed(harness: Harness, monkeypatch
 @pytest.mark.parametrize("is_image", [False, True])
 async def test_in_flight_read_does_not_restore_deleted_entry(harness: Harness, is_image: bool) -> None:
     for tier, read in ((harness.disk, harness.tiers.get_from_disk), (harness.cloud, harness.tiers.cloud.get)):
-        entry = payload(1)
+        entry, other = payload(1), payload(2)
         tier.entries[entry.key.packed] = bytes(entry.data)
+        tier.entries[other.key.packed] = bytes(other.data)
         tier.gate.clear()
         request = asyncio.ensure_future(read(entry.key.packed))
+        other_request = asyncio.ensure_future(read(other.key.packed))
         await asyncio.sleep(0.001)
         if is_image:
             harness.tiers.remove_image(entry.key.digest)
@@ -375,6 +379,7 @@ async def test_in_flight_read_does_not_restore_deleted_entry(harness: Harness, i
         tier.gate.set()
         assert await request is None
         assert entry.key.packed not in harness.tiers
+        assert await other_request is not None
 
 
 async def test_in_flight_read_does_not_restore_overwritten_entry(harness: Harness) -> None:
@@ -390,9 +395,11 @@ async def test_in_flight_read_does_not_restore_overwritten_entry(harness: Harnes
 
 async def test_unservable_entry_is_a_miss_and_is_deleted(harness: Harness) -> None:
     key = harness.store_on_disk_only(1).key.packed
+    other = harness.store_on_disk_only(2)
     harness.unservable.add(key)
     assert await harness.tiers.get_from_disk(key) is None
     assert key not in harness.tiers
+    assert list(harness.disk.entries) == [other.key.packed]
 
 
 # -- removals ---------------------------------------------------------------------------------------------------
@@ -401,9 +408,10 @@ async def test_unservable_entry_is_a_miss_and_is_deleted(harness: Harness) -> No
 async def test_local_delete_counts_key_once(harness: Harness) -> None:
     entry = payload(1)
     harness.tiers.put(entry)
+    harness.tiers.put(other := payload(1, encoder=OTHER))
     assert harness.tiers.remove(entry.key.packed)
     assert not harness.tiers.remove(entry.key.packed)
-    assert not harness.disk.entries
+    assert list(harness.disk.entries) == list(harness.tiers.memory.keys()) == [other.key.packed]
 
 
 async def test_only_coordinating_node_deletes_from_cloud(
@@ -411,11 +419,12 @@ async def test_only_coordinating_node_deletes_from_cloud(
 ) -> None:
     entry = payload(1)
     harness.tiers.put(entry, is_new=True)
+    other = harness.store_in_cloud_only(2)
     harness.tiers.remove(entry.key.packed)
     assert harness.cloud.withdrawn == [entry.key.packed]
     assert entry.key.packed in harness.cloud.entries
     assert await harness.tiers.cloud.remove([entry.key.digest], 1.0) == 1
-    assert not harness.cloud.entries
+    assert list(harness.cloud.entries) == [other.key.packed]
 
 
 async def test_cloud_is_skipped_if_encoding_is_faster(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

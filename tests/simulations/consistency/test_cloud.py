@@ -11,7 +11,7 @@ from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import delete, get, is_in_bucket, put, put_everywhere
+from .helpers import TOKENS, bystanders, delete, get, is_in_bucket, put, put_everywhere
 
 
 @pytest.mark.parametrize("returns", [True, False])
@@ -34,7 +34,7 @@ async def test_pending_changes_survive_their_coordinator_and_a_full_queue(return
 
 @in_virtual_time
 async def test_pending_clear_of_an_invalidated_version_survives_a_restart():
-    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster, bystanders(fleet, numbered_key(0, TOKENS)):
         await put_everywhere(cluster, 1)
         await cluster.nodes[0].encoders.announce(numbered_key(1).encoder)
         await cluster.nodes[0].invalidator.invalidate("numbered", "2")
@@ -109,7 +109,7 @@ async def test_read_only_bucket_is_retried_slowly_and_never_serves_the_deleted_v
         attempts.append(arguments)
         raise AccessDenied("read-only")
 
-    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster, bystanders(fleet, numbered_key(10)):
         await put_everywhere(cluster, *range(10))
         fleet.bucket.denies_deletes = True
         monkeypatch.setattr(BucketClient, "put", deny)

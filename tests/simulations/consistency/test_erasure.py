@@ -8,7 +8,7 @@ from edgecache.node.ordering.tombstone_names import clear_name
 from edgecache.node.tiers import sweeps
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.consistency import fleet as fleets
-from edgecache.simulations.consistency.checker import numbered_key
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -51,6 +51,8 @@ async def test_clear_returns_once_the_entries_are_zeroed():
 async def test_shutdown_finishes_erasure_without_pauses_even_during_startup(monkeypatch, is_interrupted):
     async with (fleet := Fleet(2)).cluster as cluster:
         await fill(cluster.nodes[0])
+        await cluster.nodes[0].writes.put(numbered_payload(numbered_key(0, TOKENS), COUNT))
+        await cluster.nodes[0].store.flush()
         await cluster.leave(1)
         del fleet.directories[1, "features"]
         monkeypatch.setattr(sweeps, "PAUSE_S", 10)
@@ -59,9 +61,9 @@ async def test_shutdown_finishes_erasure_without_pauses_even_during_startup(monk
             await fleet.kill(0)
             await cluster.restart(0)
             assert not cluster.nodes[0].persistence.is_restored.is_set()
-        assert count_on_disk(fleet)
+        assert count_on_disk(fleet) > 1
         await aio.wait_for(cluster.leave(0), 15)
-        assert count_on_disk(fleet) == 0
+        assert count_on_disk(fleet) == len(files_with(fleet, COUNT)) == 1
 
 
 @in_virtual_time

@@ -172,6 +172,7 @@ async def test_fill_of_a_key_that_was_put_does_not_undo_a_delete_across_a_partit
     async with (fleet := Fleet(2)).cluster as cluster:
         node = cluster.nodes[0]
         await put(node, 1, 1)
+        await put(node, 2, 2)
         await node.writes.delete([KEY.packed])
         await asyncio.sleep(5)
         fleet.partition(0)
@@ -181,6 +182,7 @@ async def test_fill_of_a_key_that_was_put_does_not_undo_a_delete_across_a_partit
         cluster.network.heal()
         await asyncio.sleep(30)
         assert await values(cluster, 1) == {None}
+        assert await values(cluster, 2) == {2}
 
 
 @in_virtual_time

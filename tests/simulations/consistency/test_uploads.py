@@ -18,7 +18,7 @@ from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import delete, get, is_in_bucket, put
+from .helpers import TOKENS, bystanders, delete, get, is_in_bucket, put
 
 
 async def fill(node, *numbers):
@@ -142,7 +142,10 @@ async def test_device_that_missed_a_clear_leaves_another_sites_upload_of_a_key_t
 
 @in_virtual_time
 async def test_returning_device_removes_what_it_uploaded_after_a_missed_clear():
-    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+    async with (
+        (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster,
+        bystanders(fleet, numbered_key(0, TOKENS)),
+    ):
         await fill(cluster.nodes[0], 1)
         fleet.partition(0)
         await cluster.nodes[1].invalidator.clear("numbered")
@@ -207,7 +210,7 @@ async def test_uploads_yield_to_lookups(is_reading, expected, monkeypatch):
 
 @in_virtual_time
 async def test_fill_of_an_invalidated_version_is_neither_uploaded_nor_missed():
-    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster, bystanders(fleet, numbered_key(0, TOKENS)):
         node, fleet.bucket.is_down = cluster.nodes[0], True
         node.versions.registry.register(numbered_key(1).encoder)
         await fill(node, 1)
@@ -237,7 +240,10 @@ async def test_expiry_of_a_recent_upload_does_not_repeat_an_earlier_delete():
 @in_virtual_time
 async def test_clears_finish_when_more_are_waiting_than_the_table_holds(monkeypatch):
     monkeypatch.setattr(cloud_repair, "WAITING_CLEARS_MAX", 1)
-    async with (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster:
+    async with (
+        (fleet := Fleet(2, has_cloud=True, remembers_peers=True)).cluster as cluster,
+        bystanders(fleet, numbered_key(0, TOKENS)),
+    ):
         node = cluster.nodes[0]
         await fill(node, 1)
         await asyncio.sleep(200)

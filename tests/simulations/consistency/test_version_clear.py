@@ -119,11 +119,13 @@ async def test_member_of_the_previous_release_drops_the_version_or_fails_the_cle
             older = await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         await store(cluster, FIRST, 1)
+        await store(cluster, SECOND, 2)
         sweep = older._sweep
         sweep.drop_superseded = lambda name: 0 if name.startswith(EVERY_IMAGE) else Sweeper.drop_superseded(sweep, name)
         if is_reachable:
             assert await cluster.nodes[0].invalidator.clear("model", version="1") == 3
             assert await served(cluster, FIRST) == {None}
+            assert await served(cluster, SECOND) == {2}
         else:
             fleet.partition(2)
             with pytest.raises(IncompleteDelete, match="n2 did not respond and may still serve model@1"):

@@ -181,6 +181,7 @@ async def test_put_that_predates_a_delete_is_dropped(harness: ResponderHarness) 
     harness.respond(messages.Drop([received.key.digest]))
     assert harness.respond(messages.Put(60_000), received.data) == PeerResponse(messages.Done(0))
     assert len(harness.store.memory) == 0
+    assert harness.respond(messages.Put(60_000), features(b"bb").data) == PeerResponse(messages.Done(1))
 
 
 async def test_put_of_an_outdated_version_is_dropped(harness: ResponderHarness) -> None:
@@ -204,11 +205,12 @@ async def test_a_damaged_put_is_counted_and_refused(harness: ResponderHarness) -
 
 
 async def test_keys_and_images_are_deleted(harness: ResponderHarness) -> None:
-    a, b, _ = harness.store_images(b"a", b"bb", b"ccc")
+    a, b, c = harness.store_images(b"a", b"bb", b"ccc")
     by_another = features(b"bb", EncoderIdentity("theirs", "1", bytes(32)))
     harness.store.put(by_another)
+    harness.store.put(kept := features(b"a", by_another.key.encoder))
     assert harness.respond(messages.Drop([a.key.packed, b.key.digest, bytes(32)])) == PeerResponse(messages.Done(3))
-    assert len(harness.store.memory) == 1
+    assert set(harness.store.memory.keys()) == {c.key.packed, kept.key.packed}
 
 
 async def test_all_features_of_an_encoder_are_deleted(

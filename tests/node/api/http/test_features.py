@@ -285,6 +285,7 @@ async def test_reads_do_not_take_durable(client: Client) -> None:
 
 async def test_delete_applies_to_one_or_all_encoders(client: Client) -> None:
     await client.post("/v1/features", data=PHOTO)
+    other = (await client.post("/v1/features", data=PHOTO + b"2")).headers["EdgeCache-Digest"]
     for name in ("mine", "yours"):
         await client.put(URL, data=npy(EXACT), params={"encoder": name, "version": "1"})
     one = await client.delete(URL, params={"encoder": "mine", "version": "1"})
@@ -294,15 +295,20 @@ async def test_delete_applies_to_one_or_all_encoders(client: Client) -> None:
     assert (await client.delete(URL)).status == 204
     assert (await client.get(URL)).status == 404
     assert (await client.delete(URL)).status == 404
+    assert (await client.get(f"/v1/features/{other}")).status == 200
 
 
 async def test_an_invalidation_outdates_other_versions(client: Client) -> None:
     await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
+    kept = {"encoder": "mine", "version": "2"}, {"encoder": "yours", "version": "1"}
+    for params in kept:
+        await client.put(URL, data=npy(EXACT), params=params)
     response = await client.post("/v1/invalidations", json={"encoder": "mine", "version": "2"})
     assert await response.json() == {"encoder": "mine", "version": "2", "forgotten": 1}
     assert (await client.get(URL, params={"encoder": "mine", "version": "1"})).status == 409
     put = await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
     assert put.status == 409
+    assert [(await client.get(URL, params=params)).status for params in kept] == [200, 200]
 
 
 async def test_misspelled_encoder_gets_a_suggestion(client: Client) -> None:
@@ -322,9 +328,11 @@ async def test_invalidation_defaults_to_the_current_version(client: Client) -> N
 
 async def test_invalidation_deletes_images_by_digest(client: Client) -> None:
     await client.post("/v1/features", data=PHOTO)
+    other = (await client.post("/v1/features", data=PHOTO + b"2")).headers["EdgeCache-Digest"]
     response = await client.post("/v1/invalidations", json={"digests": [DIGEST.hex(), "00" * 32]})
     assert await response.json() == {"digests": 2, "forgotten": 1}
     assert (await client.get(URL)).status == 404
+    assert (await client.get(f"/v1/features/{other}")).status == 200
 
 
 # -- batches ----------------------------------------------------------------------------------------------------

@@ -226,3 +226,4 @@ async def test_non_fingerprint_suffix_is_part_of_the_version(client: Client, nod
 async def test_delete_under_an_unknown_name_records_a_tombstone(client: Client, node: LocalNode) -> None:
     assert (await client.delete(URL, params={"encoder": "elsewhere"})).status == 404
     assert not node.order.allows(stored(EncoderIdentity.declared("elsewhere", "1")))
+    assert node.order.allows(stored(EncoderIdentity.declared("another", "1")))

@@ -42,9 +42,13 @@ async def test_links_are_followed_only_with_the_reuse_parameter(client: Client) 
 
 async def test_link_is_invalid_once_its_target_is_deleted(client: Client) -> None:
     await client.post("/v1/features", data=FIRST)
+    other = (await client.post("/v1/features", data=FIRST + b"0")).headers["EdgeCache-Digest"]
+    other_link = f"/v1/features/{'0' * 64}"
+    await client.put(other_link, params={"reused_from": other, "reuse": "0.99"})
     await client.put(URL, params={"reused_from": EARLIER.hex(), "reuse": "0.99"})
     await client.delete(f"/v1/features/{EARLIER.hex()}")
     assert (await client.get(URL, params={"reuse": "0.99"})).status == 404
+    assert (await client.get(other_link, params={"reuse": "0.99"})).status == 200
 
 
 @pytest.mark.parametrize(

@@ -72,6 +72,7 @@ async def test_deleted_entries_stay_deleted_unless_overwritten(scope, is_export_
         node, entry, exported = cluster.nodes[0], payload(), cluster.nodes[0].writes.clock()
         record = pack_record(entry, [LABEL])
         await load(node, entry, record)
+        await load(node, other := payload(1, encoder=EncoderIdentity.declared("other", "1")))
         await asyncio.sleep(1)
         if scope == "encoder":
             await cluster.nodes[1].invalidator.clear(ENCODER.name)
@@ -83,6 +84,7 @@ async def test_deleted_entries_stay_deleted_unless_overwritten(scope, is_export_
             entry = entry.with_stamp(exported)
         assert await load(node, entry, record, exported=exported) == {"deleted": 1}
         assert await read_everywhere(cluster, entry.key) == {None}
+        assert await read_everywhere(cluster, other.key) == {1}
         assert await load(node, entry, record, exported=exported, overwrite=True) == {"stored": 1}
         assert await read_everywhere(cluster, entry.key) == {1}
         assert await labels_of(cluster.nodes[2], entry.key) == [LABEL]
@@ -94,9 +96,10 @@ async def test_an_import_loses_to_a_delete_that_its_node_has_not_seen():
         for other in ("n1", "n2"):
             cluster.network.cut("n0", other)
         await cluster.nodes[1].writes.delete([payload().key.digest])
-        assert await load(cluster.nodes[0], payload()) == {"stored": 1}
+        assert await load(cluster.nodes[0], payload(), payload(1)) == {"stored": 2}
         cluster.network.heal()
         await cluster.wait_until(lambda: payload().key.packed not in cluster.nodes[0].store, 300)
+        assert payload(1).key.packed in cluster.nodes[0].store
 
 
 @in_virtual_time
@@ -124,6 +127,7 @@ async def test_missing_labels_are_added_but_deleted_ones_are_not():
         await node.writes.delete([record_key(entry.key).packed])
         await load(node, entry, pack_record(entry, [LABEL]))
         assert await labels_of(node, entry.key) == []
+        assert await read_everywhere(cluster, entry.key) == {1}
 
 
 @in_virtual_time

@@ -174,11 +174,11 @@ async def test_batched_deletes_limit_concurrency() -> None:
     async with cloud() as (tier, objects):
         encoders = [EncoderIdentity.declared("mine", str(version)) for version in range(20)]
         entries = [payload(image, encoder) for image in range(4) for encoder in encoders]
-        put(tier, *entries)
+        put(tier, *entries, kept := payload(4, encoders[0]))
         assert await tier.flush()
         objects.delay_s = 0.01
         assert await tier.remove_and_wait([digest_of(b"image %d" % image) for image in range(4)], 60.0) == len(entries)
-        assert not [name for name in objects.held if name.startswith(names.FEATURES)]
+        assert [name for name in objects.held if name.startswith(names.FEATURES)] == [object_of(kept)]
         assert 10 < objects.waiting_max <= 20, "the limit covers four writers"
 
 
@@ -348,7 +348,7 @@ async def test_dropped_overwrite_deletes_stale_object() -> None:
     size = payload(1, DECLARED).nbytes
     async with cloud(queue_bytes=2 * size) as (tier, objects):
         older, newer = (payload(1, DECLARED, seed).with_stamp(seed) for seed in (1, 2))
-        put(tier, older)
+        put(tier, older, kept := payload(1))
         await tier.flush()
         objects.is_out = True
         put(tier, newer, *(payload(image) for image in range(2, 8)))  # The queue overflows and drops `newer`.
@@ -356,6 +356,7 @@ async def test_dropped_overwrite_deletes_stale_object() -> None:
         await asyncio.sleep(30)
         await tier.flush()
         assert object_of(older) not in objects.held
+        assert object_of(kept) in objects.held
 
 
 @in_virtual_time
@@ -485,7 +486,7 @@ async def test_deletes_are_batched() -> None:
 async def test_delete_is_retried_after_outage() -> None:
     async with cloud() as (tier, objects):
         entry = payload(1)
-        put(tier, entry)
+        put(tier, entry, kept := payload(1, DECLARED))
         await tier.flush()
         objects.is_out = True
         await until_open(tier)
@@ -496,6 +497,7 @@ async def test_delete_is_retried_after_outage() -> None:
         objects.is_out = False
         await asyncio.sleep(60)
         assert object_of(entry) not in objects.held
+        assert object_of(kept) in objects.held
 
 
 @in_virtual_time
@@ -503,11 +505,12 @@ async def test_canceled_in_flight_upload_is_deleted() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 1.0
         entry = payload(1)
-        put(tier, entry)
+        put(tier, entry, kept := payload(2))
         await asyncio.sleep(0.5)
         tier.cancel_uploads(entry.key.digest)
         await tier.flush()
         assert object_of(entry) not in objects.held
+        assert object_of(kept) in objects.held
 
 
 @in_virtual_time

@@ -130,6 +130,7 @@ async def test_delete_supersedes_older_queued_upload() -> None:
         assert await env.remote.remove([entry.key.packed]) == 0
         await asyncio.sleep(10)
         assert not await env.put(entry, age_s=11)
+        assert await env.put(payload(2), age_s=11)
         assert await env.put(entry, age_s=9)
 
 
@@ -368,6 +369,8 @@ async def test_delete_waits_for_the_disk_index(method: str) -> None:
         delete = asyncio.ensure_future(getattr(env.remote, method)(name))
         await asyncio.sleep(4 * IDLE_TIMEOUT_S)
         env.cloud.store.put(payload(1))  # The entry appears only once the index has loaded.
+        env.cloud.store.put(kept := payload(2, DECLARED))
         env.cloud.store.disk_gate.open()
         assert await delete == 1
         assert await env.remote.get(key.packed) is None
+        assert await env.remote.get(kept.key.packed) == kept.data

@@ -160,6 +160,7 @@ async def test_entries_beyond_the_library_limit_miss_but_can_be_deleted(
         assert (len(skipped), caplog.text.count("Skipping 3 packs")) == (3, 1)
         await tier.remove_and_wait(skipped, 5.0)
         assert all(names.tombstone_name(key) in objects.held for key in skipped)
+        assert sum([await tier.get(key) is not None for key in keys]) == 8
 
 
 @in_virtual_time
@@ -167,11 +168,14 @@ async def test_deleted_entries_stay_hidden_beyond_the_tombstone_limit(monkeypatc
     monkeypatch.setattr(packs, "REMOVED_MAX", 2)
     async with cloud() as (_, objects):
         keys = [payload(image).key.packed for image in range(5)]
-        await packed(objects, *map(payload, range(5)))
+        await packed(objects, *map(payload, range(6)))
         deleter, other = (ObjectBackend(objects, asyncio.get_running_loop().time) for _ in range(2))
         await deleter.remove(keys)
         assert all(names.tombstone_name(key) in objects.held for key in keys)
         assert [await node.get(key) for node in (deleter, other) for key in keys] == [None] * 10
+        monkeypatch.undo()  # Beyond the limit, the whole library misses.
+        roomy = ObjectBackend(objects, asyncio.get_running_loop().time)
+        assert [await roomy.get(payload(image).key.packed) for image in (4, 5)] == [None, payload(5).data]
 
 
 @in_virtual_time

@@ -43,6 +43,7 @@ async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_rest
         patch.setattr(SegmentFiles, "zero", lambda self, places: None)
         store = await open_store(directory)
         store.put(key(1), value)
+        store.put(key(2), kept := data(2, 3 * MIB))
         await store.flush()
         store.remove(key(1))
         await store.close()
@@ -50,6 +51,7 @@ async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_rest
     assert contains(contents, value)
     await (await open_store(directory)).close()
     assert not contains(contents, value)
+    assert contains(contents, kept)
 
 
 @pytest.mark.parametrize("nbytes", [700, 150_000, 3 * MIB])
