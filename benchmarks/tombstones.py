@@ -20,10 +20,10 @@ COUNT = 1_000_000
 
 def opened(path):
     order, log = (
-        WriteOrder(random.Random(), is_in_minority=lambda: False),
+        WriteOrder(random.Random(), is_in_minority=lambda: False, has_cloud=False, uptime=float),
         WriteLog(partial(RealDirectory, path), ThreadedExecutor(1)),
     )
-    log.open(order, Retention())
+    log.open(order, Retention(None))
     return order, log
 
 

@@ -62,7 +62,7 @@ class ConnectionPool:
         on_lost: Callable[[NodeId], None],
         on_id_conflict: Callable[[Hello], None],
         receive_into: Callable[[int], memoryview],
-        on_too_old: Callable[[Hello], None] = lambda hello: None,
+        on_too_old: Callable[[Hello], None],
     ) -> None:
         """Create an empty pool.
 

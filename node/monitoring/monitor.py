@@ -55,11 +55,11 @@ class Monitor:
         store: TieredStore,
         now: Callable[[], float],
         *,
-        encoder: LocalEncoder | None = None,
-        secondary_encoders: Sequence[SecondaryEncoder] = (),
-        disk_error: str | None = None,
-        write_error: Callable[[], str | None] = lambda: None,
-        path: Path | None = None,
+        encoder: LocalEncoder | None,
+        secondary_encoders: Sequence[SecondaryEncoder],
+        disk_error: str | None,
+        write_error: Callable[[], str | None],
+        path: Path | None,
     ) -> None:
         """`disk_error` explains why a requested disk tier is missing, and `path` keeps the inference times.
 

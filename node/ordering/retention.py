@@ -36,7 +36,7 @@ class Retention:
 
     def __init__(
         self,
-        max_age_s: float | None = None,
+        max_age_s: float | None,
         wall: Callable[[], float] = time.time,
         uptime: Callable[[], float] = uptime_s,
     ) -> None:

@@ -73,8 +73,8 @@ class WriteOrder:
         capacity: int = TOMBSTONES_MAX,
         *,
         is_in_minority: Callable[[], bool],
-        has_cloud: bool = False,
-        uptime: Callable[[], float] = float,
+        has_cloud: bool,
+        uptime: Callable[[], float],
     ) -> None:
         self.tombstones = StampTable()
         self.progress = SyncVectors()

@@ -62,7 +62,7 @@ class LowerTier(Generic[_TierT]):
         *,
         on_rejected: Callable[[Payload], object],
         on_corrupt: Callable[[bytes], object],
-        lowest_stamp: Callable[[bytes], int] = lambda key: 0,
+        lowest_stamp: Callable[[bytes], int],
     ) -> None:
         """Wrap `tier`.
 

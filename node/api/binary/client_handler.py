@@ -71,11 +71,11 @@ class ClientHandler:
         lookup: Lookup,
         versions: Versions,
         hello: Callable[[], Hello],
-        access_log: AccessRecorder | None = None,
+        access_log: AccessRecorder | None,
         *,
-        api: ClientApi | None = None,
-        leases: ClientLeases | None = None,
-        admits: Callable[[str | None], bool] = lambda local_host: False,
+        api: ClientApi,
+        leases: ClientLeases,
+        admits: Callable[[str | None], bool],
     ) -> None:
         """Serve memory hits to every client, and everything else to those that `admits` accepts.
 
@@ -85,7 +85,7 @@ class ClientHandler:
         self._lookup = lookup
         self._versions = versions
         self._hello = hello
-        self._api = api
+        self._api: ClientApi | None = api
         self._leases = leases
         self._admits = admits
         self._protocols: dict[PeerProtocol, None] = {}  # Oldest first.
@@ -114,7 +114,7 @@ class ClientHandler:
             if isinstance(request, messages.ClientPut):
                 work = partial(self._api.put, request, event.blob, host)
             elif isinstance(request, messages.ClientClaim):
-                work = partial(self._claim, request, client.id)
+                work = partial(self._leases.respond, request, client.id)
             else:
                 assert isinstance(request, messages.ClientLookup)
                 work = partial(self._api.look_up, request, host)
@@ -238,9 +238,6 @@ class ClientHandler:
         self._in_flight_bytes += nbytes
         self._tasks.start(respond())
 
-    async def _claim(self, request: messages.ClientClaim, client: str) -> PeerResponse:
-        return DECLINED if self._leases is None else await self._leases.respond(request, client)
-
     def _is_admitted(self, protocol: PeerProtocol) -> bool:
         return self._api is not None and self._admits(protocol.local_host if protocol.remote[1] else None)
 
@@ -347,7 +344,7 @@ class ClientHandler:
         if protocol not in self._protocols:
             return
         del self._protocols[protocol]
-        if self._leases is not None and (client := protocol.connection.peer) is not None:
+        if (client := protocol.connection.peer) is not None:
             others = (other.connection.peer for other in self._protocols)
             if not any(other is not None and other.id == client.id for other in others):
                 self._leases.revoke_all(client.id)

@@ -84,8 +84,8 @@ class Responder:
         lister: LocalLister,
         persistence: PersistentState,
         surplus: SurplusEvictor,
-        delegated: DelegationHandler | None = None,
-        is_cloud: bool = False,
+        delegated: DelegationHandler,
+        is_cloud: bool,
     ) -> None:
         """Set `is_cloud` on a cloud node, which has no members and rejects membership requests."""
         self._store = store
@@ -193,11 +193,9 @@ class Responder:
             case messages.ListEntries():
                 return self._handle_listing(request)
             case messages.GetEstimate():
-                return PeerResponse(
-                    _MISSING.message if self.delegated is None else self.delegated.make_offer(peer.id, request.encoder)
-                )
-            case messages.Encode() if self.delegated is not None:
-                return self._handle_encode(self.delegated, peer, request, blob)
+                return PeerResponse(self.delegated.make_offer(peer.id, request.encoder))
+            case messages.Encode():
+                return self._handle_encode(peer, request, blob)
             case messages.Leave():  # `InboundConnections` updates the membership.
                 return PeerResponse(messages.Done(1))
             case _:
@@ -358,11 +356,9 @@ class Responder:
         self._stats.bytes_out += response.blob_bytes
         return response
 
-    async def _handle_encode(
-        self, delegated: DelegationHandler, peer: Hello, request: messages.Encode, image: memoryview
-    ) -> PeerResponse:
+    async def _handle_encode(self, peer: Hello, request: messages.Encode, image: memoryview) -> PeerResponse:
         """Encode a delegated image, and respond with its payload or the reason for failure."""
-        found = await delegated.encode(peer.id, request, image)
+        found = await self.delegated.encode(peer.id, request, image)
         if isinstance(found, messages.NotEncoded):
             return PeerResponse(found)
         sent = found.payload

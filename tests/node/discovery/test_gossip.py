@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Sequence
 
 import pytest
@@ -17,7 +16,6 @@ from edgecache.node.discovery.gossip import (
 )
 from edgecache.node.discovery.membership import CHANGES_PER_TURN_MAX, REAP_AFTER_S, Membership, MemberState
 from edgecache.node.discovery.rumor_queue import RumorQueue
-from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.node.validity.versions.feature_dimensions import RUN_WEIGHT
 from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import datagrams, messages
@@ -25,6 +23,8 @@ from edgecache.protocol.datagrams import Alive, Gone, GossipMessage, Suspected, 
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity
+
+from tests.factories import new_order
 
 ENCODER = EncoderIdentity.declared("mine", "1")
 
@@ -38,7 +38,7 @@ class GossipHarness:
         self.membership.announce(hello(node))
         for peer in peers:
             self.membership.handle_handshake(0.0, hello(peer), (f"at-{peer}", 7441), (f"at-{peer}", 7440))
-        self.order = WriteOrder(random.Random(node), is_in_minority=lambda: False)
+        self.order = new_order(node)
         self.gossip = Gossip(self.membership, self.versions, self.order, self.rumors, absences=list)
 
     def encoded(self, to: str | None = None) -> Sequence[bytes | memoryview]:

@@ -33,7 +33,7 @@ class SlowThread(InlineExecutor):
 
 
 def new_order():
-    return WriteOrder(random.Random(1), has_cloud=True, is_in_minority=lambda: False)
+    return WriteOrder(random.Random(1), has_cloud=True, is_in_minority=lambda: False, uptime=float)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def full_log(monkeypatch):
     monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 4000)
     directory, thread, order = MemoryDirectory(), SlowThread(), new_order()
     log = WriteLog(lambda: directory, thread)
-    log.open(order, Retention())
+    log.open(order, Retention(None))
     while not log.is_nearly_full:
         write(order, len(order.tombstones))
     return order, log, directory, thread

@@ -11,19 +11,19 @@ from edgecache.node.ordering.legacy import read_removals_file
 from edgecache.node.ordering.retention import Retention
 from edgecache.node.ordering.stamps import make_dot
 from edgecache.node.ordering.write_log import WriteLog
-from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
+from tests.factories import new_order
 from tests.seeds import soaked
 
 
 def opened(directory, legacy=None):
     order, log = (
-        WriteOrder(random.Random(1), is_in_minority=lambda: False, has_cloud=True),
+        new_order(1, has_cloud=True),
         WriteLog(lambda: directory, InlineExecutor(), legacy),
     )
-    log.open(order, Retention())
+    log.open(order, Retention(None))
     order.tombstones.check()
     return order, log
 

@@ -10,7 +10,6 @@ from edgecache.node.ordering.scopes import EVERYTHING, DiscardScopes, expired_sc
 from edgecache.node.ordering.stamp_table import StampTable
 from edgecache.node.ordering.stamps import SyncVectors, make_dot
 from edgecache.node.ordering.tombstone_names import clear_name
-from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.protocol import messages
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.fences import STAMPS_PER_S, Fence
@@ -18,11 +17,9 @@ from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.payload import STAMP_MAX
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 
+from tests.factories import new_order
+
 KEY = numbered_key(1)
-
-
-def new_order(seed=0, **options):
-    return WriteOrder(random.Random(seed), is_in_minority=lambda: False, **options)
 
 
 @pytest.mark.parametrize("buckets", [1, 4096])
@@ -187,10 +184,7 @@ def test_aged_tombstones_concern_only_nodes_that_keep_entries_longer(max_age_s, 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_batch_records_the_same_tombstones_as_its_keys_one_by_one(seed):
-    rng, (batched, single) = (
-        random.Random(seed),
-        (WriteOrder(random.Random(0), is_in_minority=lambda: False) for _ in range(2)),
-    )
+    rng, batched, single = random.Random(seed), new_order(), new_order()
     encoders = [rng.randbytes(32) for _ in range(3)]
     names = [rng.randbytes(32) + encoder for encoder in encoders for _ in range(30)]
     names += [name[:32] + encoders[0] for name in names[30:50]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import random
 from typing import cast
 
 import numpy as np
@@ -15,7 +14,6 @@ from edgecache.node.discovery.advertiser import Advertiser
 from edgecache.node.discovery.membership import Member
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.retention import Retention
-from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.node.peers.roster import Roster
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.tiers.tiered_store import TieredStore
@@ -30,6 +28,8 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.factories import new_order
 
 CAPACITY = 1 << 20
 ENCODER = EncoderIdentity.declared("mine", "1")
@@ -73,9 +73,7 @@ class RosterHarness:
         self.listener = RecordingListener()
         self.versions = Versions()
         self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
-        validity = ValidityChecker(
-            self.versions, WriteOrder(random.Random(1), is_in_minority=lambda: False), ConversionTable(()), Retention()
-        )
+        validity = ValidityChecker(self.versions, new_order(1), ConversionTable(()), Retention(None))
         introduction = Advertiser(
             "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, capabilities=0
         )
