@@ -26,6 +26,8 @@ from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 
+from tests.factories import new_store
+
 ENCODERS = [EncoderIdentity.declared(name, "1") for name in ("first", "second")]
 TRIALS = 200
 
@@ -60,7 +62,7 @@ async def measure_counts(directory: Path, entries: int) -> None:
     )
     disk.start()
     await disk.ready()
-    store = TieredStore(MemoryStore(8 << 30, LRU()), disk=disk)
+    store = new_store(MemoryStore(8 << 30, LRU()), disk=disk)
     for number in range(entries):
         assert disk.put((payload := entry(number)).key.packed, payload.data)
         await disk.wait_for_backlog()

@@ -29,7 +29,6 @@ from edgecache.node.tiers.disk.records import HEADER_BYTES
 from edgecache.node.tiers.disk.slots import slot_bytes_for
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.tiers.restarts import demote_all
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.node.tiers.warm_start import warm_memory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -39,6 +38,8 @@ from edgecache.protocol.links import label_encoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import run
 from edgecache.simulations.policies import traces
+
+from tests.factories import new_store
 
 from . import report
 
@@ -101,7 +102,7 @@ class Cache:
         memory = MemoryStore(self._memory_bytes, POLICIES["predictive-lru-k"](self._memory_bytes))
         labels = label_encoder(ENCODER.digest)
         retention = LabelRetention({labels.digest: labels}.get, lambda key: key in self.store, lambda: True)
-        self.store = TieredStore(memory, disk=disk, retention=retention)
+        self.store = new_store(memory, disk=disk, retention=retention)
         await warm_memory(self.store)
 
     async def request(self, images: Sequence[int], *, is_labeled: bool = False) -> float:

@@ -31,6 +31,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, SearchableKey, digest_of
 
 from benchmarks.similar_recall import K, Vectors, blend
+from tests.factories import new_store
 
 ENCODER = EncoderIdentity.declared("bench", "1")
 DIM, QUERIES = 768, 9
@@ -52,7 +53,7 @@ async def fill(directory: Path, vectors: Vectors) -> TieredStore:
         if row % 4096 == 0:
             await disk.flush()
     await disk.flush()
-    return TieredStore(MemoryStore(256 << 20, LRU()), disk=disk)
+    return new_store(MemoryStore(256 << 20, LRU()), disk=disk)
 
 
 async def time_search(index: SimilarityIndex, query: Vectors) -> tuple[float, float, set[bytes]]:
@@ -72,7 +73,7 @@ async def measure(directory: Path, count: int) -> None:
     sources, far = np.split(rng.standard_normal((180 + QUERIES, DIM), np.float32), [180])
     vectors = blend(sources, count, rng)
     store = await fill(directory, vectors)
-    index = SimilarityIndex(store)
+    index = SimilarityIndex(store, stamp_of=lambda key: 0)
     build_s, longest_s, _ = await time_search(index, far[0])
     for kind, queries in {"near": blend(sources, QUERIES, rng), "far": far}.items():
         searches, scans, hits = [], [], 0

@@ -3,11 +3,12 @@
 import numpy as np
 import pytest
 from edgecache.encoder.describe import describe_encoder
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.payload import encode
 from edgecache.protocol.pooling import PRESET_NAMES
+
+from tests.factories import new_versions
 
 
 def test_identities_are_stable():
@@ -33,7 +34,7 @@ def test_pooled_variants_have_one_token_and_their_own_identities():
 
 def test_only_siglip_accepts_single_token_entries():
     for name, accepted in (("dinov2-small", [257]), ("siglip-base", [1, 197]), ("siglip2-base", [1, 197])):
-        description, registry = describe_encoder(name), Versions().registry
+        description, registry = describe_encoder(name), new_versions().registry
         registry.set_local(description.identity, description.shape)
         key = FeatureKey(bytes(32), description.identity)
         payloads = [encode(np.ones((tokens, description.shape[1]), np.float32), key) for tokens in (1, 2, 197, 257)]

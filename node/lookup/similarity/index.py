@@ -74,7 +74,7 @@ class SimilarityResult:
 class SimilarityIndex:
     """Builds, queries and drops the nearest-neighbor indexes of this node's entries."""
 
-    def __init__(self, store: TieredStore, stamp_of: Callable[[bytes], int] = lambda key: 0) -> None:
+    def __init__(self, store: TieredStore, stamp_of: Callable[[bytes], int]) -> None:
         """`stamp_of` returns the stamp of the last write to a packed key."""
         self._stamp_of = stamp_of
         self._store = store

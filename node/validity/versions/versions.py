@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ....protocol.keys import EncoderIdentity
 from .registry import EncoderRegistry, Revision
 from .resolver import EncoderResolver
 from .version_table import VersionTable
@@ -13,13 +12,9 @@ from .version_table import VersionTable
 class Versions:
     """Groups a node's encoder registry, version table and resolver."""
 
-    def __init__(
-        self, own: EncoderIdentity | None = None, count_entries: Callable[[bytes], int] = lambda encoder: 0
-    ) -> None:
+    def __init__(self, count_entries: Callable[[bytes], int]) -> None:
         """Create the state. `count_entries(digest)` returns the number of local entries of an encoder."""
         self.revision = Revision()
         self.registry = EncoderRegistry(self.revision, count_entries)
         self.table = VersionTable(self.revision, self.registry)
         self.resolver = EncoderResolver(self.registry, self.table)
-        if own is not None:
-            self.registry.set_local(own)

@@ -17,14 +17,13 @@ from edgecache.node.discovery.gossip import (
 from edgecache.node.discovery.membership import CHANGES_PER_TURN_MAX, REAP_AFTER_S, Membership, MemberState
 from edgecache.node.discovery.rumor_queue import RumorQueue
 from edgecache.node.validity.versions.feature_dimensions import RUN_WEIGHT
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import datagrams, messages
 from edgecache.protocol.datagrams import Alive, Gone, GossipMessage, Suspected, VersionRumor
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity
 
-from tests.factories import new_order
+from tests.factories import new_order, new_versions
 
 ENCODER = EncoderIdentity.declared("mine", "1")
 
@@ -34,7 +33,7 @@ class GossipHarness:
 
     def __init__(self, node: str, *peers: str) -> None:
         self.rumors = RumorQueue()
-        self.membership, self.versions = Membership(node, f"boot-of-{node}", self.rumors), Versions()
+        self.membership, self.versions = Membership(node, f"boot-of-{node}", self.rumors), new_versions()
         self.membership.announce(hello(node))
         for peer in peers:
             self.membership.handle_handshake(0.0, hello(peer), (f"at-{peer}", 7441), (f"at-{peer}", 7440))

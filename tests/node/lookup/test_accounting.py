@@ -11,11 +11,12 @@ from edgecache.node.lookup.counter import RequestCounter
 from edgecache.node.lookup.memory_reader import LOCAL_STREAM, MemoryReader
 from edgecache.node.lookup.results import FoundFeatures
 from edgecache.node.tiers.memory.arena import ENTRY_BYTES
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.monitoring import compute_note
+
+from tests.factories import new_versions
 
 MODEL, FUNCTION = EncoderIdentity.declared("model", "1"), EncoderIdentity.declared("function:f", "1+calls")
 A, B, C = (bytes([letter]) * 32 for letter in b"abc")
@@ -50,7 +51,7 @@ def test_request_counts_as_one_hit_or_one_miss(payload, source, follows_miss, co
 
 class FastPath:
     def __init__(self, has_log=True):
-        entries, versions = {each.key.packed: each for each in (FEATURES, SECRET, RESULT)}, Versions()
+        entries, versions = {each.key.packed: each for each in (FEATURES, SECRET, RESULT)}, new_versions()
         for encoder in MODEL, FUNCTION:
             versions.registry.register(encoder)
         self.store, self.stats, self.observer, self.feed, self.log = (

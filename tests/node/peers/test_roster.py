@@ -16,11 +16,9 @@ from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.retention import Retention
 from edgecache.node.peers.roster import Roster
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.node.validity.admission import ValidityChecker
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.sweeper import Sweeper
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import RemoteProtocolError
@@ -29,7 +27,7 @@ from edgecache.simulations.consistency.checker import numbered_key, numbered_pay
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.factories import new_order
+from tests.factories import new_order, new_store, new_versions
 
 CAPACITY = 1 << 20
 ENCODER = EncoderIdentity.declared("mine", "1")
@@ -71,8 +69,8 @@ class RosterHarness:
 
     def __init__(self, *, is_cloud: bool = False) -> None:
         self.listener = RecordingListener()
-        self.versions = Versions()
-        self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
+        self.versions = new_versions()
+        self.store = new_store(MemoryStore(CAPACITY, LRU()))
         validity = ValidityChecker(self.versions, new_order(1), ConversionTable(()), Retention(None))
         introduction = Advertiser(
             "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, capabilities=0

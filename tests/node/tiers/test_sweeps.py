@@ -9,12 +9,13 @@ import pytest
 from edgecache.node.ordering.retention import Retention
 from edgecache.node.tiers import sweeps
 from edgecache.node.tiers.sweeps import Sweep
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.node.validity.expiry import Expiry
 from edgecache.protocol.payload import EntryVersion
 from edgecache.protocol.shared_memory import CHAINS_AT
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.factories import new_store
 
 from .disk.test_disk_store import MIB, open_store
 from .memory import test_shared
@@ -26,7 +27,7 @@ KEYS = [entry.key.packed for entry in OLD]
 
 async def filled_store():
     shared, memory = test_shared.store(MIB // 2)
-    store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
+    store = new_store(memory, disk=await open_store(MemoryDirectory()))
     for entry in OLD:
         store.put(entry)
         if entry is OLD[400]:  # The rest stays queued.
@@ -94,7 +95,7 @@ async def test_remove_encoder_returns_only_when_the_deletes_are_synced():
 async def expiring_store():
     """Return a store whose entries reach the age limit in 60 s, its shared chain heads and its expiry task."""
     shared, memory = test_shared.store(MIB // 2)
-    store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
+    store = new_store(memory, disk=await open_store(MemoryDirectory()))
     retention = Retention(60, wall=lambda: 1_800_000_000, uptime=asyncio.get_running_loop().time)
     entry_version = EntryVersion(0, retention.creation_time())
     for entry in OLD:

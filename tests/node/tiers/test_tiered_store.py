@@ -14,11 +14,11 @@ from edgecache.node.tiers.lower_tier import READS_MAX
 from edgecache.node.tiers.memory.arena import Arena
 from edgecache.node.tiers.memory.memory_store import ENTRY_OVERHEAD_BYTES, MemoryStore
 from edgecache.node.tiers.restarts import demote_all, sample_per_encoder
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Payload
 
+from tests.factories import new_store
 from tests.fakes import FakeTier
 
 MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
@@ -38,7 +38,7 @@ class Harness:
     def __init__(self, entries: int = 2, doorkeeper: Doorkeeper | None = None) -> None:
         self.disk, self.cloud = FakeTier(), FakeTier()
         self.unservable: set[bytes] = set()
-        self.tiers = TieredStore(
+        self.tiers = new_store(
             MemoryStore(entries * SIZE, LRU()),
             disk=self.disk,
             cloud=self.cloud,
@@ -198,13 +198,13 @@ async def test_memory_only_entries_are_demoted_at_shutdown(harness: Harness) -> 
     await demote_all(harness.tiers, 1.0)
     assert harness.disk.entries.keys() == {one.key.packed, two.key.packed}
     assert harness.on_disk.demotions == 1
-    await demote_all(TieredStore(harness.tiers.memory), 1.0)  # Without a disk, this does nothing.
+    await demote_all(new_store(harness.tiers.memory), 1.0)  # Without a disk, this does nothing.
 
 
 @pytest.mark.parametrize("is_shutdown", [False, True])
 async def test_entry_that_aged_out_of_the_disk_is_demoted_only_after_a_hit(is_shutdown) -> None:
     disk = FakeTier()
-    tiers = TieredStore(MemoryStore(4 * SIZE, LRU()), disk=disk)
+    tiers = new_store(MemoryStore(4 * SIZE, LRU()), disk=disk)
     unread, read, refused = entries = list(map(payload, range(3)))
     for entry in entries:
         disk.accepts_writes = entry is not refused
@@ -248,7 +248,7 @@ async def test_a_demoted_payload_frees_its_slot_before_it_is_written() -> None:
 
     large = [payload(image, dim=40_000) for image in range(40)]
     memory = MemoryStore(20 * large[0].nbytes, LRU(), Arena(20 * large[0].nbytes))
-    tiers = TieredStore(memory, disk=SlowTier())
+    tiers = new_store(memory, disk=SlowTier())
     for entry in large:
         tiers.put(entry)
     assert len(written) > 40
@@ -467,7 +467,7 @@ async def test_outdated_features_are_removed_from_disk_too(harness: Harness) -> 
 
 async def test_only_the_disk_counts_as_durable(harness: Harness) -> None:
     entry = payload(1)
-    assert not await TieredStore(MemoryStore(SIZE, LRU())).flush()
+    assert not await new_store(MemoryStore(SIZE, LRU())).flush()
     harness.tiers.put(entry)
     assert await harness.tiers.flush(entry.key.packed)
     assert not await harness.tiers.flush(payload(2).key.packed)

@@ -12,12 +12,14 @@ from edgecache.node.tiers.warm_start import warm_memory
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.factories import new_store
+
 from .disk.test_disk_store import open_store
 from .test_tiered_store import SIZE, payload
 
 
 async def tiers_of(directory: MemoryDirectory, entries: int) -> TieredStore:
-    return TieredStore(MemoryStore(entries * SIZE, LRU()), disk=await open_store(directory))
+    return new_store(MemoryStore(entries * SIZE, LRU()), disk=await open_store(directory))
 
 
 async def populate(directory: MemoryDirectory) -> list[bytes]:
@@ -77,7 +79,7 @@ async def test_warm_start_preserves_arena_reserve() -> None:
         await asyncio.sleep(1)
     await tiers.close()
     memory = MemoryStore(1 << 20, LRU(), Arena(1 << 20))
-    tiers = TieredStore(memory, disk=await open_store(directory.after_process_crash()))
+    tiers = new_store(memory, disk=await open_store(directory.after_process_crash()))
     loaded = await warm_memory(tiers)
     assert loaded == len(memory) > 40
     assert memory.evictions == 0
@@ -103,4 +105,4 @@ async def test_warm_start_does_not_overwrite_concurrent_puts() -> None:
 
 @in_virtual_time
 async def test_warm_start_without_disk_loads_nothing() -> None:
-    assert await warm_memory(TieredStore(MemoryStore(SIZE, LRU()))) == 0
+    assert await warm_memory(new_store(MemoryStore(SIZE, LRU()))) == 0

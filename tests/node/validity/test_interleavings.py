@@ -10,12 +10,12 @@ from edgecache.node.ordering.tombstone_names import clear_name
 from edgecache.node.tiers import sweeps
 from edgecache.node.validity import sweeper
 from edgecache.node.validity.versions.version_store import VersionStore
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
+from tests.factories import new_versions
 from tests.fakes import FakeTier
 from tests.interleaving import interleave
 from tests.node.ordering.test_write_log import opened
@@ -40,7 +40,7 @@ def slow_first_write(monkeypatch):
 @pytest.mark.parametrize("is_saved_at_once", [False, True])
 @in_virtual_time
 async def test_invalidation_during_the_save_of_an_earlier_one_is_saved_after_it(tmp_path, is_saved_at_once):
-    store, versions = VersionStore(path := tmp_path / "versions.json"), Versions()
+    store, versions = VersionStore(path := tmp_path / "versions.json"), new_versions()
     versions.table.make_current("model", "1")
     saving = asyncio.ensure_future(store.save(versions))
     await asyncio.sleep(1)
@@ -51,7 +51,7 @@ async def test_invalidation_during_the_save_of_an_earlier_one_is_saved_after_it(
     assert await store.save(versions)
     assert await saving
     assert not store.needs_save(versions)
-    VersionStore(path).restore(restored := Versions())
+    VersionStore(path).restore(restored := new_versions())
     assert restored.table.current_version("model") == "2"
 
 

@@ -7,7 +7,6 @@ import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.retention import Retention
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.node.validity.admission import ValidityChecker
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.persistent_state import (
@@ -17,11 +16,11 @@ from edgecache.node.validity.persistent_state import (
     LONG_DOWNTIME_S,
     PersistentState,
 )
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.messages import Presence
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.factories import new_store, new_versions
 from tests.fakes import FakeTier
 from tests.node.ordering.test_interleavings import new_order
 
@@ -41,8 +40,8 @@ class Device:
     """A `PersistentState` with a real store. Its sweeper and files only record their calls."""
 
     def __init__(self, disk=None, *, peers=(), expects_others=False, downtime_s=None, has_log=True, owner="", **me):
-        self.store = TieredStore(MemoryStore(1 << 20, LRU()), disk=disk)
-        self.order, self.versions = new_order(), Versions()
+        self.store = new_store(MemoryStore(1 << 20, LRU()), disk=disk)
+        self.order, self.versions = new_order(), new_versions()
         self.order.history.owner = owner
         self.retention = Mock(wraps=Retention(None, lambda: WALL_S))
         self.sweep = Mock(check_disk=AsyncMock(), expiry=AsyncMock(withhold_if_doubtful=Mock()))

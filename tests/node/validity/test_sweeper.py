@@ -11,18 +11,17 @@ from edgecache.node.ordering.stamps import make_dot
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE, clear_name
 from edgecache.node.tiers import sweeps
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.node.validity.admission import ValidityChecker
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.expiry import EXPIRY_SWEEPS_MAX
 from edgecache.node.validity.sweeper import RESTORE_WINDOW, Sweeper
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.factories import new_store, new_versions
 from tests.node.ordering.test_interleavings import new_order
 from tests.node.tiers.disk.test_disk_store import open_store
 
@@ -40,10 +39,10 @@ class Device:
     def __init__(self, disk=None, max_age_s=None):
         now = asyncio.get_running_loop().time
         started = now()
-        self.order, self.versions = new_order(), Versions()
+        self.order, self.versions = new_order(), new_versions()
         self.retention = Retention(max_age_s, lambda: WALL_S + now() - started, now)
         self.validity = ValidityChecker(self.versions, self.order, ConversionTable(), self.retention)
-        self.store = TieredStore(MemoryStore(1 << 20, LRU()), disk=disk)
+        self.store = new_store(MemoryStore(1 << 20, LRU()), disk=disk)
         self.sweeper = Sweeper(self.validity, self.store)
 
     def put(self, *entries, is_in_memory=True):

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import Refused
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from edgecache.protocol.links import link_encoder
+
+from tests.factories import new_versions
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
@@ -73,7 +74,7 @@ async def test_client_stores_and_follows_links(connect: Connect, node: LocalNode
 
 
 def test_links_do_not_affect_encoder_resolution() -> None:
-    mine, versions = EncoderIdentity.declared("mine", "1"), Versions()
+    mine, versions = EncoderIdentity.declared("mine", "1"), new_versions()
     for encoder in (mine, link_encoder(mine)):
         versions.registry.register(encoder)
     assert versions.resolver.resolve(None, None) == mine

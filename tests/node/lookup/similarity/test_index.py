@@ -17,7 +17,6 @@ from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.node.tiers.disk.files import RealDirectory
 from edgecache.node.tiers.doorkeeper import Doorkeeper
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
@@ -26,6 +25,7 @@ from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.protocol.pooling import normalize
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.factories import new_store
 from tests.fakes import FakeTier
 
 ENCODER = EncoderIdentity.declared("mine", "1")
@@ -40,8 +40,8 @@ class Library:
     """A store with 400 entries, too many for its memory tier and for an exact index."""
 
     def __init__(self) -> None:
-        self.store = TieredStore(MemoryStore(256 * 1024, LRU()), disk=FakeTier())
-        self.index = SimilarityIndex(self.store)
+        self.store = new_store(MemoryStore(256 * 1024, LRU()), disk=FakeTier())
+        self.index = SimilarityIndex(self.store, stamp_of=lambda key: 0)
         self.put(range(400))
 
     def put(self, numbers: Iterable[int], shift: int = 0) -> None:
@@ -176,7 +176,7 @@ async def test_batch_read_matches_single_reads(
     assert await disk.read_many(keys) == [await disk.get(packed) for packed in keys]
     disk.put(keys[0], memoryview(b"newer"))
     disk.remove(keys[1])
-    assert await TieredStore(MemoryStore(1 << 20, LRU()), disk=disk).read_many(keys[:2]) == [b"newer", None]
+    assert await new_store(MemoryStore(1 << 20, LRU()), disk=disk).read_many(keys[:2]) == [b"newer", None]
     await disk.close()
 
 
@@ -190,7 +190,7 @@ async def test_large_entries_are_read_a_few_at_a_time() -> None:
 
 
 def test_labels_reach_the_disk_despite_a_doorkeeper() -> None:
-    store = TieredStore(MemoryStore(1 << 20, LRU()), disk=FakeTier(), doorkeeper=Doorkeeper())
+    store = new_store(MemoryStore(1 << 20, LRU()), disk=FakeTier(), doorkeeper=Doorkeeper())
     record = pack_record(payloads.encode(VECTORS[:1], key(0)), [ImageLabel("cat.jpg")])
     store.put(record)
     assert store.is_on_disk(record.key.packed)

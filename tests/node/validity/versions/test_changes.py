@@ -10,12 +10,13 @@ from edgecache.node.validity.versions.errors import AmbiguousEncoder, UnknownEnc
 from edgecache.node.validity.versions.refusals import REFUSALS_MAX, REMEMBER_S, RefusalLog
 from edgecache.node.validity.versions.version_store import VersionStore
 from edgecache.node.validity.versions.version_table import COUNTER_MAX, VersionRecord
-from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey
 from edgecache.protocol.links import link_encoder
 from edgecache.protocol.messages import ENCODERS_MAX, HOLDS, RUNS_SECONDARY, DimensionRecord
+
+from tests.factories import new_versions
 
 declared = EncoderIdentity.declared
 OWN, SECOND = EncoderIdentity("edgecache/tiny", "1", bytes(32)), EncoderIdentity("second", "1", bytes(32))
@@ -27,7 +28,7 @@ def features(encoder, shape=(1, 4)):
 
 
 def knowing(*encoders, own=None, **options):
-    versions = Versions(own, **options)
+    versions = new_versions(own, **options)
     for encoder in encoders:
         versions.registry.register(encoder)
     return versions
@@ -87,7 +88,7 @@ def test_change_is_gossiped_or_only_clears_cached_resolutions(name):
 
 def test_put_adds_weight_whenever_the_entries_double_but_only_the_first_is_announced():
     count, weights, announced = 0, [], []
-    registry = Versions(count_entries=lambda digest: count).registry
+    registry = new_versions(count_entries=lambda digest: count).registry
     registry.put_listeners.append(listener := Mock())
     while count < 8:
         announced.append(registry.register_put(NEW, 4))
@@ -104,7 +105,7 @@ def test_put_adds_weight_whenever_the_entries_double_but_only_the_first_is_annou
 def test_full_registry_evicts_retired_encoders_first_and_then_the_least_used(monkeypatch):
     monkeypatch.setattr(registries, "IDENTITIES_MAX", 3)
     heavy, light, retired, *others = (declared(f"encoder-{number}", "1") for number in range(7))
-    registry = Versions(count_entries=lambda digest: digest in [each.digest for each in others]).registry
+    registry = new_versions(count_entries=lambda digest: digest in [each.digest for each in others]).registry
     registry.merge(heavy, DimensionRecord(0, 9, 4), is_secondary=True)
     registry.merge(light, DimensionRecord(0, 1, 4))
     registry.register(retired)
@@ -122,7 +123,7 @@ def test_full_registry_evicts_retired_encoders_first_and_then_the_least_used(mon
     ("count", "sizes"), [(0, [0]), (ENCODERS_MAX, [ENCODERS_MAX]), (ENCODERS_MAX + 1, [ENCODERS_MAX, 1])]
 )
 def test_pages_hold_every_encoder_and_start_with_the_most_used_if_there_are_several(count, sizes):
-    registry, encoders = Versions().registry, [declared(f"encoder-{number:03}", "1") for number in range(count)]
+    registry, encoders = new_versions().registry, [declared(f"encoder-{number:03}", "1") for number in range(count)]
     for encoder in encoders:
         registry.merge(encoder, DimensionRecord(0, 1 + (encoder is encoders[-1]), 4))
     assert list(map(len, registry.pages())) == sizes
@@ -131,7 +132,7 @@ def test_pages_hold_every_encoder_and_start_with_the_most_used_if_there_are_seve
 
 def test_local_encoder_accepts_the_shapes_of_its_images_and_texts(monkeypatch):
     monkeypatch.setattr(registries, "get_text_shape", lambda encoder, shape: (1, 2))
-    (registry := Versions().registry).set_local(OWN, (3, 4))
+    (registry := new_versions().registry).set_local(OWN, (3, 4))
     verdicts = [registry.has_expected_shape(features(OWN, shape)) for shape in [(3, 4), (1, 2), (1, 4)]]
     assert verdicts == [True, True, False]
     assert registry.has_expected_shape(features(KNOWN))
@@ -213,7 +214,7 @@ def test_only_the_latest_refusals_are_remembered_and_only_for_a_while():
 
 
 def test_malformed_version_is_refused_from_users_and_peers():
-    table = Versions().table
+    table = new_versions().table
     with pytest.raises(InvalidValue):
         table.check_change("known", "", is_pending=False)
     with pytest.raises(InvalidValue):
@@ -222,7 +223,7 @@ def test_malformed_version_is_refused_from_users_and_peers():
 
 
 def test_invalidation_supersedes_a_pending_version_with_the_same_counter_in_either_order():
-    first, second, record = Versions().table, Versions().table, VersionRecord(5, "2")
+    first, second, record = new_versions().table, new_versions().table, VersionRecord(5, "2")
     assert [first.merge_pending("known", record), first.merge_current("known", record)] == [True, True]
     assert [second.merge_current("known", record), second.merge_pending("known", record)] == [True, False]
     assert first.pending() == second.pending() == {}
@@ -239,7 +240,7 @@ def test_invalidation_supersedes_a_pending_version_with_the_same_counter_in_eith
 )
 async def test_changed_file_is_written_until_that_succeeds_and_then_no_more(tmp_path, monkeypatch, change):
     monkeypatch.setattr(SmallFileWriter, "replace", replace := AsyncMock(side_effect=[False, True]))
-    store, versions = VersionStore(tmp_path / "versions.json"), Versions()
+    store, versions = VersionStore(tmp_path / "versions.json"), new_versions()
     assert not store.needs_save(versions)
     change(versions)
     assert (await store.save(versions), store.needs_save(versions)) == (False, True)
@@ -249,7 +250,7 @@ async def test_changed_file_is_written_until_that_succeeds_and_then_no_more(tmp_
 
 
 def test_unnamed_put_of_an_outdated_version_is_refused():
-    versions = Versions()
+    versions = new_versions()
     versions.table.make_current(UNNAMED, "2")
     assert versions.resolver.resolve(None, None, declare=True) == declared(UNNAMED, "2")
     with pytest.raises(EdgeCacheError, match="2 is current"):
@@ -257,7 +258,7 @@ def test_unnamed_put_of_an_outdated_version_is_refused():
 
 
 def test_repeated_news_of_a_secondary_encoder_is_not_gossiped_again():
-    versions = Versions()
+    versions = new_versions()
     versions.registry.merge(SECOND, is_secondary=True)
     changes = versions.revision.changes
     versions.registry.merge(SECOND, is_secondary=True)
@@ -265,7 +266,7 @@ def test_repeated_news_of_a_secondary_encoder_is_not_gossiped_again():
 
 
 def test_running_encoder_overrides_the_larger_dimension_that_another_node_claims_for_it():
-    (registry := Versions().registry).set_local(OWN, (1, 4))
+    (registry := new_versions().registry).set_local(OWN, (1, 4))
     registry.merge(OWN, DimensionRecord(0, registry.dimension(OWN).weight, 8))
     assert registry.dimension(OWN).dim == 4
 

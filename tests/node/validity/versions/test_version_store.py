@@ -11,22 +11,24 @@ from edgecache.node.validity.versions.version_table import VersionRecord
 from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity
 
+from tests.factories import new_versions
+
 
 def invalidated() -> Versions:
-    versions = Versions()
+    versions = new_versions()
     versions.table.make_current("mine", "2")
     versions.table.make_current("other", "7")
     return versions
 
 
 def restore_current(path: Path | None) -> dict[str, VersionRecord]:
-    versions = Versions()
+    versions = new_versions()
     VersionStore(path).restore(versions)
     return versions.table.current()
 
 
 async def test_pending_versions_survive_restart(tmp_path: Path) -> None:
-    versions, restored = invalidated(), Versions()
+    versions, restored = invalidated(), new_versions()
     versions.table.make_pending("other", "8", "a user")
     assert await VersionStore(tmp_path / "versions.json").save(versions)
     VersionStore(tmp_path / "versions.json").restore(restored)
@@ -43,7 +45,7 @@ async def test_current_versions_survive_a_restart(tmp_path: Path) -> None:
 async def test_unchanged_state_is_not_written(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     store = VersionStore(path)
-    assert await store.save(Versions())
+    assert await store.save(new_versions())
     assert not path.exists()
     await store.save(invalidated())
     path.unlink()
@@ -54,7 +56,7 @@ async def test_unchanged_state_is_not_written(tmp_path: Path) -> None:
 async def test_newer_peer_invalidation_replaces_restored_one(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     await VersionStore(path).save(invalidated())
-    versions = Versions()
+    versions = new_versions()
     versions.table.merge_current("mine", VersionRecord(99, "3"))
     VersionStore(path).restore(versions)
     assert versions.table.current()["mine"].version == "3"
@@ -97,7 +99,7 @@ ENCODER = EncoderIdentity.declared("mine", "1")
 
 async def test_dimensions_set_by_puts_survive_restart(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
-    before, after = Versions(), Versions()
+    before, after = new_versions(), new_versions()
     before.registry.register_put(ENCODER, 512)
     store = VersionStore(path)
     assert store.needs_save(before)

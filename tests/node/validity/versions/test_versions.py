@@ -23,6 +23,7 @@ from edgecache.protocol.messages import ENCODERS_MAX, HOLDS, RUNS, DimensionReco
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.factories import new_versions
 from tests.seeds import examples
 
 TINY = EncoderIdentity("edgecache/tiny", "1", bytes(32))
@@ -30,17 +31,17 @@ ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 def test_missing_name_resolves_to_local_encoder() -> None:
-    assert Versions(TINY).resolver.resolve(None, None) == TINY
-    assert Versions(TINY).resolver.resolve(None, "1") == TINY
+    assert new_versions(TINY).resolver.resolve(None, None) == TINY
+    assert new_versions(TINY).resolver.resolve(None, "1") == TINY
 
 
 def test_other_version_of_local_encoder_is_stale() -> None:
     with pytest.raises(StaleVersion, match="requested version 2, but 1 is current"):
-        Versions(TINY).resolver.resolve(None, "2")
+        new_versions(TINY).resolver.resolve(None, "2")
 
 
 def test_only_known_encoder_is_default_without_local_one() -> None:
-    versions = Versions()
+    versions = new_versions()
     with pytest.raises(UnknownEncoder):
         versions.resolver.resolve(None, None)
     versions.registry.register(ENCODER)
@@ -70,19 +71,19 @@ def test_running_encoder_is_default_among_several_names() -> None:
 
 def test_a_declared_encoder_is_the_same_on_every_node() -> None:
     assert (
-        Versions().resolver.resolve("mine", "1", declare=True)
-        == Versions(TINY).resolver.resolve("mine", "1", declare=True)
+        new_versions().resolver.resolve("mine", "1", declare=True)
+        == new_versions(TINY).resolver.resolve("mine", "1", declare=True)
         == ENCODER
     )
 
 
 def test_an_undeclared_encoder_is_unknown() -> None:
     with pytest.raises(UnknownEncoder, match="mine@1"):
-        Versions(TINY).resolver.resolve("mine", "1")
+        new_versions(TINY).resolver.resolve("mine", "1")
 
 
 def test_missing_version_resolves_to_only_known_one() -> None:
-    versions = Versions(TINY)
+    versions = new_versions(TINY)
     versions.registry.register(ENCODER)
     assert versions.resolver.resolve("mine", None) == ENCODER
     versions.registry.register(EncoderIdentity.declared("mine", "2"))
@@ -96,7 +97,7 @@ TUNED, RETUNED = EncoderIdentity("vit", "local", b"a" * 32), EncoderIdentity("vi
 
 
 def versions_with(*identities: EncoderIdentity, own: EncoderIdentity | None = None) -> Versions:
-    versions = Versions(own)
+    versions = new_versions(own)
     for identity in identities:
         versions.registry.register(identity)
     return versions
@@ -238,7 +239,7 @@ def resolve_or_error(
 
 
 def test_features_put_without_a_name_belong_to_no_encoder() -> None:
-    for versions in (Versions(TINY), Versions(), versions_with(ENCODER)):
+    for versions in (new_versions(TINY), new_versions(), versions_with(ENCODER)):
         assert versions.resolver.resolve(None, None, declare=True) == EncoderIdentity.declared(UNNAMED, "1")
         assert versions.resolver.resolve(None, "7", declare=True) == EncoderIdentity.declared(UNNAMED, "7")
 
@@ -252,7 +253,7 @@ def test_unnamed_features_do_not_count_as_a_known_encoder() -> None:
 
 
 def test_a_name_alone_is_enough_to_put_features() -> None:
-    assert Versions().resolver.resolve("mine", None, declare=True) == ENCODER
+    assert new_versions().resolver.resolve("mine", None, declare=True) == ENCODER
     second = EncoderIdentity.declared("mine", "2")
     assert versions_with(second).resolver.resolve("mine", None, declare=True) == second
     with pytest.raises(AmbiguousEncoder, match="1, 2"):
@@ -263,7 +264,7 @@ def test_a_name_alone_is_enough_to_put_features() -> None:
 
 
 def test_dimension_is_fixed_until_encoder_is_retired() -> None:
-    versions = Versions()
+    versions = new_versions()
     assert versions.registry.register_put(ENCODER, 512)
     assert not versions.registry.register_put(ENCODER, 512)
     with pytest.raises(DimensionMismatch, match=r"mine@1.* dimension 512, .* 768: .* another version"):
@@ -276,13 +277,13 @@ def test_dimension_is_fixed_until_encoder_is_retired() -> None:
 
 
 def test_unnamed_features_may_have_any_dimension() -> None:
-    versions, unnamed = Versions(), EncoderIdentity.declared(UNNAMED, "1")
+    versions, unnamed = new_versions(), EncoderIdentity.declared(UNNAMED, "1")
     versions.registry.register_put(unnamed, 512)
     versions.registry.register_put(unnamed, 768)
 
 
 def test_dimension_of_running_encoder_applies_on_every_node() -> None:
-    runs, other = Versions(), Versions()
+    runs, other = new_versions(), new_versions()
     runs.registry.set_local(TINY, (64, 192))
     other.registry.register_put(TINY, 7)  # The node does not know the dimension yet.
     runs.registry.merge(TINY, other.registry.dimension(TINY))
@@ -294,7 +295,11 @@ def test_dimension_of_running_encoder_applies_on_every_node() -> None:
 
 def test_retired_encoder_is_revived_by_node_with_its_features() -> None:
     stored_counts: Counter[bytes] = Counter()
-    retired, other, holder = Versions(), Versions(), Versions(count_entries=lambda encoder: stored_counts[encoder])
+    retired, other, holder = (
+        new_versions(),
+        new_versions(),
+        new_versions(count_entries=lambda encoder: stored_counts[encoder]),
+    )
     for versions in (retired, other, holder):
         versions.registry.register_put(ENCODER, 512)
     retired.registry.retire(ENCODER)
@@ -310,7 +315,7 @@ def test_retired_encoder_is_revived_by_node_with_its_features() -> None:
 
 
 def test_first_peer_payload_sets_unknown_dimension() -> None:
-    versions = Versions()
+    versions = new_versions()
     for dim in (4, 8):
         versions.registry.register_payload(
             payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), ENCODER))
@@ -319,7 +324,7 @@ def test_first_peer_payload_sets_unknown_dimension() -> None:
 
 
 def test_usage_flags_report_running_and_stored_encoders() -> None:
-    versions = Versions(TINY, count_entries=lambda encoder: 3 if encoder in (TINY.digest, ENCODER.digest) else 0)
+    versions = new_versions(TINY, count_entries=lambda encoder: 3 if encoder in (TINY.digest, ENCODER.digest) else 0)
     assert [versions.registry.usage_flags(digest) for digest in (TINY.digest, ENCODER.digest, bytes(32))] == [
         RUNS | HOLDS,
         HOLDS,
@@ -339,7 +344,7 @@ def test_known_older_version_still_resolves() -> None:
 
 
 def test_an_invalidation_outdates_other_versions() -> None:
-    versions = Versions(TINY)
+    versions = new_versions(TINY)
     versions.registry.register(ENCODER)
     versions.table.make_current("mine", "2")
     assert not versions.table.is_current(ENCODER)
@@ -352,7 +357,7 @@ def test_an_invalidation_outdates_other_versions() -> None:
 
 def test_nodes_agree_on_the_last_invalidation_in_any_order() -> None:
     first, second = VersionRecord(1, "2"), VersionRecord(2, "1")
-    local, remote = Versions(), Versions()
+    local, remote = new_versions(), new_versions()
     assert local.table.merge_current("mine", first)
     assert local.table.merge_current("mine", second)
     assert remote.table.merge_current("mine", second)
@@ -361,14 +366,14 @@ def test_nodes_agree_on_the_last_invalidation_in_any_order() -> None:
 
 
 def test_new_invalidation_has_highest_counter() -> None:
-    versions = Versions()
+    versions = new_versions()
     versions.table.merge_current("other", VersionRecord(41, "7"))
     versions.table.make_current("mine", "2")
     assert versions.table.current()["mine"] == VersionRecord(42, "2")
 
 
 def test_pending_version_has_no_effect_until_promoted() -> None:
-    first, second = Versions(TINY), Versions()
+    first, second = new_versions(TINY), new_versions()
     first.table.make_pending(TINY.name, "11", "a user")
     ((name, pending),) = first.table.pending().items()
     assert (name, pending, pending.by) == (TINY.name, VersionRecord(1, "11"), "a user")
@@ -385,11 +390,11 @@ def test_pending_version_has_no_effect_until_promoted() -> None:
 
 def test_unknown_fingerprint_cannot_become_pending() -> None:
     with pytest.raises(UnknownEncoder, match="does not know this encoder"):
-        Versions(TINY).table.make_pending(TINY.name, f"{TINY.version}~ffffffff")
+        new_versions(TINY).table.make_pending(TINY.name, f"{TINY.version}~ffffffff")
 
 
 def test_later_invalidation_cancels_pending_version() -> None:
-    first, second = Versions(TINY), Versions()
+    first, second = new_versions(TINY), new_versions()
     first.table.make_pending(TINY.name, "11")
     second.table.merge_pending(TINY.name, first.table.pending()[TINY.name])
     first.table.make_current(TINY.name, TINY.version)
@@ -407,11 +412,11 @@ def test_node_encoders_exclude_declared_ones() -> None:
 @pytest.mark.parametrize("counter", [0, -1, 2**63])
 def test_out_of_range_counter_is_rejected(counter: int) -> None:
     with pytest.raises(InvalidValue, match="counter"):
-        Versions().table.merge_current("mine", VersionRecord(counter, "2"))
+        new_versions().table.merge_current("mine", VersionRecord(counter, "2"))
 
 
 def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
-    versions = Versions(TINY)
+    versions = new_versions(TINY)
     for number in range(3 * IDENTITIES_MAX):
         versions.registry.register(EncoderIdentity.declared("mine", str(number)))
     assert len(versions.registry.known()) == IDENTITIES_MAX
@@ -419,7 +424,7 @@ def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
 
 
 def test_current_and_pending_versions_are_bounded() -> None:
-    versions = Versions()
+    versions = new_versions()
     for number in range(ENCODERS_MAX):
         versions.table.make_current(f"n{number}", "1")
         versions.table.make_pending(f"n{number}", "2")
@@ -432,7 +437,7 @@ def test_current_and_pending_versions_are_bounded() -> None:
 
 
 def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
-    first, second = Versions(), Versions()
+    first, second = new_versions(), new_versions()
     for number in range(ENCODERS_MAX - 1):
         first.table.make_current(f"n{number}", "1")
         first.table.make_pending(f"m{number}", "1")
@@ -460,7 +465,7 @@ def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
 
 def test_encoders_with_entries_are_never_evicted_and_a_further_put_is_refused() -> None:
     stored = set()
-    registry = Versions(count_entries=lambda digest: int(digest in stored)).registry
+    registry = new_versions(count_entries=lambda digest: int(digest in stored)).registry
     *held, extra = (EncoderIdentity.declared(f"n{number}", "1") for number in range(IDENTITIES_MAX + 1))
     for identity in held:
         registry.register_put(identity, 8)
