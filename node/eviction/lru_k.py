@@ -344,7 +344,6 @@ class LRUK(Generic[Key]):
             eligible, accesses = eligible[chosen[:-1]], accesses[chosen[:-1]]
         order = np.lexsort((last[eligible], accesses))[::-1]
         self._ranked = eligible[order].tolist(), last[eligible[order]].tolist(), accesses[order].tolist()
-        self._late = []
 
     def _kth_access_times(self, slots: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return each slot's K-th most recent access time, or 0 if it has fewer accesses. A burst counts once."""
