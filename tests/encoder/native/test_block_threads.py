@@ -1,0 +1,17 @@
+"""A block gives each thread whole images, and splits only those that are left over."""
+
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from edgecache.encoder.native import blocks
+
+
+@pytest.mark.parametrize(
+    ("threads", "expected"), [(1, [1] * 5), (2, [1, 1, 1, 1, 2]), (3, [1, 1, 1, 3, 3]), (8, [8] * 5)]
+)
+def test_only_the_images_beyond_a_multiple_of_the_threads_are_split(monkeypatch, threads, expected):
+    monkeypatch.setattr(blocks, "_open_shared_kernel", lambda threads: threads)
+    block = blocks.PackedBlock(Mock(), [])
+    block._apply = lambda kernel, tokens: np.add(tokens, kernel, out=tokens)
+    assert block(np.zeros((5, 1, 4), np.float32), threads)[:, 0, 0].tolist() == expected
