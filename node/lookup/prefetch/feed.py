@@ -18,7 +18,6 @@ class PrefetchFeed:
     def __init__(self, *observers: Callable[[str, bytes], None]) -> None:
         self._observers = observers
         self._pending: deque[tuple[str, bytes]] = deque(maxlen=PENDING_MAX)
-        self._timer: asyncio.TimerHandle | None = None
 
     def report(self, stream: str, keys: Sequence[bytes]) -> None:
         """Report `keys` immediately, after any pending requests. Only the last `PENDING_MAX` requests are kept."""
@@ -29,7 +28,7 @@ class PrefetchFeed:
     def report_later(self, stream: str, key: bytes) -> None:
         """Queue a request to be reported within `FLUSH_DELAY_S`. A full queue drops its oldest request."""
         if not self._pending:
-            self._timer = asyncio.get_running_loop().call_later(FLUSH_DELAY_S, self._flush)
+            asyncio.get_running_loop().call_later(FLUSH_DELAY_S, self._flush)
         self._pending.append((stream, key))
 
     def _flush(self) -> None:
@@ -40,6 +39,5 @@ class PrefetchFeed:
                 observe(stream, key)
 
     def close(self) -> None:
-        """Cancel the scheduled flush."""
-        if self._timer is not None:
-            self._timer.cancel()
+        """Drop the pending requests, so that no scheduled flush starts a prefetch after shutdown."""
+        self._pending.clear()
