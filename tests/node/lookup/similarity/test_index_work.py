@@ -11,13 +11,13 @@ from edgecache.node.lookup.similarity.cluster_search import MEMBER_TIMEOUT_S
 from edgecache.node.lookup.similarity.index import SimilarityIndex, SimilarityResult
 from edgecache.node.lookup.similarity.search_spaces import FeatureSpace
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
+from tests.factories import new_store
 from tests.spies import watch
 
 from .test_index import ENCODER, VECTORS, Library, key
@@ -26,7 +26,7 @@ from .test_upkeep import spy, start_with_features
 
 @in_virtual_time
 async def test_encoder_without_entries_gets_no_index():
-    store = TieredStore(MemoryStore(256 * 1024, LRU()))
+    store = new_store(MemoryStore(256 * 1024, LRU()))
     scan = spy(store, "scan_keys")
     assert await SimilarityIndex(store).search(key(0).packed, VECTORS[0], 1) == SimilarityResult([], 0, 0)
     assert not scan.called
