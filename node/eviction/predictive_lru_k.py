@@ -27,8 +27,9 @@ DECAY_PER_TURNOVER = 0.9
 # fifth trace tested afterward.
 SWITCH_RATIO = 1.08
 
-# Access rates are multiplied by this after a scene change. On the CloudPhysics trace with room for 10% of its keys, that
-# raises the hit ratio from 0.243 to 0.268. In 13 other combinations of a trace and a size, it moves by 0.003 at most.
+# Access rates are multiplied by this after a scene change. On the CloudPhysics trace with room for 10% of its keys,
+# that raises the hit ratio from 0.243 to 0.268. In 13 other pairs of a trace and a size, the ratio changes by 0.003 at
+# most.
 SCENE_CHANGE_DECAY = 0.5
 
 LRU_CANDIDATES_MIN = 64
