@@ -124,6 +124,7 @@ def test_set_has_as_few_shards_as_its_size_allows(monkeypatch, count, shards):
     keys, values = FingerprintSet(), [number * (2**32 // count) for number in range(count)]
     keys.replace(array("I", values))
     assert (len(list(keys.scan())), all(value in keys for value in values)) == (shards, True)
+    assert max(map(len, keys.scan())) <= 4
 
 
 @pytest.mark.parametrize(("count", "is_vectorized"), [(2, False), (100, True)])

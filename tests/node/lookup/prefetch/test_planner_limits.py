@@ -69,7 +69,8 @@ def test_counts_are_bounded_during_an_hour_and_after_it():
     assert len(predict_all(hours)) == 10
 
 
-def test_key_that_has_faded_no_longer_makes_its_hour_similar():
+def test_key_that_has_faded_no_longer_makes_its_hour_similar(monkeypatch):
+    monkeypatch.setattr(forecasts, "BURST_KEYS", 0)
     hours = HourlyPredictor()
     request_all(hours, 9, range(8))
     for _ in range(2):

@@ -28,7 +28,8 @@ from .test_upkeep import spy, start_with_features
 async def test_encoder_without_entries_gets_no_index():
     store = new_store(MemoryStore(256 * 1024, LRU()))
     scan = spy(store, "scan_keys")
-    assert await SimilarityIndex(store).search(key(0).packed, VECTORS[0], 1) == SimilarityResult([], 0, 0)
+    result = await SimilarityIndex(store, lambda key: 0).search(key(0).packed, VECTORS[0], 1)
+    assert result == SimilarityResult([], 0, 0)
     assert not scan.called
 
 
