@@ -5,8 +5,9 @@ import math
 from unittest.mock import Mock
 
 import pytest
-from edgecache.node.ordering.scopes import scope_of
+from edgecache.node.ordering.scopes import EVERYTHING, scope_of
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE, clear_name
+from edgecache.node.validity import sweeper
 from edgecache.node.validity.conversions import convert
 from edgecache.node.validity.expiry import CLOCK_CHECK_S
 from edgecache.protocol import payload as payloads
@@ -85,3 +86,20 @@ def test_errors_of_conversion_and_quantization_add_up_as_angles(monkeypatch):
     monkeypatch.setattr(payloads, "encode", lambda *args, **options: encode(*args, **options).with_fidelity(0.99))
     converted = convert(old, make_conversion(OLD, 0.97))
     assert converted.fidelity == pytest.approx(math.cos(math.acos(0.97) + math.acos(0.99)), abs=1e-4)
+
+
+@pytest.mark.parametrize(("cause", "limit"), [(None, None), ("distrust", 5), ("trim", 7)])
+@in_virtual_time
+async def test_disk_check_does_not_write_back_what_it_is_about_to_distrust(monkeypatch, cause, limit):
+    async def write_back(store, distrusted_below):
+        limits.append(distrusted_below and distrusted_below(numbered_key(0).packed))
+
+    monkeypatch.setattr(sweeper, "write_back", write_back)
+    device, limits = await device_with_disk(), []
+    device.store.disk_gate.start_opening()
+    if cause == "distrust":
+        device.sweeper.distrust({EVERYTHING: 5})
+    elif cause == "trim":
+        device.sweeper._has_trimmed, device.order.limits_since = True, lambda saved: {EVERYTHING: 7}
+    await device.sweeper.check_disk()
+    assert limits == [limit]

@@ -18,6 +18,7 @@ TWIN = EncoderIdentity(OWN.name, OWN.version, b"\x11" * 32)
 @pytest.mark.parametrize("version", [OWN.version, TWIN.version_with(8)])
 def test_outdated_version_is_refused_with_or_without_its_fingerprint(version):
     versions = knowing(TWIN)
+    versions.table.make_current(OWN.name, OWN.version)
     assert versions.resolver.resolve(OWN.name, version) == TWIN
     versions.table.make_current(OWN.name, "2")
     with pytest.raises(StaleVersion):
