@@ -173,6 +173,16 @@ def test_table_marks_estimates_and_old_counts_and_escapes_names():
     assert ("an estimate" in lines[3], "40 s ago" in lines[4]) == (True, True)
 
 
+def test_terminal_shows_the_whole_name_of_a_torch_model_and_tells_its_weights_apart(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "100")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    row = {"entries": 4, "bytes": 2048, "hits": 4, "saved_seconds": 8.5}
+    rows = [row | {"encoder": f"torch:SiglipVisionModel@m{'s' * 23}.{weights * 23}.fmgP6eGN6aYE"} for weights in "ab"]
+    first, second = format_encoder_table({"by_encoder": rows, "counted_s_ago": 0}, "ENCODER")[2:]
+    assert first.startswith("torch:SiglipVisionModel@")
+    assert first != second
+
+
 async def test_large_store_is_counted_in_the_background_and_not_for_every_report(cluster, monkeypatch):
     node, count = await cluster.start(memory_bytes=1 << 24, encoder=None), SMALL_ENTRIES_MAX + 1
     for number in range(count):
