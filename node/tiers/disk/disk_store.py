@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
 BATCH_S = 0.1
 BATCH_BYTES = 8 * 1024 * 1024
+# A batch evicts before it is written, so a loop loses up to two batches per pass instead of replacing its own misses.
+BATCH_SHARE = 1 / 32
 BATCH_WRITES = 256  # The bookkeeping for a batch blocks the event loop.
 BACKLOG_MAX = 2048  # Bulk operations pause while more writes than this are queued, or more slots await zeroing.
 SYNC_S = 2.0
@@ -612,9 +614,8 @@ class DiskStore:
         assert self._files is not None
         assert self._allocator is not None
         urgent = dict.fromkeys(waiter.key for waiter in self._waiters if waiter.key is not None)
-        pending = self._queue.start_batch(
-            min(BATCH_BYTES, self.capacity_bytes // 8), min(BATCH_WRITES, self._limits.entries_max), urgent
-        )
+        bytes_max = min(BATCH_BYTES, int(BATCH_SHARE * self.capacity_bytes))
+        pending = self._queue.start_batch(bytes_max, min(BATCH_WRITES, self._limits.entries_max), urgent)
         batch: list[tuple[bytes, Entry]] = []
         writes: list[DiskWrite] = []
         for key, put in pending:
