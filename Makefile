@@ -120,8 +120,12 @@ $(MINIO_SERVER):
 test-cloud: $(VENV)/ready $(MINIO_SERVER)  ## test sites that share a bucket on conda-forge's MinIO (needs micromamba)
 	MINIO=$(MINIO_SERVER) $(BIN)/python -m pytest -m 'soak or not soak' tests/system/test_sites.py $(ARGS)
 
+# This test compares real latencies with simulated ones, so nothing may run beside it.
+IDLE_TEST := tests/system/test_agreement.py::test_simulation_matches_real_latencies
+
 soak: $(VENV)/ready test-cloud  ## run the slow fault-injection tests and test-cloud (SEEDS=N)
-	$(BIN)/python -m pytest -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
+	$(BIN)/python -m pytest -m soak $(IDLE_TEST)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'soak or hypothesis' --hypothesis-profile soak --deselect $(IDLE_TEST) $(ARGS)
 	$(BIN)/edgecache-sim soak --seeds $(SEEDS)
 
 soak-memory: $(VENV)/ready  ## check two loaded nodes for memory and descriptor leaks (MINUTES=60)

@@ -45,7 +45,15 @@ settings.load_profile("quick")
 
 
 # Parallel workers take whole files in this order. Long files go first, so that all workers finish together.
-FIRST = ("simulations/consistency", "test_wheel.py", "system", "encoder", "simulations", "client")
+FIRST = (
+    "simulations/consistency",
+    "test_wheel.py",
+    "system/test_extra_installs.py",
+    "system",
+    "encoder",
+    "simulations",
+    "client",
+)
 
 
 @pytest.fixture(autouse=True, scope="module")
