@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from edgecache import Client, Refused
 from edgecache.client.cli.command_client import CommandClient
 from edgecache.client.cli.doctor import MemberList, check_models
 from edgecache.client.errors import ModelGone
+from edgecache.client.transports.default_encoder import EncoderName
 from edgecache.node.validity.versions.refusals import REMEMBER_S
 from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity, digest_of
@@ -108,6 +110,16 @@ async def test_command_ends_when_its_model_has_been_replaced(run, node):
         assert await command.get(digest_of(b"b")) is None
         with pytest.raises(ModelGone, match=r"began with edgecache/tiny@1.*is now second@1"):
             await command.encode(b"b")
+
+
+@pytest.mark.parametrize(("state", "successor"), [("alive", "second@1"), ("dead", None)])
+async def test_model_of_another_member_is_the_successor_unless_a_member_is_away(run, node, state, successor):
+    async with CommandClient(node.url) as command:
+        real = await command.fleet()
+        member = real["members"][0] | {"encoder": "second@1", "encoders": ["second@1"], "encoder_states": []}
+        fleet = {"node": {}, "members": [member, member | {"name": "other", "state": state}]}
+        command.fleet = AsyncMock(return_value=fleet)
+        assert await command._find_successor(EncoderName.from_identity(OWN)) == successor
 
 
 async def test_clearing_one_version_keeps_the_others_rolling(run, cache):

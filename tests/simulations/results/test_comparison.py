@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -87,3 +88,11 @@ def test_conclusion_requires_a_clear_gain(means_ms: tuple[float | None, ...], ex
 def test_dropping_requests_does_not_count_as_a_gain() -> None:
     scores = dict(zip(SETUPS, (Score(400), Score(100), Score(10, 0.5), Score(10, 0.5)), strict=True))
     assert "not worth it: mean latency is 10.0 ms (50.0% of requests fail)" in conclude(scores)
+
+
+@pytest.mark.parametrize(("devices", "hours", "is_parallel"), [(2, 0.01, False), (8, 24, True), (400, 24, False)])
+def test_only_long_runs_that_fit_in_memory_use_several_processes(monkeypatch, devices, hours, is_parallel):
+    monkeypatch.setattr("os.cpu_count", lambda: 8)
+    scenario = replace(load_scenario("retail", {}), devices=devices, hours=hours)
+    chosen_s, serial_s = (comparison.estimate_elapsed_s(scenario, int(5000 * hours), jobs) for jobs in (None, 1))
+    assert (chosen_s < serial_s) == is_parallel
