@@ -85,6 +85,7 @@ class Race:
         costs = Mock(
             encode_s=lambda queued: self.encode_s,
             fetch_s=lambda node: self.fetch_s,
+            fetch_cost_s=lambda node: self.fetch_s,
             fetch_wait_s=lambda queued: 0.1,
             peer_wait_s=lambda *_: self.peer_wait_s,
             hedge_after_s=lambda node: 0.02,
