@@ -217,6 +217,14 @@ def prepare_streams() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
+def flush_or_discard_stdout() -> None:
+    """Write any buffered output, or drop it if standard output is the file that has just failed."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        discard_stdout()
+
+
 def discard_stdout() -> None:
     """Redirect standard output to /dev/null after a failed write, so that the flush at exit does not fail too."""
     devnull = os.open(os.devnull, os.O_WRONLY)

@@ -62,6 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         command_line.discard_stdout()
         return EXIT_FAILURE
     except OSError as error:
+        command_line.flush_or_discard_stdout()
         return _fail(EXIT_FAILURE, f"{error.filename}: {error.strerror}" if error.filename else str(error))
     except KeyboardInterrupt:
         return _fail(EXIT_INTERRUPTED, "interrupted")

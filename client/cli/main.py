@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 
-from ...common.command_line import discard_stdout
+from ...common.command_line import discard_stdout, flush_or_discard_stdout
 from ...common.variables import warn_about_unknown_variables
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from .. import environment
@@ -61,6 +61,7 @@ def main(
         discard_stdout()
         return NOT_FOUND
     except OSError as error:
+        flush_or_discard_stdout()
         reason = error.strerror or str(error)
         return fail(USAGE_ERROR, f"{error.filename}: {reason}" if error.filename else reason)
     except KeyboardInterrupt:

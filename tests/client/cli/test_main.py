@@ -247,7 +247,11 @@ async def test_status_reports_disk_and_cloud(node: LocalNode) -> None:
     assert line.startswith("cloud     no such bucket: 3 features")
 
 
-async def test_full_disk_on_stdout_is_reported_in_one_line(node: LocalNode, run: Run) -> None:
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+async def test_full_disk_on_stdout_is_reported_in_one_line(
+    node: LocalNode, run: Run, monkeypatch: pytest.MonkeyPatch, unbuffered: str
+) -> None:
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     command = f"{forks.EDGECACHE.python} -m edgecache.client.cli.main status --url {node.url} > /dev/full"
     result = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
     assert (result.returncode, result.stderr) == (2, "edgecache: No space left on device\n")
