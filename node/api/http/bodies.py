@@ -228,8 +228,7 @@ async def _read_body(
     if hdrs.EXPECT in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0  # Keep aiohttp from counting this as part of the final response.
-    # Unlike joining chunks, this never holds the body twice. Its pages take memory only once they are written.
-    body = io.BytesIO(bytes(request.content_length or 0))
+    body = io.BytesIO()  # Unlike joining chunks, this never holds the body twice.
     size, timeout_s = 0, BODY_TIMEOUT_S
     try:
         async with aio.timeout(timeout_s) as timeout:
@@ -247,5 +246,4 @@ async def _read_body(
         if not timeout.expired():
             raise
         raise Problem(408, f"the body did not arrive within {timeout_s:.0f} s") from None
-    body.truncate()
     return body.getvalue()
