@@ -40,6 +40,7 @@ PACKAGES = ("numpy", "Pillow", "pillow-heif", "onnxruntime")
 PRESET = PRESETS["dinov2-small"]
 SPEC = f"{PRESET.name}?output=pooled"
 LOOPBACK = ("--no-mdns", "--peer-listen", "127.0.0.1:0")
+ROUNDS = 9  # On an idle virtual machine, the speedup of a single round varies by 10% in either direction.
 
 
 def export_model():
@@ -132,17 +133,23 @@ def measure_cosines(scripts, photographs):
 
 
 def time_indexing(contenders, kind, count, rounds):
-    """Return each contender's median time for `count` new files."""
+    """Return each contender's time for `count` new files, round by round."""
     times_s = defaultdict(list)
     for _ in range(rounds):
         with tempfile.TemporaryDirectory() as folder:
             fill_folder(Path(folder), kind, count)
             for name, contender in contenders.items():
                 times_s[name].append(contender.index(Path(folder)))
-    return {name: median(values) for name, values in times_s.items()}
+    return times_s
 
 
-def measure(count=None, rounds=3) -> report.Table:
+def describe_speedup(ours_s, theirs_s):
+    """Return the ratio of the median times, followed by the lowest and highest ratio of a single round."""
+    ratios = [theirs / ours for ours, theirs in zip(ours_s, theirs_s, strict=True)]
+    return f"{median(theirs_s) / median(ours_s):.2f}× ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def measure(count=None, rounds=ROUNDS) -> report.Table:
     pillow_heif.register_heif_opener()
     scripts = {f"ONNX Runtime {precision}": OnnxScript(model) for precision, model in export_model().items()}
     cosines = measure_cosines(scripts, read_originals(KINDS[0]))  # This also warms up the scripts and the preset.
@@ -154,14 +161,15 @@ def measure(count=None, rounds=3) -> report.Table:
             for kind in KINDS:
                 files = count or kind.files
                 times_s = time_indexing(contenders, kind, files, rounds)
-                cells = [f"{1000 * time_s / files:,.0f} ms" for time_s in times_s.values()]
-                speedups = [f"{times_s[name] / times_s['edgecache']:.2f}×" for name in scripts]
+                cells = [f"{1000 * median(values) / files:,.0f} ms" for values in times_s.values()]
+                speedups = [describe_speedup(times_s["edgecache"], times_s[name]) for name in scripts]
                 rows.append([kind.name, *cells, *speedups])
         finally:
             nodes.kill_all()
     rows.append(["Worst cosine of the first row", *(f"{cosines[name]:.4f}" for name in contenders), "", ""])
     headings = ("Files", *contenders, "Speedup over float32", "Over INT8")
-    return report.Table(f"Wall time per file, without startup (median of {rounds} rounds)", headings, rows)
+    title = f"Wall time per file, without startup (median of {rounds} rounds, with the range of their speedups)"
+    return report.Table(title, headings, rows)
 
 
 def main() -> None:
