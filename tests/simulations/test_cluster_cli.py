@@ -181,3 +181,13 @@ def test_an_empty_log_and_a_malformed_one_are_explained(tmp_path: Path, capsys: 
         log.write_text(text)
         assert cli.main(["cluster", "--scenario", str(scenario), "--quiet"]) == 2
         assert reason in capsys.readouterr().err
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_full_disk_on_stdout_is_reported_in_one_line():
+    code = "import sys; from edgecache.simulations.cli import main; sys.exit(main())"
+    command = [sys.executable, "-c", code, "cluster", "--scenario", "retail", *SHORT]
+    buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
+    with open("/dev/full", "wb") as full:
+        result = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=buffered, check=False)
+    assert (result.returncode, result.stderr) == (1, "edgecache-sim: [Errno 28] No space left on device\n")
