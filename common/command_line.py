@@ -218,7 +218,7 @@ def prepare_streams() -> None:
 
 
 def flush_or_discard_stdout() -> None:
-    """Write any buffered output, or drop it if standard output is the file that has just failed."""
+    """Flush standard output. If that fails, discard the output, so that the error is not reported again at exit."""
     try:
         sys.stdout.flush()
     except OSError:

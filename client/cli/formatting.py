@@ -125,7 +125,7 @@ def count_features(stats: Mapping[str, Any], tier: str, items: int) -> int:
 
 
 def _abbreviate_encoder(encoder: str) -> str:
-    """Shorten a long version, such as a torch model's, so that a table has room for the name that commands take."""
+    """Shorten only the version of `NAME@VERSION`, because users copy the name from tables into commands."""
     name, separator, version = hide_internal_names(encoder).partition("@")
     return name + separator + shorten(version, VERSION_COLUMNS_MAX)
 

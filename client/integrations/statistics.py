@@ -25,9 +25,9 @@ class CacheInfo:
     misses: int
     """The samples that were looked up and then computed."""
     saved_s: float
-    """The time that the hits originally took to compute, less the time spent on lookups.
+    """The time that the hits originally took to compute, minus the time spent on lookups.
 
-    It is negative if those cost more.
+    It is negative if the lookups took longer.
     """
     bypasses: dict[str, int]
     """The number of calls that were not cached, by reason."""

@@ -1,4 +1,4 @@
-"""Hands a request body to aiohttp without copying it."""
+"""Streams a large request body through aiohttp without copying it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import asyncio
 from aiohttp import Payload
 from aiohttp.abc import AbstractStreamWriter
 
-# Other tasks run between two slices, and a slow connection buffers at most one.
+# Other tasks run between slices, and a slow connection buffers at most one.
 SLICE_BYTES = 1024 * 1024
 
 
 class SlicedBody(Payload):
-    """A body that is sent in slices of its own memory.
+    """A payload that is written as `memoryview` slices.
 
     aiohttp writes `bytes` in one piece, and copies a `BytesIO` twice.
     """

@@ -250,7 +250,7 @@ class CostModel:
         return min(REPLICATION_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
 
     def fetch_cost_s(self, node: NodeId) -> float:
-        """Return the expected latency of a fetch from `node`, plus the price of the radio's energy."""
+        """Return the expected latency of a fetch from `node`, plus the transfer's energy cost in seconds."""
         return self.fetch_s(node) + self._energy_cost_s(self._prices.joules_per_byte * self._network.payload_bytes)
 
     def cheaper_than_encoding(self, now: float, nodes: Iterable[NodeId], queued: int) -> list[NodeId]:
