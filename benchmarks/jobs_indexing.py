@@ -40,7 +40,7 @@ PACKAGES = ("numpy", "Pillow", "pillow-heif", "onnxruntime")
 PRESET = PRESETS["dinov2-small"]
 SPEC = f"{PRESET.name}?output=pooled"
 LOOPBACK = ("--no-mdns", "--peer-listen", "127.0.0.1:0")
-ROUNDS = 9  # On an idle virtual machine, the speedup of a single round varies by 10% in either direction.
+ROUNDS = 9  # On an idle virtual machine, the speedup of a single round differs from the median by up to 17%.
 
 
 def export_model():
@@ -133,7 +133,7 @@ def measure_cosines(scripts, photographs):
 
 
 def time_indexing(contenders, kind, count, rounds):
-    """Return each contender's time for `count` new files, round by round."""
+    """Return each contender's per-round times for indexing `count` new files."""
     times_s = defaultdict(list)
     for _ in range(rounds):
         with tempfile.TemporaryDirectory() as folder:
@@ -144,7 +144,7 @@ def time_indexing(contenders, kind, count, rounds):
 
 
 def describe_speedup(ours_s, theirs_s):
-    """Return the ratio of the median times, followed by the lowest and highest ratio of a single round."""
+    """Format the ratio of the median times, with the range of the per-round ratios."""
     ratios = [theirs / ours for ours, theirs in zip(ours_s, theirs_s, strict=True)]
     return f"{median(theirs_s) / median(ours_s):.2f}× ({min(ratios):.2f} to {max(ratios):.2f})"
 
