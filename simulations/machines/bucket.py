@@ -20,6 +20,7 @@ class Bucket:
         self.wall = wall
         self.is_down = False
         self.denies_deletes = False
+        self.is_full = False
         self.rng = random.Random(f"{seed}:bucket")
 
 
@@ -44,6 +45,8 @@ class BucketClient:
 
     async def put(self, name: str, data: Buffer) -> None:
         await self._transmit()
+        if self._bucket.is_full:
+            raise ObjectStoreError("the bucket is full")
         self._bucket.objects[name] = bytes(data)
         self._bucket.modified_s[name] = self._bucket.wall()
         await self._transmit()
