@@ -8,8 +8,7 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
 from ..peers.reachability import SWITCHED_OFF_REMEDY
@@ -80,20 +79,20 @@ class EncoderHealth:
                 "The node retries downloads by itself. Otherwise, fix the model or --encoder, then restart the node. "
                 "Cached features are still served."
             )
-            return _issue("encoder", f"{self._subject} has failed", self._load_error, remedy)
+            return make_issue("encoder", f"{self._subject} has failed", self._load_error, remedy)
         if self._download_error:
             remedy = "The node retries by itself. If this lasts, check HF_ENDPOINT, HF_TOKEN and the proxy."
-            return _issue("encoder", f"{self._subject} cannot be downloaded", self._download_error, remedy)
+            return make_issue("encoder", f"{self._subject} cannot be downloaded", self._download_error, remedy)
         if self._state.startswith("downloading") and self._state_s >= DOWNLOAD_STALL_S:
             remedy = "Check the uplink, the proxy and HF_ENDPOINT. The node resumes the download by itself."
             cause = f"{self._state}, with no progress for {self._state_s:.0f} s"
-            return _issue("encoder", f"{self._subject} has stopped downloading", cause, remedy)
+            return make_issue("encoder", f"{self._subject} has stopped downloading", cause, remedy)
         if self._failures >= ENCODE_FAILURES_MIN:
             remedy = "Check the node's log, and the device's load and free memory. Cached features are still served."
-            return _issue("encoder", f"{self._subject} fails on every image", self._encode_error, remedy)
+            return make_issue("encoder", f"{self._subject} fails on every image", self._encode_error, remedy)
         if self._refusal and self._refused_at - self._refusing_since >= REFUSING_MIN_S:
             remedy = "Send fewer images at once, or start more members with the same --encoder."
-            return _issue("encoder", f"{self._subject} is refusing requests", self._refusal, remedy)
+            return make_issue("encoder", f"{self._subject} is refusing requests", self._refusal, remedy)
         return None
 
 
@@ -124,15 +123,15 @@ class DiskHealth:
     def check(self, now: float, error: str | None) -> Issue | None:
         if error is not None:
             remedy = "Make the data directory writable and free some space there. Until then, only memory is used."
-            return _issue("disk", "The disk tier is failing", error, remedy)
+            return make_issue("disk", "The disk tier is failing", error, remedy)
         if self._stalled_since is not None and now - self._stalled_since >= DISK_STALL_S:
             cause = f"queued writes have made no progress for {now - self._stalled_since:.0f} s"
             remedy = "Look for I/O errors in the node's log and in dmesg, then restart the node."
-            return _issue("disk", "The disk stores nothing", cause, remedy)
+            return make_issue("disk", "The disk stores nothing", cause, remedy)
         if self._dropping_since is not None and now - self._dropping_since >= DISK_STALL_S:
             cause = f"the last {DISK_DROPS_MIN} or more entries were all rejected"
             remedy = "Increase --disk if the entries are too large for it. Otherwise, check the node's log."
-            return _issue("disk", "The disk stores nothing", cause, remedy)
+            return make_issue("disk", "The disk stores nothing", cause, remedy)
         return None
 
 
@@ -141,32 +140,13 @@ def check_switched_off_disk(entries: int) -> Issue | None:
     if not entries:
         return None
     cause = f"listings, exports and searches lack the entries on a disk that is switched off ({entries:,})"
-    return _issue("disk", "The disk is switched off but has entries", cause, SWITCHED_OFF_REMEDY)
+    return make_issue("disk", "The disk is switched off but has entries", cause, SWITCHED_OFF_REMEDY)
 
 
 def check_write_log(error: str | None) -> Issue | None:
     """Return an issue if tombstones cannot be saved because of `error`."""
     remedy = "Make the data directory writable and free some space there. Until then, only a peer can save a delete."
-    return None if error is None else _issue("disk", "Deletes cannot be saved", error, remedy)
-
-
-def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
-    """Return the issue that the cloud tier's `counters` show, if any. Refused uploads do not trip its breaker."""
-    if counters.get("degraded"):
-        remedy = "Check the uplink, the --cloud URL and its credentials. Queued uploads resume when the cloud recovers."
-        return _issue("cloud", "The cloud is unavailable", counters.get("trouble") or "slow or unreachable", remedy)
-    if error := counters.get("upload_error"):
-        remedy = "Give this node's credentials write access to --cloud. Until then, features stay on the devices."
-        return _issue("cloud", "The cloud refuses uploads", error, remedy)
-    if counters.get("uploads_held"):
-        cause = f"{counters['uploads_waiting']} features wait for a member, through which they may have been deleted"
-        remedy = "Start another member. If all are gone for good, forget each with: edgecache retire NAME"
-        return _issue("cloud", "Uploads are on hold", cause, remedy)
-    if counters.get("is_missing_uploads"):
-        cause = f"{counters['uploads_missed']} features were evicted or dropped before their upload"
-        remedy = "Use a faster uplink or a larger --disk. Until they are encoded again, other sites miss these images."
-        return _issue("cloud", "Uploads fell behind", cause, remedy)
-    return None
+    return None if error is None else make_issue("disk", "Deletes cannot be saved", error, remedy)
 
 
 def check_members(dead: Sequence[str]) -> Issue | None:
@@ -179,9 +159,10 @@ def check_members(dead: Sequence[str]) -> Issue | None:
     summary = "A member is unreachable" if len(dead) == 1 else f"{len(dead)} members are unreachable"
     remedy = "Check the power and the network of each device, then run edgecache doctor on it."
     remedy += f" If it is gone for good, forget it with: edgecache retire {shlex.quote(min(dead))}"
-    return _issue("members", summary, f"{names} stopped responding without shutting down", remedy[:TEXT_CHARS_MAX])
+    return make_issue("members", summary, f"{names} stopped responding without shutting down", remedy[:TEXT_CHARS_MAX])
 
 
-def _issue(component: str, summary: str, cause: str, remedy: str) -> Issue:
+def make_issue(component: str, summary: str, cause: str, remedy: str) -> Issue:
+    """Return an issue whose `cause` fits in a report."""
     cause = cause.encode(errors="backslashreplace").decode()  # A path in an error may not be valid UTF-8.
     return Issue(component, summary, cause[:TEXT_CHARS_MAX], remedy)

@@ -22,7 +22,8 @@ from ...protocol.monitoring import (
     MemoryUsage,
     Report,
 )
-from .health import DiskHealth, check_cloud, check_switched_off_disk, check_write_log
+from .cloud_health import check_cloud
+from .health import DiskHealth, check_switched_off_disk, check_write_log
 from .history import COARSE_STEP_S, FINE_STEP_S, TrafficHistory
 from .meter import RequestMeter
 from .watched_encoder import WatchedEncoder

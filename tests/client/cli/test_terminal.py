@@ -13,7 +13,7 @@ from edgecache.client.cli.terminal import hide_internal_names
 from edgecache.client.video.frame_reuse.key_frames import KeyFrameStore
 from edgecache.common.columns import shorten, text_width, wrap_lines
 from edgecache.node.api.http import entries
-from edgecache.node.monitoring.health import check_cloud
+from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.protocol.keys import digest_of
 from edgecache.protocol.listing import PREFIXES_MAX
 

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.monitoring.health import (
     DISK_DROPS_MIN,
     DISK_STALL_S,
     DiskHealth,
     EncoderHealth,
-    check_cloud,
     check_members,
 )
 from edgecache.node.monitoring.inference_times import InferenceTimes

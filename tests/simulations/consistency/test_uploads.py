@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 from edgecache.common.objectstore import names
-from edgecache.node.monitoring.health import check_cloud
+from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.tiers import sweeps, tier
 from edgecache.node.tiers.disk import entry_table
 from edgecache.node.writes import cloud_repair
