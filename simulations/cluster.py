@@ -96,6 +96,8 @@ class Cluster:
         self.encoders: list[SimulatedEncoder | None] = []
         self.clock_errors_s: dict[int, float] = {}
         """How far the wall clock of each device is ahead."""
+        self.start_listeners: list[Callable[[int, Node], None]] = []
+        """Called with a device and its new node, before that starts."""
         self._size = size
         self._ids = ids
         self._seed = seed
@@ -230,6 +232,8 @@ class Cluster:
                 uptime=now,
             ),
         )
+        for listener in self.start_listeners:
+            listener(index, node)
         await node.start()
         return node
 

@@ -20,7 +20,8 @@ from ..machines import virtual_time
 from ..world import InvariantViolation
 from .fleet import DISK_BYTES, Fleet
 from .history import History
-from .injector import FAULTS, UNSYNCED_S, FaultInjector
+from .history_faults import FAULTS, HistoryFaults
+from .injector import UNSYNCED_S
 from .numbered import NumberedEncoder, pack_exactly, values_in
 from .numbered import numbered_key as numbered_key
 from .numbered import numbered_payload as numbered_payload
@@ -83,7 +84,7 @@ class HistoryChecker:
         async with self._cluster:
             workload = Workload(self._fleet, self._rng, deletes_images=self._rng.random() < 0.5)
             workload.clocks_wrong_until = math.inf if self._cluster.clock_errors_s else 0.0
-            injector = FaultInjector(self._fleet, workload, self._rng, self._create_destination)
+            injector = HistoryFaults(self._fleet, workload, self._rng, self._create_destination)
             other_site = OtherSite(self._fleet, workload, injector, self._rng)
             await asyncio.gather(*map(workload.put, [*IDLE_KEYS, *KEYS[::2]]))
             await asyncio.sleep(UNSYNCED_S)

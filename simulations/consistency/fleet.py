@@ -6,7 +6,7 @@ import asyncio
 import errno
 import random
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from typing import Any
 
 from ...common.discovery.address_book import AddressBook
@@ -38,14 +38,22 @@ class Fleet:
         *,
         seed: int = 0,
         has_cloud: bool = False,
+        without_cloud: Container[int] = (),
         bucket: Bucket | None = None,
         queue_max: int = REMOVALS_MAX,
         disk_bytes: Mapping[int, int] | None = None,
         remembers_peers: bool = False,
         **options: Any,
     ) -> None:
-        """`disk_bytes` has the devices whose disks differ from `DISK_BYTES`. `remembers_peers` keeps address books."""
+        """Configure a fleet of `size` devices.
+
+        Args:
+            without_cloud: The devices to which `has_cloud` does not apply.
+            disk_bytes: The devices whose disks differ from `DISK_BYTES`.
+            remembers_peers: Whether address books survive a restart.
+        """
         self.has_cloud = has_cloud
+        self._without_cloud = without_cloud
         self.bucket = bucket or Bucket(seed, lambda: EPOCH_S + asyncio.get_running_loop().time())
         self.directories: defaultdict[tuple[int, str], MemoryDirectory] = defaultdict(MemoryDirectory)
         self.started_without_log: set[int] = set()
@@ -71,6 +79,9 @@ class Fleet:
             write_log=self._create_write_log,
             **options,
         )
+
+    def uses_cloud(self, index: int) -> bool:
+        return self.has_cloud and index not in self._without_cloud
 
     def running_devices(self) -> list[int]:
         """Return the devices that accept connections, including paused ones."""
@@ -178,7 +189,7 @@ class Fleet:
         return WriteLog(lambda: directory, InlineExecutor())
 
     def _create_cloud_tier(self, index: int) -> CloudTier | None:
-        if not self.has_cloud:
+        if not self.uses_cloud(index):
             return None
         now = asyncio.get_running_loop().time
         client = self._clients[index] = BucketClient(self.bucket)

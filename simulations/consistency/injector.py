@@ -1,289 +1,193 @@
-"""Injects faults into a fleet, and tells the workload which guarantees each fault suspends."""
+"""Injects faults into a fleet and records them, so that a checker can tell which guarantees were suspended."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-import math
-import random
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
-from enum import Enum, auto
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ...node.peers.inconclusive import InconclusiveMiss
-from ...node.writes.errors import NotSaved
-from ...protocol.keys import EncoderIdentity, FeatureKey
-from .history import RECONNECT_S, Outage
-from .numbered import numbered_key, numbered_payload, value_of
-from .reading import read_one
-from .workload import BULK, BULK_KEYS, KEYS
+from ...compat import StrEnum
+from .history import Outage
 
 if TYPE_CHECKING:
-    from ...node.node import Node
     from .fleet import Fleet
-    from .workload import Workload
 
-FAULTS = (
-    "crash", "shutdown", "pause", "partition", "full restart", "cloud outage", "denied deletes", "burst", "full disk",
-    "failing disk", "clock jump", "move",
-)  # fmt: skip
 UNSYNCED_S = 5.0  # A crash may lose what a device stored this recently, unless the write was durable.
 DISK_RECOVERY_S = 35.0  # A node may take this long to notice that its disk works again.
-BURST_WRITERS, BURST_WRITES = 8, 10
-
-_SITE = EncoderIdentity.declared("site", "1")
-_CONTESTED_KEYS = [numbered_key(number, _SITE) for number in range(304, 310)]
-_SITE_FILLER = [numbered_key(number, _SITE) for number in range(1000, 1100)]
-# Deleting these repeatedly writes 340 KB to the write log, which uses up the space that the log has allocated.
-_LOG_FILLER, _LOG_FILLER_REPEATS = [numbered_key(number, BULK).packed for number in range(2000, 2256)], 18
+SLOW_LINK_S = 0.15
 
 
-class _Stop(Enum):
-    SHUTDOWN = auto()
-    KILL = auto()
-    POWER_CUT = auto()
+class FaultKind(StrEnum):
+    SHUTDOWN = "shutdown"
+    KILL = "kill"
+    POWER_CUT = "power cut"
+    PAUSE = "pause"
+    PARTITION = "partition"
+    CUT_PAIR = "cut pair"
+    SLOW_LINK = "slow link"
+    FULL_DISK = "full disk"
+    FAILING_DISK = "failing disk"
+    WIPED_DISK = "wiped disk"
+    STALLED_ENCODER = "stalled encoder"
+    CLOUD_OUTAGE = "cloud outage"
+    FULL_BUCKET = "full bucket"
 
 
-_CRASHES = _Stop.KILL, _Stop.POWER_CUT
+CRASHES = FaultKind.KILL, FaultKind.POWER_CUT
+STOPS = FaultKind.SHUTDOWN, *CRASHES
+ABSENCES = *STOPS, FaultKind.PAUSE, FaultKind.PARTITION
+
+
+@dataclass(slots=True, kw_only=True)
+class Fault(Outage):
+    """A period in which a fault affects the devices in `side`."""
+
+    kind: FaultKind
+
+    def separates(self, one: int, other: int) -> bool:
+        """Return whether this fault keeps two devices apart. A device that does not run cannot reach itself."""
+        if self.kind is FaultKind.CUT_PAIR:
+            return {one, other} == set(self.side)
+        if self.kind is FaultKind.PARTITION:
+            return (one in self.side) != (other in self.side)
+        return self.kind in ABSENCES and (one in self.side or other in self.side)
+
+    def __str__(self) -> str:
+        devices = "".join(f" n{device}" for device in self.side)
+        return f"{self.kind}{devices} from {self.started_at:.1f} to {self.ended_at:.1f} s"
 
 
 class FaultInjector:
-    """Applies the faults in `FAULTS`. Several may overlap. `create_site` returns another fleet of the given size."""
+    """Applies faults, most of which last for a `with` block. Faults of different kinds may overlap."""
 
-    def __init__(
-        self, fleet: Fleet, workload: Workload, rng: random.Random, create_site: Callable[[int], Fleet]
-    ) -> None:
-        self.moved_at = -math.inf
-        """When a device last left for another site."""
+    def __init__(self, fleet: Fleet) -> None:
+        self.faults: list[Fault] = []
+        self.listeners: list[Callable[[Fault], None]] = []
+        """Called with each fault just before it takes effect."""
         self._fleet = fleet
         self._cluster = fleet.cluster
-        self._devices = range(len(fleet.cluster.nodes))
-        self._workload = workload
-        self._rng = rng
-        self._create_site = create_site
-        self._unused_keys = itertools.count(3000)
+        self._cuts: Counter[tuple[int, int]] = Counter()
         self._now = asyncio.get_running_loop().time
 
-    async def inject(self, fault: str) -> None:
-        """Apply the named fault after a random delay, with a random victim and duration."""
-        await asyncio.sleep(self._rng.uniform(0, 4))
-        if not (available := self._fleet.responsive_devices()):
-            return
-        self._workload.events[fault] += 1
-        victim, duration_s = self._rng.choice(available), self._rng.choice([0.3, 3.0, 12.0, 30.0])
-        match fault:
-            case "crash":
-                await self._restart(victim, duration_s, self._rng.choice(_CRASHES))
-            case "shutdown":
-                await self._restart(victim, duration_s, _Stop.SHUTDOWN)
-            case "full restart":
-                await self._restart_all(available, _CRASHES)
-            case "pause":
-                with self._outage(victim):
-                    await self._fleet.pause(victim, duration_s)
-            case "partition":
-                with self._partition(*self._rng.sample(self._devices, self._rng.randint(1, 2))):
-                    await asyncio.sleep(duration_s)
-            case "cloud outage":
-                self._fleet.bucket.is_down = True
-                await asyncio.sleep(duration_s)
-                self._fleet.bucket.is_down = False
-            case "denied deletes":
-                self._fleet.bucket.denies_deletes = True
-            case "burst":
-                await self._write_around(victim)
-            case "full disk" | "failing disk":
-                others = [device for device in self._devices if device != victim]
-                devices, duration_s = self._rng.choice([[victim], others, self._devices]), min(duration_s, 12.0)
-                breaking = self._break_disks(devices, duration_s, is_full=fault == "full disk")
-                # A device that is off meanwhile brings back whatever the others fail to remember having deleted.
-                absent = [] if victim in devices else [self._restart(victim, duration_s + 8, _Stop.KILL)]
-                await asyncio.gather(*absent, breaking)
-            case "clock jump":
-                await self._jump_clock(victim, duration_s)
-            case "move":
-                await self._move(victim)
+    # Queries
 
-    # Outages
+    def find(self, kinds: Collection[FaultKind], since: float, device: int | None = None) -> list[Fault]:
+        """Return the faults of these `kinds` that have been active after `since`, on `device` if it is given."""
+        recent = [fault for fault in self.faults if fault.ended_at >= since and fault.kind in kinds]
+        return [fault for fault in recent if device is None or device in fault.side]
 
-    @contextmanager
-    def _outage(self, *side: int) -> Iterator[None]:
-        """Record that the devices in `side` are unreachable during the block."""
-        self._workload.outages.append(outage := Outage(side, self._now()))
-        yield
-        outage.ended_at = self._now()
+    def are_connected(self, one: int, other: int, since: float) -> bool:
+        """Return whether two devices have been running, and have been able to reach each other, ever `since`."""
+        return not any(fault.ended_at >= since and fault.separates(one, other) for fault in self.faults)
 
-    @contextmanager
-    def _partition(self, *side: int) -> Iterator[None]:
-        with self._outage(*side):
-            self._fleet.partition(*side)
-            yield
-            self._cluster.network.heal()
+    # Processes
+
+    async def stop(self, device: int, how: FaultKind) -> Fault:
+        """Stop `device` in one of the ways in `STOPS`. The fault lasts until the caller sets its end."""
+        fault = self._begin(how, [device])
+        if how is FaultKind.SHUTDOWN:
+            await self._fleet.shut_down(device)
+        else:
+            await self._fleet.kill(device, is_power_cut=how is FaultKind.POWER_CUT)
+        return fault
 
     @asynccontextmanager
-    async def absence(self, device: int, *, is_cut_off: bool) -> AsyncIterator[None]:
-        """Keep `device` away during the block. If it `is_cut_off`, it goes on running and can reach the bucket."""
-        with self._partition(device) if is_cut_off else self._outage(device):
-            if not is_cut_off:
-                await self._stop(device, self._rng.choice(list(_Stop)))
-            yield
-            if not is_cut_off:
-                await self._cluster.restart(device)
+    async def stopped(self, device: int, how: FaultKind) -> AsyncIterator[None]:
+        fault = await self.stop(device, how)
+        yield
+        await self._cluster.restart(device)
+        fault.ended_at = self._now()
 
-    async def _restart(self, device: int, downtime_s: float, how: _Stop) -> None:
+    async def restart(self, device: int, downtime_s: float, how: FaultKind) -> None:
+        """Stop `device` for `downtime_s`, unless another fault has stopped or paused it."""
         if device in self._fleet.responsive_devices():
-            with self._outage(device):
-                await self._stop(device, how)
+            async with self.stopped(device, how):
                 await asyncio.sleep(downtime_s)
-                await self._cluster.restart(device)
 
-    async def _restart_all(self, devices: Sequence[int], ways: Sequence[_Stop]) -> None:
-        rng = self._rng
-        await asyncio.gather(*(self._restart(device, rng.uniform(0, 6), rng.choice(ways)) for device in devices))
+    async def pause(self, device: int, duration_s: float) -> None:
+        with self.recorded(FaultKind.PAUSE, device):
+            await self._fleet.pause(device, duration_s)
 
-    async def _stop(self, device: int, how: _Stop) -> None:
-        """Shut `device` down or crash it, and allow it to lose the writes that it could not save or had not synced."""
-        is_clean, is_power_cut = how is _Stop.SHUTDOWN, how is _Stop.POWER_CUT
-        bad_periods = [each for each in self._workload.bad_disks[device] if each.ended_at > self._now()]
-        bad_since = min((period.started_at for period in bad_periods), default=math.inf)
-        unsynced_since = min(bad_since, math.inf if is_clean else self._now()) - UNSYNCED_S
-        for write in self._workload.all_writes():
-            if write.acknowledged_at == math.inf and write.started_at >= bad_since:
-                write.unrecorded.add(device)
-            if write.acknowledged_at > unsynced_since and not (write.is_durable and write.coordinator == device):
-                write.replicas.discard(device)
-                if is_power_cut or write.acknowledged_at >= bad_since:
-                    write.forgetful.add(device)
-                write.is_saved &= not is_power_cut
-        await (self._fleet.shut_down(device) if is_clean else self._fleet.kill(device, is_power_cut=is_power_cut))
+    # The network
 
-    # Bursts
+    @contextmanager
+    def partition(self, *side: int) -> Iterator[None]:
+        """Cut `side` off from the other devices, but not from the bucket."""
+        # The extra device is the next one to join.
+        others = [device for device in range(len(self._cluster.nodes) + 1) if device not in side]
+        with self.recorded(FaultKind.PARTITION, *side), self._cut(side, others):
+            yield
 
-    async def _write_around(self, absent: int) -> None:
-        """Write a burst that `absent` misses, and then let it rewrite some of the keys before it can catch up."""
-        others = [device for device in self._fleet.responsive_devices() if device != absent]
-        if not others:
-            return
-        keys = self._rng.choice([BULK_KEYS, BULK_KEYS[:1]])
-        if self._rng.random() < 0.7:
-            with self._partition(absent):
-                await self._write_burst(keys, others[0])
-                await asyncio.sleep(1)
-                await self._rewrite(keys[-4:], absent)
-            return
-        with self._outage(absent):
-            await self._stop(absent, _Stop.SHUTDOWN)
-            await self._write_burst(keys, others[0])
-            downtimes = asyncio.gather(*(self._restart(device, 8.0, _Stop.SHUTDOWN) for device in others))
-            await asyncio.sleep(3)
-            await self._cluster.restart(absent)
-            await self._rewrite(keys[-4:], absent)
-            await downtimes
+    @contextmanager
+    def cut_pair(self, one: int, other: int) -> Iterator[None]:
+        """Keep two devices from reaching each other, as Wi-Fi client isolation does."""
+        with self.recorded(FaultKind.CUT_PAIR, one, other), self._cut([one], [other]):
+            yield
 
-    async def _write_burst(self, keys: Sequence[FeatureKey], device: int) -> None:
-        """Put `keys` in turn, as fast as `device` acknowledges them."""
+    @contextmanager
+    def slow_link(self, device: int) -> Iterator[None]:
+        with self.recorded(FaultKind.SLOW_LINK, device):
+            self._cluster.network.slow_down(f"n{device}", SLOW_LINK_S)
+            yield
+            self._cluster.network.slow_down(f"n{device}", 0.0)
 
-        async def write(first: int) -> None:
-            for number in range(first, BURST_WRITERS * BURST_WRITES, BURST_WRITERS):
-                await self._workload.put(keys[number % len(keys)], device)
+    @contextmanager
+    def _cut(self, side: Sequence[int], others: Sequence[int]) -> Iterator[None]:
+        pairs = Counter((one, other) for one in side for other in others)
+        self._cuts += pairs
+        for one, other in pairs:
+            self._cluster.network.cut(f"n{one}", f"n{other}")
+        yield
+        self._cuts -= pairs
+        self._cluster.network.heal(remaining=[(f"n{one}", f"n{other}") for one, other in self._cuts])
 
-        await asyncio.gather(*map(write, range(BURST_WRITERS)))
+    # Storage
 
-    async def _rewrite(self, keys: Sequence[FeatureKey], device: int | None = None) -> None:
-        """Overwrite or delete each of `keys`."""
-        actions = self._workload.put, self._workload.delete
-        await asyncio.gather(*(self._rng.choice(actions)(key, device=device) for key in keys))
+    @contextmanager
+    def broken_disks(self, devices: Sequence[int], *, is_full: bool = False) -> Iterator[None]:
+        """Make the disks of `devices` refuse all writes or, with `is_full`, new files."""
+        with self.recorded(FaultKind.FULL_DISK if is_full else FaultKind.FAILING_DISK, *devices):
+            for device in devices:
+                self._fleet.set_disk(device, is_full=is_full, is_failing=not is_full)
+            yield
+            for device in devices:
+                self._fleet.set_disk(device)
 
-    # Disks and clocks
+    def wipe_disk(self, device: int) -> None:
+        """Delete the entries of a stopped device."""
+        with self.recorded(FaultKind.WIPED_DISK, device):
+            error = self._fleet.directories.pop((device, "features")).error
+            self._fleet.directories[device, "features"].error = error
 
-    async def _break_disks(self, devices: Sequence[int], duration_s: float, *, is_full: bool) -> None:
-        """Make the disks of `devices` full or failing. Usually, restart the nodes before the disks recover."""
-        period = Outage(devices, self._now())
-        for device in devices:
-            self._workload.bad_disks[device].append(period)
-            self._fleet.set_disk(device, is_full=is_full, is_failing=not is_full)
-        for write in self._workload.all_writes():
-            if write.acknowledged_at > self._now() - UNSYNCED_S:
-                write.replicas.difference_update(devices)
-        if is_full and not self._fleet.has_cloud:  # Repeating these deletes in a bucket would triple the run time.
-            await self._fill_write_logs()
-        histories = self._workload.histories
-        await self._rewrite([key for key in KEYS if key in histories and histories[key].writes[-1].value][-8:])
-        await asyncio.sleep(duration_s)
-        if self._rng.random() < 0.8:
-            await self._restart_all(devices, [self._rng.choice(list(_Stop))])
-        for device in devices:
-            self._fleet.set_disk(device)
-        period.ended_at = self._now() + DISK_RECOVERY_S
+    @contextmanager
+    def cloud_outage(self) -> Iterator[None]:
+        with self.recorded(FaultKind.CLOUD_OUTAGE):
+            self._fleet.bucket.is_down = True
+            yield
+            self._fleet.bucket.is_down = False
 
-    async def _fill_write_logs(self) -> None:
-        async def delete(device: int) -> None:
-            await self._cluster.nodes[device].writes.delete(_LOG_FILLER)
+    @contextmanager
+    def full_bucket(self) -> Iterator[None]:
+        with self.recorded(FaultKind.FULL_BUCKET):
+            self._fleet.bucket.is_full = True
+            yield
+            self._fleet.bucket.is_full = False
 
-        self._workload.record([], BULK)
-        for _ in range(_LOG_FILLER_REPEATS):
-            for device in self._fleet.responsive_devices()[:1]:
-                await asyncio.wait([self._fleet.serve(device, delete, device)])
+    # Records
 
-    async def _jump_clock(self, device: int, duration_s: float) -> None:
-        """Move the wall clock of `device` by between a minute and the whole Unix era, for `duration_s`."""
-        errors_s, workload = self._cluster.clock_errors_s, self._workload
-        jump_s, wrong_until = self._rng.choice([-1.8e9, -60.0, 60.0, 3e7]), workload.clocks_wrong_until
-        errors_s[device], workload.clocks_wrong_until = errors_s.get(device, 0.0) + jump_s, math.inf
-        await asyncio.sleep(duration_s)
-        errors_s[device] -= jump_s
-        # Writes that were dated in the future postdate their successors until that time has come.
-        workload.clocks_wrong_until = max(wrong_until, self._now() + max(jump_s, 0.0))
+    @contextmanager
+    def recorded(self, kind: FaultKind, *devices: int) -> Iterator[None]:
+        """Record a fault that the caller applies during the block."""
+        fault = self._begin(kind, devices)
+        yield
+        fault.ended_at = self._now()
 
-    # Other sites
-
-    async def _move(self, device: int) -> None:
-        """Take `device` to a site where it works alone or in another cluster, overflow its tombstones, and return it.
-
-        Both sites write some of the same keys. Those writes have no order, but the values must converge.
-        """
-        residents = self._rng.choice([0, 2])
-        site = self._create_site(residents)
-        with self._outage(device):
-            await self._stop(device, _Stop.SHUTDOWN)
-            self.moved_at = self._now()
-            for write in self._workload.all_writes():
-                write.replicas.discard(device)  # The other cluster may take its entries over.
-            async with site.cluster:
-                nodes = site.cluster.nodes
-                own_keys = [numbered_key(next(self._unused_keys), _SITE) for _ in range(2 * residents)]
-                kept = {key: await self._put_unordered(nodes[0], key) for key in own_keys}
-                visitor = await site.admit(self._fleet, device)
-                await asyncio.sleep(RECONNECT_S)
-                await self._check_kept(kept, nodes[:residents])
-                for key in _CONTESTED_KEYS:
-                    at_home = [self._cluster.nodes[other] for other in self._fleet.responsive_devices()[:1]]
-                    for node in self._rng.sample([nodes[0], *at_home], 1 + len(at_home)):
-                        with suppress(asyncio.CancelledError):  # Another fault may stop the node.
-                            await self._put_unordered(node, key)
-                self._workload.record([], _SITE)
-                # Image deletes name every encoder. Only in another cluster can they be of no concern to this one.
-                with suppress(NotSaved):
-                    await nodes[0].writes.delete([key.digest if residents else key.packed for key in _SITE_FILLER])
-                await asyncio.sleep(RECONNECT_S)
-                await site.shut_down(visitor)
-            await self._cluster.restart(device)
-
-    async def _put_unordered(self, node: Node, key: FeatureKey) -> int:
-        """Put a new value without recording an acknowledgment, and return the value."""
-        value = self._workload.record([key], _SITE, has_value=True).value
-        assert value is not None
-        with suppress(NotSaved):
-            await node.writes.put(numbered_payload(key, value))
-        return value
-
-    async def _check_kept(self, values: dict[FeatureKey, int], nodes: Sequence[Node]) -> None:
-        """Check that a visitor has not cost `nodes` their entries."""
-        for key, value in values.items():
-            for node in nodes:
-                found = None
-                with suppress(InconclusiveMiss):
-                    found = await read_one(node, key)
-                if found is None or value_of(found.payload) != value:
-                    self._workload.report(key, f"lost write: another cluster lost put {value} when a device joined it")
+    def _begin(self, kind: FaultKind, devices: Sequence[int]) -> Fault:
+        fault = Fault(devices, self._now(), kind=kind)
+        self.faults.append(fault)
+        for listener in self.listeners:
+            listener(fault)
+        return fault

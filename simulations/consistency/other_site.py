@@ -14,7 +14,7 @@ from .numbered import numbered_key, numbered_payload, values_in
 
 if TYPE_CHECKING:
     from .history import RecordedWrite
-    from .injector import FaultInjector
+    from .history_faults import HistoryFaults
     from .workload import Workload
 
 CLEAR_TIMEOUT_S = 180.0  # After an outage, the circuit breaker delays a clear.
@@ -35,7 +35,7 @@ class OtherSite:
     The uploads are fills in the workload's histories, whose rules check that the cleared entries stay gone.
     """
 
-    def __init__(self, fleet: Fleet, workload: Workload, injector: FaultInjector, rng: random.Random) -> None:
+    def __init__(self, fleet: Fleet, workload: Workload, injector: HistoryFaults, rng: random.Random) -> None:
         self.uploads: dict[FeatureKey, RecordedWrite] = {}
         """The uploads that nobody has asked to delete."""
         self._fleet = fleet

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from ...common.network.base import Address
@@ -70,9 +70,11 @@ class InMemoryNetwork:
         self._cut.add((source, target))
         self.is_healthy = False
 
-    def heal(self) -> None:
-        """End all partitions and deliver the queued data."""
+    def heal(self, remaining: Iterable[tuple[str, str]] = ()) -> None:
+        """End all partitions, except between the `remaining` pairs of hosts, and deliver the queued data."""
         self._cut.clear()
+        for a, b in remaining:
+            self.cut(a, b)
         self._deliver_pending()
 
     def freeze(self, host: str) -> None:
