@@ -27,6 +27,8 @@ from .consistency.checker import check_history
 from .parser import PLAN_HOURS
 from .parser import build_parser as _build_parser
 from .policies import policies, policies_report, traces
+from .promises.checker import check_promises
+from .promises.findings import Promise
 from .replay import fit_to_log, load_requests
 from .results import comparison, plan, plots, report, sweep, sweep_plots
 from .results.assumptions import describe_assumptions
@@ -252,20 +254,23 @@ def run_plan(arguments: argparse.Namespace) -> int:
 
 
 def run_soak(arguments: argparse.Namespace) -> int:
-    """Run the soak test and the history checker for each seed. Raises `InvariantViolation` at the first failure."""
+    """Run the soak test and both checkers for each seed. Raises `InvariantViolation` at the first failure."""
     if arguments.seeds < 1:
         raise InvalidValue(f"--seeds {arguments.seeds}: expected 1 or more")
     if not 0 < arguments.minutes <= SOAK_MINUTES_MAX:
         raise InvalidValue(f"--minutes {arguments.minutes:g}: expected more than 0 and at most {SOAK_MINUTES_MAX:g}")
     logging.getLogger("edgecache").setLevel(logging.CRITICAL)  # Failures are injected on purpose.
     events: Counter[str] = Counter()
+    rounds = max(1, round(1.5 * arguments.minutes))
     with outputs.progress_bar("soak", quiet=arguments.quiet) as progress:
         for number in range(arguments.seeds):
             events.update(soak.soak(arguments.first + number, arguments.minutes))
-            events.update(check_history(arguments.first + number, rounds=max(1, round(1.5 * arguments.minutes))))
+            events.update(check_history(arguments.first + number, rounds))
+            events.update(check_promises(arguments.first + number, rounds))
             progress.update((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
     totals = ", ".join(f"{count:,} × {event}" for event, count in events.most_common())
     echo(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant violated: {totals}")
+    echo(f"Promises kept: no wrong value, {', '.join(Promise)}.")
     return EXIT_OK
 
 

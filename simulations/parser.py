@@ -181,7 +181,7 @@ def _add_soak(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "soak",
-        "check invariants under random crashes, partitions, joins, delays and invalidations",
+        "check values, retention, delivery, progress and honesty under random faults",
         "--seeds 200",
         "--seeds 1 --first 137",
     )

@@ -1,0 +1,147 @@
+"""Honesty: a listing is complete or says that it is not, and health names a fault for as long as it lasts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from ...protocol.keys import DIGEST_BYTES
+from ...protocol.label_records import record_key
+from ...protocol.listing import Cursor
+from ..consistency.injector import STOPS, Fault, FaultKind
+from .findings import Findings, Limit, Promise
+from .progress import RECOVERY_S
+from .site import DEVICES_MAX, MODEL
+
+if TYPE_CHECKING:
+    from .retention import RetentionCheck
+    from .site import Site
+
+NOTICE_S = 60.0  # A node must report a fault that has affected it for this long.
+POLL_S = 5.0
+KEY_LIST_LAG_S = 2.0 * DEVICES_MAX
+PAGE_ENTRIES = 200
+
+_CLOUD_FAULTS = FaultKind.CLOUD_OUTAGE, FaultKind.FULL_BUCKET
+
+
+class HealthCheck:
+    """Compares the issues that nodes report with the faults that affect them."""
+
+    def __init__(self, site: Site, findings: Findings) -> None:
+        self._site = site
+        self._findings = findings
+        self._writes: list[tuple[int, bytes, float]] = []
+
+    def record_write(self, device: int, key: bytes, started_at: float) -> None:
+        """Record a write, from which `device` can learn that its disk or its cloud is failing."""
+        self._writes.append((device, key, started_at))
+
+    def record_delete(self, key: bytes) -> None:
+        self._writes = [write for write in self._writes if write[1] != key]
+
+    async def run(self) -> None:
+        """Check the lasting faults until canceled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            since = self._site.now() - NOTICE_S
+            for fault in self._site.injector.find(list(FaultKind), self._site.now()):
+                if fault.started_at <= since:
+                    self._check_reported(fault, since)
+
+    def check_settled(self) -> None:
+        """Check that health is ok again, although there has been no request since the faults healed."""
+        self._writes.clear()
+        for device in self._site.members:
+            issues = self.issues_of(device)
+            self._findings.check(Promise.HONESTY, not issues, f"n{device} has no fault, but reports {issues}")
+
+    def issues_of(self, device: int) -> list[str]:
+        issues = self._site.nodes[device].cluster()["node"]["issues"]
+        return [f"{issue['component']}: {issue['summary']}: {issue['cause']}" for issue in issues]
+
+    def _check_reported(self, fault: Fault, since: float) -> None:
+        for device in self._site.members:
+            if self._site.are_connected(device, device, fault.started_at):
+                for subject in self._subjects(fault, device, since):
+                    issues = self.issues_of(device)
+                    problem = f"n{device} does not report the {fault.kind} ({subject}), but {issues or 'ok'}"
+                    self._findings.check(Promise.HONESTY, any(subject in issue for issue in issues), problem)
+
+    def _subjects(self, fault: Fault, device: int, since: float) -> Iterator[str]:
+        """Yield each component or member that `device` must name, because `fault` has affected it ever `since`."""
+        site, encoder = self._site, self._site.encoders[device]
+        written = [key for writer, key, at in self._writes if writer == device and fault.started_at < at <= since]
+        if fault.kind in _CLOUD_FAULTS and site.fleet.uses_cloud(device) and written:
+            yield "cloud:"
+        if fault.kind is FaultKind.FAILING_DISK and device in fault.side and written:
+            yield "disk:"
+        is_stuck = encoder is not None and encoder.busy_since is not None and encoder.busy_since <= since
+        if fault.kind is FaultKind.STALLED_ENCODER and is_stuck:
+            yield "encoder:"
+        for other in site.members:
+            # A clean shutdown is no fault, and a node cannot miss a member that it has never met.
+            has_left = site.injector.find([FaultKind.SHUTDOWN], fault.started_at - RECOVERY_S, other)
+            has_met = max(site.joined_at[device], site.joined_at[other]) < fault.started_at - RECOVERY_S
+            has_restarted = site.injector.find(STOPS, fault.started_at - RECOVERY_S, device)
+            if fault.separates(device, other) and has_met and not has_left and not has_restarted:
+                yield site.nodes[other].name
+
+
+class ListingCheck:
+    """Compares listings that claim to be complete with what the devices hold, including those that are away."""
+
+    def __init__(self, site: Site, findings: Findings, retention: RetentionCheck) -> None:
+        self._site = site
+        self._findings = findings
+        self._retention = retention
+        self._listings = 0
+
+    async def check(self, device: int, *, is_settled: bool = False) -> None:
+        """List the entries through `device`. Once the cluster `is_settled`, the listing must be complete."""
+        started_at, retention = self._site.now(), self._retention
+        listed, unanswered = await self._list(device)
+        if unanswered:
+            self._findings.check(Promise.HONESTY, not is_settled, f"a listing by n{device} waits for {unanswered}")
+            return
+        self._findings.events["complete listing"] += 1
+        for key, promised_at in retention.promised.items():
+            is_orphan = not key.endswith(MODEL.digest) and key[:DIGEST_BYTES] + MODEL.digest not in listed
+            if key in listed or promised_at >= started_at or is_orphan:
+                continue
+            for holder, held_since in retention.copies[key].items():
+                if held_since < started_at:
+                    problem = f"a listing by n{device} claims to be complete, but lacks {key.hex()[:8]} of n{holder}"
+                    excuse = self._excuse(device, holder, key, started_at)
+                    self._findings.check(Promise.HONESTY, False, problem, excuse)
+
+    async def _list(self, device: int) -> tuple[set[bytes], list[str]]:
+        """Return the keys of the entries and label records, and the names of the members that are said to be away."""
+        self._listings += 1
+        cursor: Cursor | None = Cursor(self._listings)
+        keys, unanswered = set[bytes](), set[str]()
+        while cursor is not None:
+            page = await self._site.nodes[device].lister.list_page([MODEL], cursor, PAGE_ENTRIES)
+            keys.update(entry.key.packed for entry in page.entries)
+            keys.update(record_key(entry.key).packed for entry in page.entries if entry.labels)
+            unanswered.update(page.unanswered.values())
+            cursor = page.cursor
+        return keys, sorted(unanswered)
+
+    def _excuse(self, device: int, holder: int, key: bytes, started_at: float) -> Limit | None:
+        site, retention = self._site, self._retention
+        faults = site.injector.find(list(FaultKind), started_at - RECOVERY_S)
+        absences = [fault for fault in faults if fault.separates(device, holder)]
+        apart_since = absences[0].started_at if absences else started_at
+        if max(site.joined_at[device], site.joined_at[holder]) > apart_since - RECOVERY_S:
+            return Limit.UNKNOWN_MEMBER
+        if not absences:
+            return None
+        if any(drop.at >= apart_since and drop.device != holder for drop in retention.drops[key]):
+            return Limit.EVICTED_SINCE
+        is_clean = all(fault.kind is FaultKind.SHUTDOWN for fault in absences)
+        changed_at = max([retention.promised[key], *(drop.at for drop in retention.drops[key])])
+        if not is_clean and changed_at > apart_since - KEY_LIST_LAG_S:
+            return Limit.STALE_KEY_LIST
+        return None

@@ -1,0 +1,146 @@
+"""Retention: an acknowledged entry stays on some device, and a settled cluster has it on two disks.
+
+The workload keeps two replicas of everything within half of the disks. Label records count as entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN
+from ...protocol.keys import DIGEST_BYTES
+from ..consistency.injector import CRASHES, DISK_RECOVERY_S, UNSYNCED_S, FaultKind
+from .findings import Findings, Limit, Promise
+from .site import ENTRY_BYTES, MODEL
+
+if TYPE_CHECKING:
+    from ...node.node import Node
+    from .site import Site
+
+REPLICAS = 2
+OVERHEAD_BYTES = 2 * SEGMENT_BYTES_MIN  # One segment holds the labels, and the eviction history displaces another.
+
+
+class Drop(NamedTuple):
+    """The loss of one copy."""
+
+    device: int
+    at: float
+    excuse: Limit | None
+
+
+class RetentionCheck:
+    """Follows each copy of each key, and notes whether a documented limit explains its loss."""
+
+    def __init__(self, site: Site, findings: Findings) -> None:
+        self.promised: dict[bytes, float] = {}
+        """When each key that must be kept was acknowledged."""
+        self.copies: defaultdict[bytes, dict[int, float]] = defaultdict(dict)
+        """Since when each device has had a key. A stopped device keeps its copies until its disk has reopened."""
+        self.drops: defaultdict[bytes, list[Drop]] = defaultdict(list)
+        """The copies that were lost since the cluster last settled."""
+        self._site = site
+        self._findings = findings
+        self._replicated: set[bytes] = set()  # On two disks when the cluster last settled.
+        self._crowded_out: set[tuple[int, bytes]] = set()
+        self._overfull: set[int] = set()
+        site.fleet.cluster.start_listeners.append(self._watch)
+
+    def record_retirement(self, device: int, *, was_away: bool) -> None:
+        """Record that the copies of `device` are gone for good. Only a warning that it `was_away` excuses that."""
+        for key, holders in self.copies.items():
+            if holders.pop(device, None) is not None:
+                self.drops[key].append(Drop(device, self._site.now(), Limit.RETIRED if was_away else None))
+
+    def check_settled(self) -> None:
+        site, replicated = self._site, set[bytes]()
+        self._overfull.update(filter(self._is_overfull, site.members))
+        overfull = {site.nodes[device].id for device in self._overfull}
+        ring = site.nodes[site.members[0]].ring()
+        for key in list(self.promised):
+            if key[:DIGEST_BYTES] + MODEL.digest not in self.promised:  # A label may follow its lost features.
+                del self.promised[key]
+                continue
+            if not any(key in site.nodes[device].store for device in site.members):
+                del self.promised[key]
+                self._findings.check(Promise.RETENTION, False, f"{self._describe(key)} is lost", self._excuse_loss(key))
+                continue
+            disks = sum(site.nodes[device].store.is_on_disk(key) for device in site.members)
+            if disks >= REPLICAS:
+                replicated.add(key)
+            if overfull.isdisjoint(ring.holders(key)):  # A full disk takes no second copies.
+                problem = f"{self._describe(key)} is on {disks} of {REPLICAS} disks"
+                self._findings.check(Promise.RETENTION, disks >= REPLICAS, problem)
+        self._replicated, self._overfull = replicated, set(filter(self._is_overfull, site.members))
+        self.drops.clear()
+
+    def _describe(self, key: bytes) -> str:
+        kind = "entry" if key.endswith(MODEL.digest) else "label"
+        drops = ", ".join(f"n{drop.device} at {drop.at:.1f} s" for drop in self.drops[key])
+        return f"{kind} {key.hex()[:8]} (dropped by {drops or 'no device'})"
+
+    def _excuse_loss(self, key: bytes) -> Limit | None:
+        """Return the limit that explains the loss of `key`. If it had two replicas, each of them needs a reason."""
+        excused = [drop for drop in self.drops[key] if drop.excuse is not None]
+        needed = REPLICAS if key in self._replicated else 1
+        return excused[-1].excuse if len({drop.device for drop in excused}) >= needed else None
+
+    # Following the copies
+
+    def _watch(self, device: int, node: Node) -> None:
+        assert node.store.disk is not None
+        loop = asyncio.get_running_loop()
+
+        def on_change(key: bytes) -> None:
+            loop.call_soon(self._update, device, node, key)  # The store is in the middle of its change.
+
+        def review_once_open() -> None:
+            if node.store.disk_gate.is_readable:
+                for key in self.copies:
+                    self._update(device, node, key)
+            elif node is self._site.nodes[device]:
+                loop.call_later(0.1, review_once_open)
+
+        node.store.add_change_listener(on_change)
+        node.store.disk.tier.drop_listeners.append(partial(self._on_disk_drop, device))
+        loop.call_later(0.1, review_once_open)
+
+    def _on_disk_drop(self, device: int, key: bytes) -> None:
+        if self._is_overfull(device):
+            self._crowded_out.add((device, key))
+        else:
+            self._crowded_out.discard((device, key))
+
+    def _update(self, device: int, node: Node, key: bytes) -> None:
+        if node is not self._site.nodes[device] or device not in self._site.members:
+            return
+        holders = self.copies[key]
+        if key in node.store:
+            holders.setdefault(device, self._site.now())
+        elif device in holders and node.store.disk_gate.is_readable:
+            excuse = self._excuse_drop(device, key, holders.pop(device))
+            self.drops[key].append(Drop(device, self._site.now(), excuse))
+
+    def _excuse_drop(self, device: int, key: bytes, held_since: float) -> Limit | None:
+        def first_fault_at(since: float, *kinds: FaultKind) -> float:
+            faults = self._site.injector.find(kinds, since, device)
+            return faults[0].started_at if faults else math.inf
+
+        if first_fault_at(held_since, FaultKind.WIPED_DISK) < math.inf:
+            return Limit.SECOND_FAILURE
+        if first_fault_at(held_since - DISK_RECOVERY_S, FaultKind.FAILING_DISK) < held_since + UNSYNCED_S:
+            return Limit.SECOND_FAILURE
+        if first_fault_at(held_since, *CRASHES) < held_since + UNSYNCED_S:
+            return Limit.UNSYNCED
+        return Limit.OVERFULL_SHARE if (device, key) in self._crowded_out else None
+
+    def _is_overfull(self, device: int) -> bool:
+        """Return whether the ring, as `device` sees it, gives it more entries than its disk holds."""
+        node = self._site.nodes[device]
+        ring = node.ring()
+        share = sum(node.id in ring.holders(key) for key in self.promised if key.endswith(MODEL.digest))
+        return share * ENTRY_BYTES >= self._site.fleet.disk_bytes[device] - OVERHEAD_BYTES

@@ -1,0 +1,209 @@
+"""Sends the requests of an ordinary site, and tells the checks what each response has promised."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...common.objectstore import names
+from ...protocol.errors import EdgeCacheError
+from ...protocol.keys import FeatureKey, SearchableKey, digest_of
+from ...protocol.label_records import record_key
+from ...protocol.labels import ImageLabel
+from ..consistency.numbered import numbered_image
+from ..consistency.reading import read_one
+from .delivery import DeliveryCheck
+from .findings import Findings, Promise
+from .honesty import HealthCheck, ListingCheck
+from .progress import DEADLINE_S, Sources
+from .retention import RetentionCheck
+from .site import MODEL, payload_for
+
+if TYPE_CHECKING:
+    from ...protocol.payload import Payload
+    from .site import Site
+
+CONCURRENCY = 8  # Of one job.
+FOREIGN_ENTRIES = 4  # Another site uploads this many per round.
+LISTINGS = 3  # Per round.
+ENCODED_SHARE, LABELED_SHARE, DELETED_SHARE = 0.7, 0.3, 0.05
+
+
+class _Miss(EdgeCacheError):
+    """A read found nothing, or a put was not stored."""
+
+
+class Workload:
+    """Encodes, stores, labels, reads, lists and deletes entries through all devices."""
+
+    def __init__(self, site: Site, findings: Findings, rng: random.Random) -> None:
+        self.retention = RetentionCheck(site, findings)
+        self.delivery = DeliveryCheck(site, findings)
+        self.health = HealthCheck(site, findings)
+        self.listings = ListingCheck(site, findings, self.retention)
+        self.images: dict[FeatureKey, bytes] = {}
+        """Every image that has been or is about to be requested."""
+        self._site = site
+        self._findings = findings
+        self._rng = rng
+        self._numbers = itertools.count()
+        self._deleted: set[FeatureKey] = set()
+
+    async def run(self, count: int, duration_s: float, requester: int) -> None:
+        """Add `count` entries within about `duration_s`, half of them in a job on `requester`, and use the others."""
+        rng, members = self._rng, self._site.members
+        keys = [self._create_key() for _ in range(count)]
+        job, singles = keys[: count // 2], keys[count // 2 :]
+        actions: list[Callable[[], Awaitable[None]]] = []
+        for place, key in enumerate(singles):
+            is_foreign = self._site.fleet.has_cloud and place < FOREIGN_ENTRIES
+            actions.append(partial(self._read_foreign if is_foreign else self._add, key))
+        actions += [partial(self.read_all, device) for device in rng.sample(members, rng.randint(0, 2))]
+        actions += [self.list_anywhere] * LISTINGS
+        run_job = partial(_run_job, partial(self._encode, requester, is_bulk=True), job)
+        await asyncio.gather(
+            _run_later(rng.uniform(0, rng.choice([5.0, duration_s])), run_job),
+            *(_run_later(rng.uniform(0, duration_s), action) for action in actions),
+        )
+
+    async def read_all(self, device: int) -> None:
+        keys = [key for key in self.images if key.packed in self.retention.promised]
+        self._rng.shuffle(keys)
+        await _run_job(partial(self._read, device), keys)
+
+    async def list_anywhere(self) -> None:
+        if devices := self._site.fleet.responsive_devices():
+            device = self._rng.choice(devices)
+            await self._request("listing", device, partial(self.listings.check, device), Sources.can_write)
+
+    def _create_key(self) -> FeatureKey:
+        image = numbered_image(next(self._numbers))
+        key = SearchableKey(digest_of(image), MODEL)
+        self.images[key] = image
+        return key
+
+    # Requests
+
+    async def _add(self, key: FeatureKey) -> None:
+        device = self._rng.choice(self._site.members)
+        if self._rng.random() < ENCODED_SHARE:
+            payload = await self._encode(device, key)
+        else:
+            payload = await self._put(device, key)
+        if payload is not None and self._rng.random() < LABELED_SHARE:
+            await self._label(device, payload)
+        if payload is not None and self._rng.random() < DELETED_SHARE:
+            await self._delete(device, key)
+
+    async def _encode(self, device: int, key: FeatureKey, *, is_bulk: bool = False) -> Payload | None:
+        async def encode() -> Payload:
+            started_at = self._site.now()
+            found = await self._site.nodes[device].lookup.get(key, self.images[key], is_bulk=is_bulk)
+            assert found is not None
+            self._findings.events["delegated image"] += found.was_delegated
+            return self._record_write(device, found.payload, started_at)
+
+        return await self._request("bulk encode" if is_bulk else "encode", device, encode, Sources.can_encode)
+
+    async def _put(self, device: int, key: FeatureKey) -> Payload | None:
+        async def put() -> Payload:
+            node, started_at = self._site.nodes[device], self._site.now()
+            result = await node.writes.put(payload_for(key))
+            if not result.copies:
+                raise _Miss
+            return self._record_write(device, result.payload, started_at)
+
+        return await self._request("put", device, put, Sources.can_write)
+
+    def _record_write(self, device: int, payload: Payload, started_at: float) -> Payload:
+        """Tell the checks of an acknowledged write, and return a copy of `payload` that pins no memory of a node."""
+        self.retention.promised[payload.key.packed] = self._site.now()
+        self.delivery.record_write(device, payload.key.packed)
+        self.health.record_write(device, payload.key.packed, started_at)
+        return payload.with_buffer(memoryview(bytes(payload.data)))
+
+    async def _label(self, device: int, payload: Payload) -> None:
+        async def label() -> None:
+            node, record = self._site.nodes[device], record_key(payload.key)
+            await node.encoders.announce(record.encoder)
+            if not await node.labels.add(payload, ImageLabel(camera="door", time=1.0)):
+                raise _Miss
+            self.retention.promised[record.packed] = self._site.now()
+
+        await self._request("label", device, label, Sources.can_write)
+
+    async def _delete(self, device: int, key: FeatureKey) -> None:
+        async def delete() -> None:
+            self._deleted.add(key)
+            self.retention.promised.pop(key.packed)
+            self.delivery.record_delete(key.packed)
+            self.health.record_delete(key.packed)
+            await self._site.nodes[device].writes.delete([key.digest])
+
+        await self._request("delete", device, delete, Sources.can_write)
+
+    async def _read_foreign(self, key: FeatureKey) -> None:
+        self._site.fleet.bucket.objects[names.feature_name_v2(key.packed)] = bytes(payload_for(key).data)
+        await self._read(self._rng.choice(self._site.members), key)
+
+    async def _read(self, device: int, key: FeatureKey) -> None:
+        was_uploaded = self._site.is_uploaded(key.packed)
+
+        async def read() -> None:
+            if await read_one(self._site.nodes[device], key) is None:
+                raise _Miss
+
+        def is_possible(sources: Sources) -> bool:
+            if key in self._deleted:
+                return False
+            is_in_cloud = was_uploaded and sources.can_download()
+            return is_in_cloud or sources.can_read(key.packed, self.retention.copies[key.packed])
+
+        await self._request(f"read of {key.digest.hex()[:8]}", device, read, is_possible)
+
+    async def _request(
+        self,
+        name: str,
+        device: int,
+        send: Callable[[], Awaitable[Payload | None]],
+        is_possible: Callable[[Sources], bool],
+    ) -> Payload | None:
+        """Run `send` on `device`, check its progress if it `is_possible`, and return its result if it has one."""
+        if device not in self._site.fleet.responsive_devices():
+            return None
+        started_at, result, failure = self._site.now(), None, f"took over {DEADLINE_S:g} s"
+
+        async def handle() -> None:
+            nonlocal result, failure
+            try:
+                result, failure = await send(), ""
+            except EdgeCacheError as error:
+                failure = f"failed with {error!r}"
+
+        task = self._site.fleet.serve(device, handle)
+        await asyncio.wait([task], timeout=DEADLINE_S)
+        if is_possible(Sources(self._site, device, started_at)):
+            problem = f"the {name} that n{device} received at {started_at:.1f} s {failure}"
+            self._findings.check(Promise.PROGRESS, not failure, problem)
+        if not task.done():
+            task.cancel()  # The client gives up.
+        elif not task.cancelled():
+            task.result()
+        return result
+
+
+async def _run_later(delay_s: float, action: Callable[[], Awaitable[None]]) -> None:
+    await asyncio.sleep(delay_s)
+    await action()
+
+
+async def _run_job(request: Callable[[FeatureKey], Awaitable[object]], keys: Sequence[FeatureKey]) -> None:
+    async def work(waiting: Iterator[FeatureKey]) -> None:
+        for key in waiting:
+            await request(key)
+
+    await asyncio.gather(*map(work, [iter(keys)] * CONCURRENCY))
