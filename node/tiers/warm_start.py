@@ -33,12 +33,9 @@ async def warm_memory(store: TieredStore) -> int:
         payload = await store.read(key)
         if payload is None or key in memory:
             continue
-        evictions = memory.evictions
-        if not memory.has_space(payload) or not memory.put(payload):
+        if not memory.has_space(payload) or not memory.put(payload, may_evict=False):
             break
         loaded += 1
-        if memory.evictions > evictions:  # No hole was large enough. Loading more would evict more valuable entries.
-            break
         await asyncio.sleep(loop.time() - started)
     for keys in await disk.recent_accesses():
         for key in keys:

@@ -219,11 +219,12 @@ class CompactMemoryStore(MemoryStore):
         super().__init__(capacity_bytes, policy, _ModeledAllocator())
         self._bodies = bodies
 
-    def put(self, payload: Payload, hints: EvictionHints = NO_HINTS) -> bool:
+    def put(self, payload: Payload, hints: EvictionHints = NO_HINTS, *, may_evict: bool = True) -> bool:
         """Store `payload` in compact form and return whether it was admitted."""
         return super().put(
             payload if isinstance(payload, CompactPayload) else CompactPayload.from_payload(payload, self._bodies),
             hints,
+            may_evict=may_evict,
         )
 
 

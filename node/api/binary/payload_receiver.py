@@ -103,13 +103,17 @@ class PayloadReceiver:
         """Store the copies that evict nothing, and return the others. Add the keys of invalid ones to `rejected`."""
         waiting, is_trusted = [], self._sync.check_trusted(peer.id)
         for payload in payloads:
-            if self.is_leaving or not (payload.key.packed in self._store or self._store.has_room(payload)):
-                waiting.append(payload)
-            elif is_trusted and self._writer.store_replica(payload, 0.0, may_be_put=False, is_copy=True):
+            may_store = is_trusted and self._has_room(payload)
+            if may_store and self._writer.store_replica(payload, 0.0, may_be_put=False, is_copy=True):
                 self._registry.register_payload(payload)
-            else:
+            elif self._has_room(payload):  # The attempt may have shown that the free memory is too fragmented.
                 rejected.append(payload.key.packed)
+            else:
+                waiting.append(payload)
         return waiting
+
+    def _has_room(self, payload: Payload) -> bool:
+        return not self.is_leaving and (payload.key.packed in self._store or self._store.has_room(payload))
 
     async def _make_room(self, payloads: Sequence[Payload], leaving: str | None) -> None:
         """Evict surplus entries for `payloads`, and wait until the disk knows exactly how much room it has."""

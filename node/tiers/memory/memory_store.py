@@ -112,6 +112,7 @@ class MemoryStore:
         self._encoders: Counter[bytes] = Counter()  # Entry counts by encoder digest.
         self._ceiling = capacity_bytes  # The effective limit while the store shrinks toward its capacity.
         self._shrink_reason = ""
+        self._refused_bytes = sys.maxsize  # A size for which there has been no hole since space was last freed.
 
     def __len__(self) -> int:
         return len(self._payloads)
@@ -204,8 +205,8 @@ class MemoryStore:
             self.accesses.flush()
             self._policy.hit(key)
 
-    def put(self, payload: Payload, hints: EvictionHints = NO_HINTS) -> bool:
-        """Store or overwrite an entry, evicting others as needed. Returns False if it cannot fit.
+    def put(self, payload: Payload, hints: EvictionHints = NO_HINTS, *, may_evict: bool = True) -> bool:
+        """Store or overwrite an entry, evicting others if it `may_evict`. Returns False if it cannot fit.
 
         Any previous value is removed even on failure. The eviction policy receives `hints`, plus a sketch of the
         features if it requires one.
@@ -214,7 +215,7 @@ class MemoryStore:
         self.accesses.flush()
         if key in self._payloads:
             self._remove(key)
-        stored = self._place(payload)
+        stored = self._place(payload, may_evict)
         if stored is None:
             return False
         if self._wants_sketches and hints.sketch is None:
@@ -226,15 +227,20 @@ class MemoryStore:
         self._encoders[encoder.digest] += 1
         self.identities[encoder.digest] = encoder
         self._policy.admit(key, size + self._allocator.entry_bytes, hints)
-        self._refill_reserve()
+        if may_evict:
+            self._refill_reserve()
         for listener in self.change_listeners:
             listener(key)
         return True
 
     def has_space(self, payload: Payload) -> bool:
-        """Return whether `payload` is likely to fit without causing an eviction or using the reserve."""
+        """Return whether `payload` is likely to fit without causing an eviction or using the reserve.
+
+        The free space may be fragmented, so only a `put` without `may_evict` is certain to evict nothing.
+        """
+        size = self._allocator.footprint(payload)
         used_max = self._resident_max(len(self._payloads) + 1) - self._reserve_bytes
-        return self._allocator.used_bytes + self._allocator.footprint(payload) <= used_max
+        return size < self._refused_bytes and self._allocator.used_bytes + size <= used_max
 
     def allocate_receive_buffer(self, size: int) -> memoryview:
         """Return a buffer for receiving a payload of `size` bytes. This never evicts entries."""
@@ -280,6 +286,7 @@ class MemoryStore:
         self._ceiling = max(capacity_bytes, self.resident_bytes)
         self.capacity_bytes = capacity_bytes
         self._shrink_reason = reason
+        self._refused_bytes = sys.maxsize
         self._policy.resize(capacity_bytes)
 
     def shrink_step(self, steps_max: int = 64) -> bool:
@@ -317,7 +324,7 @@ class MemoryStore:
         """
         return (self._ceiling if capacity_bytes is None else capacity_bytes) - entries * self._allocator.entry_bytes
 
-    def _place(self, payload: Payload) -> Payload | None:
+    def _place(self, payload: Payload, may_evict: bool) -> Payload | None:
         """Compact and evict until `payload` fits. Returns the stored payload, or None if it cannot fit."""
         allocator = self._allocator
         if allocator.footprint(payload) + allocator.entry_bytes > self.capacity_bytes:
@@ -329,6 +336,9 @@ class MemoryStore:
             if may_compact and self._is_fragmented() and self._compact():
                 may_compact = False  # Compact once per eviction, since referenced payloads cannot move.
                 continue
+            if not may_evict:
+                self._refused_bytes = allocator.footprint(payload)
+                return None
             self._evict("capacity")
             may_compact = True
         return stored
@@ -397,6 +407,7 @@ class MemoryStore:
         payload = self._payloads.pop(key)
         self._payload_bytes -= self._allocator.footprint(payload)
         self._allocator.release(payload)
+        self._refused_bytes = sys.maxsize
         encoder = key[DIGEST_BYTES:]
         self._encoders[encoder] -= 1
         if not self._encoders[encoder]:
