@@ -85,6 +85,7 @@ class FakeTier:
         self.touched: list[bytes] = []
         self.last_error: str | None = None
         self.kept_by: list[Callable[[bytes], bool]] = []
+        self.role_rules = []
         self.drop_listeners: list[Callable[[bytes], None]] = []
         self.evictions = 0
         self.backlog = UploadBacklog()
@@ -209,6 +210,9 @@ class FakeTier:
 
     async def ready(self) -> None:
         await asyncio.sleep(0)
+
+    def review_roles(self) -> None:
+        pass
 
     def touch(self, key: bytes) -> None:
         self.touched.append(key)

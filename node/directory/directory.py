@@ -100,6 +100,11 @@ class Directory:
         key_lists = self._key_lists.items()
         return [node for node, listed in key_lists if fingerprint in listed.keys and fingerprint not in listed.missed]
 
+    def lists(self, node: NodeId, key: bytes) -> bool:
+        """Return whether `node` is among the `holders` of `key`."""
+        listed, fingerprint = self._key_lists.get(node), codes.fingerprint(key)
+        return listed is not None and fingerprint in listed.keys and fingerprint not in listed.missed
+
     def lists_any(self, keys: Sequence[bytes]) -> bool:
         """Return whether some peer's key list contains any of `keys`."""
         fingerprints = list(map(codes.fingerprint, keys))

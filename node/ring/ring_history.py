@@ -44,6 +44,8 @@ class RingHistory:
 
         `capacity_bytes` must be the advertised value so that all members compute the same ring.
         """
+        self.change_listeners: list[Callable[[Ring], None]] = []
+        """Called with each new ring, when it is first used."""
         self._membership = membership
         self._capacity_bytes = capacity_bytes
         self._now = now
@@ -65,6 +67,8 @@ class RingHistory:
             ring = Ring(self._capacities(), self._ring.replicas)
             if ring.virtual_nodes != self._ring.virtual_nodes:
                 self._ring = ring
+                for listener in self.change_listeners:
+                    listener(ring)
         return self._ring
 
     def ring_after_leaving(self) -> Ring:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Collection, Iterator, Sequence
+from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
@@ -24,6 +25,22 @@ SCAN_KEYS = 128
 def in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
     """Split `keys` into batches that can be processed without stalling the event loop."""
     return (keys[at : at + SCAN_KEYS] for at in range(0, len(keys), SCAN_KEYS))
+
+
+class Role(IntEnum):
+    """What a node's copy of an entry means to the cluster, from the most to the least needed."""
+
+    REPLICA = 0
+    """The ring assigns the entry to this node."""
+    COPY = 1
+    """The entry belongs on other members, but none that is reachable lists it."""
+    SPARE = 2
+    """The entry belongs on other members, and one that is reachable lists it."""
+
+
+def apply_role_rules(rules: Sequence[Callable[[bytes], Role]], key: bytes) -> Role:
+    """Return the most needed role that a rule gives `key`. Without rules, every entry is a replica."""
+    return min([rule(key) for rule in rules], default=Role.REPLICA)
 
 
 class EntrySizes(NamedTuple):
@@ -135,6 +152,12 @@ class DiskTier(Tier, Protocol):
 
     kept_by: list[Callable[[bytes], bool]]
     """Rules that see the key of each eviction victim. If one returns True, the entry is queued again."""
+
+    role_rules: list[Callable[[bytes], Role]]
+    """Rules that classify a key. Spare copies are evicted first, and displace only each other."""
+
+    def review_roles(self) -> None:
+        """Note that any replica may have become a copy, because the ring has changed."""
 
     drop_listeners: list[Callable[[bytes], None]]
     """Called with the key of each entry that is evicted or lost. Applying a `remove` may call them too."""

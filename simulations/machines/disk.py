@@ -6,8 +6,10 @@ import asyncio
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator
+from itertools import islice
 
-from ...node.tiers.tier import EntrySizes, EntryVersionFilter, group_by_encoder, in_batches
+from ...node.tiers.disk.spare_copies import RECHECKS_MAX
+from ...node.tiers.tier import EntrySizes, EntryVersionFilter, Role, apply_role_rules, group_by_encoder, in_batches
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import EntryVersion, read_entry_version
 from .devices import DeviceProfile
@@ -75,11 +77,9 @@ class PayloadTable:
         """Return the number of entries for an encoder digest."""
         return self._encoders[encoder]
 
-    def remove_oldest(self) -> bytes:
-        """Evict the least recently used entry and return its key."""
-        oldest = next(iter(self._parts))
-        self.remove(oldest)
-        return oldest
+    def oldest(self) -> bytes:
+        """Return the least recently used key."""
+        return next(iter(self._parts))
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
         """Return all stored keys for an image digest."""
@@ -87,7 +87,7 @@ class PayloadTable:
 
 
 class ModeledDisk:
-    """An in-memory `DiskTier` with simulated latency and LRU eviction. Its contents survive node restarts."""
+    """An in-memory `DiskTier` with simulated latency that survives restarts. It evicts spare copies, then by LRU."""
 
     def __init__(self, capacity_bytes: int, device: DeviceProfile, bodies: BodyPool) -> None:
         self.capacity_bytes = capacity_bytes
@@ -98,6 +98,8 @@ class ModeledDisk:
         self.written_bytes = 0
         self.last_error: str | None = None
         self.kept_by: list[Callable[[bytes], bool]] = []  # Unused, because no workload has labels.
+        self.role_rules: list[Callable[[bytes], Role]] = []
+        self._copies: OrderedDict[bytes, None] = OrderedDict()  # The keys that may be spare, oldest first.
         self.drop_listeners: list[Callable[[bytes], None]] = []
         self._payloads = PayloadTable(bodies)
         self._device = device
@@ -150,8 +152,12 @@ class ModeledDisk:
         if size > self.capacity_bytes:
             return False
         self._payloads.put(key, data)
+        role = apply_role_rules(self.role_rules, key)
+        if role is not Role.REPLICA:
+            self._copies[key] = None
         while self._payloads.used_bytes > self.capacity_bytes:
-            evicted = self._payloads.remove_oldest()
+            evicted = self._find_spare() or (key if role is Role.SPARE else self._payloads.oldest())
+            self.remove(evicted)
             self.evictions += 1
             for listener in self.drop_listeners:
                 listener(evicted)
@@ -160,6 +166,18 @@ class ModeledDisk:
         loop = asyncio.get_running_loop()
         loop.call_at(self._write_channel.transmit(loop.time(), size), self._on_write_complete, size)
         return True
+
+    def _find_spare(self) -> bytes | None:
+        for key in list(islice(self._copies, RECHECKS_MAX)):
+            if apply_role_rules(self.role_rules, key) is Role.SPARE:
+                return key
+            self._copies.move_to_end(key)
+        return None
+
+    def review_roles(self) -> None:
+        """Find the copies again, because the ring has changed."""
+        copies = (key for key in self._payloads if apply_role_rules(self.role_rules, key) is not Role.REPLICA)
+        self._copies = OrderedDict.fromkeys(copies)
 
     def has_room(self, data_bytes: int) -> bool:
         """Return whether an entry of `data_bytes` fits without evicting any."""
@@ -170,11 +188,12 @@ class ModeledDisk:
 
     def remove(self, key: bytes) -> bool:
         """Delete `key` and return whether it existed."""
+        self._copies.pop(key, None)
         return self._payloads.remove(key)
 
     def remove_image(self, digest: bytes) -> int:
         """Delete all entries for an image digest and return how many there were."""
-        return sum(self._payloads.remove(key) for key in self._payloads.keys_of_image(digest))
+        return sum(self.remove(key) for key in self._payloads.keys_of_image(digest))
 
     async def ready(self) -> None:
         """Return immediately, because there is no index to load."""
@@ -182,6 +201,8 @@ class ModeledDisk:
     def touch(self, key: bytes) -> None:
         """Mark `key` as recently used."""
         self._payloads.touch(key)
+        if key in self._copies:
+            self._copies.move_to_end(key)
 
     def size_of(self, key: bytes) -> int:
         """Return the size of a payload without any I/O, or 0 if there is no such entry."""
@@ -231,4 +252,5 @@ class ModeledDisk:
         return key is None or key in self._payloads
 
     async def close(self) -> None:
-        """Do nothing: there are no files or threads."""
+        """Detach from the node. The entries remain for the next one."""
+        self.role_rules.clear()

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 from ....protocol.messages import KEYS_MAX, Purpose
 from ....protocol.monitoring import ReplicaStatus
 from ...ring.ring import rebalance_targets
+from ...tiers.restarts import save_replicas
 from .pacer import Pacer, rest_s
 from .windows import read_window
 
@@ -127,6 +128,7 @@ class Rebalancer:
         self._pacers.clear()
         self._full.clear()
         try:
+            await save_replicas(self._store, self._store.should_demote)
             batches = await self._store.ranked_keys() if len(change.after.nodes) > 1 else ()
             is_complete = await self._transfer(batches, change)
             if self._rings.is_current(change):

@@ -7,22 +7,22 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-from ...tiers.tier import SCAN_KEYS
+from ...tiers.tier import SCAN_KEYS, Role
 
 if TYPE_CHECKING:
     from ...discovery.node_id import NodeId
     from ...tiers.tiered_store import TieredStore
-    from ..peer_selector import PeerSelector
+    from .placement import Placement
 
 EXAMINED_KEYS_MAX = 32 * SCAN_KEYS  # Per request, so that its sender does not time out.
 
 
 class SurplusEvictor:
-    """Evicts cold entries for which this node is no replica, provided that one of their replicas has them."""
+    """Evicts cold spare copies."""
 
-    def __init__(self, store: TieredStore, selector: PeerSelector) -> None:
+    def __init__(self, store: TieredStore, placement: Placement) -> None:
         self._store = store
-        self._selector = selector
+        self._placement = placement
         self._candidates: Iterator[bytes] = iter(())  # Each request continues where the last one stopped.
 
     async def evict(self, wanted_bytes: int, leaving: NodeId | None) -> None:
@@ -34,7 +34,7 @@ class SurplusEvictor:
                     return
                 self._candidates, is_restarted = self._list_candidates(), True
             for key in keys:
-                if self._is_surplus(key, leaving):
+                if self._placement.role_of(key, leaving) is Role.SPARE:
                     wanted_bytes -= store.size_of(key)
                     store.evict(key)
                     if wanted_bytes <= 0:
@@ -48,10 +48,3 @@ class SurplusEvictor:
             return (key for key in chain.from_iterable(store.disk.tier.scan()) if key not in store.memory)
         ranked = store.memory.ranked_keys()
         return reversed(ranked[len(ranked) // 2 :])
-
-    def _is_surplus(self, key: bytes, leaving: NodeId | None) -> bool:
-        ring, peers = self._selector.rings.ring(), self._selector.peers
-        holders = list(islice((node for node in ring.walk(key) if node != leaving), ring.replicas))
-        if self._selector.me in holders:
-            return False
-        return any(node in holders and peers.is_healthy(node) for node in peers.reported_holders(key))

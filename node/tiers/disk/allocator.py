@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ..tier import Role
 from .index import DiskIndex
 from .records import HEADER_BYTES
 from .segments import DiskWrite, SegmentFiles
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 
 EVICTIONS_PER_YIELD = 64  # One large entry may displace thousands of small ones.
+CHECKS_PER_YIELD = 512
 MOVES_PER_SYNC = 1024
 
 GROW = "grow"
@@ -48,33 +50,43 @@ class SlotAllocator:
         stats: DiskStats,
         *,
         is_kept: Callable[[bytes], bool],
+        role_of: Callable[[bytes], Role],
         on_error: Callable[[str, OSError], None],
         on_deleted: Callable[[int], None],
     ) -> None:
         """Create an allocator.
 
-        `is_kept` can spare an eviction victim. `on_error` receives each failed action and its error, and `on_deleted`
+        `is_kept` can keep an eviction victim. `on_error` receives each failed action and its error, and `on_deleted`
         receives the number of each deleted segment.
         """
         self._index = index
         self._is_kept = is_kept
+        self._role_of = role_of
         self._files = files
         self._threads = threads
         self._stats = stats
         self._on_error = on_error
         self._on_deleted = on_deleted
         self._eviction_steps = 0
+        self._checks_at_yield = 0
         self.quarantined_bytes = files.quarantined_bytes()
         """The size of the quarantined segment file."""
 
     async def allocate(
-        self, data_bytes: int, writes: Sequence[DiskWrite], *, can_grow: bool, evicts_on_full_disk: bool = True
+        self,
+        data_bytes: int,
+        writes: Sequence[DiskWrite],
+        *,
+        role: Role,
+        can_grow: bool,
+        evicts_on_full_disk: bool = True,
     ) -> SlotLocation | None:
         """Reserve a slot, creating a segment, draining one or evicting entries if none is free.
 
         Segments targeted by the current batch, `writes`, are never drained. Unless `can_grow` is set, a segment is
         created only after one has been drained. Returns None if no slot is available and there is nothing left to
         evict. Without `evicts_on_full_disk`, entries are evicted only to stay within the store's own limits.
+        If the new entry's `role` is that of a spare copy, it displaces only other spare copies.
         """
         slots = self._index.slots
         slot_bytes = slot_bytes_for(HEADER_BYTES + data_bytes)
@@ -95,11 +107,20 @@ class SlotAllocator:
                     return location
                 if segment is not None and not evicts_on_full_disk:
                     return None
-            if not self._index.evict(self._is_kept):
+            if not await self._evict_for(role):
                 return None
-            self._eviction_steps += 1
-            if self._eviction_steps % EVICTIONS_PER_YIELD == 0:
-                await asyncio.sleep(0)
+
+    async def _evict_for(self, role: Role) -> bool:
+        """Take one step toward freeing a slot, and return False if an entry of this `role` may displace nothing."""
+        has_progressed = self._index.evict_spare(self._role_of)
+        if not has_progressed and role is not Role.SPARE:
+            has_progressed = self._index.evict(self._is_kept)
+        self._eviction_steps += 1
+        checks = self._index.copies.checks
+        if self._eviction_steps % EVICTIONS_PER_YIELD == 0 or checks - self._checks_at_yield >= CHECKS_PER_YIELD:
+            self._checks_at_yield = checks
+            await asyncio.sleep(0)
+        return has_progressed
 
     async def _create(self, segment: Segment) -> bool:
         """Create a segment file, or skip its number if the name is taken. Returns False on a disk error."""

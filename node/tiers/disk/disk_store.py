@@ -37,7 +37,7 @@ from ....compat import aio
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import EntryVersion, read_entry_version
-from ..tier import EntrySizes, EntryVersionFilter, group_by_encoder, in_batches
+from ..tier import EntrySizes, EntryVersionFilter, Role, apply_role_rules, group_by_encoder, in_batches
 from .allocator import GROW, DiskStats, SlotAllocator
 from .entry_table import Entry
 from .history import ACCESS_BYTES_MAX
@@ -121,6 +121,8 @@ class DiskStore:
         self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
         self._index = DiskIndex(self._limits._replace(entries_max=0))  # A placeholder until the disk has been read.
         self.kept_by: list[Callable[[bytes], bool]] = []
+        self.role_rules: list[Callable[[bytes], Role]] = []
+        self._is_survey_due = False
         self.drop_listeners: list[Callable[[bytes], None]] = []
         """Called with each key that is evicted or lost, and once a queued delete is applied."""
         self._counts: Counter[bytes] = Counter()  # Entries by encoder digest, taking queued writes into account.
@@ -175,7 +177,7 @@ class DiskStore:
             self._record_failure("be opened", error)
             return
         self._allocator = SlotAllocator(
-            self._index, files, self._threads, self.stats, is_kept=self._is_kept,
+            self._index, files, self._threads, self.stats, is_kept=self._is_kept, role_of=self._role_of,
             on_error=self._record_failure, on_deleted=lambda segment: self._dirty.pop(segment, None),
         )  # fmt: skip
         self._scrubber = Scrubber(self._index, files, self._threads)
@@ -300,6 +302,10 @@ class DiskStore:
     def touch(self, key: bytes) -> None:
         """Record an access to `key` in any tier."""
         self._index.touch(key, self._now())
+
+    def review_roles(self) -> None:
+        """Note that any replica may have become a copy, because the ring has changed."""
+        self._is_survey_due = True
 
     # Reads
 
@@ -477,6 +483,9 @@ class DiskStore:
     def _is_kept(self, key: bytes) -> bool:
         return any(keeps(key) for keeps in self.kept_by)
 
+    def _role_of(self, key: bytes) -> Role:
+        return apply_role_rules(self.role_rules, key)
+
     # Background writer
 
     async def _run_writer(self) -> None:
@@ -618,10 +627,18 @@ class DiskStore:
         pending = self._queue.start_batch(bytes_max, min(BATCH_WRITES, self._limits.entries_max), urgent)
         batch: list[tuple[bytes, Entry]] = []
         writes: list[DiskWrite] = []
+        roles = {key: self._role_of(key) for key, put in pending if put.data is not None}
+        if self._is_survey_due:
+            self._is_survey_due = False
+            self._index.copies.start_survey()
         for key, put in pending:
             if put.data is not None:
                 location = await self._allocator.allocate(
-                    len(put.data), writes, can_grow=not self._is_full, evicts_on_full_disk=self.evicts_on_full_disk
+                    len(put.data),
+                    writes,
+                    role=roles[key],
+                    can_grow=not self._is_full,
+                    evicts_on_full_disk=self.evicts_on_full_disk,
                 )
             else:
                 location = None
@@ -651,7 +668,7 @@ class DiskStore:
             batch = []
         else:
             for key, entry in batch:
-                self._index.admit(key, entry, self._now())
+                self._index.admit(key, entry, self._now(), roles[key])
         stored = dict(batch)
         for key, put in pending:
             self._queue.mark_done(key, put)

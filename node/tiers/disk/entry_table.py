@@ -86,6 +86,9 @@ class EntryTable:
     def get(self, key: bytes) -> Entry | None:
         return self.entry_at(row) if (row := self.find(key)) else None
 
+    def is_used(self, row: int) -> bool:
+        return self._encoder_ids[row] != 0
+
     def key_at(self, row: int) -> bytes:
         return self._digest_at(row) + self._encoders[self._encoder_ids[row]]
 

@@ -8,6 +8,8 @@ that is needed next. The misses of such a loop are therefore inserted at the old
 A victim that is still needed, which is a label whose features exist, moves to a second list. Each eviction checks a
 few entries there, so a label follows its features soon instead of taking another turn through the disk.
 
+Spare copies leave before their turn (`spare_copies.py`).
+
 Time is counted in ticks, one for each write or hit. A record's sequence number is the tick of its write.
 """
 
@@ -64,6 +66,10 @@ class EvictionOrder:
         else:
             self._link(row, self._older[_SENTINEL], tick)
 
+    def admit_spare(self, row: int) -> None:
+        """Add the row of a spare copy. It was no miss of the cluster, so it says nothing about loops."""
+        self._link(row, self._older[_SENTINEL], self._entries.sequences[row])
+
     def record_hit(self, row: int, tick: int) -> None:
         """Count a read, except the first that closely follows a miss of a loop, as when a new image is labeled."""
         written = self._entries.sequences[row]
@@ -82,6 +88,12 @@ class EvictionOrder:
         if self.last_used[row] == _REPRIEVED:
             self._reprieved_bytes -= self._size_of(row)
 
+    def evict(self, row: int) -> None:
+        """Remove `row`, and remember its key in case a loop returns to it."""
+        self.remove(row)
+        last_used = max(self.last_used[row], self._entries.sequences[row])
+        self._loops.record_eviction(self._entries.key_at(row), self._size_of(row), last_used)
+
     def try_evict(self, is_needed: Callable[[bytes], bool], used_bytes: int) -> int:
         """Remove and return the next victim, or return 0 after `STEPS_MAX` reprieves. There must be an entry."""
         # On a full file system, the store evicts long before it reaches its capacity.
@@ -90,12 +102,10 @@ class EvictionOrder:
             is_crowded = self._reprieved_bytes > reprieved_bytes_max or not self._newer[_SENTINEL]
             is_recheck = is_crowded or (step < RECHECKS and self._reprieved_bytes > 0)
             row = self._newer[self._reprieved if is_recheck else _SENTINEL]
-            key = self._entries.key_at(row)
-            self.remove(row)
-            if is_crowded or not is_needed(key):
-                last_used = max(self.last_used[row], self._entries.sequences[row])
-                self._loops.record_eviction(key, self._size_of(row), last_used)
+            if is_crowded or not is_needed(self._entries.key_at(row)):
+                self.evict(row)
                 return row
+            self.remove(row)
             self._link(row, self._older[self._reprieved], _REPRIEVED)
         return 0
 

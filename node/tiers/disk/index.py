@@ -15,6 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from ..tier import Role
 from .columns import Rows
 from .entry_table import ROW_BYTES, WINDOW_ROWS, Entry, EntryTable
 from .eviction_order import ORDER_ROW_BYTES, EvictionOrder
@@ -22,6 +23,7 @@ from .history import AccessHistory
 from .loop_detector import Ghost, LoopDetector
 from .saved_order import SavedOrder, pack_order, pack_table, unpack_table
 from .slots import SLOT_BYTES_MIN, SlotLocation, SlotTable
+from .spare_copies import SpareCopies
 
 ENTRY_MEMORY_BYTES = ROW_BYTES + ORDER_ROW_BYTES + 1  # The slot table has one byte per slot.
 
@@ -47,6 +49,7 @@ class DiskIndex:
         self.entries = EntryTable(rows_max)
         self.slots = SlotTable(limits.capacity_bytes)
         self.history = AccessHistory(accesses_max=limits.accesses_max)
+        self.copies = SpareCopies(self.entries)
         self.evictions = 0
         self.drop_listeners: list[Callable[[bytes], None]] = []
         """Called with each key that is evicted or dropped."""
@@ -114,7 +117,7 @@ class DiskIndex:
     @property
     def nbytes(self) -> int:
         """The memory used by the index. Freed rows are reused, but are not returned to the OS."""
-        return self.entries.end * ENTRY_MEMORY_BYTES
+        return self.entries.end * ENTRY_MEMORY_BYTES + self.copies.nbytes
 
     def is_synced(self, key: bytes) -> bool:
         """Return whether `key` is on disk and synced."""
@@ -165,6 +168,7 @@ class DiskIndex:
         """Record an access to `key` in any tier."""
         if row := self.entries.find(key):
             self._order.record_hit(row, self.next_sequence())
+            self.copies.touch(row)
             self.history.record(self.entries.sequences[row], now)
         else:
             self._loops.record_hit(key)
@@ -174,7 +178,7 @@ class DiskIndex:
         self.tick += 1
         return self.tick
 
-    def admit(self, key: bytes, entry: Entry, now: float) -> None:
+    def admit(self, key: bytes, entry: Entry, now: float, role: Role = Role.REPLICA) -> None:
         """Index a newly written record. Any previous record keeps its slot until the next sync."""
         if row := self.entries.find(key):
             self._replaced.setdefault(key, []).append(self.entries.location_at(row))
@@ -183,7 +187,12 @@ class DiskIndex:
         else:
             row = self.entries.add(key)
             self.entries.update(row, entry)
-            self._order.admit(row)
+            if role is Role.SPARE:
+                self._order.admit_spare(row)
+            else:
+                self._order.admit(row)
+        if role is not Role.REPLICA:
+            self.copies.add(row)
         self.history.record(entry.sequence, now)
 
     def move(self, key: bytes, location: SlotLocation) -> None:
@@ -203,6 +212,15 @@ class DiskIndex:
         if row := self._order.try_evict(is_kept, self.slots.occupied_bytes):
             self._remove_entry(self.entries.key_at(row), row)
             self.evictions += 1
+        return True
+
+    def evict_spare(self, role_of: Callable[[bytes], Role]) -> bool:
+        """Evict a spare copy, and return whether there was one."""
+        if not (row := self.copies.pop_spare(role_of)):
+            return False
+        self._order.evict(row)
+        self._remove_entry(self.entries.key_at(row), row)
+        self.evictions += 1
         return True
 
     def drop(self, key: bytes) -> None:
@@ -267,6 +285,7 @@ class DiskIndex:
     def _remove_entry(self, key: bytes, row: int) -> None:
         """Remove `key`, free all its slots and call the `drop_listeners`. The caller updates the eviction order."""
         self.release([self.entries.location_at(row), *self._replaced.pop(key, ())])
+        self.copies.discard(row)
         self.entries.remove(row)
         for listener in self.drop_listeners:
             listener(key)
@@ -277,6 +296,7 @@ class DiskIndex:
         assert len(rows) <= self.limits.entries_max
         self.entries.check()
         self._order.check(rows)
+        self.copies.check()
         self.slots.check()
         occupied = [location for segment in self.slots.segments() for location in self.slots.occupied(segment.number)]
         replaced = [location for locations in self._replaced.values() for location in locations]

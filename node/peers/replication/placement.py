@@ -1,0 +1,63 @@
+"""Decides whether this node's copy of an entry is one that the cluster relies on."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from ...tiers.tier import DiskTier, Role
+
+if TYPE_CHECKING:
+    from ...discovery.node_id import NodeId
+    from ...ring.ring import Ring
+    from ..peer_selector import PeerSelector
+
+PIN_S = 10.0  # By then, the replicas have synced their own copies.
+PINS_MAX = 16_384
+
+
+class Placement:
+    """Tells the replicas on this node from its other copies, so that a full `disk` evicts the spare ones first."""
+
+    def __init__(self, selector: PeerSelector, disk: DiskTier | None, now: Callable[[], float]) -> None:
+        self._me = selector.me
+        self._rings = selector.rings
+        self._peers = selector.peers
+        self._now = now
+        self._pinned_until: OrderedDict[bytes, float] = OrderedDict()
+        if disk is not None:
+            disk.role_rules.append(self.role_of)
+            self._rings.change_listeners.append(partial(_review_roles, disk))
+
+    def pin(self, key: bytes) -> None:
+        """Keep the copy of a durable put from being spare while it may be the only one that survives a power cut."""
+        now, pins = self._now(), self._pinned_until
+        pins[key] = now + PIN_S
+        pins.move_to_end(key)
+        while len(pins) > PINS_MAX or next(iter(pins.values())) <= now:
+            pins.popitem(last=False)
+
+    def role_of(self, key: bytes, leaving: NodeId | None = None) -> Role:
+        """Return the role of this node's copy of `key`, on the ring without the member that is `leaving`."""
+        ring = self._rings.ring()
+        if len(ring.nodes) <= ring.replicas:
+            return Role.REPLICA
+        replicas: Sequence[NodeId] = ring.holders(key)
+        if leaving in replicas:
+            replicas = list(islice((node for node in ring.walk(key) if node != leaving), ring.replicas))
+        if self._me in replicas:
+            return Role.REPLICA
+        if key in self._pinned_until and self._now() < self._pinned_until[key]:
+            return Role.COPY
+        for node in replicas:
+            if self._peers.is_reported_by(node, key) and self._peers.is_healthy(node):
+                return Role.SPARE
+        return Role.COPY
+
+
+def _review_roles(disk: DiskTier, ring: Ring) -> None:
+    if len(ring.nodes) > ring.replicas:
+        disk.review_roles()
