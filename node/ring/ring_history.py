@@ -55,6 +55,7 @@ class RingHistory:
         self._changed_at: float | None = now()  # None once this node has rebalanced for the current ring.
         self._balanced: Ring | None = None  # The ring of the last completed rebalance.
         self._balanced_boots: Mapping[NodeId, str] = {}
+        self._lacking: set[NodeId] = set()  # The members that the next rebalance treats as restarted.
         self._previous: Ring | None = None  # The ring before that one.
         self._previous_until = 0.0
 
@@ -107,6 +108,13 @@ class RingHistory:
         """Restart the rebalance delay if the membership has changed. Call this every second."""
         if self._membership.version != self._seen_version:
             self._seen_version, self._changed_at = self._membership.version, self._now()
+        elif self._lacking and self._changed_at is None:
+            self._changed_at = self._now()
+
+    def request_repair(self, node: NodeId) -> None:
+        """Schedule a rebalance for a member that may lack any of its replicas, although it has stayed in the ring."""
+        if node in self.ring().virtual_nodes:
+            self._lacking.add(node)
 
     def poll_change(self) -> RingChange | None:
         """Return the ring change to rebalance for, or None if none is due.
@@ -117,6 +125,8 @@ class RingHistory:
             return None
         ring = self.ring()
         boots = {member.id: member.boot for member in self._membership.in_ring()}
+        self._balanced_boots = {**self._balanced_boots, **dict.fromkeys(self._lacking, "")}
+        self._lacking.clear()
         if self._balanced is None:
             before = ring.without(ring.nodes)
         else:

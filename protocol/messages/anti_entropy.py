@@ -98,3 +98,13 @@ class Stamps(Message, frozen=True, array_like=True):
     traits = Trait.RESPONSE
 
     stamps: list[Stamp]
+
+
+class Repair(Message, frozen=True, array_like=True):
+    """Asks the receiver to send, in the background, the replicas that the sender lacks. Requires REPAIR.
+
+    Response: Done.
+    """
+
+    kind = 45
+    traits = Trait.REQUEST

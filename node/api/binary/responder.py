@@ -77,6 +77,7 @@ class Responder:
         stats: Stats,
         now: Callable[[], float],
         on_state: Callable[[messages.State], None],
+        on_repair: Callable[[str], None],
         sync: WriteSync,
         activity: Callable[[], messages.Activity],
         encoder_report: Callable[[], Coroutine[Any, Any, EncoderReport]],
@@ -97,6 +98,7 @@ class Responder:
         self._stats = stats
         self._now = now
         self._on_state = on_state
+        self._on_repair = on_repair
         self._is_cloud = is_cloud
         self._sync = sync
         self._persistence = persistence
@@ -186,6 +188,9 @@ class Responder:
             case messages.GetKeys():
                 listing, encoded_keys = self._journal.build_response(request.has, request.keys_max)
                 return PeerResponse(listing, (encoded_keys,), len(encoded_keys))
+            case messages.Repair():
+                self._on_repair(peer.id)
+                return PeerResponse(messages.Done(1))
             case messages.GetActivity():
                 return self._report_by_encoder() if request.by_encoder else PeerResponse(self._activity())
             case messages.FindSimilar():
