@@ -119,6 +119,7 @@ class NodeInfo(MemberInfo, frozen=True):
     secondary_encoders: list[SecondaryEncoderStatus] = []
     replicas: ReplicaStatus | None = None
     encoder_fingerprint: Annotated[str, Meta(description="The start of the default encoder's fingerprint, if any")] = ""
+    unreachable: Annotated[list[str], Meta(description="The IDs of live members that it cannot connect to")] = []
 
     @property
     def is_identifying_encoder(self) -> bool:

@@ -397,6 +397,8 @@ def check_members(cluster: ClusterInfo | str) -> list[Check]:
     checks = []
     running = {member.name for member in cluster.members if member.state == "alive"}
     for member in cluster.members:
+        if member.id in cluster.node.unreachable:  # `check_health` names it, with the remedy.
+            continue
         ok = {"alive": True, "left": None}.get(member.state, False)
         hint = f"check that {_sanitize(member.name)} is powered on and its node is running" if ok is False else ""
         if member.state == "dead" and member.name in running:

@@ -80,7 +80,7 @@ def format_status(
     """Return the lines of `edgecache status`: the node, its members, its counters and the usage of each tier."""
     node, hits = cluster["node"], stats["hits"]
     address = node["http"] or "a Unix socket"
-    states = Counter(str(member["state"]) for member in cluster["members"])
+    states = Counter(_state_of(member, node) for member in cluster["members"])
     reasons = ", ".join(f"{reason} {count}" for reason, count in stats.get("evictions_by_reason", {}).items() if count)
     sources = ", ".join(f"{source} {count}" for source, count in hits.items())
     delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
@@ -104,6 +104,13 @@ def format_status(
         _format_releases(cluster),
         *_format_health(node, (fleet or {}).get("issues", [])),
     ]
+
+
+def _state_of(member: Mapping[str, Any], node: Mapping[str, Any]) -> str:
+    """Return the state of `member` as `node` sees it."""
+    if member["state"] == "alive" and member.get("id") in node.get("unreachable", ()):
+        return "unreachable"
+    return str(member["state"])
 
 
 def _format_releases(cluster: Mapping[str, Any]) -> str:
@@ -240,7 +247,8 @@ def format_peers(cluster: Mapping[str, Any]) -> list[str]:
     for member in members:
         memory = f"{format_size(member['used_bytes'])} of {format_size(member['capacity_bytes'])}"
         name = f"{member['name']} (asked)" if member["id"] == own_id else str(member["name"])
-        row = (name, str(member["id"])[:8], member["http"], member["peer"], member["state"], memory)
+        state = _state_of(member, cluster["node"]) if is_terminal() else member["state"]
+        row = (name, str(member["id"])[:8], member["http"], member["peer"], state, memory)
         rows.append(tuple(escape_controls(str(cell)) for cell in row))
     if not is_terminal():
         return format_columns(rows)

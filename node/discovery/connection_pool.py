@@ -13,12 +13,14 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ...common.network.base import format_address
 from ...common.network.peer_connection import dial
 from ...common.network.upload_channel import UploadChannel
 from ...common.tasks import TaskSet, race_staggered
 from ...compat import aio
 from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
+from .dial_failures import DialFailures
 
 if TYPE_CHECKING:
     from ...common.network.base import Address, Network
@@ -36,8 +38,7 @@ DIAL_STAGGER_S = 0.1
 # round trips, plus 2 ms of CPU time on each side with TLS.
 LINKS_MAX = 64
 CONNECTION_IDLE_S = 300.0
-# After a failed dial, a member counts as unhealthy for this long or until a connection succeeds.
-DIAL_FAILURE_PENALTY_S = 1.0
+REDIALS_MAX = 16  # Concurrent dials, beyond which members that have failed before wait for their turn.
 BROADCAST_CONCURRENCY_MAX = 32
 # When `broadcast` is given `wait_s`: the minimum wait for a response, and the wait if it must dial first.
 BROADCAST_WAIT_S_MIN, BROADCAST_DIAL_WAIT_S = 0.05, 0.5
@@ -87,7 +88,12 @@ class ConnectionPool:
         # The membership version at the last `prune`, or -1 if a connection to a non-member has opened since.
         self._pruned_version = -1
         self._pending_dials: dict[NodeId, asyncio.Task[PeerConnection]] = {}
-        self._unhealthy_until: dict[NodeId, float] = {}
+        self._now = asyncio.get_running_loop().time
+        self._failures = DialFailures()
+        self.unreachable: Collection[NodeId] = self._failures.unreachable
+        """The members that are alive but keep failing this node's dials. No request waits for them."""
+        self.reconnection_listeners: list[Callable[[NodeId], None]] = []
+        """Called with each unreachable member that accepts a connection again."""
         self._tasks: TaskSet[None] = TaskSet()
         self._is_closed = False
 
@@ -139,20 +145,24 @@ class ConnectionPool:
     async def _get_or_dial(self, node: NodeId, timeout_s: float) -> PeerConnection | None:
         """Return the connection to `node`, sharing one dial among concurrent callers (single-flight).
 
-        Returns None on a timeout or if `node` is unknown. Errors from `dial` propagate.
+        Returns None on a timeout or if `node` is unknown or unreachable. Errors from `dial` propagate.
         """
         if (connection := self.get(node)) is not None:
             return connection
-        addresses = self._addresses(node)
-        if self._is_closed or not addresses or timeout_s <= 0:
+        if self._is_closed or not self._addresses(node) or timeout_s <= 0 or node in self.unreachable:
             return None
-        task = self._pending_dials.get(node)
-        if task is None:
-            attempts = [partial(self._dial_member, node, address) for address in addresses]
-            task = self._pending_dials[node] = asyncio.ensure_future(race_staggered(attempts, DIAL_STAGGER_S))
-            task.add_done_callback(lambda done: self._on_dial_done(node, done))
+        task = self._start_dial(node)
         done, _ = await asyncio.wait([task], timeout=timeout_s)  # The dial continues for other callers.
         return task.result() if done and not task.cancelled() else None
+
+    def _start_dial(self, node: NodeId) -> asyncio.Task[PeerConnection]:
+        """Return the pending dial to the member `node`, starting one if there is none."""
+        task = self._pending_dials.get(node)
+        if task is None:
+            attempts = [partial(self._dial_member, node, address) for address in self._addresses(node)]
+            task = self._pending_dials[node] = asyncio.ensure_future(race_staggered(attempts, DIAL_STAGGER_S))
+            task.add_done_callback(lambda done: self._on_dial_done(node, done))
+        return task
 
     def _addresses(self, node: NodeId) -> list[Address]:
         """Return the last working address of `node` followed by its alternates, or an empty list for a non-member."""
@@ -171,9 +181,25 @@ class ConnectionPool:
         del self._pending_dials[node]
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.debug("could not connect to %s: %s", node[:8], str(error) or type(error).__name__)
-            self._unhealthy_until[node] = asyncio.get_running_loop().time() + DIAL_FAILURE_PENALTY_S
-            while len(self._unhealthy_until) > LINKS_MAX:
-                del self._unhealthy_until[next(iter(self._unhealthy_until))]
+            is_alive = self._membership.is_alive(node)
+            if node not in self._connections and self._failures.record(self._now(), node, is_alive=is_alive):
+                self._log_reachability(logging.WARNING, node, "is alive, but unreachable from here")
+
+    def redial_failed(self) -> None:
+        """Dial the members whose last dial failed, so that their state is known without a request.
+
+        Call this every second.
+        """
+        for node in self._failures.due(self._now()):
+            member = self._membership.get(node)
+            if member is None or not member.is_in_ring:
+                self._failures.forget(node)
+            elif len(self._pending_dials) < REDIALS_MAX and not self._is_closed:
+                self._start_dial(node)
+
+    def _log_reachability(self, level: int, node: NodeId, state: str) -> None:
+        if (member := self._membership.get(node)) is not None:
+            _log.log(level, "member %r at %s %s", member.name, format_address(member.peer), state)
 
     def _register(self, connection: PeerConnection) -> bool:
         """Add `connection` to the pool and return True. Close a duplicate or one to this node and return False."""
@@ -192,7 +218,11 @@ class ConnectionPool:
                 "the node has moved" if existing.hello.boot == hello.boot else "the node has restarted"
             )
         self._connections[hello.id] = connection
-        self._unhealthy_until.pop(hello.id, None)
+        if hello.id in self.unreachable:
+            self._log_reachability(logging.INFO, hello.id, "is reachable again")
+            for listener in self.reconnection_listeners:
+                listener(hello.id)
+        self._failures.forget(hello.id)
         self._touch(hello.id)
         self._tasks.start(self._monitor(connection))
         self._on_connected(connection)
@@ -299,8 +329,7 @@ class ConnectionPool:
         connection = self._connections.get(node)
         if connection is not None:
             return not connection.is_slow and self._membership.is_alive(node)
-        until = self._unhealthy_until.get(node)
-        return self._membership.is_alive(node) and (until is None or until <= asyncio.get_running_loop().time())
+        return self._membership.is_alive(node) and not self._failures.is_failing(self._now(), node)
 
     async def ping(self, node: NodeId, timeout_s: float) -> bytes | bool | None:
         """Ping `node` over TCP.

@@ -67,6 +67,7 @@ def describe_cluster(
     secondary_encoders: Sequence[Mapping[str, Any]] = (),
     issues: Sequence[Issue] = (),
     replicas: ReplicaStatus | None = None,
+    unreachable: Iterable[str] = (),
 ) -> dict[str, Any]:
     """Return the body of GET /v1/cluster (`api.ClusterInfo`).
 
@@ -89,6 +90,7 @@ def describe_cluster(
             "secondary_encoders": list(secondary_encoders),
             "issues": msgspec.to_builtins([*issues, *refusals]),
             "replicas": msgspec.to_builtins(replicas),
+            "unreachable": list(unreachable),
         },
         "members": [local_member, *map(_describe_peer, others)],
         "ring": {"copies": ring.replicas, "virtual_nodes": ring.virtual_nodes},

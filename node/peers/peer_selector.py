@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Sequence, Sized
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import TYPE_CHECKING, TypeVar
 
 from ...common.network.circuit_breaker import CircuitBreaker
@@ -75,7 +75,10 @@ class PeerSelector:
         return list(islice(available, UNSYNCED_PEERS_MAX))
 
     def possible_holders(self, key: bytes) -> list[NodeId]:
-        """Return every peer in the ring that may store `key`, including unresponsive ones."""
+        """Return every peer in the ring that may store `key`, including unresponsive ones.
+
+        Like a dead member, one that is unreachable from here is left out, because waiting for it would be in vain.
+        """
         ring = self.rings.ring()
         nodes = (
             *ring.holders(key),
@@ -83,7 +86,8 @@ class PeerSelector:
             *self.rings.previous_holders(key),
             *self.peers.unsynced_peers(),
         )
-        return [node for node in dict.fromkeys(nodes) if node != self.me and node in ring.virtual_nodes]
+        members = (node for node in dict.fromkeys(nodes) if node != self.me and node in ring.virtual_nodes)
+        return list(filterfalse(self.peers.is_unreachable, members))
 
     def may_be_on_peer(self, key: bytes) -> bool:
         """Return whether `possible_holders` would list any peer."""

@@ -6,11 +6,13 @@ import shlex
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
+from ...common.network.base import format_address
 from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
 from ..discovery.isolation_detector import REJOIN_GRACE_S
 from .inconclusive import InconclusiveMiss, list_names
 
 if TYPE_CHECKING:
+    from ..discovery.membership import Member
     from ..discovery.node_id import NodeId
     from ..tiers.tiered_store import TieredStore
     from ..validity.persistent_state import PersistentState
@@ -77,13 +79,21 @@ class Reachability:
             advice.append(f"The disk of {self.name} is switched off but may have entries. {SWITCHED_OFF_REMEDY}")
         if too_old := self._roster.membership.refused(self._now()):
             advice.append(f"Upgrade edgecache on {list_names(too_old.values())}.")
+        if unreachable := self._unreachable():
+            names = list_names(member.name for member in unreachable)
+            advice.append(f"{self.name} cannot connect to {names}. {_advise_on_firewalls(unreachable)}")
         if away := self._away():
             advice.append(_advise_on_absence(away, self.running_names()))
         return " ".join(advice)
 
     def issues(self, reported: Collection[NodeId]) -> list[Issue]:
-        """Return health issues for incompatible and absent members, skipping absences already `reported`."""
+        """Return health issues for incompatible, unreachable and absent members, except absences already `reported`."""
         issues = []
+        if unreachable := self._unreachable():
+            subject = "A member is" if len(unreachable) == 1 else f"{len(unreachable)} members are"
+            names = list_names(f"{member.name} at {format_address(member.peer)}" for member in unreachable)
+            cause = f"{self.name} cannot connect to {names}, so lookups may miss and listings are incomplete"
+            issues.append(_issue(f"{subject} unreachable from here", cause, _advise_on_firewalls(unreachable)))
         if away := self._away(reported):
             cause = f"{list_names(away)} may hold the only copy of some entries, so listings and exports are incomplete"
             summary = "A member is away" if len(away) == 1 else f"{len(away)} members are away"
@@ -97,6 +107,10 @@ class Reachability:
     def running_names(self) -> set[str]:
         """Return the names of the current members. A reflashed device has its old name under a new ID."""
         return {self.name, *(member.name for member in self._roster.membership.in_ring())}
+
+    def _unreachable(self) -> list[Member]:
+        unreachable = self._roster.connections.unreachable
+        return [member for member in self._roster.membership.in_ring() if member.id in unreachable]
 
     def _away(self, excluded: Collection[NodeId] = ()) -> list[str]:
         skipped = {*excluded, *self._roster.membership.refused(self._now())}
@@ -120,6 +134,11 @@ class Reachability:
             is_alone = self._roster.membership.size == 1
             return InconclusiveMiss(f"no other node responds to {self.name}", is_persistent=is_alone)
         return None
+
+
+def _advise_on_firewalls(members: Collection[Member]) -> str:
+    ports = ", ".join(sorted({str(member.peer[1]) for member in members}))
+    return f"Turn off client isolation on the Wi-Fi, and allow TCP and UDP port {ports} in the devices' firewalls."
 
 
 def _advise_on_absence(names: Collection[str], running: set[str]) -> str:

@@ -99,6 +99,8 @@ class Rebalancer:
             return "the members have changed, and copying has not finished"
         if len(ring.nodes) < ring.replicas and self._count_entries():
             return f"only {len(ring.nodes)} {'member is' if len(ring.nodes) == 1 else 'members are'} online"
+        if any(map(self._peer_selector.peers.is_unreachable, ring.nodes)) and self._count_entries():
+            return "a member is unreachable from here"
         if hints := len(self._backlog):
             return f"{hints:,} {'transfer is' if hints == 1 else 'transfers are'} waiting for a retry"
         return ""
@@ -226,9 +228,9 @@ class Rebalancer:
 
         Returns the keys whose transfer failed, or None if `node` is unavailable or the ring has changed again.
         """
-        if node in self._full:
-            return []
         selector, change = self._peer_selector, self._change
+        if node in self._full or selector.peers.is_unreachable(node):  # The latter gets a pass when it reconnects.
+            return []
         stored = await selector.has(node, keys, QUERY_TIMEOUT_S) if selector.is_available(node) else None
         if stored is None:
             return None
