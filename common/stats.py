@@ -78,6 +78,8 @@ class Stats:
     """Peer handshakes rejected because the cluster, key, protocol or node did not match."""
     refused_datagrams: int = 0
     """Datagrams that were not authenticated with the cluster key."""
+    other_keys: dict[str, float] = field(default_factory=dict)
+    """The last few hosts that turned out not to have the cluster key, and when, in event loop time."""
 
     def hit_ratios(self) -> dict[str, float | None]:
         """Return the fraction of completed requests that each tier served, or None per tier if there were none."""

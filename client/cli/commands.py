@@ -25,7 +25,16 @@ from ..errors import NoNodeAnswers, Refused
 from ..transports.urls import normalize_url
 from . import top as client_top
 from .absent_members import warn_of_absent_members
-from .formatting import NO_NODE, NOT_FOUND, SUCCESS, format_checks, format_encoder_table, format_peers, format_status
+from .formatting import (
+    NO_NODE,
+    NOT_FOUND,
+    SUCCESS,
+    format_checks,
+    format_encoder_table,
+    format_issues,
+    format_peers,
+    format_status,
+)
 from .keyboard import capture_keys
 from .other_sites import LOCAL_COPIES, explain_invalidation, explain_pending_deletes, has_cloud
 from .remedies import reword
@@ -111,9 +120,12 @@ async def status(cache: Client, arguments: argparse.Namespace) -> int:
 
 
 async def peers(cache: Client, arguments: argparse.Namespace) -> int:
-    """Run `edgecache peers`: list the cluster members."""
+    """Run `edgecache peers`: list the cluster members, and say on standard error why any are missing."""
     cluster = await cache.cluster()
     echo(json.dumps(cluster["members"]) if arguments.json else "\n".join(format_peers(cluster)))
+    issues = [issue for issue in cluster["node"].get("issues") or () if issue["component"] == "members"]
+    if issues and not arguments.json:
+        say("\n".join(format_issues(issues)), sys.stderr)
     return SUCCESS
 
 

@@ -170,7 +170,12 @@ def _format_health(node: Mapping[str, Any], fleet_issues: Iterable[Mapping[str, 
     for issue in fleet_issues:
         if issue["component"] in components and issue["node"] != node["name"]:
             issues.append({**issue, "summary": f"{issue['summary']} on {issue['node']}"})
-    lines = ["health    ok"] if node.get("issues") is not None and not issues else []
+    return ["health    ok"] if node.get("issues") is not None and not issues else format_issues(issues)
+
+
+def format_issues(issues: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a line with the cause of each issue, and one with its remedy."""
+    lines = []
     for issue in issues:
         lines += [f"degraded  {issue['summary']}: {issue['cause']}", f"          {issue['remedy']}"]
     return list(map(escape_controls, lines))

@@ -18,6 +18,10 @@ def format_address(address: Address) -> str:
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
 
+class KeyMismatch(ConnectionRefusedError):
+    """The peer does not have this node's cluster key."""
+
+
 class Server(Protocol):
     """A socket that accepts connections."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -39,11 +39,14 @@ class TlsContexts:
     """A (key name, context) pair for each cluster key, in order of preference. The name is sent as the SNI."""
     server: ssl.SSLContext
     """Selects the cluster key by SNI, and falls back to the first key if the name is unknown."""
+    unknown_name_listeners: list[Callable[[], None]]
+    """Called whenever a dialer names a key that `server` does not have."""
 
 
 def create_tls_contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
     """Create TLS contexts that authenticate as `node` and accept only peers that have one of `keys`."""
     clients, servers = [], {}
+    listeners: list[Callable[[], None]] = []
     for key in keys:
         ca, chain = _derive_ca(key), _issue_chain(key, node)
         clients.append((key.name, _create_context(ssl.PROTOCOL_TLS_CLIENT, ca, chain)))
@@ -53,10 +56,13 @@ def create_tls_contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
         connection: ssl.SSLSocket | ssl.SSLObject, server_name: str | None, default: ssl.SSLContext
     ) -> None:
         connection.context = servers.get(server_name or "", default)
+        if server_name and server_name not in servers:
+            for listener in listeners:
+                listener()
 
     server = servers[keys[0].name]
     server.sni_callback = select_context
-    return TlsContexts(clients, server)
+    return TlsContexts(clients, server, listeners)
 
 
 def create_https_server_context(key: ClusterKey) -> ssl.SSLContext:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ..logs import RefusalLogLimiter
 from .acceptor import Acceptor
 from .auth_failure_filter import GRACE_PERIOD_S, AuthFailureFilter
-from .base import Address
+from .base import Address, KeyMismatch
 from .encryption import EncryptedDatagramSocket, Keyring
 from .sockets import bind_sockets
 from .tcp import BACKLOG, UdpSockets, connect_tcp
@@ -27,11 +27,13 @@ _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 # A handshake takes 3 ms on two idle cores, and a dialing node times out after 2 s (`connection_pool.DIAL_TIMEOUT_S`).
 HANDSHAKE_TIMEOUT_S = 3.0
 HANDSHAKES_MAX = 64
+OTHER_KEYS_MAX = 8
 
 _UNAUTHENTICATED_DATAGRAM = "it sends datagrams that were not sealed with this cluster key"
 _TIMED_OUT = "the TLS handshake timed out"
 _CLOSED_BY_PEER = "it ended the TLS handshake: another cluster key, a port scan or edgecache doctor"
 _NOT_TLS = "it does not speak TLS: was that node started without --cluster-key?"
+_HAS_ANOTHER_KEY = "it has another cluster key"
 _OTHER_KEY = "CERTIFICATE_VERIFY_FAILED"
 _REASONS = {
     _OTHER_KEY: "its certificate was not made with this cluster key",
@@ -44,10 +46,11 @@ _REASONS = {
     "PACKET_LENGTH_TOO_LONG": _NOT_TLS,
     "HTTP_REQUEST": "it speaks HTTP: this is the port for peers",
     "TLSV1_ALERT_UNKNOWN_CA": "it has another cluster key, or none",
-    "TLSV1_ALERT_DECRYPT_ERROR": "it has another cluster key",
+    "TLSV1_ALERT_DECRYPT_ERROR": _HAS_ANOTHER_KEY,
 }
 # The ways in which a handshake fails when the dialer tries a key that this node does not have.
-_KEY_ROTATION_REASONS = {_CLOSED_BY_PEER, _REASONS["TLSV1_ALERT_UNKNOWN_CA"], _REASONS["TLSV1_ALERT_DECRYPT_ERROR"]}
+_KEY_ROTATION_REASONS = {_CLOSED_BY_PEER, _REASONS["TLSV1_ALERT_UNKNOWN_CA"], _HAS_ANOTHER_KEY}
+_KEY_MISMATCH_REASONS = {_REASONS[_OTHER_KEY], _REASONS["TLSV1_ALERT_UNKNOWN_CA"], _HAS_ANOTHER_KEY, _NOT_TLS}
 
 _log = logging.getLogger(__name__)
 
@@ -62,13 +65,15 @@ class TlsNetwork:
         self._refusals = RefusalLogLimiter()
         self._failure_filter = AuthFailureFilter()
         self._failure_timer: asyncio.TimerHandle | None = None
+        self._unknown_names = 0
+        contexts.unknown_name_listeners.append(self._count_unknown_name)
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
         """Connect to `address`, trying each cluster key in turn, and return the protocol instance.
 
         Raises:
-            ConnectionRefusedError: If the handshake fails, for example because the peer has none of the keys.
-            OSError: If the connection fails.
+            KeyMismatch: If the peer has none of the keys.
+            OSError: If the connection or the handshake fails for another reason.
         """
         loop = asyncio.get_running_loop()
         for key_name, context in self._contexts.clients:
@@ -83,7 +88,7 @@ class TlsNetwork:
                 if refusal.reason != _OTHER_KEY:
                     break
         self._record_handshake_failure(f"{address[0]}:{address[1]}", refusal)
-        raise ConnectionRefusedError(_describe_failure(refusal))
+        raise _to_refusal(refusal)
 
     def connect_blocking(self, address: Address, timeout_s: float) -> ssl.SSLSocket:
         """Return a blocking TLS socket connected to `address`. Raises the same errors as `connect`."""
@@ -94,15 +99,22 @@ class TlsNetwork:
                 refusal = error
                 if refusal.reason != _OTHER_KEY:
                     break
-        raise ConnectionRefusedError(_describe_failure(refusal))
+        raise _to_refusal(refusal)
 
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> Acceptor:
         """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
 
         async def handshake(accepted: socket.socket, host: str) -> None:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                protocol_factory, accepted, ssl=self._contexts.server, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
-            )
+            unknown_names = self._unknown_names
+            try:
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    protocol_factory, accepted, ssl=self._contexts.server, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+                )
+            except OSError as error:
+                # A dialer with another key hangs up as a port scan does, but only after it has named that key.
+                if self._unknown_names > unknown_names and _describe_failure(error) == _CLOSED_BY_PEER:
+                    raise KeyMismatch from error
+                raise
             self._failure_filter.record_handshake_success(host)
 
         listening = await bind_sockets(address, socket.SOCK_STREAM, BACKLOG)
@@ -126,6 +138,9 @@ class TlsNetwork:
 
         return EncryptedDatagramSocket(await UdpSockets.bind(decrypt_and_receive, address), keyring)
 
+    def _count_unknown_name(self) -> None:
+        self._unknown_names += 1
+
     def _record_handshake_failure(self, host: str, error: OSError) -> None:
         """Count and log a failed handshake. Logging is deferred if a key rotation could explain the failure."""
         self._stats.refused_handshakes += 1
@@ -137,8 +152,13 @@ class TlsNetwork:
             self._log_refusal(host, reason)
 
     def _log_refusal(self, host: str, reason: str) -> None:
-        """Log a rate-limited warning that `host` failed to authenticate."""
-        if (line := self._refusals.record(asyncio.get_running_loop().time(), host, reason)) is not None:
+        """Log a rate-limited warning that `host` failed to authenticate, and remember it if its key is to blame."""
+        now, other_keys = asyncio.get_running_loop().time(), self._stats.other_keys
+        if reason in _KEY_MISMATCH_REASONS:
+            other_keys[host] = now
+            if len(other_keys) > OTHER_KEYS_MAX:
+                del other_keys[min(other_keys, key=other_keys.__getitem__)]
+        if (line := self._refusals.record(now, host, reason)) is not None:
             _log.warning("%s", line)
 
     def _schedule_failure_log(self) -> None:
@@ -155,10 +175,17 @@ class TlsNetwork:
             self._schedule_failure_log()
 
 
+def _to_refusal(error: ssl.SSLError) -> ConnectionRefusedError:
+    reason = _describe_failure(error)
+    return KeyMismatch(reason) if reason in _KEY_MISMATCH_REASONS else ConnectionRefusedError(reason)
+
+
 def _describe_failure(error: OSError) -> str:
     """Return a human-readable explanation of a failed accept or handshake."""
     if error.errno in (errno.EMFILE, errno.ENFILE):
         return "no more files and connections may be opened (ulimit -n)"
+    if isinstance(error, KeyMismatch):
+        return _HAS_ANOTHER_KEY
     if isinstance(error, ConnectionAbortedError):
         return _TIMED_OUT  # This is how asyncio and uvloop report a handshake timeout.
     if not isinstance(error, ssl.SSLError):

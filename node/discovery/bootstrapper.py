@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ...common.discovery.candidates import PeerCandidate
-from ...common.network.base import format_address
+from ...common.network.base import KeyMismatch, format_address
 from ...common.network.sockets import sockaddr_host
 from ...compat import aio
 
@@ -57,6 +57,7 @@ class _DialTarget:
     node: NodeId = ""
     last_error: str = ""
     """The reason for the last failed dial, or an empty string after a success."""
+    give_up_at: float = 0.0
     timer: asyncio.TimerHandle | None = None
     """Delays the first dial, which gossip often makes unnecessary in the meantime."""
     task: asyncio.Task[None] | None = None
@@ -157,9 +158,9 @@ class PeerBootstrapper:
         Seeds are rechecked indefinitely.
         """
         loop = asyncio.get_running_loop()
-        redial_s, started_at = REDIAL_INITIAL_S, loop.time()
+        redial_s, target.give_up_at = REDIAL_INITIAL_S, loop.time() + GIVE_UP_AFTER_S
         try:
-            while not self._is_closed and (target.is_seed or loop.time() - started_at < GIVE_UP_AFTER_S):
+            while not self._is_closed and (target.is_seed or loop.time() < target.give_up_at):
                 async with self._semaphores[target.is_saved]:
                     has_joined = self._check_joined(target) or await self._dial(target)
                 if has_joined and not target.is_seed:
@@ -203,6 +204,8 @@ class PeerBootstrapper:
             if target.is_seed and reason != target.last_error:  # Log only when the reason changes.
                 _log.info("no node at %s: %s", format_address(address), reason)
             target.last_error = reason
+            if isinstance(error, KeyMismatch) and self._membership.size == 1:  # Health reports only recent refusals.
+                target.give_up_at = asyncio.get_running_loop().time() + GIVE_UP_AFTER_S
             return False
         target.node, target.last_error = connection.hello.id, ""
         if is_new:

@@ -8,9 +8,10 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
+from ..peers.inconclusive import list_names
 from ..peers.reachability import SWITCHED_OFF_REMEDY
 
 # One crash may be caused by its image, and the worker restarts.
@@ -22,6 +23,7 @@ DOWNLOAD_STALL_S = 60.0
 # A healthy writer makes progress several times a second, but an SD card can pause for a few seconds.
 DISK_STALL_S = 30.0
 DISK_DROPS_MIN = 8
+OTHER_KEY_TTL_S = 60.0  # A neighbor is dialed, or dials, about every 30 s.
 LISTED_MEMBERS_MAX = 5
 SPEC_CHARS_MAX = 200
 
@@ -160,6 +162,26 @@ def check_members(dead: Sequence[str]) -> Issue | None:
     remedy = "Check the power and the network of each device, then run edgecache doctor on it."
     remedy += f" If it is gone for good, forget it with: edgecache retire {shlex.quote(min(dead))}"
     return make_issue("members", summary, f"{names} stopped responding without shutting down", remedy[:TEXT_CHARS_MAX])
+
+
+def check_lone_node(now: float, other_keys: Mapping[str, float], *, is_keyed_on_loopback: bool) -> Issue | None:
+    """Return the reason why a node has no members, if its owner seems to expect some.
+
+    `other_keys` has the time at which each HOST or HOST:PORT last turned out to have another cluster key.
+    """
+    recent = {place for place, refused_at in other_keys.items() if now - refused_at < OTHER_KEY_TTL_S}
+    if neighbors := sorted(place for place in recent if place.rpartition(":")[0] not in recent):
+        cause = f"a neighbor has another cluster key, or none ({list_names(neighbors)})"
+        remedy = (
+            "Copy one key file to every device, and restart the nodes with it. "
+            "To keep separate clusters on one network, give each its own --cluster NAME."
+        )
+    elif is_keyed_on_loopback:
+        cause = "it has a cluster key, but listens only on loopback"
+        remedy = "To let other devices join, restart it with --listen 0.0.0.0:7440"
+    else:
+        return None
+    return make_issue("members", "This node is alone", cause, remedy)
 
 
 def make_issue(component: str, summary: str, cause: str, remedy: str) -> Issue:
