@@ -2,7 +2,8 @@
 
 An interactive image is assigned at once. Bulk images are assigned in turn, each when a suitable worker has room for it,
 so a worker that joins, slows down or fails during a job affects only a few of them. If a worker refuses, fails or is
-late, the image also goes to the next one, and the first result wins. `peers/worker_choice.py` has the rules.
+late, the image also goes to the next one, and the first result wins. That holds for the local encoder too.
+`peers/worker_choice.py` has the rules.
 
 Leases still allow only one encode per cluster (`peers/lease_table.py`). Either this node has claimed the lease, or the
 member does so in its own lookup.
@@ -15,6 +16,7 @@ import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from ...common.tasks import consume_exception, offload_if_large
@@ -44,6 +46,7 @@ ENCODE_TIMEOUT_S = 120.0
 BUSY_PAUSE_S = 0.1
 FAILED_PAUSE_S = 2.0
 LATE_PAUSE_S = 10.0
+STALL_POLL_S = 1.0
 TIMER_MIN_S = 0.001  # A shorter timer may fire before the clock has advanced.
 # While images wait, a member that does not run the encoder is asked again this often, since it may be loading it.
 JOINER_POLL_S = 3.0
@@ -77,6 +80,7 @@ class _Job:
     not_before: dict[NodeId, float] = field(default_factory=dict)
     """The earliest retry times of the workers that have the image or have refused it."""
     last_error: EncoderUnavailable | None = None
+    is_local_late: bool = False
 
     @property
     def queue(self) -> EncoderQueue | None:
@@ -118,9 +122,13 @@ class Delegator:
         self._poller = OfferPoller(selector.peers, self._offers, now)
         self._backlogs: dict[bytes, _Backlog] = {}
         self._room_freed = asyncio.Event()
+        self._late_attempts: dict[asyncio.Task[_Outcome], None] = {}  # The encoder's queue bounds these.
 
     async def close(self) -> None:
-        """Cancel in-flight offer requests."""
+        """Cancel in-flight offer requests, and the local attempts that nobody waits for."""
+        for task in self._late_attempts:
+            task.cancel()
+        await asyncio.gather(*self._late_attempts, return_exceptions=True)
         await self._poller.close()
 
     def prefetch_offers(self, load: Load, queue: EncoderQueue) -> None:
@@ -141,14 +149,16 @@ class Delegator:
             ImageError: If the image is invalid.
             EncoderUnavailable: If the `local` encoder fails, or there is none and no member encodes the image in time.
         """
-        if local is not None and not self._delegates_for_speed:
+        if local is not None and not self._is_enabled:
             return await local.encode(local.state, Ticket(request.is_bulk))
         if not self._is_enabled:
             raise StaysHere("--delegate never keeps images on this node", retry_after_s=NO_ENCODER_RETRY_S)
         load = Load(request.key.encoder.digest, len(image), request.is_bulk)
         job = _Job(request.key, image, request.options.min_fidelity, is_leased, load, local, self._now())
         try:
-            if request.is_bulk:
+            if job.queue is not None and not self._may_share(job):
+                self._assign(job, self._estimate_local(load, job.queue))
+            elif request.is_bulk:
                 await self._assign_in_turn(job)
             while True:
                 if not job.attempts:
@@ -158,10 +168,22 @@ class Delegator:
                 if (found := self._collect_outcomes(job)) is not None:
                     return found
         finally:
-            for task in tuple(job.attempts):
-                self._end_attempt(job, task)
+            for task, assignment in tuple(job.attempts.items()):
+                if job.is_local_late and assignment.estimate.node == self._me:
+                    self._let_finish(job, task)
+                else:
+                    self._end_attempt(job, task)
 
     # -- choosing a worker --------------------------------------------------------------------------------------
+
+    def _may_share(self, job: _Job) -> bool:
+        """Return whether the policy lets a member have the image.
+
+        A node whose encoder has stalled cannot encode. One that has never returned a result may just be loading.
+        """
+        if job.queue is None or self._delegates_for_speed:
+            return True
+        return job.queue.stalled_s > 0 and job.queue.has_encoded
 
     async def _assign_in_turn(self, job: _Job) -> None:
         """Assign a bulk image once the earlier ones have been assigned and a suitable worker has room."""
@@ -238,10 +260,11 @@ class Delegator:
         ]
 
     def _rank_workers(self, job: _Job) -> list[Estimate]:
-        """Return the workers that accept `job` now, best first. One that has just failed is only a last resort."""
+        """Return the workers that accept `job` now, best first. One that has failed or stalled is only a last resort."""
         now = self._now()
         workers = [each for each in self._estimate_all(job.load, job.queue) if job.not_before.get(each.node, 0) <= now]
         reliable = [each for each in workers if not self._offers.is_avoided(now, each.node, job.load.encoder)]
+        reliable = [each for each in reliable if not self._has_stopped(job, each.node)]
         return worker_choice.rank_workers(reliable or workers, self._me, job.key.digest)
 
     def _estimate_all(self, load: Load, queue: EncoderQueue | None) -> list[Estimate]:
@@ -263,33 +286,43 @@ class Delegator:
         job.not_before[worker.node] = math.inf
         job.attempts[asyncio.ensure_future(self._attempt(job, assignment))] = assignment
 
-    def _hedge_if_late(self, job: _Job) -> float | None:
-        """Start a hedged attempt if the latest one is overdue. Returns the delay until the next check, or None."""
-        if self._me in job.not_before:
-            return None
+    def _hedge_if_late(self, job: _Job) -> float:
+        """Start a hedged attempt if the latest one is overdue, and return the delay until the next check."""
+        if not self._may_share(job):
+            return STALL_POLL_S
         now, encoder, assignment = self._now(), job.load.encoder, next(reversed(job.attempts.values()))
         node, remaining_s = assignment.estimate.node, assignment.started_at + assignment.estimate.finish_s - now
         check_at = now + min(POLL_INTERVAL_S, max(BUSY_PAUSE_S, remaining_s))
-        if job.queue is not None and not (job.load.is_bulk and encoder in self._backlogs):
+        may_take_back = self._me not in job.not_before and not (job.load.is_bulk and encoder in self._backlogs)
+        if job.queue is not None and may_take_back:
             local = self._estimate_local(job.load, job.queue)
             check_at = min(check_at, worker_choice.take_back_at(assignment, local))
             if check_at <= now:
                 self._assign(job, local)
-                return None
-        self._poller.refresh([node], encoder)
-        is_silent = self._offers.latest(node, encoder, now - SILENCE_MAX_S) is None
+                return BUSY_PAUSE_S
+        if node != self._me:
+            self._poller.refresh([node], encoder)
+        has_stopped = self._has_stopped(job, node)
         fastest_upload_s = self._offers.fastest_upload_s(assignment.upload_bytes, assignment.started_at)
         late_at = worker_choice.late_at(assignment, fastest_upload_s)
-        if now < late_at and not is_silent:
+        if now < late_at and not has_stopped:
             return max(TIMER_MIN_S, min(check_at, late_at) - now)
-        self._request_offers(job.load, job.queue)
+        self._request_offers(job.load, None if self._me in job.not_before else job.queue)
         for worker in self._rank_workers(job):
-            if worker.is_timed or assignment.estimate.is_timed or is_silent:  # Otherwise, both may be loading a model.
+            if worker.is_timed or assignment.estimate.is_timed or has_stopped:  # Otherwise, both may be loading.
                 if job.load.is_bulk:
                     self._offers.avoid(node, encoder, now + LATE_PAUSE_S)
+                job.is_local_late |= node == self._me
                 self._assign(job, worker)
                 break
         return BUSY_PAUSE_S
+
+    def _has_stopped(self, job: _Job, node: NodeId) -> bool:
+        """Return whether the worker `node` has fallen silent or its encoder has stalled."""
+        if job.queue is not None and node == self._me:
+            return job.queue.stalled_s > 0
+        offer = self._offers.latest(node, job.load.encoder, self._now() - SILENCE_MAX_S)
+        return offer is None or offer.is_stalled
 
     def _collect_outcomes(self, job: _Job) -> FoundFeatures | None:
         """Return the features from a finished attempt, if any, and record the failures."""
@@ -313,6 +346,15 @@ class Delegator:
         job.last_error = EncoderUnavailable(f"{self._selector.peers.name(node)} {reason}", retry_after_s=pause_s)
         job.not_before[node] = self._now() + pause_s
         self._offers.avoid(node, job.load.encoder, job.not_before[node])
+
+    def _let_finish(self, job: _Job, task: asyncio.Task[_Outcome]) -> None:
+        """Leave a late local attempt running, as a member would.
+
+        If it were canceled, a slow encoder would never be timed, and a stalled one would look idle.
+        """
+        self._late_attempts[task] = None
+        task.add_done_callback(self._late_attempts.pop)
+        task.add_done_callback(partial(self._end_attempt, job))
 
     def _end_attempt(self, job: _Job, task: asyncio.Task[_Outcome]) -> Assignment:
         task.cancel()

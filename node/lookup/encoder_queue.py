@@ -12,10 +12,10 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from ...compat import aio
-from ...protocol.errors import EncoderBusy
+from ...protocol.errors import EncoderBusy, ImageError
 from ...protocol.texts import is_text
 from ..peers.cost_model import SampleWindow
-from ..peers.offer_table import ROUND_DEFAULT_S, Offer
+from ..peers.offer_table import ROUND_DEFAULT_S, Offer, stall_limit_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,7 +81,7 @@ class EncoderQueue:
         self._overtakes = 0
         self._rounds = SampleWindow(ROUND_SAMPLES)
         self._finished_at = -math.inf
-        self._advanced_at = 0.0  # When an image last left the encoder, or found it empty.
+        self._advanced_at = 0.0  # When an image last got its result, or found the encoder empty.
 
     @property
     def lanes(self) -> int:
@@ -91,6 +91,16 @@ class EncoderQueue:
     def depth(self) -> int:
         """The number of images in the encoder, including a canceled one. An interactive image waits only for these."""
         return self._admitted.total() or int(self._encoder.is_finishing)
+
+    @property
+    def has_encoded(self) -> bool:
+        return self._finished_at > -math.inf
+
+    @property
+    def stalled_s(self) -> float:
+        """The time since the encoder's last result if that is far longer than usual, or else 0."""
+        waited_s = self._now() - self._advanced_at if self._admitted else 0.0
+        return waited_s if waited_s > stall_limit_s(self.costs.encode_s(0), self.lanes) else 0.0
 
     def make_offer(self, sender: str, free_bytes: int) -> Offer:
         """Return the encoder's speed, and how long the images of others would delay one from `sender`."""
@@ -137,16 +147,23 @@ class EncoderQueue:
     async def _encode_timed(self, image: bytes) -> NDArray[np.float32]:
         began, lanes = self._now(), self.lanes
         ahead = self._admitted.total() - 1 or int(self._encoder.is_finishing)
-        is_loaded = self._finished_at > -math.inf
-        features = await self._encoder.encode(image)
+        is_loaded = self.has_encoded
+        try:
+            features = await self._encoder.encode(image)
+        except ImageError:
+            self._advanced_at = self._now()
+            raise
+        self._advanced_at = self._now()
         if is_text(image):  # Texts encode much faster and would skew the estimate for images.
             return features
-        elapsed_s = self._now() - began
+        elapsed_s, rounds = self._now() - began, 1 + ahead // lanes
         self.costs.record_encode(elapsed_s, ahead)
         if not self._has_recent_rounds:
             self._rounds = SampleWindow(ROUND_SAMPLES)
-        if is_loaded:
-            self._rounds.add(elapsed_s / (1 + ahead // lanes))
+        if is_loaded and elapsed_s / rounds <= stall_limit_s(
+            self.costs.encode_s(0), lanes
+        ):  # Not a stall that is over.
+            self._rounds.add(elapsed_s / rounds)
         self._finished_at = self._now()
         return features
 
@@ -179,7 +196,6 @@ class EncoderQueue:
             raise
 
     def _leave(self, ticket: Ticket) -> None:
-        self._advanced_at = self._now()
         self._admitted[ticket.sender] -= 1
         if not self._admitted[ticket.sender]:
             del self._admitted[ticket.sender]

@@ -20,6 +20,7 @@ ENCODE_FAILURES_MIN = 3
 REFUSING_MIN_S, REFUSING_GAP_S = 2.0, 30.0
 # The state of a download changes with each megabyte, and a command gives up after 90 s.
 DOWNLOAD_STALL_S = 60.0
+ENCODER_STALL_S = 30.0
 # A healthy writer makes progress several times a second, but an SD card can pause for a few seconds.
 DISK_STALL_S = 30.0
 DISK_DROPS_MIN = 8
@@ -32,7 +33,7 @@ _DOWNLOAD_PROGRESS = re.compile(r"downloading, (\d+) of \d+ MB")
 
 
 class EncoderHealth:
-    """Detects an encoder that cannot load, that fails on every image or that refuses requests."""
+    """Detects an encoder that cannot load, that stalls, that fails on every image or that refuses requests."""
 
     def __init__(self, spec: str = "") -> None:
         """`spec` names a secondary encoder in its issues."""
@@ -44,6 +45,8 @@ class EncoderHealth:
         self._failures = 0
         self._state = ""
         self._state_since = self._state_s = 0.0
+        self._unready_at = -math.inf
+        self._stalled_s = 0.0
         self._refusal = ""
         self._refusing_since = self._refused_at = -math.inf
 
@@ -62,6 +65,12 @@ class EncoderHealth:
             self._download_error = refused[1]
         elif (progress := _DOWNLOAD_PROGRESS.fullmatch(state)) and int(progress[1]) != self._downloaded_mb:
             self._downloaded_mb, self._download_error = int(progress[1]), ""
+
+    def record_stall(self, stalled_s: float, now: float) -> None:
+        """Record how long images have waited without any result. The time spent loading the model does not count."""
+        if self._state != "ready":
+            self._unready_at = now
+        self._stalled_s = min(stalled_s, now - self._unready_at)
 
     def record_failure(self, error: str) -> None:
         self._failures += 1
@@ -89,6 +98,10 @@ class EncoderHealth:
             remedy = "Check the uplink, the proxy and HF_ENDPOINT. The node resumes the download by itself."
             cause = f"{self._state}, with no progress for {self._state_s:.0f} s"
             return make_issue("encoder", f"{self._subject} has stopped downloading", cause, remedy)
+        if self._stalled_s >= ENCODER_STALL_S:
+            remedy = "Check the device's load and free memory. The node restarts a model that stays unresponsive."
+            cause = f"it has returned no result for {self._stalled_s:.0f} s"
+            return make_issue("encoder", f"{self._subject} has stalled", cause, remedy)
         if self._failures >= ENCODE_FAILURES_MIN:
             remedy = "Check the node's log, and the device's load and free memory. Cached features are still served."
             return make_issue("encoder", f"{self._subject} fails on every image", self._encode_error, remedy)

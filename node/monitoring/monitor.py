@@ -60,21 +60,23 @@ class Monitor:
         secondary_encoders: Sequence[SecondaryEncoder],
         disk_error: str | None,
         write_error: Callable[[], str | None],
+        stalled_s: Callable[[LocalEncoder], float],
         path: Path | None,
     ) -> None:
         """`disk_error` explains why a requested disk tier is missing, and `path` keeps the inference times.
 
-        `write_error` returns why tombstones are not being saved.
+        `write_error` returns why tombstones are not being saved, and `stalled_s` how long an encoder has stalled.
         """
         self.meter = RequestMeter(store.peek)
-        self.encoders = {} if encoder is None else {encoder: WatchedEncoder(encoder, self.meter.times)}
-        self.encoders |= {each: WatchedEncoder(each, self.meter.times, each.spec) for each in secondary_encoders}
+        self.encoders = {} if encoder is None else {encoder: WatchedEncoder(encoder, self.meter.times, now=now)}
+        self.encoders |= {each: WatchedEncoder(each, self.meter.times, each.spec, now) for each in secondary_encoders}
         self._default_encoder = encoder
         self._stats = stats
         self._store = store
         self._now = now
         self._disk, self._disk_error = DiskHealth(), disk_error
         self._write_error = write_error
+        self._stalled_s = stalled_s
         self._started_at = self._save_at = now()
         self._history = TrafficHistory(now())
         self._borrowed: set[bytes] = set()  # A member's first measurement includes warm-up, so these are refreshed.
@@ -126,7 +128,7 @@ class Monitor:
                 dropped=disk.counters.dropped,
             )
         issues = (
-            *(encoder.poll() for encoder in self.encoders.values()),
+            *(watched.poll(self._stalled_s(encoder)) for encoder, watched in self.encoders.items()),
             self._disk.check(self._now(), disk_error)
             or check_write_log(self._write_error())
             or check_switched_off_disk(self._store.disk_gate.switched_off_count),

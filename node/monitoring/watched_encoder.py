@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import DeadlyImage, EncoderBusy, EncoderUnavailable
@@ -24,11 +25,14 @@ LOAD_POLL_S = 0.02
 class WatchedEncoder:
     """A `encoder_queue.Encoder` that records the outcome of each image."""
 
-    def __init__(self, encoder: LocalEncoder, times: InferenceTimes, spec: str = "") -> None:
+    def __init__(
+        self, encoder: LocalEncoder, times: InferenceTimes, spec: str = "", now: Callable[[], float] = time.monotonic
+    ) -> None:
         self.total_s = 0.0
         """The duration of all successful encodes, including their time in the queue."""
         self._encoder = encoder
         self._times = times
+        self._now = now
         self._health = EncoderHealth(spec)
         self._deadly_hash: int | None = None
         self._in_flight = 0
@@ -80,9 +84,10 @@ class WatchedEncoder:
             await asyncio.sleep(LOAD_POLL_S)
 
     def record_refusal(self, reason: str) -> None:
-        self._health.record_refusal(reason, time.monotonic())
+        self._health.record_refusal(reason, self._now())
 
-    def poll(self) -> Issue | None:
-        """Read the worker's state and return the current issue, if any."""
-        self._health.record_state(self._encoder.status["state"], time.monotonic())
+    def poll(self, stalled_s: float = 0.0) -> Issue | None:
+        """Read the worker's state and return the current issue, if any. `stalled_s` is that of its queue."""
+        self._health.record_state(self._encoder.status["state"], self._now())
+        self._health.record_stall(stalled_s, self._now())
         return self._health.check()

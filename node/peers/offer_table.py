@@ -32,6 +32,8 @@ UPLOAD_SAMPLE_BYTES_MIN = 64 * 1024
 ROUND_DEFAULT_S = 1.0  # Assumed until some worker has timed the encoder.
 # One round of bulk images runs while the next waits. The others stay with their sender, where any worker can get them.
 BULK_ROUNDS_MAX = 2
+# An encoder has stalled once it has finished no image for this long, and for this multiple of its usual round.
+STALL_MIN_S, STALL_FACTOR = 10.0, 5.0
 
 
 class DelegationPolicy(StrEnum):
@@ -60,6 +62,16 @@ class Offer:
     bulk_wait_s: float = 0.0
     """How much longer than `wait_s` a bulk image waits."""
     accepts_bulk: bool = True
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the encoder has stopped returning results, in which case `round_s` is the time since its last."""
+        return (self.round_s or 0.0) > stall_limit_s(self.encode_s, self.lanes)
+
+
+def stall_limit_s(encode_s: float | None, lanes: int) -> float:
+    """Return how long an encoder that takes `encode_s` for a lone image may go without a result."""
+    return max(STALL_MIN_S, STALL_FACTOR * lanes * (encode_s or 0.0))
 
 
 # Stands for a peer that does not run the encoder or whose release does not support delegation.

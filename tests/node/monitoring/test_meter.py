@@ -98,9 +98,9 @@ def test_implausible_compute_time_is_ignored(text: object) -> None:
 async def test_inference_times_survive_a_restart_and_replace_a_corrupt_file(node: LocalNode, tmp_path: Path) -> None:
     (path := tmp_path / "times").write_bytes(b"\xc1")
     options = {"encoder": None, "secondary_encoders": (), "disk_error": None, "write_error": lambda: None}
-    monitor = Monitor(node.stats, node.store, time.monotonic, path=path, **options)
+    monitor = Monitor(node.stats, node.store, time.monotonic, stalled_s=lambda encoder: 0.0, path=path, **options)
     monitor.meter.times.record(MINE, 0, 0.25)
     await monitor.close()
-    restarted = Monitor(node.stats, node.store, time.monotonic, path=path, **options)
+    restarted = Monitor(node.stats, node.store, time.monotonic, stalled_s=lambda encoder: 0.0, path=path, **options)
     restarted.meter.on_hit(entry(1))
     assert restarted.report().saved_ms == 250
