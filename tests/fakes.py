@@ -147,7 +147,7 @@ class FakeTier:
 
     # The cloud tier's interface.
 
-    is_degraded = False
+    is_degraded = is_unresponsive = False
     miss_latency_s = 0.0
     link = SimpleNamespace(is_available=False)  # Disables background repair.
     is_backlog_held = False

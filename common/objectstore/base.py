@@ -45,10 +45,11 @@ class RequestRejected(ObjectStoreError):
 class AccessDenied(RequestRejected):
     """The credentials are valid but lack permission for the operation."""
 
-    def __init__(self, message: str, *, permission: str = "") -> None:
-        """Create the error. `permission` is the missing permission, if the provider reported it."""
+    def __init__(self, message: str, *, permission: str = "", has_own_reason: bool = False) -> None:
+        """`permission` is the missing permission, if the provider reported it. See `Diagnosis.has_own_reason`."""
         super().__init__(message)
         self.permission = permission
+        self.has_own_reason = has_own_reason
 
 
 class ObjectChanged(ObjectStoreError):

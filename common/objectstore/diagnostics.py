@@ -42,6 +42,8 @@ class Diagnosis:
     """The missing permission, if the provider reported it."""
     region: str = ""
     """The bucket's actual region, if the provider reported it."""
+    has_own_reason: bool = False
+    """Whether `message` quotes an unfamiliar error. Some stores report an exceeded quota with status 403."""
 
 
 # Error codes of S3, compatible stores and Google Cloud Storage, followed by those of Azure.
@@ -96,6 +98,7 @@ _NO_STORE = re.compile(r"Header missing from response|Got invalid \w+ response|h
 # The paths of each provider's instance metadata service, which is unreachable outside that cloud.
 _INSTANCE_METADATA = re.compile(r"latest/(?:api/token|meta-data)|computeMetadata/|metadata/identity/")
 _GOOGLE_ACCOUNT_TYPE = re.compile(r"unknown variant `(\w{1,60})`, expected .*`service_account`")
+_FILE_ERROR = re.compile(r"LocalFileSystem error: (.+): ([^:]+) \(os error \d+\)")
 _PROVIDER = re.compile(r"credential provider: (?:\w+: )?([^\n]+)")
 
 
@@ -110,6 +113,8 @@ def diagnose(text: str) -> Diagnosis:
         return Diagnosis(FailureKind.CREDENTIALS, unsupported)
     if (reason := _first_group(_PROVIDER, summary)) is not None:
         return Diagnosis(FailureKind.CREDENTIALS, _sanitize(f"no credentials: {reason}"))
+    if (file_error := _FILE_ERROR.search(summary)) is not None:  # The reason goes first, since a long path is cut off.
+        return Diagnosis(FailureKind.TRANSIENT, _sanitize(f"{file_error[2]}: {file_error[1]}"))
     code = "PermanentRedirect" if "redirect without LOCATION" in summary else _first_group(_CODE, summary)
     status = _first_group(_STATUS, summary)
     if code is None and status is None:
@@ -122,7 +127,7 @@ def diagnose(text: str) -> Diagnosis:
         code, (default_kind, _first_group(_MESSAGE, summary) or f"HTTP status {status}")
     )
     permission, region = _first_group(_PERMISSION, summary) or "", _first_group(_REGION, summary) or ""
-    return Diagnosis(kind, _sanitize(f"{code}: {explanation}"), permission, region)
+    return Diagnosis(kind, _sanitize(f"{code}: {explanation}"), permission, region, code not in _ERROR_CODES)
 
 
 def _describe_transport_error(summary: str, causes: str) -> str:

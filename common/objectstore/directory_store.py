@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
-from .base import AccessDenied, ListedObject, ObjectStoreError
+from .base import ListedObject, ObjectStoreError
 from .names import FEATURES, MARKER, MARKER_TEXT, PACKS
 from .obstore_adapter import open_local
 
@@ -154,14 +154,9 @@ class DirectoryStore:
         return size
 
     async def put(self, name: str, data: Buffer) -> None:
-        """Check that the volume is mounted and write an object. Raises `AccessDenied` if the directory is read-only."""
+        """Check that the volume is mounted and write an object."""
         await self._check_mounted()
-        try:
-            await (await self._get_backend()).put(name, data)
-        except ObjectStoreError as error:
-            if self._is_marked:
-                raise
-            raise AccessDenied(str(error)) from None
+        await (await self._get_backend()).put(name, data)
 
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects, then check that the volume is mounted."""

@@ -8,6 +8,7 @@
     removed/ENCODER/IMAGE       An empty tombstone that hides the entry in any pack.
     edgecache-cloud.txt         The marker. It distinguishes a directory from an empty mount point (directory_store.py)
                                 and is used to verify read permission on a bucket (permissions.py).
+    edgecache-probe.txt         Written and deleted to find out whether a store accepts uploads again.
 
 ENCODER and IMAGE are the digests of the encoder's identity and of the image, as 64 hexadecimal digits. Names can
 therefore be derived from a packed key, are never truncated and contain no user-supplied text.
@@ -29,6 +30,8 @@ edgecache keeps features of images here.
 Leave this file where it is: a node that has used this directory waits until it sees the file again, and takes the
 directory for one that is not mounted until then.
 """
+PROBE = "edgecache-probe.txt"
+PROBE_TEXT = b"edgecache has tested whether it can write here. This file may be deleted.\n"
 
 _HEX_DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 

@@ -143,6 +143,8 @@ class PermissionAwareStore:
 
     def _report_denial(self, operation: str, error: AccessDenied) -> AccessDenied:
         """Return an `AccessDenied` that names the missing permission, logging a warning once per operation."""
+        if error.has_own_reason and not error.permission:
+            return error
         permission = error.permission or self._permissions[operation]
         if operation not in self._warned_operations:
             self._warned_operations.add(operation)

@@ -8,15 +8,14 @@ from typing import Any
 from ...protocol.monitoring import Issue
 from .health import make_issue
 
+_ERROR_COUNTERS = {"reads": "read_error", "uploads": "upload_error", "deletes": "delete_error"}
+
 
 def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
-    """Return the issue that the cloud tier's `counters` show, if any. Refused uploads do not trip its breaker."""
-    if counters.get("degraded"):
-        remedy = "Check the uplink, the --cloud URL and its credentials. Queued uploads resume when the cloud recovers."
-        return make_issue("cloud", "The cloud is unavailable", counters.get("trouble") or "slow or unreachable", remedy)
-    if error := counters.get("upload_error"):
-        remedy = "Give this node's credentials write access to --cloud. Until then, features stay on the devices."
-        return make_issue("cloud", "The cloud refuses uploads", error, remedy)
+    """Return the issue that the cloud tier's `counters` show, if any."""
+    errors = {operation: counters[name] for operation, name in _ERROR_COUNTERS.items() if counters.get(name)}
+    if errors:
+        return _describe_failures(errors)
     if counters.get("uploads_held"):
         cause = f"{counters['uploads_waiting']} features wait for a member, through which they may have been deleted"
         remedy = "Start another member. If all are gone for good, forget each with: edgecache retire NAME"
@@ -26,3 +25,15 @@ def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
         remedy = "Use a faster uplink or a larger --disk. Until they are encoded again, other sites miss these images."
         return make_issue("cloud", "Uploads fell behind", cause, remedy)
     return None
+
+
+def _describe_failures(errors: Mapping[str, str]) -> Issue:
+    """Return an issue that names the failing operations, given the store's error for each."""
+    *others, last = errors
+    operations = f"{', '.join(others)} and {last}" if others else last
+    cause = "; ".join(dict.fromkeys(errors.values()))
+    if "reads" in errors:
+        remedy = "Check the uplink, the --cloud URL and its credentials. Queued uploads resume when the cloud recovers."
+        return make_issue("cloud", f"The cloud is unavailable for {operations}", cause, remedy)
+    remedy = f"Check that --cloud is reachable, has free space and lets this node write. The {operations} are waiting."
+    return make_issue("cloud", f"The cloud refuses {operations}", cause, remedy)

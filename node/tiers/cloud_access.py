@@ -66,7 +66,8 @@ class CloudAccess:
 
     @property
     def is_degraded(self) -> bool:
-        return self._tier is not None and self._tier.is_degraded
+        """Whether the cloud is not responding. One that only refuses changes still knows what it holds."""
+        return self._tier is not None and self._tier.is_unresponsive
 
     @property
     def queued_bytes(self) -> int:

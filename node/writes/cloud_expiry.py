@@ -12,6 +12,7 @@ import msgspec
 
 from ...common.files import SmallFileWriter, load_small_file
 from ...common.objectstore.base import AccessDenied
+from ..tiers.cloud.backend import DeleteRefused
 from ..tiers.cloud.expiry_sweep import ExpirySweep, SweepMark
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ SWEEPS_PER_AGE = 8
 SWEEP_S_MAX = 24 * 3600.0
 RETRY_S_MAX = 3600.0
 _FILE_BYTES_MAX = 16 * 1024
+_SWEEP_NAME = b"expiry"
 
 _log = logging.getLogger(__name__)
 
@@ -74,12 +76,14 @@ class CloudExpiry:
 
     def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Return the background jobs to run now. Call this every second."""
-        if not self._cloud.link.is_available:
+        if not self._cloud.read_link.is_available:
             return []
         now_s, last = self._retention.now(), self._last_sweep()
         jobs = [self._warn_of_library] if now_s >= self._check_library_at_s else []
         is_due = last is None or now_s - last.started_s >= self._every_s
-        if is_due and now_s >= self._retry_at_s and self._is_designated():
+        if not self._is_designated():  # A refused sweep is now another member's job.
+            self._cloud.record_sweep(_SWEEP_NAME, None)
+        elif is_due and now_s >= self._retry_at_s:
             jobs.append(self._sweep)
         return jobs
 
@@ -102,7 +106,12 @@ class CloudExpiry:
     async def _sweep_from(self, start: SweepMark) -> ExpirySweep:
         retention = self._retention
         sweep = ExpirySweep(start, retention.oldest_valid_s(), retention.now(), retention.is_expired)
-        deleted = await self._store.backend.expire(sweep)
+        try:
+            deleted = await self._store.backend.expire(sweep)
+        except DeleteRefused as refusal:
+            self._cloud.record_sweep(_SWEEP_NAME, refusal)
+            raise
+        self._cloud.record_sweep(_SWEEP_NAME, None)
         self._cloud.writer.removals += deleted
         return sweep
 

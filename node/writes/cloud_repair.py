@@ -7,7 +7,7 @@ as changes complete. It retries those that a restart, a full queue or a race bet
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,7 +18,7 @@ from ...protocol.links import is_label
 from ...protocol.payload import PAYLOAD_TAG_BYTES, STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
-from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_clear, is_encoder_wide
+from ..ordering.tombstone_names import clear_name, is_clear, is_encoder_wide
 from ..tiers.cloud.queue import CloudChange, WriteKind
 from .key_repair import NO_OBJECT, KeyStamps, Repair
 from .uploader import SYNC_VALID_S, fetch_current
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
+DEGRADED_WAIT_S = 1.0  # How long a pass waits for a batch of changes while the store refuses some.
+RESCAN_S = 0.001  # The pause after a pass, for each change that has to wait for the store. Scans cost CPU time.
 WAITING_CLEARS_MAX = 1024  # Further clears hold up the outbox while they wait.
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
 # A member that has missed a clear stops sending its backlog after `SYNC_VALID_S`. Its last uploads get 10 s to land.
@@ -75,6 +77,7 @@ class CloudRepair:
         self._retry_at = 0.0
         self._cursor = 0
         self._postponed = 0
+        self._awaits_recovery = False
         self._purge_at: dict[int, float] = {}  # By the stamp of a clear.
         self._together_s = 0.0  # A clock that stops while a member is unreachable.
         self._written: dict[bytes, _RecentChange] = {}  # By image, the oldest first.
@@ -92,6 +95,9 @@ class CloudRepair:
         if self._postponed and self._has_majority():
             self._postponed = 0
             self.resume()
+        if self._awaits_recovery and not self._cloud.is_degraded:
+            self._awaits_recovery = False
+            self.resume()
         if not len(self._order.outbox):
             self._order.confirm_uploads()
             self._purge_at.clear()
@@ -106,33 +112,60 @@ class CloudRepair:
 
     def _is_repair_due(self) -> bool:
         """Return whether the outbox has changes, the cloud is available and any retry pause has ended."""
-        return len(self._order.outbox) > 0 and self._cloud.link.is_available and self._now() >= self._retry_at
+        return len(self._order.outbox) > 0 and self._cloud.read_link.is_available and self._now() >= self._retry_at
 
     async def repair(self) -> None:
         """Retry the changes in the outbox that are not already queued, and pause if the store refuses any."""
         outbox, cloud = self._order.outbox.pending, self._cloud
         start, self._cursor = self._cursor, 0
         started_at = self._now()
+        waiting = 0
         for rows, resume_at in outbox.scan(cursor=start):
             refused = 0
             for at in range(0, len(rows), CONCURRENCY):
-                batch = {name: stamp for name, stamp, _ in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)}
-                denials = cloud.writer.denials + self._postponed
-                await asyncio.gather(*map(self._repair, batch))
-                while cloud.link.is_available and any(map(cloud.is_queued, batch)):  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
-                if not cloud.link.is_available:
+                candidates = rows[at : at + CONCURRENCY]
+                batch = {name: stamp for name, stamp, _ in candidates if not self._is_waiting(name)}
+                waiting += len(candidates) - len(batch)
+                is_accepted = await self._repair_batch(batch)
+                if not cloud.read_link.is_available:
                     return
-                if cloud.writer.denials + self._postponed > denials:
+                if not is_accepted:
                     refused += sum(outbox.get(name) == stamp for name, stamp in batch.items())
             if refused:
-                self._cursor, self._retry_at = resume_at, self._now() + min(refused * RETRY_S, RETRY_S_MAX)
-                for purge_at in self._purge_at.values():  # A clear that was only waiting must not miss its turn.
-                    if started_at < purge_at < self._retry_at:
-                        self._cursor, self._retry_at = 0, purge_at
+                self._pause(refused * RETRY_S, resume_at, started_at)
                 break
             await asyncio.sleep(0)
+        else:
+            if cloud.is_degraded:
+                self._pause(waiting * RESCAN_S, 0, started_at)
         self._order.confirm_uploads()
+
+    def _is_waiting(self, name: bytes) -> bool:
+        """Return whether a change is queued, or would be an upload while uploads fail."""
+        if self._cloud.is_queued(name):
+            return True
+        return self._cloud.upload_link.is_degraded and len(name) > DIGEST_BYTES and name in self._store
+
+    async def _repair_batch(self, names: Collection[bytes]) -> bool:
+        """Retry some changes and wait for them. Return False if repeating that at once would only waste requests."""
+        cloud = self._cloud
+        denials, dropped = cloud.writer.denials + self._postponed, cloud.dropped_changes
+        await asyncio.gather(*map(self._repair, names))
+        wait_until = self._now() + DEGRADED_WAIT_S
+        while any(map(cloud.is_queued, names)):
+            if cloud.is_degraded and self._now() >= wait_until:
+                break
+            await asyncio.sleep(0.02)
+        has_overflowed = cloud.is_degraded and cloud.dropped_changes > dropped
+        return not has_overflowed and cloud.writer.denials + self._postponed <= denials
+
+    def _pause(self, pause_s: float, cursor: int, started_at: float) -> None:
+        """Continue the pass that began at `started_at` from `cursor`, after `pause_s` or once the cloud recovers."""
+        self._cursor, self._retry_at = cursor, self._now() + min(pause_s, RETRY_S_MAX)
+        self._awaits_recovery = self._cloud.is_degraded
+        for purge_at in self._purge_at.values():  # A clear that was only waiting must not miss its turn.
+            if started_at < purge_at < self._retry_at:
+                self._cursor, self._retry_at = 0, purge_at
 
     async def drain(self, timeout_s: float) -> None:
         """Finish as much of the outbox as possible before a shutdown."""
@@ -149,21 +182,31 @@ class CloudRepair:
         with suppress(OSError):  # The change stays in the outbox.
             if name.startswith(_ALL_IMAGES):
                 self._cloud.remove_encoder(name[DIGEST_BYTES:])
-            elif is_encoder_wide(name) and not await self._may_purge(stamp):
-                return
-            elif is_clear(name):
-                for encoder in await self._encoders():
-                    if clear_name(encoder.name) == name:
-                        await self._cloud.purge(encoder.digest, lambda entry_version: entry_version.stamp < stamp)
-                self._order.outbox.remove(name, stamp)
-            elif name.startswith(EVERY_IMAGE):
-                if not self._order.clears.is_part_of_clear(name, stamp):
-                    await self._cloud.purge(name[DIGEST_BYTES:], lambda entry_version: entry_version.stamp < stamp)
-                self._order.outbox.remove(name, stamp)
+            elif is_encoder_wide(name):
+                await self._repair_clear(name, stamp)
             elif len(name) == DIGEST_BYTES:
                 await self._cloud.remove_and_wait([name], 0.0, stamp)
             else:
                 await self._repair_key(name, stamp)
+
+    async def _repair_clear(self, name: bytes, stamp: int) -> None:
+        """Delete the objects that the clear `name` covers and that are older than `stamp`."""
+        if not await self._may_purge(stamp):
+            return
+        try:
+            for encoder in await self._find_cleared(name, stamp):
+                await self._cloud.purge(encoder, lambda entry_version: entry_version.stamp < stamp)
+        except OSError as error:
+            self._cloud.record_sweep(name, error)
+        else:
+            self._cloud.record_sweep(name, None)
+            self._order.outbox.remove(name, stamp)
+
+    async def _find_cleared(self, name: bytes, stamp: int) -> list[bytes]:
+        """Return the digests of the encoders to purge for the clear `name`."""
+        if not is_clear(name):
+            return [] if self._order.clears.is_part_of_clear(name, stamp) else [name[DIGEST_BYTES:]]
+        return [encoder.digest for encoder in await self._encoders() if clear_name(encoder.name) == name]
 
     async def _may_purge(self, stamp: int) -> bool:
         """Return whether every member has stopped uploading what the clear with `stamp` covers.

@@ -82,9 +82,10 @@ class Uploader:
 
     async def drain(self) -> None:
         """Give a healthy cloud a few seconds to take the waiting fills before a shutdown."""
+        cloud = self._cloud
         with suppress(TimeoutError):
             async with aio.timeout(CLOSE_TIMEOUT_S):
-                while len(self._backlog) and not (self._cloud.is_degraded or self._cloud.is_backlog_held):  # noqa: ASYNC110
+                while len(self._backlog) and not (cloud.upload_link.is_degraded or cloud.is_backlog_held):  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
 
     async def close(self) -> None:
@@ -102,7 +103,7 @@ class Uploader:
             if not len(self._backlog):
                 await cloud.wait_for_fill()
                 continue
-            may_upload = cloud.link.is_available and (number == 0 or not cloud.link.is_reading)
+            may_upload = cloud.upload_link.is_available and (number == 0 or not cloud.read_link.is_reading)
             fill = await self._take() if may_upload else None
             if fill is None:
                 with suppress(TimeoutError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 
 from ...common.objectstore.base import AccessDenied, Buffer, ListedObject, ObjectStoreError, ObjectStream
@@ -21,6 +22,8 @@ class Bucket:
         self.is_down = False
         self.denies_deletes = False
         self.is_full = False
+        self.requests: Counter[str] = Counter()
+        """The number of requests by kind. A HEAD counts as a GET, whose price it shares."""
         self.rng = random.Random(f"{seed}:bucket")
 
 
@@ -34,7 +37,7 @@ class BucketClient:
     async def open(
         self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
     ) -> ObjectStream | None:
-        await self._transmit()
+        await self._send("GET")
         data = self._bucket.objects.get(name)
         await self._transmit()
         return None if data is None else ObjectStream(None, len(data), _chunks(data[start:end]))
@@ -44,7 +47,7 @@ class BucketClient:
         return None if part is None else part.size
 
     async def put(self, name: str, data: Buffer) -> None:
-        await self._transmit()
+        await self._send("PUT")
         if self._bucket.is_full:
             raise ObjectStoreError("the bucket is full")
         self._bucket.objects[name] = bytes(data)
@@ -52,7 +55,7 @@ class BucketClient:
         await self._transmit()
 
     async def delete(self, names: Sequence[str]) -> None:
-        await self._transmit()
+        await self._send("DELETE")
         if self._bucket.denies_deletes:
             raise AccessDenied("these credentials may not delete")
         for name in names:
@@ -60,10 +63,14 @@ class BucketClient:
         await self._transmit()
 
     async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
-        await self._transmit()
+        await self._send("LIST")
         for name, data in sorted(self._bucket.objects.items()):
             if name.startswith(prefix):
                 yield ListedObject(name, len(data), self._bucket.modified_s.get(name, 0.0))
+
+    async def _send(self, kind: str) -> None:
+        self._bucket.requests[kind] += 1
+        await self._transmit()
 
     async def _transmit(self) -> None:
         """Carry a request or a response. Either can fail, so a failed call may still have taken effect."""

@@ -16,6 +16,7 @@ from .links import PACKET_BYTES, AccessLink, Link, NetworkPath
 from .modeled import BodyPool
 
 if TYPE_CHECKING:
+    from ...node.tiers.cloud.backend import Operation
     from ...protocol.keys import EncoderIdentity
 
 # TCP slow start: an idle connection restarts with ten packets and doubles them each round trip (RFC 6928, RFC 9293).
@@ -221,6 +222,10 @@ class SiteRemote:
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete all objects of a cleared encoder and return the count. Expiry is not modeled."""
         return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
+
+    async def probe(self, operation: Operation) -> None:
+        """Send one small request. A site's store fails only as a whole."""
+        await self._site.has(b"")
 
     async def close(self) -> None:
         """Cancel the listing of packs. Callers wait for all other requests."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Protocol
+
+from ....common.objectstore.base import ObjectStoreError
+from ....compat import StrEnum
 
 if TYPE_CHECKING:
     from ....common.objectstore.base import Buffer
@@ -14,6 +17,24 @@ READ_TIMEOUT_S = 30.0
 WRITE_TIMEOUT_S = 30.0  # The transfer time on a slow uplink is added to this.
 BULK_DELETE_TIMEOUT_S = 600.0  # An encoder may have millions of entries. A retry continues with those that remain.
 UPLINK_BYTES_PER_S = 50_000
+
+
+class Operation(StrEnum):
+    """The kinds of request that can fail independently. A full store, for example, refuses only uploads."""
+
+    READS = "reads"
+    UPLOADS = "uploads"
+    DELETES = "deletes"
+
+
+class DeleteRefused(ObjectStoreError):
+    """The store responds, but has kept some of the entries that it was asked to delete."""
+
+    def __init__(self, message: str, found: Collection[bytes] = (), remaining: Collection[bytes] = ()) -> None:
+        """`found` has the keys that existed, and `remaining` those whose delete must be repeated."""
+        super().__init__(message)
+        self.found = found
+        self.remaining = remaining
 
 
 class CloudBackend(Protocol):
@@ -55,6 +76,9 @@ class CloudBackend(Protocol):
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete an encoder digest's features whose versions satisfy `is_obsolete`, and return their number."""
+
+    async def probe(self, operation: Operation) -> None:
+        """Send a request that shows whether `operation` works, without changing any entry."""
 
     async def close(self) -> None:
         """Cancel in-flight operations and close the backend."""

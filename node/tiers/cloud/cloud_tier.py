@@ -2,11 +2,12 @@
 
     get        Checks pending writes and a negative cache before sending a request.
     put        Adds the upload of a client's put to a bounded queue (`queue.py`), which `writer.py` drains.
-    remove     Adds a delete to the same queue, ahead of all uploads.
+    remove     Adds a delete to the same queue.
     add_fill   Adds a key to the backlog (`backlog.py`). The node's `Uploader` passes its payload to `upload_fill`.
 
-The cloud is slow and sometimes unavailable. A circuit breaker (`link.py`) stops requests during an outage, and writes
-stay queued without blocking local operations. `should_query` estimates whether a lookup is worthwhile.
+The cloud is slow, and may be unavailable, full or read-only. Reads, uploads and deletes therefore have separate circuit
+breakers (`link.py`), and writes stay queued without blocking local operations. `should_query` estimates whether a
+lookup is worthwhile.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from typing import TYPE_CHECKING, Any
 from ....protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ....protocol.links import is_pseudo_encoder
 from ....protocol.payload import EntryVersion, read_entry_version
+from .backend import Operation
 from .backlog import UploadBacklog, WaitingFill
 from .cost_model import CloudCostModel
 from .link import CloudLink
-from .queue import WriteKind, WriteQueue
+from .queue import Lane, WriteKind, WriteQueue
 from .writer import CloudWriter
 
 if TYPE_CHECKING:
@@ -59,10 +61,14 @@ class CloudTier:
         self.backlog = UploadBacklog() if backlog is None else backlog
         self.is_backlog_held = False
         """Whether the backlog is waiting for this node to catch up with a member."""
-        self.link = CloudLink(now, rng)
-        self.writer = CloudWriter(backend, queue, self.link, now, rng)
+        self.writer = CloudWriter(backend, queue, now, rng)
+        self.read_link = CloudLink(Operation.READS, now, rng)
+        self.upload_link = self.writer.links[Lane.UPLOADS]
         self.cancellation_listeners: list[Callable[[bytes], None]] = []
         """Called with the name passed to `cancel_uploads`."""
+        self._links = [self.read_link, *self.writer.links.values()]
+        self._watchers = [asyncio.ensure_future(link.watch(backend.probe)) for link in self._links]
+        self._sweep_errors: dict[bytes, str] = {}  # At most one for expiry, and one for each clear in the outbox.
         self._backend = backend
         self._now = now
         self._queue = queue
@@ -98,8 +104,18 @@ class CloudTier:
 
     @property
     def is_degraded(self) -> bool:
-        """Whether recent failures have tripped the circuit breaker."""
-        return self.link.is_degraded
+        """Whether recent failures have tripped any circuit breaker."""
+        return any(link.is_degraded for link in self._links)
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether a delete is unlikely to find out in time what the cloud holds."""
+        return self.read_link.is_degraded or self.writer.links[Lane.DELETES].is_degraded
+
+    @property
+    def dropped_changes(self) -> int:
+        """The number of puts and deletes that have left the queue unfinished."""
+        return self._queue.dropped_puts + self._queue.dropped_removals
 
     def is_queued(self, name: bytes) -> bool:
         """Return whether a change to a key or an image is waiting or in flight."""
@@ -107,12 +123,17 @@ class CloudTier:
 
     def counters(self) -> dict[str, Any]:
         """Return the counters reported by GET /v1/stats."""
+        worst = max(self._links, key=lambda link: (link.is_degraded, bool(link.last_error)))
+        delete_errors = [link.trouble for link in self._links if link.operation is Operation.DELETES]
+        delete_errors += self._sweep_errors.values()
         return {
-            "state": str(self.link.breaker.state),
+            "state": str(worst.breaker.state),
             "degraded": int(self.is_degraded),
-            "trouble": self.link.last_error,
-            "upload_error": self.writer.upload_error,
-            "breaker_opened": self.link.breaker.times_opened,
+            "trouble": worst.last_error,
+            "read_error": self.read_link.trouble,
+            "upload_error": self.upload_link.trouble or self.writer.upload_fault,
+            "delete_error": next(filter(None, delete_errors), ""),
+            "breaker_opened": sum(link.breaker.times_opened for link in self._links),
             "queued": len(self._queue) + len(self.backlog),
             "uploads_waiting": self.backlog.images,
             "uploads_held": int(self.is_backlog_held and self.backlog.has_backlog),
@@ -120,7 +141,7 @@ class CloudTier:
             "is_missing_uploads": int(self._now() - self._missed_at < MISSED_UPLOAD_S),
             "uploads": self.writer.uploads,
             "uploads_skipped": self.writer.uploads_skipped,
-            "uploads_dropped": self._queue.dropped_puts + self.writer.refused_fills,
+            "uploads_dropped": self._queue.dropped_puts + self.writer.abandoned_fills,
             "removals": self.writer.removals,
             "removals_dropped": self._queue.dropped_removals,
             "write_failures": self.writer.write_failures,
@@ -136,7 +157,7 @@ class CloudTier:
         if (write := self._queue.pending(key)) is not None:
             return write.kind is WriteKind.PUT
         now = self._now()
-        if self._check_negative_cache(key, now) or not self.link.is_available:
+        if self._check_negative_cache(key, now) or not self.read_link.is_available:
             return False
         return encode_s is None or self._cost_model.should_query(
             now, encode_s, is_known=self._backend.is_known_present(key)
@@ -164,7 +185,7 @@ class CloudTier:
         if not is_fresh and self._check_negative_cache(key, self._now()):
             return None
         started = self._now()
-        data = await self.link.read(self._backend.get(key))
+        data = await self.read_link.read(self._backend.get(key))
         self._cost_model.record_response(self._now(), self._now() - started, is_hit=data is not None)
         if data is None and self._queue.pending(key) is None:
             self.mark_missing(key)
@@ -185,19 +206,19 @@ class CloudTier:
         """Return whether `key` exists. Raises `OSError` if the cloud is unavailable."""
         if (write := self._queue.pending(key)) is not None:
             return write.kind is WriteKind.PUT
-        return not self._check_negative_cache(key, self._now()) and await self.link.read(self._backend.has(key))
+        return not self._check_negative_cache(key, self._now()) and await self.read_link.read(self._backend.has(key))
 
     async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
         """Return the encoders listed in the cloud, cached unless `is_fresh`. Raises `OSError` on failure."""
         async with self._listing_lock:  # Concurrent callers share one listing.
             if is_fresh or self._now() - self._encoders_at >= NEGATIVE_TTL_S:
-                self._encoders = await self.link.read(self._backend.encoders())
+                self._encoders = await self.read_link.read(self._backend.encoders())
                 self._encoders_at = self._now()
             return self._encoders
 
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
-        return await self.link.read(self._backend.has_encoder(encoder))
+        return await self.read_link.read(self._backend.has_encoder(encoder))
 
     def _check_negative_cache(self, key: bytes, now: float) -> bool:
         """Return whether a recent miss is cached for `key`, discarding the record if it has expired."""
@@ -271,6 +292,13 @@ class CloudTier:
             removed = await self._backend.purge(encoder, is_obsolete)
         self.writer.removals += removed
 
+    def record_sweep(self, name: bytes, error: OSError | None) -> None:
+        """Record how a clear or an expiry sweep ended. `status` shows an error until the sweep `name` succeeds."""
+        if error is None:
+            self._sweep_errors.pop(name, None)
+        else:
+            self._sweep_errors[name] = str(error) or "no response"
+
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Delete the object that holds `key` in a different payload format from `current`, the payload to keep.
 
@@ -307,9 +335,12 @@ class CloudTier:
         self.writer.notify()
 
     async def flush(self) -> bool:
-        """Wait for all pending writes. Returns False if the circuit breaker trips first."""
+        """Wait for all pending writes. Returns False once only those behind a tripped circuit breaker are left."""
         return await self.writer.flush()
 
     async def close(self) -> None:
         """Give pending writes a few seconds, then close the backend."""
+        for watcher in self._watchers:
+            watcher.cancel()
+        await asyncio.gather(*self._watchers, return_exceptions=True)
         await self.writer.close()

@@ -1,22 +1,24 @@
-"""Tracks whether the cloud is responding. A circuit breaker stops requests during an outage."""
+"""Tracks whether one kind of cloud request works. A circuit breaker pauses those requests while they fail."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import ObjectStoreError, RequestRejected
 from ....compat import aio
-from .backend import READ_TIMEOUT_S
+from .backend import READ_TIMEOUT_S, Operation
 
 # A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
 SLOW_READ_S = 5.0
 # The minimum interval between warnings about a flapping cloud.
 LOG_INTERVAL_S = 60.0
+# Waiting work has this long to claim a trial. It is the better test, since a nearly full store may accept a probe.
+PROBE_DELAY_S = 3.0
 
 _T = TypeVar("_T")
 
@@ -24,9 +26,10 @@ _log = logging.getLogger(__name__)
 
 
 class CloudLink:
-    """The circuit breaker that reads and writes share, and the error that `status` reports."""
+    """The circuit breaker of one kind of request, and the error that `status` reports for it."""
 
-    def __init__(self, now: Callable[[], float], rng: random.Random) -> None:
+    def __init__(self, operation: Operation, now: Callable[[], float], rng: random.Random) -> None:
+        self.operation = operation
         self.breaker = CircuitBreaker(rng)
         self.last_error = ""
         """The error from the last request, or an empty string if it succeeded."""
@@ -34,11 +37,18 @@ class CloudLink:
         self._logged_error = ""
         self._next_log_at = 0.0
         self._reads = 0
+        self._probe_at = 0.0
+        self._has_failed = asyncio.Event()
 
     @property
     def is_degraded(self) -> bool:
         """Whether recent failures have tripped the circuit breaker."""
         return self.breaker.state is not BreakerState.CLOSED
+
+    @property
+    def trouble(self) -> str:
+        """Why the circuit breaker has tripped, or an empty string if it is closed."""
+        return self.last_error if self.is_degraded else ""
 
     @property
     def is_available(self) -> bool:
@@ -81,13 +91,32 @@ class CloudLink:
             self.record_success()
         return response
 
-    def record_failure(self, error: OSError) -> None:
+    async def watch(self, probe: Callable[[Operation], Awaitable[None]]) -> None:
+        """Use each trial that no request claims for a `probe`, so that an idle node recovers. Runs until canceled."""
+        while True:
+            if not self.is_degraded:
+                self._has_failed.clear()
+                await self._has_failed.wait()
+            elif self._now() >= self._probe_at and self.breaker.try_acquire(self._now()):
+                try:
+                    async with aio.timeout(SLOW_READ_S):
+                        await probe(self.operation)
+                except Exception as error:
+                    self.record_failure(error)
+                else:
+                    self.record_success()
+            else:
+                await asyncio.sleep(PROBE_DELAY_S / 3)
+
+    def record_failure(self, error: Exception) -> None:
         """Report a failure to the circuit breaker.
 
         Rejections persist, so they are logged immediately. Other errors are logged once the breaker opens.
         """
         now = self._now()
         self.breaker.record_failure(now)
+        self._probe_at = self.breaker.deadline() + PROBE_DELAY_S
+        self._has_failed.set()
         self.last_error = str(error) or "no response"
         is_refusal = isinstance(error, RequestRejected)
         should_log = (
@@ -95,8 +124,7 @@ class CloudLink:
         )
         if should_log and now >= self._next_log_at:
             self._logged_error, self._next_log_at = self.last_error, now + LOG_INTERVAL_S
-            problem = "rejects requests" if is_refusal else "is not responding"
-            _log.warning("degraded: the cloud %s (%s). Writes stay queued.", problem, self.last_error)
+            _log.warning("degraded: cloud %s are failing (%s). The node keeps trying.", self.operation, self.last_error)
 
     def record_success(self) -> None:
         """Report a success to the circuit breaker, and log the recovery if a failure was logged."""
@@ -104,4 +132,4 @@ class CloudLink:
         self.breaker.record_success()
         if self._logged_error:
             self._logged_error = ""
-            _log.info("The cloud has recovered.")
+            _log.info("The cloud has recovered: %s work again.", self.operation)

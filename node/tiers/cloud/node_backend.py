@@ -16,9 +16,9 @@ from ....common.objectstore.base import ObjectStoreError
 from ....compat import aio
 from ....protocol import messages
 from ....protocol.errors import CorruptPayload, InvalidValue
-from ....protocol.keys import EncoderIdentity
+from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
 from ....protocol.payload import EntryVersion, parse
-from .backend import BULK_DELETE_TIMEOUT_S, READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
+from .backend import BULK_DELETE_TIMEOUT_S, READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S, Operation
 
 if TYPE_CHECKING:
     from ....common.network.base import Address, Network
@@ -137,6 +137,10 @@ class NodeBackend:
     async def purge(self, encoder: bytes, is_obsolete: Callable[[EntryVersion], bool]) -> int:
         """Delete all of an encoder's features if `is_obsolete` matches a fill, and return their number."""
         return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
+
+    async def probe(self, operation: Operation) -> None:
+        """Look up a key. A cloud node that responds accepts every operation, since it evicts when it is full."""
+        await self.has(bytes(PACKED_KEY_BYTES))
 
     async def close(self) -> None:
         """Close the connection."""

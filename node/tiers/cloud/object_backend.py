@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from ....common.objectstore import names
@@ -20,6 +21,7 @@ from ....protocol.payload import (
     parse,
     read_entry_version,
 )
+from .backend import DeleteRefused, Operation
 from .packs import PackCatalog
 
 if TYPE_CHECKING:
@@ -127,13 +129,17 @@ class ObjectBackend:
             await self._erase([name])
 
     async def _erase(self, objects: Sequence[str]) -> None:
-        """Delete the named objects, or overwrite them with `ERASED` if the store fails or refuses to delete."""
+        """Delete the named objects, or else overwrite them with `ERASED`. Raises `DeleteRefused` if neither works."""
         try:
             await self._objects.delete(objects)
-        except ObjectStoreError:
+        except ObjectStoreError as refusal:
             for name in objects:
-                if await self._objects.size(name) not in (None, len(ERASED)):
+                if await self._objects.size(name) in (None, len(ERASED)):
+                    continue
+                try:
                     await self._objects.put(name, ERASED)
+                except ObjectStoreError:
+                    raise DeleteRefused(str(refusal)) from None
 
     async def _hide_in_packs(self, keys: Sequence[bytes]) -> None:
         """Write a tombstone object for each key that may be in a pack."""
@@ -179,11 +185,22 @@ class ObjectBackend:
         for encoder in dict.fromkeys(key[DIGEST_BYTES:] for key in keys):
             await self.packs.refresh(encoder)
         packed = [key for key in keys if self.packs.find(key) is not None]
-        await self._hide_in_packs(keys)
-        standalone = dict(zip(keys, await asyncio.gather(*map(self._find_objects_throttled, keys)), strict=True))
-        if objects := [name for object_names in standalone.values() for name in object_names]:
-            await self._erase(objects)
-        return len({*packed, *(key for key, object_names in standalone.items() if object_names)})
+        objects = await asyncio.gather(*map(self._find_objects_throttled, keys))
+        standalone = [key for key, object_names in zip(keys, objects, strict=True) if object_names]
+        found = {*packed, *standalone}
+        refused: dict[bytes, ObjectStoreError] = {}
+        try:
+            if standalone:  # This comes first, because it may free the space that a tombstone needs.
+                await self._erase(list(chain.from_iterable(objects)))
+        except DeleteRefused as error:
+            refused |= dict.fromkeys(standalone, error)
+        try:
+            await self._hide_in_packs(keys)
+        except ObjectStoreError as error:
+            refused |= dict.fromkeys(filter(self.packs.may_have, keys), error)
+        if refused:
+            raise DeleteRefused(str(next(iter(refused.values()))), found, refused)
+        return len(found)
 
     async def _find_objects_throttled(self, key: bytes) -> list[str]:
         """Return the names of the standalone objects for `key`, subject to the concurrency limit."""
@@ -274,6 +291,18 @@ class ObjectBackend:
     async def has_library(self) -> bool:
         """Return whether any encoder has a pack."""
         return await anext(self._objects.list(names.PACKS), None) is not None
+
+    async def probe(self, operation: Operation) -> None:
+        """Read, write or delete an object that holds no entry."""
+        match operation:
+            case Operation.READS:
+                await self._read_header(names.PROBE)
+            case Operation.UPLOADS:
+                await self._objects.put(names.PROBE, names.PROBE_TEXT)
+                with suppress(ObjectStoreError):
+                    await self._objects.delete([names.PROBE])
+            case Operation.DELETES:
+                await self._erase([names.PROBE])
 
     async def close(self) -> None:
         """Cancel any pack index refreshes in flight."""

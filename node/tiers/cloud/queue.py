@@ -1,8 +1,8 @@
 """The queue of pending cloud writes, without any I/O.
 
-A later write to a key replaces an earlier one. Writers call `take`, which prioritizes deletes and never lets two writes
-to one key run concurrently, and then report the outcome. Failed writes are retried, although a put that fails while
-others succeed gets only a few attempts. Denied writes are dropped.
+A later write to a key replaces an earlier one. The writers of each `Lane` call `take`, which never lets two writes to
+one key run concurrently, and then report the outcome. Failed writes are retried, although a put that fails while others
+succeed gets only a few attempts.
 
 Puts are bounded by total size and deletes by count. If a slow uplink or an outage fills the queue, the oldest write is
 dropped, and later retried from the node's outbox. Fills wait elsewhere (`backlog.py`), and appear here only while they
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, filterfalse, islice
 
 from ....compat import StrEnum
 from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
@@ -35,6 +35,15 @@ class WriteKind(StrEnum):
     REMOVE = "remove"
     REMOVE_IMAGE = "remove image"
     REMOVE_ENCODER = "remove encoder"
+
+
+class Lane(StrEnum):
+    """A group of writes with its own writers and circuit breaker, so that its failures delay no other group."""
+
+    DELETES = "deletes"
+    RETRIED_DELETES = "retried deletes"
+    """A store may refuse only some deletes. A full one refuses those that need a tombstone."""
+    UPLOADS = "uploads"
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +69,12 @@ class CloudChange:
         """The size of the payload, or 0 for a delete."""
         return len(self.data) if self.data is not None else 0
 
+    @property
+    def lane(self) -> Lane:
+        if self.kind is WriteKind.PUT:
+            return Lane.UPLOADS
+        return Lane.RETRIED_DELETES if self.attempts else Lane.DELETES
+
     def conflicts_with(self, other: CloudChange) -> bool:
         """Return whether this write and `other` affect the same entry and must run in order."""
         return _covers(self, other) or _covers(other, self)
@@ -83,7 +98,8 @@ class WriteQueue:
         self._removals: OrderedDict[tuple[WriteKind, bytes], CloudChange] = OrderedDict()
         self._in_flight: list[CloudChange] = []
         self._fills: dict[bytes, CloudChange] = {}
-        self._delete_batch_size = DELETE_BATCH_MAX
+        self._stale: dict[bytes, None] = {}  # The keys of waiting puts whose old values may still be in the cloud.
+        self._batch_sizes = dict.fromkeys(Lane, DELETE_BATCH_MAX)
 
     def __len__(self) -> int:
         return len(self._puts) + len(self._removals) + len(self._in_flight)
@@ -102,7 +118,7 @@ class WriteQueue:
         if write.nbytes > self._puts_bytes_max:
             self._drop(write)
             return False
-        self._puts[key] = write
+        self._add_put(write)
         self.queued_bytes += write.nbytes
         while self.queued_bytes > self._puts_bytes_max and self._puts:
             self._drop(self._pop_put(next(iter(self._puts))))
@@ -162,63 +178,64 @@ class WriteQueue:
 
     # Writer interface
 
-    def take(self) -> list[CloudChange]:
-        """Return the next batch and mark it as in flight.
+    def busy_lanes(self) -> set[Lane]:
+        """Return the lanes that have a write waiting or in flight."""
+        return {write.lane for write in chain(self._removals.values(), self._puts.values(), self._in_flight)}
+
+    def take(self, lane: Lane) -> list[CloudChange]:
+        """Return the next batch of `lane` and mark it as in flight.
 
         A batch holds several key deletes or one other write, and is empty if nothing is ready.
         """
-        batch: list[CloudChange] = []
-        for write in self._removals.values():
-            if self._is_blocked(write):
-                continue
-            if write.kind is WriteKind.REMOVE:
-                batch.append(write)
-            elif not batch:
-                batch = [write]
-                break
-            if len(batch) >= self._delete_batch_size:
-                break
+        if lane is Lane.UPLOADS:
+            batch = list(islice(self._ready_puts(), 1))
+            for put in batch:
+                del self._puts[put.name]
+                self._stale.pop(put.name, None)
+        else:
+            batch = self._select_deletes(lane)
+            for write in batch:
+                del self._removals[write.kind, write.name]
+        self._in_flight += batch
+        return batch
+
+    def take_stale(self) -> list[CloudChange]:
+        """Return deletes for the values that waiting puts will replace, and mark them as in flight. The puts stay.
+
+        Call this while uploads fail, or other sites would read the replaced values for as long as that lasts.
+        """
+        deletes = (CloudChange(WriteKind.REMOVE, key) for key in self._stale)
+        batch = list(islice(filterfalse(self._is_blocked, deletes), self._batch_sizes[Lane.DELETES]))
         for write in batch:
-            del self._removals[write.kind, write.name]
-        if not batch and (put := next(self._ready_puts(), None)) is not None:
-            del self._puts[put.name]
-            batch = [put]
+            del self._stale[write.name]
         self._in_flight += batch
         return batch
 
     def mark_done(self, writes: list[CloudChange]) -> None:
         """Remove in-flight writes that have completed or are no longer needed."""
-        self._delete_batch_size = min(2 * self._delete_batch_size, DELETE_BATCH_MAX)
+        for lane in {write.lane for write in writes}:
+            self._batch_sizes[lane] = min(2 * self._batch_sizes[lane], DELETE_BATCH_MAX)
         for write in writes:
             self._in_flight.remove(write)
             self.queued_bytes -= write.nbytes
 
-    def mark_denied(self, writes: list[CloudChange]) -> None:
-        """Drop in-flight writes for which the cloud denied permission."""
+    def mark_failed(self, writes: list[CloudChange], *, is_outage: bool = False) -> None:
+        """Requeue failed writes, except for those that are superseded and for puts that are out of attempts.
+
+        A delete moves to the back, in case the cloud is rejecting only that one. So does a put if `is_outage` is set,
+        and its attempt is then not counted. Batches shrink, because a large one can time out on a slow uplink.
+        """
+        for lane in {write.lane for write in writes}:
+            self._batch_sizes[lane] = max(1, len(writes) // 4)
         for write in writes:
             self._in_flight.remove(write)
-            if write.kind is WriteKind.PUT:
-                self.queued_bytes -= write.nbytes
-                self._drop(write, is_final=True)
-            else:
-                self.dropped_removals += 1
-
-    def mark_failed(self, writes: list[CloudChange], *, is_outage: bool = False) -> None:
-        """Requeue failed writes at the front, except for puts that are superseded or out of attempts.
-
-        If `is_outage` is set, the attempt is not counted and a put moves to the back, in case the cloud is rejecting
-        only that put. Deletes are retried in smaller batches, because a large batch can time out on a slow uplink.
-        """
-        self._delete_batch_size = max(1, len(writes) // 4)
-        for write in reversed(writes):
-            self._in_flight.remove(write)
-            write.attempts += not is_outage
             if write.kind is not WriteKind.PUT:
+                write.attempts += 1
                 if not (write.kind is WriteKind.REMOVE and write.name in self._puts):
                     self._removals.setdefault((write.kind, write.name), write)
-                    self._removals.move_to_end((write.kind, write.name), last=False)
                     self._trim_removals()
                 continue
+            write.attempts += not is_outage
             is_superseded = write.name in self._puts or any(
                 slot in self._removals for slot in _covering_deletes(write.name)
             )
@@ -227,18 +244,30 @@ class WriteQueue:
                 if not is_superseded:
                     self._drop(write)
             else:
-                self._puts[write.name] = write
+                self._add_put(write)
                 self._puts.move_to_end(write.name, last=is_outage)
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""
         writes = [*self._puts.values(), *self._in_flight]
         assert self.queued_bytes == sum(write.nbytes for write in writes), (self.queued_bytes, writes)
+        assert self._stale.keys() <= self._puts.keys()
         assert len(self._removals) <= self._removals_max
         for index, write in enumerate(self._in_flight):
             assert not any(write.conflicts_with(other) for other in self._in_flight[index + 1 :])
 
     # Internals
+
+    def _select_deletes(self, lane: Lane) -> list[CloudChange]:
+        """Return the oldest delete of `lane` that is ready, and others of its kind that can share its requests."""
+        batch: list[CloudChange] = []
+        for write in self._removals.values():
+            if write.lane is not lane or (batch and write.kind is not batch[0].kind) or self._is_blocked(write):
+                continue
+            batch.append(write)
+            if write.kind is not WriteKind.REMOVE or len(batch) >= self._batch_sizes[lane]:
+                break
+        return batch
 
     def _ready_puts(self) -> Iterator[CloudChange]:
         """Yield the queued puts that no other write blocks."""
@@ -249,9 +278,15 @@ class WriteQueue:
     def _is_blocked(self, write: CloudChange) -> bool:
         return any(map(write.conflicts_with, chain(self._in_flight, self._fills.values())))
 
+    def _add_put(self, write: CloudChange) -> None:
+        self._puts[write.name] = write
+        if write.must_replace:
+            self._stale[write.name] = None
+
     def _pop_put(self, key: bytes) -> CloudChange | None:
         """Remove and return the queued put for `key`, if there is one."""
         write = self._puts.pop(key, None)
+        self._stale.pop(key, None)
         if write is not None:
             self.queued_bytes -= write.nbytes
         return write
@@ -269,15 +304,15 @@ class WriteQueue:
             self._removals.popitem(last=False)
             self.dropped_removals += 1
 
-    def _drop(self, write: CloudChange | None, *, is_final: bool = False) -> None:
+    def _drop(self, write: CloudChange | None) -> None:
         """Abandon a put and queue a delete if it would leave a stale value behind.
 
-        Unless `is_final` is set, the put stays in the node's outbox and is retried from there.
+        The put stays in the node's outbox and is retried from there.
         """
         assert write is not None
         self.dropped_puts += 1
         if write.must_replace:  # A miss is better than a stale payload.
-            self.remove(WriteKind.REMOVE, write.name, write.stamp if is_final else 0)
+            self.remove(WriteKind.REMOVE, write.name)
 
 
 def _covers(removal: CloudChange, write: CloudChange) -> bool:

@@ -5,26 +5,26 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from ....common.objectstore.base import AccessDenied, RequestRejected
+from ....common.objectstore.base import AccessDenied
 from ....compat import aio
 from ....protocol.keys import PACKED_KEY_BYTES
 from ....protocol.links import is_pseudo_encoder
 from ....protocol.payload import parse
-from .backend import BULK_DELETE_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
-from .queue import CloudChange, WriteKind
+from .backend import BULK_DELETE_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S, DeleteRefused, Operation
+from .link import CloudLink
+from .queue import CloudChange, Lane, WriteKind
 
 if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
     from ....protocol.payload import Payload
     from .backend import CloudBackend
-    from .link import CloudLink
     from .queue import WriteQueue
 
-WRITERS = 4
+WRITERS = 4  # For each lane.
 # The delay between a writer's attempts while the circuit breaker is closed.
 RETRY_S = 0.5
 # The time allowed for pending writes at shutdown if the cloud is healthy.
@@ -37,20 +37,23 @@ _log = logging.getLogger(__name__)
 class CloudWriter:
     """Drains a `WriteQueue` into a backend. Call `notify` after adding to the queue."""
 
-    def __init__(
-        self, backend: CloudBackend, queue: WriteQueue, link: CloudLink, now: Callable[[], float], rng: random.Random
-    ) -> None:
+    def __init__(self, backend: CloudBackend, queue: WriteQueue, now: Callable[[], float], rng: random.Random) -> None:
         """Start the background tasks. This requires a running event loop."""
         self.uploads = 0
         """The number of images whose features were uploaded. Links and thumbnails do not count."""
         self.uploads_skipped = 0
-        self.refused_fills = 0
+        self.abandoned_fills = 0
         self.removals = 0
         self.write_failures = 0
         self.denials = 0
         """The number of changes that failed for a reason that an immediate retry would not fix."""
-        self.upload_error = ""
-        """Why the last upload was refused or abandoned. Only a successful upload clears it."""
+        self.upload_fault = ""
+        """The fault in this node that made it abandon an upload. Only a successful upload clears it."""
+        self.links = {
+            Lane.UPLOADS: CloudLink(Operation.UPLOADS, now, rng),
+            Lane.DELETES: CloudLink(Operation.DELETES, now, rng),
+            Lane.RETRIED_DELETES: CloudLink(Operation.DELETES, now, rng),
+        }
         self.written_listeners: list[Callable[[CloudChange], None]] = []
         """Called with each change once it is complete."""
         self.encoder_sources: list[Callable[[], Iterable[EncoderIdentity]]] = []
@@ -58,16 +61,14 @@ class CloudWriter:
         self.is_closed = False
         self._backend = backend
         self._queue = queue
-        self._link = link
-        self._breaker = link.breaker
         self._now = now
         self._rng = rng
         self._corrupt: dict[bytes, None] = {}
         self._delete_waiters: dict[CloudChange, asyncio.Future[int]] = {}
-        self._idle_writers: deque[asyncio.Future[None]] = deque()
+        self._idle_writers: dict[Lane, deque[asyncio.Future[None]]] = {lane: deque() for lane in Lane}
         self._is_idle = asyncio.Event()
         self._is_idle.set()
-        self._writers = [asyncio.ensure_future(self._run_writer()) for _ in range(WRITERS)]
+        self._writers = [asyncio.ensure_future(self._run_writer(lane)) for lane in Lane for _ in range(WRITERS)]
 
     def mark_corrupt(self, key: bytes) -> None:
         """Make the next fill of `key` replace its object."""
@@ -78,12 +79,13 @@ class CloudWriter:
     async def upload_fill(self, payload: Payload, *, must_replace: bool = False) -> bool:
         """Upload a fill unless the cloud has its key. Return False if it must be tried again later."""
         key, now = payload.key.packed, self._now()
-        if not self._breaker.would_allow(now):
+        link = self.links[Lane.UPLOADS]
+        if not link.is_available:
             return False
         fill = self._queue.start_fill(key, payload.data, now, must_replace=must_replace)
         if fill is None:
             return False
-        self._breaker.try_acquire(now)
+        link.breaker.try_acquire(now)
         may_have_landed = True
         try:
             async with aio.timeout(WRITE_TIMEOUT_S + fill.nbytes / UPLINK_BYTES_PER_S):
@@ -91,15 +93,15 @@ class CloudWriter:
                     await self._backend.remove([key])
                 may_have_landed = await self._upload(fill)
         except asyncio.CancelledError:
-            self._breaker.record_cancellation(self._now())
+            link.breaker.record_cancellation(self._now())
             raise
         except Exception as error:
             is_final = self._record_write_error(fill, error)
-            self.refused_fills += is_final
+            self.abandoned_fills += is_final
             may_have_landed = not is_final
             return is_final
         else:
-            self._link.record_success()
+            self._record_success(link, is_conclusive=may_have_landed)
             self._corrupt.pop(key, None)
             return True
         finally:
@@ -121,7 +123,7 @@ class CloudWriter:
         self._delete_waiters |= futures
         self.notify()
         try:
-            if futures and self._breaker.would_allow(self._now()):
+            if futures and self.links[Lane.DELETES].is_available:
                 await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
             for write in futures:
@@ -129,9 +131,9 @@ class CloudWriter:
         return sum(future.result() for future in futures.values() if future.done())
 
     async def flush(self) -> bool:
-        """Wait for all pending writes. Returns False if the circuit breaker trips first."""
+        """Wait for all pending writes. Returns False once only those behind a tripped circuit breaker are left."""
         while not self._is_idle.is_set():
-            if self._link.is_degraded:
+            if len(self._queue) and all(self.links[lane].is_degraded for lane in self._queue.busy_lanes()):
                 return False
             try:
                 async with aio.timeout(RETRY_S):
@@ -158,123 +160,138 @@ class CloudWriter:
         await self._backend.close()
 
     def notify(self) -> None:
-        """Mark the tier as busy and wake a writer if the queue is not empty."""
-        if len(self._queue):
-            self._is_idle.clear()
-            self._wake_one()
-
-    def _wake_one(self) -> None:
-        """Wake a single idle writer, which avoids a thundering herd."""
-        while self._idle_writers:
-            if not (waiter := self._idle_writers.popleft()).done():
+        """Wake one idle writer in each lane if the queue is not empty. Waking all would cause a thundering herd."""
+        if not len(self._queue):
+            self._is_idle.set()
+            return
+        self._is_idle.clear()
+        for waiters in self._idle_writers.values():
+            if waiters and not (waiter := waiters.popleft()).done():
                 waiter.set_result(None)
-                return
 
-    async def _run_writer(self) -> None:
-        """Process queued writes until canceled, pausing while the circuit breaker is open."""
+    async def _run_writer(self, lane: Lane) -> None:
+        """Process the writes of `lane` until canceled, pausing while its circuit breaker is open."""
+        link = self.links[lane]
         while True:
-            now = self._now()
-            if len(self._queue) and not self._breaker.would_allow(now):
-                await asyncio.sleep(max(RETRY_S * self._rng.uniform(0.5, 1.0), self._breaker.deadline() - now))
+            if len(self._queue) and not link.is_available:
+                await asyncio.sleep(RETRY_S * self._rng.uniform(0.5, 1.0))
                 continue
-            writes = self._queue.take()
-            if not writes:  # Any remaining writes are in flight or blocked by one that is.
-                if not len(self._queue):
-                    self._is_idle.set()
+            writes = self._queue.take(lane)
+            if not writes and lane is Lane.DELETES and self.links[Lane.UPLOADS].is_degraded:
+                writes = self._queue.take_stale()
+            if not writes:  # Any remaining writes are in flight, blocked or in another lane.
                 waiter = asyncio.get_running_loop().create_future()
-                self._idle_writers.append(waiter)
+                self._idle_writers[lane].append(waiter)
                 await waiter
                 continue
-            self._breaker.try_acquire(now)  # If the breaker is half-open, this claims its trial request.
-            if await self._write(writes):
-                while self._idle_writers and len(self._queue):  # These writes may have been blocking others.
-                    self._wake_one()
-            else:
+            link.breaker.try_acquire(self._now())  # If the breaker is open, this claims its trial request.
+            if not await self._write(writes, link):
                 await asyncio.sleep(RETRY_S * self._rng.uniform(0.5, 1.5))
+            self.notify()  # These writes may have been blocking others, or have moved to another lane.
 
-    async def _write(self, writes: list[CloudChange]) -> bool:
+    async def _write(self, writes: list[CloudChange], link: CloudLink) -> bool:
         """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
-        nbytes = sum(write.nbytes for write in writes)
-        timeout_s = BULK_DELETE_TIMEOUT_S if writes[0].kind is WriteKind.REMOVE_ENCODER else WRITE_TIMEOUT_S
+        first = writes[0]
+        timeout_s = BULK_DELETE_TIMEOUT_S if first.kind is WriteKind.REMOVE_ENCODER else WRITE_TIMEOUT_S
+        found: Counter[bytes] = Counter()
+        is_conclusive = True
         try:
-            async with aio.timeout(timeout_s + nbytes / UPLINK_BYTES_PER_S):
-                deleted = await self._dispatch(writes)
+            async with aio.timeout(timeout_s + first.nbytes / UPLINK_BYTES_PER_S):
+                if first.kind is WriteKind.PUT:
+                    is_conclusive = await self._upload(first)
+                else:
+                    found = await self._delete(writes)
         except asyncio.CancelledError:
-            self._breaker.record_cancellation(self._now())
+            link.breaker.record_cancellation(self._now())
             self._queue.mark_failed(writes)
             raise
         except Exception as error:
-            is_final = self._record_write_error(writes[0], error)
-            if isinstance(error, AccessDenied):
-                self._queue.mark_denied(writes)
-                if writes[0].kind is WriteKind.REMOVE_ENCODER:  # Outdated versions are never served, so do not retry.
-                    self._report_written(writes[0])
-                self._report_removals(writes, 0)
-            elif is_final:
+            if isinstance(error, DeleteRefused) and error.remaining:
+                return self._finish_partly(writes, error)
+            if self._record_write_error(first, error):
                 self._queue.mark_done(writes)
-            else:
-                self._queue.mark_failed(writes, is_outage=self._link.is_degraded)
-            return is_final
-        self._link.record_success()
-        self._queue.mark_done(writes)
-        for write in writes:
-            self._report_written(write)
-        self._report_removals(writes, deleted)
+                return True
+            self._queue.mark_failed(writes, is_outage=link.is_degraded)
+            return False
+        self._record_success(link, is_conclusive=is_conclusive)
+        self._finish(writes, found)
         return True
 
-    def _record_write_error(self, write: CloudChange, error: Exception) -> bool:
-        """Count a failed write and tell the circuit breaker. Return whether an immediate retry would be useless."""
+    def _finish(self, writes: list[CloudChange], found: Counter[bytes]) -> None:
+        """Report completed writes. `found` has the number of entries that were deleted under each name."""
+        self._queue.mark_done(writes)
+        for write in writes:
+            self.removals += found[write.name]
+            self._report_written(write)
+        self._report_removals(writes, found)
+
+    def _finish_partly(self, writes: list[CloudChange], refusal: DeleteRefused) -> bool:
+        """Requeue the deletes that the store refused, and finish the others. Returns False to back off."""
+        lane, name_bytes = writes[0].lane, len(writes[0].name)
+        found = Counter(key[:name_bytes] for key in refusal.found)
+        remaining = {key[:name_bytes] for key in refusal.remaining}
+        refused = [write for write in writes if write.name in remaining]
         self.write_failures += 1
-        if isinstance(error, OSError) and not isinstance(error, AccessDenied):
-            self._link.record_failure(error)
+        if lane is Lane.DELETES:  # The store responds, so the next new delete may well succeed.
+            self.links[lane].record_success()
+        else:
+            self.links[lane].record_failure(refusal)
+        self._queue.mark_failed(refused)
+        self._report_removals(refused, found)
+        self._finish([write for write in writes if write.name not in remaining], found)
+        return lane is Lane.DELETES
+
+    def _record_success(self, link: CloudLink, *, is_conclusive: bool) -> None:
+        """Tell the circuit breaker. An upload that proved unnecessary does not show that uploads work again."""
+        if is_conclusive or not link.is_degraded:
+            link.record_success()
+        else:
+            link.breaker.record_cancellation(self._now())
+
+    def _record_write_error(self, write: CloudChange, error: Exception) -> bool:
+        """Count a failed write and tell the circuit breaker. Return whether a fault in this node makes it final."""
+        link = self.links[write.lane]
+        self.write_failures += 1
+        if isinstance(error, OSError):
+            link.record_failure(error)
             return False
-        # The object store logs a missing permission, and reads may still work. Anything else is a local fault.
-        if not isinstance(error, AccessDenied):
-            _log.error("Abandoned a cloud write (%s, %d bytes).", write.kind, write.nbytes, exc_info=error)
+        _log.error("Abandoned a cloud write (%s, %d bytes).", write.kind, write.nbytes, exc_info=error)
+        if write.kind is WriteKind.PUT:
+            self.upload_fault = str(error) or type(error).__name__
         self.denials += 1
-        self._breaker.record_cancellation(self._now())
+        link.breaker.record_cancellation(self._now())
         return True
 
     def _report_written(self, write: CloudChange) -> None:
         for listener in self.written_listeners:
             listener(write)
 
-    def _report_removals(self, writes: list[CloudChange], found: int) -> None:
-        """Wake the callers waiting for these deletes, reporting `found` deleted entries in total."""
+    def _report_removals(self, writes: list[CloudChange], found: Counter[bytes]) -> None:
+        """Wake the callers that wait for these deletes."""
         for write in writes:
             if (waiter := self._delete_waiters.pop(write, None)) is not None and not waiter.done():
-                waiter.set_result(found)
-                found = 0  # The count covers the whole batch, so report it once.
+                waiter.set_result(found[write.name])
 
-    async def _dispatch(self, writes: list[CloudChange]) -> int:
-        """Send a batch to the backend and return the number of entries deleted."""
-        first = writes[0]
-        match first.kind:
-            case WriteKind.PUT:
-                await self._upload(first)
-                return 0
-            case WriteKind.REMOVE:
-                deleted = await self._backend.remove([write.name for write in writes])
-            case WriteKind.REMOVE_IMAGE:
-                deleted = await self._remove_image(first.name)
-            case WriteKind.REMOVE_ENCODER:
-                deleted = await self._backend.remove_encoder(first.name)
-        self.removals += deleted
-        return deleted
+    async def _delete(self, writes: list[CloudChange]) -> Counter[bytes]:
+        """Send a batch of deletes to the backend, and return the number of entries deleted under each name."""
+        kind, names = writes[0].kind, [write.name for write in writes]
+        if kind is WriteKind.REMOVE:  # A cloud node reports only the total, which goes to the first key.
+            return Counter({names[0]: await self._backend.remove(names)})
+        if kind is WriteKind.REMOVE_IMAGE:
+            return Counter({names[0]: await self._remove_image(names[0])})
+        try:
+            return Counter({names[0]: await self._backend.remove_encoder(names[0])})
+        except AccessDenied:  # Outdated versions are never served, and the clear that follows overwrites them.
+            return Counter()
 
     async def _upload(self, write: CloudChange) -> bool:
         """Send an upload to the backend, count its outcome, and return False if it was unnecessary."""
         assert write.data is not None
         age_s = self._now() - write.received_at
-        try:
-            is_new = await self._backend.put(write.name, write.data, age_s, must_replace=write.must_replace)
-        except Exception as error:
-            if isinstance(error, RequestRejected) or not isinstance(error, OSError):
-                self.upload_error = str(error) or type(error).__name__
-            raise
+        is_new = await self._backend.put(write.name, write.data, age_s, must_replace=write.must_replace)
         if is_new:
             self.uploads += not is_pseudo_encoder(parse(write.data).key.encoder)
-            self.upload_error = ""
+            self.upload_fault = ""
         else:
             self.uploads_skipped += 1
         return is_new

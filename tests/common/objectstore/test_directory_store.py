@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import pytest
 from edgecache.common.objectstore import directory_store as module
-from edgecache.common.objectstore.base import AccessDenied, ObjectStore, ObjectStoreError
+from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError
 from edgecache.common.objectstore.download import download
 from edgecache.common.objectstore.factory import open_object_store
 from edgecache.common.objectstore.names import MARKER
@@ -160,7 +160,7 @@ async def test_read_only_directory_serves_reads(
     assert await objects.size("packs/b") is None
     assert caplog.text.count("cannot be written (Permission denied); using it read-only") == 1
     (nas / "features").touch()  # A regular file makes puts under this prefix fail.
-    with pytest.raises(AccessDenied):
+    with pytest.raises(ObjectStoreError, match=r"^Not a directory: .*/nas/features"):
         await objects.put("features/a", b"more")
     unmount(nas)
     with pytest.raises(ObjectStoreError, match="not mounted"):

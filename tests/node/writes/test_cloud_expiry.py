@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 from edgecache.common.objectstore import names
 from edgecache.node.ordering.retention import Retention
@@ -37,7 +38,7 @@ class Site(BucketClient):
         """Run the jobs of a node that starts on `day`, and return the objects that it read."""
         self.reads = []
         retention = Retention(max_age_days * DAY_S, lambda: START_S + day * DAY_S, float)
-        cloud = SimpleNamespace(link=SimpleNamespace(is_available=True), writer=SimpleNamespace(removals=0))
+        cloud = Mock(read_link=SimpleNamespace(is_available=True), writer=SimpleNamespace(removals=0))
         for job in CloudExpiry(cloud, self.store, retention, lambda: True).due_jobs():
             await job()
         return set(self.reads)

@@ -27,8 +27,8 @@ class Uploads:
             self.backlog.add(fill(number), self.now())
         self.cloud = SimpleNamespace(
             backlog=self.backlog,
-            link=SimpleNamespace(is_available=True, is_reading=False),
-            is_degraded=False,
+            read_link=SimpleNamespace(is_reading=False),
+            upload_link=SimpleNamespace(is_available=True, is_degraded=False),
             is_backlog_held=False,
             wait_for_fill=AsyncMock(side_effect=asyncio.Event().wait),
         )
@@ -58,7 +58,7 @@ class Uploads:
 @in_virtual_time
 async def test_uploads_leave_the_link_to_lookups_and_pause_during_an_outage(is_available, is_reading, uploads):
     harness = Uploads(10)
-    harness.cloud.link.is_available, harness.cloud.link.is_reading = is_available, is_reading
+    harness.cloud.upload_link.is_available, harness.cloud.read_link.is_reading = is_available, is_reading
     await harness.run_for(0.9)
     assert len(harness.started) == uploads
 
@@ -116,8 +116,8 @@ async def test_changed_backlog_is_saved_at_intervals_and_completely_at_shutdown(
 @in_virtual_time
 async def test_shutdown_waits_for_uploads_only_if_they_can_proceed(obstacle, wait_s):
     harness = Uploads(1)
-    if obstacle:
-        setattr(harness.cloud, obstacle, True)
+    harness.cloud.upload_link.is_degraded = obstacle == "is_degraded"
+    harness.cloud.is_backlog_held = obstacle == "is_backlog_held"
     started = harness.now()
     await harness.uploader.drain()
     assert harness.now() - started == pytest.approx(wait_s)
@@ -133,7 +133,7 @@ class Sweeps:
     def __init__(self, max_age_s):
         self.elapsed_s, self.backend = 0, AsyncMock(expire=AsyncMock(return_value=3))
         self.backend.has_library.return_value = False
-        self.cloud = SimpleNamespace(link=SimpleNamespace(is_available=True), writer=SimpleNamespace(removals=0))
+        self.cloud = Mock(read_link=SimpleNamespace(is_available=True), writer=SimpleNamespace(removals=0))
         retention = Retention(max_age_s, lambda: START_S + self.elapsed_s, lambda: self.elapsed_s)
         self._expiry = CloudExpiry(self.cloud, SweptStore(self.backend, "s3://bucket", None), retention, lambda: True)
 
@@ -156,8 +156,8 @@ async def test_failed_sweep_is_retried_after_its_interval_or_an_hour(max_age_s, 
 @in_virtual_time
 async def test_sweeps_wait_for_the_cloud_count_their_deletes_and_look_for_a_library_once():
     sweeps = Sweeps(800)
-    sweeps.cloud.link.is_available = False
+    sweeps.cloud.read_link.is_available = False
     assert await sweeps.run_at(0) == (0, 0)
-    sweeps.cloud.link.is_available = True
+    sweeps.cloud.read_link.is_available = True
     assert [await sweeps.run_at(time_s) for time_s in (1, 200)] == [(1, 1), (2, 1)]
     assert sweeps.cloud.writer.removals == 6

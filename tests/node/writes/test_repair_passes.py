@@ -27,6 +27,7 @@ class Repairs:
         self.cloud = Mock(
             cancellation_listeners=[], is_queued=lambda name: False, purge=AsyncMock(), remove_and_wait=AsyncMock()
         )
+        self.cloud.is_degraded = self.cloud.upload_link.is_degraded = False
         self.cloud.writer = Mock(written_listeners=[], denials=0)
         self.members = [Mock(state=MemberState.ALIVE), Mock(state=MemberState.LEFT)]
         self.roster = Mock(sync=AsyncMock(), known=Mock(may_be_split=Mock(return_value=False)))
@@ -59,7 +60,7 @@ async def test_repair_is_due_only_with_changes_and_an_available_cloud():
     assert not repairs.is_due
     repairs.order.outbox.add([(KEY.packed, 5)])
     assert repairs.is_due
-    repairs.cloud.link.is_available = False
+    repairs.cloud.read_link.is_available = False
     assert not repairs.is_due
 
 
@@ -68,7 +69,7 @@ async def test_repair_is_due_only_with_changes_and_an_available_cloud():
 async def test_only_a_refusal_pauses_the_repair(outcome):
     def delete(*_):
         repairs.cloud.writer.denials += outcome != "accepted"
-        repairs.cloud.link.is_available = outcome != "outage"
+        repairs.cloud.read_link.is_available = outcome != "outage"
 
     repairs = Repairs()
     repairs.cloud.writer.denials, repairs.repair._postponed = 7, 2
@@ -76,7 +77,7 @@ async def test_only_a_refusal_pauses_the_repair(outcome):
     repairs.cloud.remove_and_wait.side_effect = delete
     repairs.order.outbox.add([(KEY.digest, 5)])
     await repairs.repair.repair()
-    repairs.cloud.link.is_available = True
+    repairs.cloud.read_link.is_available = True
     assert repairs.is_due == (outcome != "denied")
     await asyncio.sleep(RETRY_S)
     assert repairs.is_due

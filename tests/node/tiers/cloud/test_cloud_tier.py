@@ -57,7 +57,13 @@ async def until_open(tier: CloudTier) -> None:
     for image in range(1000, 1003):
         with pytest.raises(OSError, match="the cloud"):
             await tier.get(payload(image).key.packed)
-    assert tier.link.breaker.state is BreakerState.OPEN
+    assert tier.read_link.breaker.state is BreakerState.OPEN
+
+
+async def until_uploads_pause(tier: CloudTier) -> None:
+    for image in range(1000, 1003):
+        assert not await tier.upload_fill(payload(image))
+    assert tier.upload_link.breaker.state is BreakerState.OPEN
 
 
 @in_virtual_time
@@ -65,7 +71,7 @@ async def test_internal_error_releases_breaker_trial() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         await until_open(tier)
-        await asyncio.sleep(tier.link.breaker.deadline())
+        await asyncio.sleep(tier.read_link.breaker.deadline())
         objects.is_out = False
         objects.versions = None  # type: ignore[assignment]
         objects.held[object_of(payload(1))] = b""
@@ -233,7 +239,7 @@ async def test_hung_cloud_opens_breaker(
         await asyncio.sleep(SLOW_READ_S + 0.1)
         assert tier.is_degraded
         assert tier.counters()["state"] == "open"
-        assert caplog.text.count("degraded: the cloud is not responding (no response within 5 s)") == 1
+        assert caplog.text.count("degraded: cloud reads are failing (no response within 5 s)") == 1
         for task in waiting:
             with pytest.raises(ObjectStoreError):
                 await task
@@ -399,11 +405,14 @@ async def test_a_node_without_write_permission_still_reads() -> None:
         objects.held[object_of(stored)], objects.versions[object_of(stored)] = bytes(stored.data), 1
         objects.denied = {"put", "delete"}
         put(tier, *(payload(image) for image in range(1, 10)))
-        assert await tier.remove_and_wait([stored.key.packed], 5.0) == 0
-        assert await tier.flush()
+        assert not await tier.flush()
         assert await tier.get(stored.key.packed) == stored.data
+        assert await tier.remove_and_wait([stored.key.packed], 5.0) == 1
+        assert not await tier.flush()
         known = tier.counters()
-        assert (known["uploads_dropped"], known["removals_dropped"], known["degraded"]) == (9, 1, 0)
+        assert (known["uploads_dropped"], known["removals_dropped"], known["queued"]) == (0, 0, 10)
+        errors = known["read_error"], known["upload_error"], known["delete_error"]
+        assert errors == ("", "no right to put", "no right to delete")
 
 
 @in_virtual_time
@@ -413,7 +422,7 @@ async def test_a_refusal_is_logged_once_and_shown_until_it_ends(caplog: pytest.L
         put(tier, *(payload(image) for image in range(5)))
         await asyncio.sleep(100)
         assert [record.getMessage() for record in caplog.records] == [
-            "degraded: the cloud rejects requests (ExpiredToken: the session token has expired). Writes stay queued."
+            "degraded: cloud uploads are failing (ExpiredToken: the session token has expired). The node keeps trying."
         ]
         assert tier.counters()["trouble"] == objects.refusal
         objects.refusal = ""
@@ -423,7 +432,7 @@ async def test_a_refusal_is_logged_once_and_shown_until_it_ends(caplog: pytest.L
 
 
 @in_virtual_time
-async def test_repeated_read_rejections_are_logged_at_limited_rate(
+async def test_repeated_read_rejections_are_logged_once_although_uploads_succeed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with cloud() as (tier, objects):
@@ -436,9 +445,7 @@ async def test_repeated_read_rejections_are_logged_at_limited_rate(
                 await tier.get(payload(1000 + image).key.packed)
             await asyncio.sleep(1)
         messages = [record.getMessage() for record in caplog.records]
-        assert messages == 5 * ["degraded: the cloud rejects requests (no right to open). Writes stay queued."], (
-            "at most one per minute"
-        )
+        assert messages == ["degraded: cloud reads are failing (no right to open). The node keeps trying."]
 
 
 # -- removing ---------------------------------------------------------------------------------------------------
@@ -489,7 +496,8 @@ async def test_delete_is_retried_after_outage() -> None:
         put(tier, entry, kept := payload(1, DECLARED))
         await tier.flush()
         objects.is_out = True
-        await until_open(tier)
+        for image in range(2, 5):
+            await tier.remove_and_wait([payload(image).key.packed], 0.1)
         started = asyncio.get_running_loop().time()
         assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
         assert asyncio.get_running_loop().time() == started

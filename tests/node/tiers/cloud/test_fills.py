@@ -13,7 +13,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.common.objectstore.faulty import FaultyObjects
 
-from .test_cloud_tier import cloud, object_of, payload, put, until_open
+from .test_cloud_tier import cloud, object_of, payload, put, until_uploads_pause
 
 
 @in_virtual_time
@@ -49,20 +49,20 @@ async def test_fill_waits_for_an_outage_to_end_and_for_a_queued_put_of_its_key()
         await tier.flush()
         objects.is_out = True
         assert not await tier.upload_fill(payload(2))
-        await until_open(tier)
+        await until_uploads_pause(tier)
         objects.calls.clear()
         assert not await tier.upload_fill(payload(2))
         assert (objects.calls, tier.counters()["uploads_dropped"]) == ([], 0)
 
 
 @in_virtual_time
-async def test_denied_fill_is_dropped_and_reported():
+async def test_denied_fill_waits_and_is_reported():
     async with cloud() as (tier, objects):
         objects.denied.add("put")
-        assert await tier.upload_fill(payload(1))
+        await until_uploads_pause(tier)
         counters = tier.counters()
-        assert (counters["uploads_dropped"], counters["upload_error"]) == (1, "no right to put")
-        assert not counters["degraded"]
+        assert (counters["uploads_dropped"], counters["upload_error"]) == (0, "no right to put")
+        assert not counters["read_error"]
 
 
 @in_virtual_time

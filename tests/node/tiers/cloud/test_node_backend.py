@@ -331,7 +331,7 @@ async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
         for image in range(10, 13):
             with pytest.raises(OSError, match="the cloud"):
                 await tier.get(payload(image).key.packed)
-        assert tier.link.breaker.state is not BreakerState.CLOSED
+        assert tier.read_link.breaker.state is not BreakerState.CLOSED
         assert await tier.get(entry.key.packed) == entry.data  # This is served from the write queue.
         env.network.thaw("cloud")
         await asyncio.sleep(120)

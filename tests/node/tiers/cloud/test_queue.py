@@ -5,7 +5,14 @@ from __future__ import annotations
 import random
 
 import pytest
-from edgecache.node.tiers.cloud.queue import DELETE_BATCH_MAX, PUT_ATTEMPTS_MAX, CloudChange, WriteKind, WriteQueue
+from edgecache.node.tiers.cloud.queue import (
+    DELETE_BATCH_MAX,
+    PUT_ATTEMPTS_MAX,
+    CloudChange,
+    Lane,
+    WriteKind,
+    WriteQueue,
+)
 from edgecache.protocol.keys import digest_of
 
 from tests.seeds import soaked
@@ -28,6 +35,11 @@ def put(write_queue: WriteQueue, *images: int, must_replace: bool = False, size:
         write_queue.put(key(image), data(size), 0.0, must_replace=must_replace)
 
 
+def take(write_queue: WriteQueue) -> list[CloudChange]:
+    """Take a batch from the first lane that has one."""
+    return next(filter(None, map(write_queue.take, Lane)), [])
+
+
 def names(writes: list[CloudChange]) -> list[tuple[WriteKind, bytes]]:
     return [(write.kind, write.name) for write in writes]
 
@@ -35,22 +47,22 @@ def names(writes: list[CloudChange]) -> list[tuple[WriteKind, bytes]]:
 def test_puts_are_written_in_order_of_arrival() -> None:
     write_queue = make_queue()
     put(write_queue, 1, 2)
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(1))]
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(2))]
-    assert write_queue.take() == []
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(1))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(2))]
+    assert take(write_queue) == []
 
 
 def test_full_queue_drops_oldest_put() -> None:
     write_queue = make_queue(puts_bytes_max=1000)
     put(write_queue, *range(12))
     assert (write_queue.dropped_puts, write_queue.queued_bytes) == (2, 1000)
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(2))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(2))]
 
 
 def test_in_flight_writes_count_toward_limit() -> None:
     write_queue = make_queue(puts_bytes_max=1000)
     put(write_queue, 1, size=900)
-    batch = write_queue.take()
+    batch = take(write_queue)
     put(write_queue, 2)
     assert not write_queue.put(key(3), data(200), 0.0, must_replace=False)
     assert (write_queue.dropped_puts, write_queue.queued_bytes) == (2, 900)
@@ -68,7 +80,7 @@ def test_dropped_overwrite_queues_delete() -> None:
     write_queue = make_queue(puts_bytes_max=100)
     put(write_queue, 1, must_replace=True)
     put(write_queue, 2)
-    assert names(write_queue.take()) == [(WriteKind.REMOVE, key(1))]
+    assert names(take(write_queue)) == [(WriteKind.REMOVE, key(1))]
 
 
 def test_a_later_put_of_a_key_replaces_the_earlier_one() -> None:
@@ -76,8 +88,8 @@ def test_a_later_put_of_a_key_replaces_the_earlier_one() -> None:
     put(write_queue, 1, size=100)
     put(write_queue, 1, size=50)
     assert write_queue.queued_bytes == 50
-    assert len(write_queue.take()) == 1
-    assert write_queue.take() == []
+    assert len(take(write_queue)) == 1
+    assert take(write_queue) == []
 
 
 def test_puts_and_deletes_supersede_each_other() -> None:
@@ -87,8 +99,8 @@ def test_puts_and_deletes_supersede_each_other() -> None:
     put(write_queue, 2)
     write_queue.remove(WriteKind.REMOVE, key(2))
     put(write_queue, 2)
-    assert names(write_queue.take()) == [(WriteKind.REMOVE, key(1))]
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(2))]
+    assert names(take(write_queue)) == [(WriteKind.REMOVE, key(1))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(2))]
 
 
 @pytest.mark.parametrize(
@@ -100,18 +112,18 @@ def test_image_or_encoder_delete_cancels_only_matching_puts(kind: WriteKind, nam
     put(write_queue, 1)
     write_queue.put(other, data(), 0.0, must_replace=False)
     write_queue.remove(kind, name)
-    assert names(write_queue.take()) == [(kind, name)]
-    assert names(write_queue.take()) == [(WriteKind.PUT, other)]
+    assert names(take(write_queue)) == [(kind, name)]
+    assert names(take(write_queue)) == [(WriteKind.PUT, other)]
 
 
-def test_deletes_are_prioritized_and_batched() -> None:
+def test_deletes_are_batched() -> None:
     write_queue = make_queue(removals_max=DELETE_BATCH_MAX + 10)
     put(write_queue, 10_000)
     for image in range(DELETE_BATCH_MAX + 1):
         write_queue.remove(WriteKind.REMOVE, key(image))
-    assert len(write_queue.take()) == DELETE_BATCH_MAX
-    assert names(write_queue.take()) == [(WriteKind.REMOVE, key(DELETE_BATCH_MAX))]
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(10_000))]
+    assert len(take(write_queue)) == DELETE_BATCH_MAX
+    assert names(take(write_queue)) == [(WriteKind.REMOVE, key(DELETE_BATCH_MAX))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(10_000))]
 
 
 def test_the_number_of_removals_is_bounded() -> None:
@@ -119,73 +131,73 @@ def test_the_number_of_removals_is_bounded() -> None:
     for image in range(7):
         write_queue.remove(WriteKind.REMOVE, key(image))
     assert write_queue.dropped_removals == 2
-    assert [write.name for write in write_queue.take()] == [key(image) for image in range(2, 7)]
+    assert [write.name for write in take(write_queue)] == [key(image) for image in range(2, 7)]
 
 
 def test_writes_to_one_key_are_serialized() -> None:
     write_queue = make_queue()
     put(write_queue, 1)
-    first = write_queue.take()
+    first = take(write_queue)
     put(write_queue, 1)
-    assert write_queue.take() == []
+    assert take(write_queue) == []
     write_queue.mark_done(first)
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(1))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(1))]
 
 
 def test_a_put_waits_for_a_running_removal_of_its_image() -> None:
     write_queue = make_queue()
     write_queue.remove(WriteKind.REMOVE_IMAGE, key(1)[:32])
-    removal = write_queue.take()
+    removal = take(write_queue)
     put(write_queue, 1, 2)
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(2))]
-    assert write_queue.take() == []
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(2))]
+    assert take(write_queue) == []
     write_queue.mark_done(removal)
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(1))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(1))]
 
 
 def test_cancel_uploads_drops_queued_puts_and_deletes_in_flight_puts() -> None:
     write_queue = make_queue()
     put(write_queue, 1, 2)
-    first = write_queue.take()
+    first = take(write_queue)
     write_queue.cancel_uploads(key(1))
     write_queue.cancel_uploads(key(2))
     write_queue.cancel_uploads(key(3))
-    assert write_queue.take() == []
+    assert take(write_queue) == []
     write_queue.mark_done(first)
-    assert names(write_queue.take()) == [(WriteKind.REMOVE, key(1))]
-    assert write_queue.take() == []
+    assert names(take(write_queue)) == [(WriteKind.REMOVE, key(1))]
+    assert take(write_queue) == []
 
 
 def test_cancel_uploads_accepts_image_digest() -> None:
     write_queue = make_queue()
     put(write_queue, 1, 2)
     write_queue.cancel_uploads(key(1)[:32])
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(2))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(2))]
 
 
 def test_a_failed_put_is_retried_first_and_a_limited_number_of_times() -> None:
     write_queue = make_queue()
     put(write_queue, 1, 2)
     for _ in range(PUT_ATTEMPTS_MAX):
-        batch = write_queue.take()
+        batch = take(write_queue)
         assert names(batch) == [(WriteKind.PUT, key(1))]
         write_queue.mark_failed(batch)
     assert (write_queue.dropped_puts, write_queue.queued_bytes) == (1, 100)
-    assert names(write_queue.take()) == [(WriteKind.PUT, key(2))]
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(2))]
 
 
 def test_a_failed_removal_is_retried_until_it_succeeds() -> None:
     write_queue = make_queue()
     write_queue.remove(WriteKind.REMOVE, key(1))
     for _ in range(10 * PUT_ATTEMPTS_MAX):
-        write_queue.mark_failed(write_queue.take())
-    assert names(write_queue.take()) == [(WriteKind.REMOVE, key(1))]
+        write_queue.mark_failed(take(write_queue))
+    assert names(take(write_queue)) == [(WriteKind.REMOVE, key(1))]
 
 
 def test_superseded_put_is_not_retried() -> None:
     write_queue = make_queue()
     put(write_queue, 1, size=100)
-    first = write_queue.take()
+    first = take(write_queue)
     put(write_queue, 1, size=50)
     write_queue.mark_failed(first)
     assert (write_queue.queued_bytes, write_queue.dropped_puts) == (50, 0)
@@ -196,7 +208,7 @@ def test_pending_returns_effective_write() -> None:
     assert write_queue.pending(key(1)) is None
     put(write_queue, 1)
     assert (write_queue.pending(key(1)) or CloudChange(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
-    write_queue.take()
+    take(write_queue)
     assert (write_queue.pending(key(1)) or CloudChange(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
     write_queue.remove(WriteKind.REMOVE_IMAGE, key(1)[:32])
     assert (write_queue.pending(key(1)) or CloudChange(WriteKind.PUT, b"")).kind is WriteKind.REMOVE_IMAGE
@@ -224,7 +236,7 @@ def test_invariants_hold_after_random_operations(seed: int) -> None:
             case 3:
                 write_queue.cancel_uploads(rng.choice([key(image, encoder), key(image)[:32]]))
             case 4:
-                if batch := write_queue.take():
+                if batch := rng.choice([take, WriteQueue.take_stale])(write_queue):
                     in_flight.append(batch)
             case 5 | 6:
                 if in_flight:
@@ -234,6 +246,6 @@ def test_invariants_hold_after_random_operations(seed: int) -> None:
         write_queue.check()
     for batch in in_flight:
         write_queue.mark_done(batch)
-    while batch := write_queue.take():
+    while batch := take(write_queue):
         write_queue.mark_done(batch)
     assert (len(write_queue), write_queue.queued_bytes) == (0, 0)

@@ -8,14 +8,14 @@ from unittest.mock import AsyncMock
 import pytest
 from edgecache.common.network.circuit_breaker import FAILURES_MAX, BreakerState
 from edgecache.common.objectstore.base import ObjectStoreError
-from edgecache.node.tiers.cloud.backend import READ_TIMEOUT_S
+from edgecache.node.tiers.cloud.backend import READ_TIMEOUT_S, Operation
 from edgecache.node.tiers.cloud.cloud_tier import MISSED_UPLOAD_S, CloudTier
 from edgecache.node.tiers.cloud.link import LOG_INTERVAL_S, CloudLink
 from edgecache.node.tiers.cloud.queue import WriteKind, WriteQueue
 from edgecache.node.tiers.cloud.writer import RETRY_S
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_cloud_tier import DECLARED, ENCODER, cloud, object_of, payload, put, until_open
+from .test_cloud_tier import DECLARED, ENCODER, cloud, object_of, payload, put, until_uploads_pause
 
 
 def now():
@@ -30,9 +30,9 @@ def listen(tier):
 async def start_trial(tier, objects):
     """Open the circuit breaker, and wait until it admits one request."""
     objects.is_out = True
-    await until_open(tier)
+    await until_uploads_pause(tier)
     objects.is_out = False
-    await asyncio.sleep(tier.link.breaker.deadline() - now() + 0.001)
+    await asyncio.sleep(tier.upload_link.breaker.deadline() - now() + 0.001)
 
 
 def with_backend(backend):
@@ -44,7 +44,7 @@ def with_backend(backend):
 
 @in_virtual_time
 async def test_hung_read_counts_as_reading_until_its_timeout():
-    link = CloudLink(now, random.Random(0))
+    link = CloudLink(Operation.READS, now, random.Random(0))
     started, reading = now(), asyncio.ensure_future(link.read(asyncio.sleep(1000)))
     await asyncio.sleep(1)
     assert link.is_reading
@@ -55,7 +55,7 @@ async def test_hung_read_counts_as_reading_until_its_timeout():
 
 @in_virtual_time
 async def test_canceled_read_cancels_its_request():
-    reading = asyncio.ensure_future(CloudLink(now, random.Random(0)).read(asyncio.sleep(1000)))
+    reading = asyncio.ensure_future(CloudLink(Operation.READS, now, random.Random(0)).read(asyncio.sleep(1000)))
     await asyncio.sleep(1)
     reading.cancel()
     await asyncio.sleep(1)
@@ -70,7 +70,7 @@ async def test_outage_is_logged_when_the_breaker_opens_and_at_most_once_a_minute
         return [record.levelname for record in caplog.records]
 
     caplog.set_level(logging.INFO)
-    link = CloudLink(now, random.Random(0))
+    link = CloudLink(Operation.READS, now, random.Random(0))
     assert fail(FAILURES_MAX - 1) == []
     assert fail(1) == ["WARNING"]
     for _ in range(2):
@@ -99,11 +99,11 @@ async def test_fill_can_be_the_only_trial_of_an_open_breaker(is_canceled):
         objects.delay_s = 0.1
         upload = asyncio.ensure_future(tier.upload_fill(payload(1)))
         await asyncio.sleep(0.01)
-        assert not tier.link.is_available
+        assert not tier.upload_link.is_available
         if is_canceled:
             upload.cancel()
         await asyncio.wait([upload])
-        assert (upload.cancelled(), tier.link.is_available, tier.is_degraded) == (is_canceled, True, is_canceled)
+        assert (upload.cancelled(), tier.upload_link.is_available, tier.is_degraded) == (is_canceled, True, is_canceled)
 
 
 @in_virtual_time
@@ -144,24 +144,24 @@ async def test_each_finished_change_is_reported():
 @in_virtual_time
 async def test_denied_delete_ends_the_wait_and_only_that_of_an_outdated_version_counts_as_done():
     async with cloud() as (tier, objects):
-        written, objects.denied, started = listen(tier), {"list", "size", "put"}, now()
+        written, objects.denied, started = listen(tier), {"list", "put"}, now()
         assert await tier.remove_and_wait([payload(1).key.packed], 10) == 0
+        assert now() == started
         tier.remove_encoder(ENCODER.digest)
-        await tier.flush()
-        assert (now() - started, written) == (0, [(WriteKind.REMOVE_ENCODER, ENCODER.digest)])
-        assert (tier.writer.denials, tier.counters()["write_failures"]) == (2, 2)
+        assert not await tier.flush()
+        assert written == [(WriteKind.REMOVE_ENCODER, ENCODER.digest)]
+        assert tier.is_queued(payload(1).key.packed)
 
 
 @in_virtual_time
-async def test_denied_trial_leaves_the_breaker_ready_for_another():
+async def test_unnecessary_upload_leaves_the_breaker_ready_for_another_trial():
     async with cloud() as (tier, objects):
+        await tier.upload_fill(payload(1))
         await start_trial(tier, objects)
-        objects.denied = {"put"}
-        await tier.upload_fill(payload(1))
-        assert (tier.link.is_available, bool(tier.writer.upload_error)) == (True, True)
-        objects.denied = set()
-        await tier.upload_fill(payload(1))
-        assert tier.writer.upload_error == ""
+        assert await tier.upload_fill(payload(1))
+        assert (tier.upload_link.is_available, bool(tier.counters()["upload_error"])) == (True, True)
+        await tier.upload_fill(payload(2))
+        assert tier.counters()["upload_error"] == ""
 
 
 @in_virtual_time
@@ -180,18 +180,17 @@ async def test_failed_write_is_retried_after_a_pause():
 async def test_queued_write_waits_for_the_breaker():
     async with cloud() as (tier, objects):
         objects.is_out = True
-        await until_open(tier)
+        await until_uploads_pause(tier)
         for _ in range(4):  # Each failed trial doubles the cooldown.
-            await asyncio.sleep(tier.link.breaker.deadline() - now() + 0.001)
-            with pytest.raises(ObjectStoreError):
-                await tier.get(payload(2).key.packed)
+            await asyncio.sleep(tier.upload_link.breaker.deadline() - now() + 0.001)
+            assert not await tier.upload_fill(payload(2))
         await asyncio.sleep(1)
         objects.is_out, objects.calls = False, []
         put(tier, payload(1))
-        await asyncio.sleep(tier.link.breaker.deadline() - now() - 0.001)
+        await asyncio.sleep(tier.upload_link.breaker.deadline() - now() - 0.001)
         assert not objects.calls
         await asyncio.sleep(2 * RETRY_S)
-        assert tier.link.breaker.state is BreakerState.CLOSED
+        assert tier.upload_link.breaker.state is BreakerState.CLOSED
 
 
 @in_virtual_time
