@@ -260,7 +260,7 @@ class Delegator:
         ]
 
     def _rank_workers(self, job: _Job) -> list[Estimate]:
-        """Return the workers that accept `job` now, best first. One that has failed or stalled is only a last resort."""
+        """Return the workers that accept `job` now, best first. One that has failed or stalled is a last resort."""
         now = self._now()
         workers = [each for each in self._estimate_all(job.load, job.queue) if job.not_before.get(each.node, 0) <= now]
         reliable = [each for each in workers if not self._offers.is_avoided(now, each.node, job.load.encoder)]
