@@ -147,7 +147,7 @@ class FakeTier:
 
     # The cloud tier's interface.
 
-    is_degraded = is_unresponsive = False
+    is_degraded = False
     miss_latency_s = 0.0
     link = SimpleNamespace(is_available=False)  # Disables background repair.
     is_backlog_held = False
@@ -158,7 +158,7 @@ class FakeTier:
     def mark_corrupt(self, key):
         pass
 
-    def add_fill(self, payload):
+    def add_fill(self, payload, *, is_delegated: bool = False):
         self.put(payload.key.packed, payload.data)
 
     async def wait_for_fill(self):

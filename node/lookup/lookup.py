@@ -321,10 +321,20 @@ class Lookup:
             found = await self._convert_or_delegate(request, search)
 
         # 6. Keep another member's result, and respond. The node that encodes an image replicates it, in `_encode`.
-        if found is not None and self._is_worth_caching(found, request.since):
+        if found is not None:
+            self._keep(found, request)
+        return found
+
+    def _keep(self, found: FoundFeatures, request: Request) -> None:
+        """Cache another member's result. If it is new, upload it too: that member may have no cloud, or may leave."""
+        is_cached = self._is_worth_caching(found, request.since)
+        if is_cached:
             cost_s = self._now() - request.started
             self._writer.store(found.payload, request.started, cost_s=cost_s, hints=request.options.hints)
-        return found
+        # A worker replicates its result before it responds, so the search may find a replica first, even on this node.
+        is_new = found.was_delegated or (request.awaits_member and found.source not in (Source.ENCODER, Source.CLOUD))
+        if is_new and found.converted_from is None and (is_cached or request.key.packed in self._store):
+            self._store.cloud.add_fill(found.payload, is_delegated=True)
 
     async def _race_with_encoder(self, request: Request, image: bytes, queue: EncoderQueue) -> FoundFeatures:
         """Return the features from a peer, the cloud or an encoder, whichever delivers first."""
@@ -349,6 +359,7 @@ class Lookup:
             return converted
         if not request.may_delegate:
             return await self._encode(state, request.options.ticket)
+        request.awaits_member = True
         local = LocalWorker(state, self._encode, offers_until=state.fetch_until)
         # A bulk image waits for its worker, so its lease may be granted later.
         is_leased = state.granted_by is not None or request.is_bulk

@@ -310,6 +310,7 @@ class EncodeRace:
             found = self._to_peer_result(state, owner, payload)
             if found is not None or not (attempt or isinstance(lease, LeaseBusy)):
                 return found
+            state.request.awaits_member = True
             wait_s = self._lease_wait_s(state, owner, lease) if isinstance(lease, LeaseBusy) else 0.0
             if wait_s > 0:
                 state.postpone_encode(self._now() + wait_s)

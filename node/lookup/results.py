@@ -53,7 +53,7 @@ class Requester(Enum):
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request for the features of one key. `Lookup._load` sets the last three fields when it starts."""
+    """A request for the features of one key. `Lookup._load` sets the fields from `started` on."""
 
     key: FeatureKey
     options: LookupOptions
@@ -65,6 +65,8 @@ class Request:
     """The write stamp and creation time of features that this request computes, so that a later write wins."""
     since: int = 0
     """The highest stamp that this node had seen."""
+    awaits_member: bool = False
+    """Whether another member may be encoding the image, so that a peer hit may be its new result."""
 
     @property
     def is_bulk(self) -> bool:

@@ -66,8 +66,7 @@ class CloudAccess:
 
     @property
     def is_degraded(self) -> bool:
-        """Whether the cloud is not responding. One that only refuses changes still knows what it holds."""
-        return self._tier is not None and self._tier.is_unresponsive
+        return self._tier is not None and self._tier.is_degraded
 
     @property
     def queued_bytes(self) -> int:
@@ -111,12 +110,15 @@ class CloudAccess:
         """Return the encoders listed in the cloud, or None if it is unavailable."""
         return [] if self._tier is None else await _await_or_default(self._tier.encoders(), None)
 
-    def add_fill(self, payload: Payload) -> None:
-        """Schedule the upload of features that this node has just stored."""
+    def add_fill(self, payload: Payload, *, is_delegated: bool = False) -> None:
+        """Schedule the upload of features that this node has just stored.
+
+        `is_delegated` means that another member encoded them, and may be uploading them to the same cloud.
+        """
         if self.lower is not None and belongs_in_cloud(payload):
             self.lower.counters.puts += 1
             self.lower.counters.bytes_in += payload.nbytes
-            self.lower.tier.add_fill(payload)
+            self.lower.tier.add_fill(payload, is_delegated=is_delegated)
 
     def cancel_transfers(self, name: bytes = b"") -> None:
         """Cancel the pending reads and uploads of a key, an image digest or, by default, all keys."""

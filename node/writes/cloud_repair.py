@@ -95,7 +95,7 @@ class CloudRepair:
         if self._postponed and self._has_majority():
             self._postponed = 0
             self.resume()
-        if self._awaits_recovery and not self._cloud.is_degraded:
+        if self._awaits_recovery and not self._cloud.is_failing:
             self._awaits_recovery = False
             self.resume()
         if not len(self._order.outbox):
@@ -136,7 +136,7 @@ class CloudRepair:
                 break
             await asyncio.sleep(0)
         else:
-            if cloud.is_degraded:
+            if cloud.is_failing:
                 self._pause(waiting * RESCAN_S, 0, started_at)
         self._order.confirm_uploads()
 
@@ -153,16 +153,16 @@ class CloudRepair:
         await asyncio.gather(*map(self._repair, names))
         wait_until = self._now() + DEGRADED_WAIT_S
         while any(map(cloud.is_queued, names)):
-            if cloud.is_degraded and self._now() >= wait_until:
+            if cloud.is_failing and self._now() >= wait_until:
                 break
             await asyncio.sleep(0.02)
-        has_overflowed = cloud.is_degraded and cloud.dropped_changes > dropped
+        has_overflowed = cloud.is_failing and cloud.dropped_changes > dropped
         return not has_overflowed and cloud.writer.denials + self._postponed <= denials
 
     def _pause(self, pause_s: float, cursor: int, started_at: float) -> None:
         """Continue the pass that began at `started_at` from `cursor`, after `pause_s` or once the cloud recovers."""
         self._cursor, self._retry_at = cursor, self._now() + min(pause_s, RETRY_S_MAX)
-        self._awaits_recovery = self._cloud.is_degraded
+        self._awaits_recovery = self._cloud.is_failing
         for purge_at in self._purge_at.values():  # A clear that was only waiting must not miss its turn.
             if started_at < purge_at < self._retry_at:
                 self._cursor, self._retry_at = 0, purge_at

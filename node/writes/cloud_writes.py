@@ -45,7 +45,7 @@ class CloudWrites:
 
     def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Return the background jobs to run now. Call this every second."""
-        jobs = [*self.repair.due_jobs(), *self.uploader.due_jobs()]
+        jobs = self.repair.due_jobs()
         return jobs if self._expiry is None else jobs + self._expiry.due_jobs()
 
     async def drain(self, timeout_s: float) -> None:

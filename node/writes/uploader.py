@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 UPLOADS_MAX = 4  # While lookups are using the link, only one upload runs.
 SYNC_VALID_S = 5.0
 SYNC_RETRY_S = 1.0
-SAVE_S = 5.0
+SAVE_S = 2.0
 
 
 async def fetch_current(
@@ -65,20 +65,13 @@ class Uploader:
         self._peer_selector = peer_selector
         self._roster = roster
         self._now = now
-        self._synced_at = self._asked_at = self._saved_at = -math.inf
+        self._synced_at = self._asked_at = -math.inf
         self._sync_lock = asyncio.Lock()
 
     async def run(self, *ready: asyncio.Event) -> None:
-        """Wait for the `ready` events, and then upload until canceled."""
-        for event in ready:
-            await event.wait()
-        await asyncio.gather(*map(self._run_worker, range(UPLOADS_MAX)))
-
-    def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
-        """Return the background jobs to run now. Call this every second."""
-        self._backlog.age(self._now())
-        is_due = self._backlog.has_changes and self._now() - self._saved_at >= SAVE_S
-        return [self._save] if is_due else []
+        """Save the waiting keys and, once the `ready` events are set, upload their fills. Runs until canceled."""
+        workers = [self._run_worker(number, ready) for number in range(UPLOADS_MAX)]
+        await asyncio.gather(self._save_periodically(), *workers)
 
     async def drain(self) -> None:
         """Give a healthy cloud a few seconds to take the waiting fills before a shutdown."""
@@ -91,13 +84,18 @@ class Uploader:
     async def close(self) -> None:
         """Save the keys that are still waiting, so that a restart resumes them. Call this after canceling `run`."""
         self._backlog.age(math.inf)
-        await self._save()
-
-    async def _save(self) -> None:
-        self._saved_at = self._now()
         await self._files.save(self._backlog)
 
-    async def _run_worker(self, number: int) -> None:
+    async def _save_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(SAVE_S)
+            self._backlog.age(self._now())
+            if self._backlog.has_changes:
+                await self._files.save(self._backlog)
+
+    async def _run_worker(self, number: int, ready: Iterable[asyncio.Event]) -> None:
+        for event in ready:
+            await event.wait()
         cloud = self._cloud
         while True:
             if not len(self._backlog):

@@ -103,13 +103,13 @@ class CloudTier:
         return self._queue.queued_bytes
 
     @property
-    def is_degraded(self) -> bool:
+    def is_failing(self) -> bool:
         """Whether recent failures have tripped any circuit breaker."""
         return any(link.is_degraded for link in self._links)
 
     @property
-    def is_unresponsive(self) -> bool:
-        """Whether a delete is unlikely to find out in time what the cloud holds."""
+    def is_degraded(self) -> bool:
+        """Whether the cloud is not responding. One that only refuses changes can still tell what it holds."""
         return self.read_link.is_degraded or self.writer.links[Lane.DELETES].is_degraded
 
     @property
@@ -128,7 +128,7 @@ class CloudTier:
         delete_errors += self._sweep_errors.values()
         return {
             "state": str(worst.breaker.state),
-            "degraded": int(self.is_degraded),
+            "degraded": int(self.is_failing),
             "trouble": worst.last_error,
             "read_error": self.read_link.trouble,
             "upload_error": self.upload_link.trouble or self.writer.upload_fault,
@@ -238,10 +238,10 @@ class CloudTier:
         self.writer.notify()
         return is_accepted
 
-    def add_fill(self, payload: Payload) -> None:
-        """Add the key of a fill that this node has just stored to the backlog."""
+    def add_fill(self, payload: Payload, *, is_delegated: bool = False) -> None:
+        """Add the key of a fill that this node has just stored to the backlog. See `CloudAccess.add_fill`."""
         fill = WaitingFill(payload.key.packed, payload.stamp, not is_pseudo_encoder(payload.key.encoder))
-        self.record_missed_uploads(self.backlog.add(fill, self._now()))
+        self.record_missed_uploads(self.backlog.add(fill, self._now(), is_delegated=is_delegated))
         self._fill_added.set()
 
     async def wait_for_fill(self) -> None:

@@ -88,7 +88,7 @@ async def test_backlog_is_held_until_a_member_responds_and_members_are_asked_at_
     harness = Uploads(100, has_members=True)
     harness.sync.return_value = responds
     await asyncio.sleep(FRESH_S)
-    harness.uploader.due_jobs()
+    harness.backlog.age(harness.now())
     await harness.run_for(2.4 * interval_s)
     assert (harness.sync.await_count, bool(harness.started)) == (3, responds)
     assert harness.cloud.is_backlog_held != responds
@@ -96,17 +96,11 @@ async def test_backlog_is_held_until_a_member_responds_and_members_are_asked_at_
 
 @in_virtual_time
 async def test_changed_backlog_is_saved_at_intervals_and_completely_at_shutdown():
-    async def tick(seconds):
-        await asyncio.sleep(seconds)
-        for job in harness.uploader.due_jobs():
-            await job()
-        return harness.files.save.await_count
-
-    await asyncio.sleep(100)
     harness = Uploads(2)
-    assert [await tick(1), await tick(FRESH_S)] == [0, 1]
-    harness.backlog.take_oldest()
-    assert [await tick(SAVE_S - 1), await tick(1.1), await tick(2 * SAVE_S)] == [1, 2, 2]
+    await harness.run_for(SAVE_S + 0.1, asyncio.Event())
+    assert harness.files.save.await_count == 1
+    await harness.run_for(60, asyncio.Event())  # The fills join the backlog, and then nothing changes.
+    assert harness.files.save.await_count == 2
     harness.backlog.add(fill(9), harness.now())
     await harness.uploader.close()
     assert (harness.files.save.await_count, harness.backlog.take_fresh(harness.now())) == (3, None)

@@ -27,7 +27,7 @@ class Repairs:
         self.cloud = Mock(
             cancellation_listeners=[], is_queued=lambda name: False, purge=AsyncMock(), remove_and_wait=AsyncMock()
         )
-        self.cloud.is_degraded = self.cloud.upload_link.is_degraded = False
+        self.cloud.is_failing = self.cloud.upload_link.is_degraded = False
         self.cloud.writer = Mock(written_listeners=[], denials=0)
         self.members = [Mock(state=MemberState.ALIVE), Mock(state=MemberState.LEFT)]
         self.roster = Mock(sync=AsyncMock(), known=Mock(may_be_split=Mock(return_value=False)))

@@ -5,6 +5,7 @@ import math
 from edgecache.node.tiers.cloud.backlog import (
     CHUNK_KEYS,
     FRESH_S,
+    HEAD_START_S,
     KEYS_MAX,
     BacklogFiles,
     UploadBacklog,
@@ -32,11 +33,11 @@ def test_full_backlog_drops_and_reports_the_oldest():
     assert (drain(backlog), len(backlog), backlog.images) == ([3, 4, 5, 6], 0, 0)
 
 
-def test_prompt_upload_needs_no_save():
+def test_prompt_upload_needs_no_file():
     backlog = UploadBacklog()
     backlog.add(fill(1), 0)
     backlog.finish(backlog.take_fresh(1))
-    assert not backlog.has_changes
+    assert not any(backlog.collect_changes().values())
 
 
 async def test_saved_backlog_includes_uploads_in_flight_and_survives_a_damaged_file(tmp_path):
@@ -51,7 +52,7 @@ async def test_saved_backlog_includes_uploads_in_flight_and_survives_a_damaged_f
     restored = UploadBacklog()
     restored.restore(files.load())
     assert (len(restored), restored.images) == (count - 1, count // 2)
-    assert drain(restored) == [*range(2, count), 1]
+    assert drain(restored) == list(range(1, count))
     await files.save(restored)
     assert [path.name for path in tmp_path.iterdir()] == ["9.corrupt"]
 
@@ -82,3 +83,34 @@ def test_first_upload_that_hangs_is_saved_like_any_other():
     assert drain(restored) == [1]
     backlog.finish(taken)
     assert backlog.collect_changes() == {0: b""}
+
+
+async def test_burst_of_fresh_fills_is_saved(tmp_path):
+    files, backlog, restored = BacklogFiles(tmp_path), UploadBacklog(), UploadBacklog()
+    for number in range(3 * CHUNK_KEYS):
+        backlog.add(fill(number), 0, is_delegated=number % 2)
+    await files.save(backlog)
+    restored.restore(files.load())
+    assert sorted(drain(restored)) == list(range(3 * CHUNK_KEYS))
+
+
+def test_crash_between_the_files_of_a_save_loses_no_saved_fill():
+    backlog = UploadBacklog()
+    for number in range(4):
+        backlog.add(fill(number), number)
+    backlog.age(FRESH_S + 1)
+    saved = backlog.collect_changes()
+    backlog.take_oldest()
+    backlog.put_back(backlog.take_oldest())
+    backlog.age(FRESH_S + 2)
+    for number, content in backlog.collect_changes().items():
+        saved[number] = content
+        (restored := UploadBacklog()).restore(saved)
+        assert set(drain(restored)) == {0, 1, 2, 3}
+
+
+def test_delegated_fill_leaves_its_worker_a_head_start_and_delays_no_other():
+    backlog = UploadBacklog()
+    backlog.add(fill(1), 0, is_delegated=True)
+    backlog.add(fill(2), 0)
+    assert [backlog.take_fresh(now) for now in (0, 0, HEAD_START_S)] == [fill(2), None, fill(1)]

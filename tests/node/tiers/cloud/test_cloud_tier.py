@@ -172,7 +172,7 @@ async def test_delete_backlog_drains_over_slow_uplink() -> None:
         objects.is_out, objects.delay_s = False, 0.7
         await asyncio.sleep(300)
         assert len(tier._queue) == 0
-        assert not tier.is_degraded
+        assert not tier.is_failing
 
 
 @in_virtual_time
@@ -226,7 +226,7 @@ async def test_half_open_breaker_allows_one_trial() -> None:
         objects.is_out = False
         await asyncio.sleep(2.0)
         assert await tier.get(payload(1).key.packed) is None
-        assert not tier.is_degraded
+        assert not tier.is_failing
 
 
 @in_virtual_time
@@ -237,7 +237,7 @@ async def test_hung_cloud_opens_breaker(
         objects.hangs = True
         waiting = [asyncio.ensure_future(tier.get(payload(image).key.packed)) for image in range(3)]
         await asyncio.sleep(SLOW_READ_S + 0.1)
-        assert tier.is_degraded
+        assert tier.is_failing
         assert tier.counters()["state"] == "open"
         assert caplog.text.count("degraded: cloud reads are failing (no response within 5 s)") == 1
         for task in waiting:
@@ -303,7 +303,7 @@ async def test_persistently_failing_put_is_dropped_without_blocking_others() -> 
         await asyncio.sleep(60)
         assert len([name for name in objects.held if name.startswith("features/")]) == 20
         assert tier.counters()["uploads_dropped"] == 1
-        assert not tier.is_degraded
+        assert not tier.is_failing
 
 
 @in_virtual_time
@@ -477,7 +477,7 @@ async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
         assert await tier.encoders() == []
         tier.remove_encoder(ENCODER.digest)
         assert await tier.flush()
-        assert not tier.is_degraded
+        assert not tier.is_failing
 
 
 @in_virtual_time

@@ -102,7 +102,7 @@ def test_fill_joins_the_backlog_only_after_it_has_waited():
     backlog.finish(backlog.take_fresh(100))
     backlog.take_fresh(100)
     backlog.age(100 + FRESH_S - 1)
-    assert not backlog.has_changes
+    assert not backlog.has_backlog
     backlog.age(100 + FRESH_S)
     restored = UploadBacklog()
     restored.restore(backlog.collect_changes())

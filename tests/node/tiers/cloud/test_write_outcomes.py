@@ -103,7 +103,7 @@ async def test_fill_can_be_the_only_trial_of_an_open_breaker(is_canceled):
         if is_canceled:
             upload.cancel()
         await asyncio.wait([upload])
-        assert (upload.cancelled(), tier.upload_link.is_available, tier.is_degraded) == (is_canceled, True, is_canceled)
+        assert (upload.cancelled(), tier.upload_link.is_available, tier.is_failing) == (is_canceled, True, is_canceled)
 
 
 @in_virtual_time
