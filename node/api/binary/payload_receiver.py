@@ -87,10 +87,12 @@ class PayloadReceiver:
         waiting = self._store_fitting(peer, payloads, rejected)
         busy_ms = round(1000 * (self._now() - received_at))
         timeout_s = request.left_ms / 2000 if isinstance(request, messages.PutMany) else ROOM_TIMEOUT_S
+        leaving, has_freed = peer.id if purpose is Purpose.HANDOVER else None, True
         with suppress(TimeoutError):
             async with aio.timeout(timeout_s):
-                if waiting and not self.is_leaving:
-                    await self._make_room(waiting, peer.id if purpose is Purpose.HANDOVER else None)
+                while waiting and has_freed and not self.is_leaving:  # Another sender may take the freed room.
+                    has_freed = await self._make_room(waiting, leaving)
+                    waiting = self._store_fitting(peer, waiting, rejected)
                 await self._store.wait_for_disk()
         waiting = self._store_fitting(peer, waiting, rejected)
         rejected += [payload.key.packed for payload in waiting]
@@ -115,13 +117,14 @@ class PayloadReceiver:
     def _has_room(self, payload: Payload) -> bool:
         return not self.is_leaving and (payload.key.packed in self._store or self._store.has_room(payload))
 
-    async def _make_room(self, payloads: Sequence[Payload], leaving: str | None) -> None:
-        """Evict surplus entries for `payloads`, and wait until the disk knows exactly how much room it has."""
+    async def _make_room(self, payloads: Sequence[Payload], leaving: str | None) -> bool:
+        """Evict spare copies for `payloads`, wait until the disk has freed them, and return whether there were any."""
         if self._store.disk_gate.tier is not None:
             await self._store.disk_gate.tier.ready()
         # Slots and pages are reused only by entries of a similar size, so free more than the payloads need.
-        await self._surplus.evict(2 * sum(payload.nbytes for payload in payloads), leaving)
+        has_freed = await self._surplus.evict(2 * sum(payload.nbytes for payload in payloads), leaving)
         await self._store.flush()
+        return has_freed
 
     async def _receive_large(
         self, peer: Hello, request: messages.Put | messages.PutMany, bodies: Sequence[memoryview]
