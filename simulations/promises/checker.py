@@ -17,7 +17,8 @@ from ..machines import virtual_time
 from ..world import InvariantViolation
 from .findings import Findings
 from .progress import RECOVERY_S
-from .site import DEVICES_MAX, DEVICES_MIN, Site
+from .retention import REPLICAS
+from .site import DEVICES_MAX, Site
 from .workload import Workload
 
 CLOUD_FAULTS = "cloud outage", "full bucket"
@@ -59,8 +60,7 @@ class PromiseChecker:
         async with self._fleet.cluster:
             await asyncio.sleep(RECOVERY_S)
             for remaining in range(rounds, 0, -1):
-                room = self._site.count_promised(self._site.members) - len(self._workload.images)
-                await self._run_round(room // remaining)
+                await self._run_round(remaining)
                 await self._settle()
                 if remaining <= 2:  # Copies then fill the disks, before and after the last writes.
                     await asyncio.gather(*map(self._workload.read_all, self._site.members))
@@ -68,15 +68,21 @@ class PromiseChecker:
             await self._check_settled()
         return dict(self._findings.events)
 
-    async def _run_round(self, count: int) -> None:
-        rng = self._rng
+    async def _run_round(self, remaining: int) -> None:
+        """Inject one or two faults, and meanwhile use this round's part of the room for the `remaining` rounds."""
+        rng, site = self._rng, self._site
         faults = rng.sample(self._faults, min(len(self._faults), rng.randint(1, 2)))
         victims = rng.sample(self._site.members, 2)
         durations_s = rng.choices(DURATIONS_S, k=len(faults))
-        injections = []
+        injections, staying = [], list(site.members)
         for fault, duration_s in zip(faults, durations_s, strict=True):
             victim, other = rng.sample(victims, 2)
+            if fault == "stalled encoder" and site.encoders[victim] is None:
+                victim, other = other, victim
+            if fault == "leave" and self._is_possible(fault, victim):
+                staying.remove(victim)
             injections.append(self._inject(fault, duration_s, victim, other))
+        count = (site.count_promised(staying) - len(self._workload.images)) // remaining
         watching = asyncio.ensure_future(self._workload.health.run())
         load = self._workload.run(count, max(durations_s, default=0.0) + DELAY_MAX_S, victims[0])
         await asyncio.gather(load, *injections)
@@ -146,7 +152,7 @@ class PromiseChecker:
             return len(site.nodes) < DEVICES_MAX
         if fault == "leave":
             others = [device for device in site.members if device != victim]
-            return len(others) >= DEVICES_MIN and site.count_promised(others) >= len(self._workload.images)
+            return len(others) >= REPLICAS and site.count_promised(others) >= len(self._workload.images)
         return fault != "stalled encoder" or site.encoders[victim] is not None
 
     def _lasting_fault(self, fault: str, victim: int, other: int) -> AbstractContextManager[None]:
