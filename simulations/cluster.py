@@ -18,6 +18,7 @@ from ..node.node import Node
 from ..node.ordering.write_log import WriteLog
 from ..node.peers.offer_table import DelegationPolicy
 from ..node.resolved_settings import Settings
+from ..node.tiers.cloud.backlog import BacklogFiles
 from ..node.tiers.cloud.cloud_tier import CloudTier
 from ..node.tiers.identity import Identity
 from ..node.tiers.memory.memory_store import MemoryStore
@@ -62,6 +63,7 @@ class Cluster:
         spares_disk: bool = False,
         disk: Callable[[int], DiskTier | None] = lambda index: None,
         cloud: Callable[[int], CloudTier | None] = lambda index: None,
+        backlog_files: Callable[[int], BacklogFiles] = lambda index: BacklogFiles(None),
         swept_store: Callable[[int], SweptStore | None] = lambda index: None,
         encoder: Callable[[int], SimulatedEncoder | None] = lambda index: ModeledEncoder(),
         link: Callable[[int], Link] = lambda index: LINKS["lan"],
@@ -107,6 +109,7 @@ class Cluster:
         self._encoder = encoder
         self._disk = disk
         self._cloud = cloud
+        self._backlog_files = backlog_files
         self._swept_store = swept_store
         self._link = link
         self._memory = memory
@@ -222,6 +225,7 @@ class Cluster:
                 hour=hour_of_the_day,
                 disk=self._disk(index),
                 cloud=self._cloud(index),
+                backlog_files=self._backlog_files(index),
                 swept_store=self._swept_store(index),
                 memory=self._memory(index),
                 pack=self._pack(index),

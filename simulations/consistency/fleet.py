@@ -20,12 +20,13 @@ from ...node.tiers.disk.disk_store import DiskStore
 from ...node.tiers.disk.executors import InlineExecutor
 from ...node.writes.cloud_expiry import SweptStore
 from ..cluster import EPOCH_S, Cluster
+from ..machines.backlog_files import MemoryBacklogFiles
 from ..machines.bucket import Bucket, BucketClient
 from ..machines.memory_directory import MemoryDirectory
 
 DISK_BYTES = 8 * 1024 * 1024  # Large enough that nothing is evicted.
 
-_DIRECTORIES = "features", "writes"
+_DIRECTORIES = "features", "writes", "uploads"
 _Ts = TypeVarTuple("_Ts")
 
 
@@ -61,7 +62,6 @@ class Fleet:
         self._clients: dict[int, BucketClient] = {}
         self._requests: defaultdict[int, dict[asyncio.Task[None], None]] = defaultdict(dict)
         self._paused: dict[int, asyncio.Event] = {}
-        self._backlogs: defaultdict[int, UploadBacklog] = defaultdict(UploadBacklog)
         self._swept_stores: dict[int, SweptStore] = {}
         self._queue_max = queue_max
         self.disk_bytes = dict(disk_bytes or {})
@@ -75,6 +75,7 @@ class Fleet:
             seed=seed,
             disk=self._create_disk,
             cloud=self._create_cloud_tier,
+            backlog_files=self._open_backlog_files,
             swept_store=self._swept_stores.get,
             write_log=self._create_write_log,
             **options,
@@ -188,6 +189,9 @@ class Fleet:
             self.started_without_log.add(index)
         return WriteLog(lambda: directory, InlineExecutor())
 
+    def _open_backlog_files(self, index: int) -> MemoryBacklogFiles:
+        return MemoryBacklogFiles(self.directories[index, "uploads"])
+
     def _create_cloud_tier(self, index: int) -> CloudTier | None:
         if not self.uses_cloud(index):
             return None
@@ -196,4 +200,6 @@ class Fleet:
         queue = WriteQueue(puts_bytes_max=1024 * self._queue_max, removals_max=self._queue_max)
         backend = ObjectBackend(client, now)
         self._swept_stores[index] = SweptStore(backend, "memory://", None)
-        return CloudTier(backend, now=now, rng=self._rng, queue=queue, backlog=self._backlogs[index])
+        backlog = UploadBacklog()
+        backlog.restore(self._open_backlog_files(index).load())
+        return CloudTier(backend, now=now, rng=self._rng, queue=queue, backlog=backlog)

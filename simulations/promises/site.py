@@ -63,7 +63,7 @@ class Site:
         times_s = [0.2, *rng.choices([None, 0.05, 0.2, 1.0], k=DEVICES_MAX - 1)]
         self.encoders = [None if time_s is None else StallingEncoder(time_s) for time_s in times_s]
         scales = rng.choices(rng.choice([[1.0], [1.0, 1.0, 1.5]]), k=DEVICES_MAX)
-        scales[rng.randrange(size)] = rng.choice([1, 1, 2, 4])
+        scales[rng.randrange(size)] = rng.choice([1, 1, 2, 4, 6])  # Beside the largest, small disks evict replicas.
         self.fleet = Fleet(
             size,
             seed=seed,
