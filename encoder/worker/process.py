@@ -32,7 +32,7 @@ from . import wire
 
 LOAD_TIMEOUT_S = 600.0  # Counted from the last progress report, so a download may take any time.
 ENCODE_TIMEOUT_S = 120.0  # Enough for eight 64-megapixel images with a large model on a slow board.
-EXIT_TIMEOUT_S = 1.0  # How long to wait for the exit status after the worker closes its output.
+EXIT_TIMEOUT_S = 1.0  # How long the worker's exit and the end of its output may lie apart.
 LOG_LINE_BYTES_MAX = 1 << 16
 
 Outcome = NDArray[np.float32] | ImageError | EncoderUnavailable
@@ -58,17 +58,35 @@ class _Pending(NamedTuple):
     sent_at: float
 
 
+class _WorkerProtocol(asyncio.subprocess.SubprocessStreamProtocol):
+    """Reports the worker's exit as soon as it happens.
+
+    asyncio's `Process.wait` also waits for the pipes to close. They never do if a response is left unread, or if a
+    child of the worker has inherited them.
+    """
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        super().__init__(LOG_LINE_BYTES_MAX, loop)
+        self.exited: asyncio.Future[None] = loop.create_future()
+
+    def process_exited(self) -> None:
+        super().process_exited()
+        self.exited.set_result(None)
+
+
 class WorkerProcess:
     """A subprocess that hosts one encoder. After any method raises `WorkerFailed`, only `kill` may be called."""
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        assert process.stdin is not None
-        assert process.stdout is not None
-        assert process.stderr is not None
-        self._process = process
-        self._stdin, self._stdout = process.stdin, process.stdout
-        self._exit = asyncio.create_task(process.wait())
-        self._logging = asyncio.create_task(_log_lines(process.stderr))
+    def __init__(self, transport: asyncio.SubprocessTransport, protocol: _WorkerProtocol) -> None:
+        assert protocol.stdin is not None
+        assert protocol.stdout is not None
+        assert protocol.stderr is not None
+        self._transport = transport
+        self._stdin, self._stdout = protocol.stdin, protocol.stdout
+        self._exit = protocol.exited
+        self._logging = asyncio.create_task(_log_lines(protocol.stderr))
+        self._exit.add_done_callback(self._on_exit)
         self._shape = self._text_shape = (0, 0)
         self._request_ids = count()
         self._pending: dict[int, _Pending] = {}  # In the order of sending.
@@ -82,7 +100,7 @@ class WorkerProcess:
     @property
     def id(self) -> int:
         """The process ID."""
-        return self._process.pid
+        return self._transport.get_pid()
 
     @classmethod
     async def spawn(
@@ -103,7 +121,8 @@ class WorkerProcess:
         if device == "cpu":  # ONNX Runtime and custom encoders look for a GPU themselves.
             environment["CUDA_VISIBLE_DEVICES"] = ""
         try:
-            process = await asyncio.create_subprocess_exec(
+            transport, protocol = await asyncio.get_running_loop().subprocess_exec(
+                _WorkerProtocol,
                 *python_command("-m", "edgecache.encoder.worker.worker_main"),
                 *(spec, str(threads), device),
                 stdin=asyncio.subprocess.PIPE,
@@ -111,13 +130,12 @@ class WorkerProcess:
                 stderr=asyncio.subprocess.PIPE,
                 env=environment,
                 cwd=_choose_working_directory(),
-                limit=LOG_LINE_BYTES_MAX,
                 # Keep Ctrl-C from reaching the worker. The node stops it during shutdown.
                 start_new_session=True,
             )
         except OSError as error:
             raise WorkerFailed(f"the worker failed to start: {error}") from error
-        return cls(process)
+        return cls(transport, protocol)
 
     async def load(self, on_download: Callable[[wire.Downloading], None] = lambda _: None) -> Description:
         """Wait until the encoder is loaded, and return its description."""
@@ -141,9 +159,13 @@ class WorkerProcess:
         """Start encoding a batch and return its request ID. If the worker has exited, `receive` reports it."""
         request = wire.Encode([len(image) for image in images], next(self._request_ids))
         self._pending[request.request_id] = _Pending(list(map(is_text, images)), asyncio.get_running_loop().time())
-        self._stdin.write(wire.encode_header(request, sum(request.sizes)))
-        self._stdin.writelines(images)
+        self._write(wire.encode_header(request, sum(request.sizes)), *images)
         return request.request_id
+
+    def _write(self, *parts: bytes) -> None:
+        for part in parts:
+            if not self._stdin.is_closing():  # asyncio ignores a write to a closed pipe, but uvloop raises an error.
+                self._stdin.write(part)
 
     async def receive(self) -> tuple[int, list[Outcome] | None]:
         """Wait for any pending batch. Return its ID, and finite, read-only features or an error for each image.
@@ -176,9 +198,10 @@ class WorkerProcess:
     def cancel(self, request_id: int) -> None:
         """Ask the worker to abandon a batch. It responds as soon as it can and may still send features."""
         if self.lanes:
-            self._stdin.write(wire.encode_header(wire.Cancel(request_id), 0))
-        elif self._process.returncode is None:
-            self._process.send_signal(wire.STOP_SIGNAL)
+            self._write(wire.encode_header(wire.Cancel(request_id), 0))
+        else:
+            with suppress(ProcessLookupError):  # `receive` reports the exit.
+                self._transport.send_signal(wire.STOP_SIGNAL)
 
     async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. Raises `WorkerFailed` if the process exits first."""
@@ -192,14 +215,24 @@ class WorkerProcess:
 
     async def kill(self) -> None:
         """Kill the process and wait for it to exit. The worker holds no state that needs saving."""
-        if self._process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(self.id, signal.SIGKILL)  # The worker leads its own group, which may include a runtime trial.
-        await self._exit
-        self._stdin.close()
-        # The worker's children may outlive it and keep its standard error open.
-        await asyncio.wait([self._logging], timeout=EXIT_TIMEOUT_S)
-        self._logging.cancel()
+        if not self._exit.done():
+            self._kill_group()
+        try:
+            await asyncio.wait([self._exit])
+            await asyncio.wait([self._logging], timeout=EXIT_TIMEOUT_S)
+        finally:
+            self._logging.cancel()
+            self._transport.close()
+
+    def _kill_group(self) -> None:
+        """Kill the worker and its children, such as a runtime trial or a custom encoder's process pool."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS refuses to signal a group of zombies.
+            os.killpg(self.id, signal.SIGKILL)
+
+    def _on_exit(self, _exit: asyncio.Future[None]) -> None:
+        """Keep the worker's children from holding its output open, which would hide the exit from `receive`."""
+        self._kill_group()
+        asyncio.get_running_loop().call_later(EXIT_TIMEOUT_S, self._transport.close)  # A child may have left the group.
 
     async def _receive(self, timeout_s: float, elapsed_s: float = 0.0) -> tuple[wire.Message, bytes]:
         """Read a frame and return its message and body. Raises `WorkerFailed` on a timeout, exit or error."""
@@ -221,9 +254,9 @@ class WorkerProcess:
     async def _describe_exit(self) -> str:
         """Wait briefly for the process to exit and return its exit status or signal as text."""
         await asyncio.wait([self._exit], timeout=EXIT_TIMEOUT_S)
-        if not self._exit.done():
+        status = self._transport.get_returncode()
+        if status is None:
             return "it closed its standard output"
-        status = self._exit.result()
         return f"exit status {status}" if status >= 0 else f"signal {-status}"
 
 

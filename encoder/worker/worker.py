@@ -43,6 +43,7 @@ BACKOFF_MAX_S = 30.0
 LOAD_MIN_S = 2.0  # A lower bound on the load time. Retrying sooner is pointless.
 # After an image crashes the worker, other requests wait for the restart unless it is delayed by more than this.
 RESTART_WAIT_MAX_S = 5.0
+INTERNAL_ERROR_DELAY_S = 5.0  # The shortest pause after an error in the supervisor, during which the state shows it.
 
 # A request that made an on-demand worker load for its description sends its image within this time.
 DESCRIBED_IDLE_S = 2.0
@@ -96,6 +97,7 @@ class EncoderWorker:
         self._is_on_demand = is_on_demand
         self._digests = {} if digests is None else digests
         self._has_had_request = False
+        self._has_loaded = False
         self._idle_since: float | None = None
         self._should_unload = False
         self._status = {"state": "unloaded" if is_on_demand else "loading", "runtime": "", "device": ""}
@@ -105,6 +107,7 @@ class EncoderWorker:
         self._queue: Batcher[_Request] = Batcher(
             target_s=BATCH_TARGET_S, images_max=BATCH_IMAGES_MAX, bytes_max=BATCH_BYTES_MAX
         )
+        self._requests: list[_Request] = []  # All that a caller awaits, even those between the queue and a batch.
         self._isolated: deque[_Request] = deque()  # Suspects, which are encoded one at a time.
         self._prefer_regular_batch = False
         self._quarantine = Quarantine()
@@ -115,7 +118,7 @@ class EncoderWorker:
         self._last_batch_s = 0.0
         self._arrived = asyncio.Event()
         self._failure: _Failure | None = None
-        self._consecutive_failures = 0
+        self._backoff_s = 0.0
         self._load_finished = asyncio.Event()  # Set once loading has succeeded or failed.
         self._supervisor: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -204,10 +207,12 @@ class EncoderWorker:
             self._queue.add(loop.time(), request, len(image))
         self._has_had_request = True
         self._arrived.set()
-        self._dispatch()
+        self._requests.append(request)
         try:
+            self._dispatch()
             outcome = await request.outcome
         finally:
+            self._requests.remove(request)
             self._queue.remove(request)  # The request is still queued if it was canceled.
             if request in self._isolated:
                 self._isolated.remove(request)
@@ -224,7 +229,20 @@ class EncoderWorker:
             await asyncio.wait([self._supervisor])
 
     async def _supervise(self) -> None:
-        """Run the worker and restart it after failures, until it is closed or fails permanently."""
+        """Keep the worker running until it is closed or fails permanently, even after an error in this process."""
+        while not self._is_closed:
+            try:
+                await self._run_processes()
+            except Exception as error:
+                delay_s = max(INTERNAL_ERROR_DELAY_S, self._back_off())
+                _log.exception("encoder %s: internal error; restarting in %g s", self.spec, delay_s)
+                self._fail(_Failure(f"encoder {self.spec}: internal error: {error!r}", delay_s + LOAD_MIN_S))
+                await self._wait_to_restart(delay_s, f"internal error: {error!r}")
+            else:
+                return
+
+    async def _run_processes(self) -> None:
+        """Run one worker process after another, until one fails permanently."""
         while True:
             try:
                 await self._run_one_process()
@@ -232,7 +250,6 @@ class EncoderWorker:
                 self._restarts = RestartLimiter()  # Planned loads must not delay the recovery from a later crash.
                 await self._wait_for_request()
             except WorkerFailed as failed:
-                was_loaded = self._status["state"] == "ready"
                 if self.known is not None:  # A file may be damaged, so verify them all again.
                     self._digests.clear()
                 during_batch = bool(self._batches) and not failed.is_final
@@ -241,12 +258,25 @@ class EncoderWorker:
                 delay_s = self._handle_failure(failed, during_batch)
                 if failed.is_final:
                     return
-                await asyncio.sleep(delay_s)
-                self._failure = None
-                self._load_finished.clear()
-                if self._is_on_demand and self.known is not None:
-                    self._status["state"] = "unloaded" if was_loaded else f"failed: encoder {self.spec}: {failed}"
-                    await self._wait_for_request()
+                await self._wait_to_restart(delay_s, str(failed))
+
+    async def _wait_to_restart(self, delay_s: float, reason: str) -> None:
+        """Accept requests again after `delay_s`. An on-demand worker then waits for one."""
+        if self._is_closed:  # An error during the cleanup has replaced the cancellation.
+            return
+        await asyncio.sleep(delay_s)
+        self._failure = None
+        self._load_finished.clear()
+        if self._is_on_demand and self.known is not None:
+            was_loaded = self._status["state"] == "ready"
+            self._status["state"] = "unloaded" if was_loaded else f"failed: encoder {self.spec}: {reason}"
+            await self._wait_for_request()
+
+    def _back_off(self) -> float:
+        """Return the restart delay for this failure, and double it for the next."""
+        delay_s = self._backoff_s
+        self._backoff_s = min(BACKOFF_MAX_S, max(BACKOFF_FIRST_S, 2 * delay_s))
+        return delay_s
 
     async def _wait_for_request(self) -> None:
         while not (self._queue or self._isolated):
@@ -283,10 +313,8 @@ class EncoderWorker:
             _log.info("encoder %s: %s", self.spec, state)
 
     def _on_supervisor_done(self, _task: asyncio.Task[None]) -> None:
-        """Fail all pending requests, whether the supervisor ended through `close`, a permanent failure or a bug."""
-        self._failure = self._failure or _Failure("the encoder is closed", BACKOFF_MAX_S)
-        self._load_finished.set()
-        self._fail_requests(self._failure)
+        """Fail all pending requests, whether the supervisor ended through `close` or a permanent failure."""
+        self._fail(self._failure or _Failure("the encoder is closed", BACKOFF_MAX_S))
 
     async def _run_one_process(self) -> None:
         """Spawn a worker, wait for it to load and send it batches until it is idle or raises `WorkerFailed`."""
@@ -299,11 +327,16 @@ class EncoderWorker:
             self._load_started_at = loop.time()
             try:
                 description = await process.load(self._on_download)
+            except WorkerFailed as failed:
+                if self._has_loaded:  # The cause may pass. For example, imports fail while memory is short.
+                    failed.is_final = False
+                raise
             finally:
                 self._restarts.record_load(loop.time(), loop.time() - self._load_started_at)
             if self.known is not None and description != self.known:
                 raise WorkerFailed("its weights have changed since the node started: restart the node", is_final=True)
             self.known, self._lanes = description, process.lanes
+            self._has_loaded = True
             self._digests.update(process.digests)
             while len(self._digests) > wire.DIGESTS_MAX:
                 del self._digests[next(iter(self._digests))]
@@ -350,7 +383,7 @@ class EncoderWorker:
 
     def _finish_batch(self, process: WorkerProcess, batch: _Batch, outcomes: list[Outcome] | None) -> None:
         now = asyncio.get_running_loop().time()
-        self._consecutive_failures = 0
+        self._backoff_s = 0.0
         if batch.canceled_at is not None:
             self._cancels_quickly = now - batch.canceled_at <= FAST_CANCEL_FRACTION * self._last_batch_s
         elif outcomes is not None:
@@ -405,30 +438,33 @@ class EncoderWorker:
         """
         delay_s = self._restarts.compute_delay_s(asyncio.get_running_loop().time())
         if not during_batch or self._quarantine.is_encoder_at_fault:
-            self._consecutive_failures += 1
-            if self._consecutive_failures > 1:
-                delay_s = max(delay_s, min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2.0 ** (self._consecutive_failures - 2)))
+            delay_s = max(delay_s, self._back_off())
         _log.warning(
             "encoder %s: %s; %s", self.spec, failed, "giving up" if failed.is_final else f"restarting in {delay_s:g} s"
         )
         retry_after_s = BACKOFF_MAX_S if failed.is_final else delay_s + max(LOAD_MIN_S, self._restarts.load_s)
         failure = _Failure(f"encoder {self.spec}: {failed}", retry_after_s)
         if failed.is_final or delay_s > (RESTART_WAIT_MAX_S if during_batch else 0.0):
-            self._failure = failure
-            self._load_finished.set()
-        if self._failure is not None or not during_batch:
+            self._fail(failure)
+        elif not during_batch:
             self._fail_requests(failure)
         for request in self._list_in_flight():
             request.resolve(failure.to_exception())
         self._batches.clear()
         return delay_s
 
+    def _fail(self, failure: _Failure) -> None:
+        """Fail the pending requests, and refuse new ones until the next restart."""
+        self._failure = failure
+        self._load_finished.set()
+        self._fail_requests(failure)
+
     def _fail_requests(self, failure: _Failure) -> None:
         """Fail every queued and in-flight request with `EncoderUnavailable`."""
-        failed = [*self._list_in_flight(), *self._queue.clear(), *self._isolated]
+        self._queue.clear()
         self._batches.clear()
         self._isolated.clear()
-        for request in failed:
+        for request in self._requests:
             request.resolve(failure.to_exception())
 
     def _raise_if_unavailable(self) -> None:

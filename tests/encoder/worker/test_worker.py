@@ -15,12 +15,13 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import pytest_asyncio
 from edgecache.compat import aio
-from edgecache.encoder.worker import process, restart_limiter, worker
+from edgecache.encoder.worker import batching, process, quarantine, restart_limiter, worker
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue, UndecodableImage
 from PIL import Image
@@ -535,3 +536,53 @@ async def test_workers_share_file_digests_until_one_crashes() -> None:
         assert digests == {state: genuine.hex()}
     finally:
         await asyncio.gather(first.close(), second.close())
+
+
+@pytest.mark.parametrize("is_on_demand", [False, True])
+@pytest.mark.parametrize(
+    ("owner", "name", "command"),
+    [
+        (process.WorkerProcess, "spawn", b"a"),
+        (process.WorkerProcess, "send", b"a"),
+        (batching.Batcher, "record_latency", b"a"),
+        (quarantine.Quarantine, "record_crash", b"exit"),
+    ],
+)
+async def test_supervisor_reports_its_error_and_recovers(monkeypatch, caplog, owner, name, command, is_on_demand):
+    monkeypatch.setattr(worker, "INTERNAL_ERROR_DELAY_S", 0.01)
+
+    async def request():
+        with pytest.raises(EncoderUnavailable, match="a bug"):
+            await encoder.encode(command)
+        return encoder.status["state"]
+
+    encoder = EncoderWorker("module:scripted:Encoder", is_on_demand=is_on_demand)
+    try:
+        with patch.object(owner, name, side_effect=RuntimeError("a bug")):
+            states = await asyncio.gather(*(request() for _ in range(worker.BATCH_IMAGES_MAX + 1)))
+        assert set(states) == {"failed: encoder module:scripted:Encoder: internal error: RuntimeError('a bug')"}
+        assert "RuntimeError: a bug" in caplog.text
+        await wait_until(lambda: not encoder.status["state"].startswith("failed"))
+        assert (await encoder.encode(b"abc"))[0, 0] == 3
+    finally:
+        await encoder.close()
+
+
+async def test_worker_recovers_after_more_failures_than_a_float_can_double(scripted, monkeypatch, caplog):
+    monkeypatch.setattr(worker, "BACKOFF_MAX_S", 0.0)
+    with patch.object(process.WorkerProcess, "spawn", side_effect=process.WorkerFailed("no memory")) as spawn:
+        await scripted.start()
+        await wait_until(lambda: spawn.call_count > 1100)
+    assert "internal error" not in caplog.text
+    assert (await scripted.encode(b"abc"))[0, 0] == 3
+
+
+async def test_failed_import_after_a_crash_is_retried(scripted, monkeypatch, tmp_path):
+    monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.01)
+    await scripted.describe()
+    (path := tmp_path / "scripted.py").write_text("raise ImportError('failed to map segment')")
+    with pytest.raises(EncoderUnavailable, match="failed to map segment"):
+        await scripted.encode(b"exit")
+    path.write_text(SCRIPTED_ENCODER)
+    await wait_until(lambda: scripted.status["state"] == "ready")
+    assert (await scripted.encode(b"abc"))[0, 0] == 3
