@@ -58,9 +58,12 @@ FIRST = (
 
 @pytest.fixture(autouse=True, scope="module")
 def _clean_up_after_file():
-    """Keep one file from slowing down the next in the same worker."""
+    """Keep one file from disturbing or slowing down the next in the same worker."""
+    from tests.event_loops import stopping_event_loops  # numpy must not be imported before the settings above.
+
     environment = dict(os.environ)
-    yield
+    with stopping_event_loops():
+        yield
     # Code under test sets variables, and some of them would make `tests/forks.py` start new interpreters.
     for name in os.environ.keys() - environment.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]

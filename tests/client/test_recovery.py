@@ -24,6 +24,7 @@ from edgecache.client.transports.socket import SocketTransport
 from edgecache.protocol.keys import digest_of
 
 from tests.client.test_pipeline import ENCODER
+from tests.spies import isolate
 from tests.system.nodes import Nodes, until
 
 FLAGS = "--no-encoder", "--no-mdns"
@@ -193,7 +194,7 @@ async def test_name_is_resolved_on_a_thread_that_does_not_delay_exit(monkeypatch
         lookups.append((host, threading.current_thread().daemon))
         raise OSError
 
-    monkeypatch.setattr("socket.getaddrinfo", fail)
+    monkeypatch.setattr(isolate(monkeypatch, recovery, "socket"), "getaddrinfo", fail)
     for url in ("http://camera.invalid", "http://127.0.0.1:1"):
         transport = HttpTransport(url, 1.0)
         assert not await transport.current_node._probe_own_node()

@@ -8,7 +8,10 @@ import threading
 from pathlib import Path
 
 import pytest
+from edgecache.common import files as small_files
 from edgecache.common.files import SmallFileWriter, quarantine_file, read_small_file, replace_small_file
+
+from tests.spies import isolate
 
 
 def test_a_written_file_can_be_read_and_is_private(tmp_path: Path) -> None:
@@ -75,7 +78,7 @@ async def test_canceled_write_waits_for_its_thread(tmp_path: Path, monkeypatch: 
         may_continue.wait(10)
         sync(descriptor)
 
-    monkeypatch.setattr(os, "fsync", slow_fsync)
+    monkeypatch.setattr(isolate(monkeypatch, small_files, "os"), "fsync", slow_fsync)
     write = asyncio.ensure_future(files.replace(tmp_path / "file", b"whole"))
     await asyncio.to_thread(is_writing.wait, 10)
     write.cancel()

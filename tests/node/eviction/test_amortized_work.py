@@ -1,19 +1,18 @@
 """Batching and compaction change no victim, so these tests count the work that they save."""
 
-import heapq
-
 import pytest
 from edgecache.node.eviction import forecast_lru_k, lru_k
 from edgecache.node.eviction.forecast_lru_k import ForecastLRUK
 from edgecache.node.eviction.ghosts import GhostTable
 from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.predictive_lru_k import LRU_CANDIDATES_MIN, RECENCY, PredictiveLRUK
+from edgecache.node.eviction.published import belady
 from edgecache.node.eviction.published.belady import Belady
 from edgecache.node.eviction.published.w_tinylfu import WTinyLFU
 from edgecache.node.eviction.s3_fifo import S3FIFO
 from edgecache.node.eviction.shadow import ShadowCache
 
-from tests.spies import watch
+from tests.spies import isolate, watch
 
 from .test_predictive_lru_k import lead
 
@@ -59,6 +58,7 @@ def test_lru_k_uses_numpy_only_for_a_large_batch_of_ghosts(monkeypatch, count, b
 
 def test_one_ranking_of_lru_k_serves_many_evictions(monkeypatch):
     policy = fill(LRUK(1, correlated_share=0.0), 200)
+    heapq = isolate(monkeypatch, lru_k, "heapq")
     rankings, pushes = watch(monkeypatch, policy, "_rank"), watch(monkeypatch, heapq, "heappush")
     assert [policy.evict() for _ in range(lru_k.RANKED_MIN)] == list(range(lru_k.RANKED_MIN))
     assert (rankings.call_count, pushes.call_count) == (1, 0)
@@ -90,6 +90,7 @@ def test_full_w_tinylfu_does_not_try_to_move_its_window_into_the_main_cache(monk
 
 def test_belady_compacts_its_heap_rarely(monkeypatch):
     trace = "abcde" * 200
+    heapq = isolate(monkeypatch, belady, "heapq")
     compactions, store = watch(monkeypatch, heapq, "heapify"), ShadowCache(Belady(trace), 5)
     for key in trace:
         store.access(key, 1)

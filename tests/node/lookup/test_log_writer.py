@@ -1,12 +1,11 @@
 """The access log's writer leaks no descriptors, does no needless I/O, and syncs a log before replacing it."""
 
-import os
 import threading
 
 from edgecache.node.lookup import access_log
 from edgecache.node.lookup.access_log import SIZE_WAIT_S, AccessLog
 
-from tests.spies import watch
+from tests.spies import isolate, watch
 
 from .test_access_log import MODEL, OLD_LOG, A, Clock, record
 
@@ -47,6 +46,7 @@ def test_each_outage_gets_one_warning(tmp_path, caplog):
 def test_every_descriptor_is_closed_also_when_the_log_rotates(tmp_path, monkeypatch):
     monkeypatch.setattr(access_log, "FILE_BYTES_MAX", 1)
     log = AccessLog(tmp_path / "log.csv", "cam", Clock())
+    os = isolate(monkeypatch, access_log, "os")
     opens, closes = watch(monkeypatch, os, "open"), watch(monkeypatch, os, "close")
     for _ in range(2):
         write_one(log)
@@ -64,6 +64,7 @@ def test_clock_jump_after_the_log_was_moved_away_keeps_the_rotated_log(tmp_path)
 
 def test_upgraded_copy_is_complete_on_disk_before_it_replaces_the_log(tmp_path, monkeypatch):
     (path := tmp_path / "log.csv").write_text(OLD_LOG)
+    os = isolate(monkeypatch, access_log, "os")
     synced = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.pread(descriptor, 999, 0), path.read_text())))
     write_one(AccessLog(path, "cam", Clock()))

@@ -17,7 +17,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
 from tests.fakes import OWN
-from tests.spies import watch
+from tests.spies import isolate, watch
 
 from .listing.test_listing import ENCODERS
 from .similarity.test_index import ENCODER, Library
@@ -91,6 +91,6 @@ async def test_unreadable_batches_still_let_other_requests_run(monkeypatch):
     monkeypatch.setattr(index, "BATCH_SIZE", 4)
     library = Library()
     library.store.read_many = AsyncMock(side_effect=lambda keys: [None] * len(keys))
-    sleeps = watch(monkeypatch, asyncio, "sleep")
+    sleeps = watch(monkeypatch, isolate(monkeypatch, index, "asyncio"), "sleep")
     await library.search()
     assert sleeps.call_count >= 100

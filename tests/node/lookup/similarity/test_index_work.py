@@ -18,7 +18,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
 from tests.factories import new_store
-from tests.spies import watch
+from tests.spies import isolate, watch
 
 from .test_index import ENCODER, VECTORS, Library, key
 from .test_upkeep import spy, start_with_features
@@ -150,7 +150,7 @@ async def test_entries_are_decoded_in_chunks_of_bounded_size(monkeypatch):
 async def test_pass_over_the_table_pauses_once_per_slice(monkeypatch, slice_s, pauses):
     monkeypatch.setattr(index, "SLICE_S", slice_s)
     space_index = Library().index._get_index(FeatureSpace(ENCODER.digest, "mean", 256))
-    sleeps = watch(monkeypatch, asyncio, "sleep")
+    sleeps = watch(monkeypatch, isolate(monkeypatch, index, "asyncio"), "sleep")
     await space_index._run_in_slices(None for _ in range(11))
     assert sleeps.call_count == pauses
 

@@ -8,6 +8,7 @@ from hashlib import sha256
 
 import numpy as np
 import pytest
+from edgecache.common import atomic_write, files, system
 from edgecache.common.atomic_write import replacing
 from edgecache.common.files import replace_small_file
 from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
@@ -21,6 +22,7 @@ from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.modeled import BodyPool
 
 from tests.power_cuts import SyncRecorder
+from tests.spies import isolate
 
 MIB = 1024**2
 OLD, NEW = EncoderIdentity.declared("model", "1"), EncoderIdentity.declared("model", "2")
@@ -198,7 +200,9 @@ def replace_by_stream(path, content):
 def test_replacement_is_synced_before_its_rename_and_durable_on_return(replace, recorder, tmp_path, monkeypatch):
     path, sync, visible = tmp_path / "disk" / "state", os.fsync, []
     replace(path, b"the old content")
-    monkeypatch.setattr(os, "fsync", lambda descriptor: (visible.append(path.read_bytes()), sync(descriptor)))
+    for module in (atomic_write, files, system):
+        own_os = isolate(monkeypatch, module, "os")
+        monkeypatch.setattr(own_os, "fsync", lambda descriptor: (visible.append(path.read_bytes()), sync(descriptor)))
     replace(path, b"new")
     assert visible == [b"the old content", b"new"]
     assert {file.name: file.read_bytes() for file in recorder.restore(tmp_path / "cut").iterdir()} == {"state": b"new"}
