@@ -20,9 +20,10 @@ from ...common.resources import raise_descriptor_limit, trim_heap_periodically, 
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ..node import Node
+from ..tiers.disk.capacity import CAPACITY_BYTES_MIN, extend_to_fit
 from ..tiers.disk.disk_store import DiskStore
 from ..tiers.identity import Identity
-from .private_node.budget import capacity_for, choose_budget
+from .private_node.budget import choose_budget
 from .private_node.directories import claim_directory, dismiss_request, is_requested, measure_segments
 from .private_node.lock import remove_stale_run_directories
 from .private_node.merging import DirectoryMerger
@@ -154,7 +155,7 @@ async def _keep_house(stack: AsyncExitStack, node: Node, config: Config, data_di
 
     async def open_node(identity: Identity) -> Node:
         assert identity.data_dir is not None
-        disk_bytes = capacity_for(measure_segments(identity.data_dir))
+        disk_bytes = extend_to_fit(CAPACITY_BYTES_MIN, measure_segments(identity.data_dir))
         return await _create_node(replace(config, disk_bytes=disk_bytes, no_shared_memory=True), identity)
 
     merger, has_merged = DirectoryMerger(node, data_dir, open_node), asyncio.Event()

@@ -27,11 +27,12 @@ from ..ordering.legacy import read_removals_file
 from ..ordering.write_log import WriteLog
 from ..resolved_settings import Settings
 from ..tiers.cloud.backlog import BacklogFiles, UploadBacklog, keys_max_for
+from ..tiers.disk.capacity import extend_to_fit, open_without_shrinking
 from ..tiers.disk.disk_store import READS_MAX, DiskStore
 from ..tiers.disk.executors import ThreadedExecutor
 from ..tiers.disk.files import RealDirectory, disk_usage_bytes
 from ..tiers.disk.index import ENTRY_MEMORY_BYTES
-from ..tiers.disk.segments import may_have_segments
+from ..tiers.disk.segments import may_have_segments, measure_segments
 from ..tiers.identity import Identity
 from ..tiers.memory.monitor import MemoryMonitor
 from ..tiers.memory.shared import SharedMemory
@@ -134,15 +135,18 @@ def _create_disk(config: Config, identity: Identity, memory_bytes: int) -> tuple
         return None, None if config.disk_bytes == 0 else "no data directory can be written"
     path = identity.data_dir / DISK_DIRECTORY
     capacity_bytes, reason = config.disk_bytes, None
+    open_directory = partial(RealDirectory, path)
     if capacity_bytes is None:
         capacity_bytes = default_disk_bytes(identity.data_dir, disk_usage_bytes(path), is_cloud=config.role == "cloud")
+        capacity_bytes = extend_to_fit(capacity_bytes, measure_segments(path))
+        open_directory = partial(open_without_shrinking, path, capacity_bytes)
         if capacity_bytes == 0:
             reason = f"no disk tier: the default size for {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
             _log.warning("degraded: %s; memory only", reason)
     if capacity_bytes == 0 and not may_have_segments(path):
         return None, reason
     disk = DiskStore(
-        lambda: RealDirectory(path),
+        open_directory,
         capacity_bytes,
         threads=ThreadedExecutor(READS_MAX),
         entries_max=max(ENTRIES_MIN, memory_bytes // INDEX_SHARE // ENTRY_MEMORY_BYTES),

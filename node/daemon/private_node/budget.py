@@ -7,9 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from ....common.private_node import Budget
-from ...tiers.disk.disk_store import HISTORY_SHARE
+from ...tiers.disk.capacity import extend_to_fit
 from ..user_settings.config import default_disk_bytes
-from ..user_settings.parsers import DISK_BYTES_MIN
 from .directories import list_shared_directories, measure_segments, read_inherited_bytes
 
 DISK_BYTES_MAX: Final = 1024**3
@@ -30,18 +29,13 @@ def choose_budget(data_dir: Path, requested: Budget | None) -> Budget:
     return budget
 
 
-def capacity_for(segment_bytes: int) -> int:
-    """Return the smallest budget that keeps segment files of this total size."""
-    return max(DISK_BYTES_MIN, segment_bytes * HISTORY_SHARE // (HISTORY_SHARE - 1))
-
-
 def _extend(stored: Budget | None, data_dir: Path) -> Budget:
     used_bytes = measure_segments(data_dir)
     if stored is None:  # Earlier releases gave each directory its own budget, and they are about to be merged.
         others = set(list_shared_directories(data_dir.parent)) - {data_dir}
         used_bytes += sum(map(measure_segments, others))
         stored = Budget(0)
-    disk_bytes = max(stored.disk_bytes, capacity_for(used_bytes) if used_bytes else 0)
+    disk_bytes = extend_to_fit(stored.disk_bytes, used_bytes)
     if not stored.setting and (default_bytes := min(DISK_BYTES_MAX, default_disk_bytes(data_dir, used_bytes))):
         disk_bytes = max(disk_bytes, default_bytes + read_inherited_bytes(data_dir))
     return Budget(disk_bytes, stored.setting)

@@ -7,7 +7,6 @@ does if it has no clients. Otherwise this node gets a further directory, which `
 from __future__ import annotations
 
 import logging
-import re
 import shutil
 import time
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Final
 from ....common import private_node
 from ....common.files import read_small_file
 from ....protocol.errors import InvalidValue
+from ...tiers.disk import segments
 from ...tiers.identity import SLOTS_MAX, IdentityLock, claim
 from ..real_machine import DISK_DIRECTORY
 from .lock import POLL_S, are_locks_shared
@@ -29,7 +29,6 @@ _REQUEST_FILE: Final = "wanted"
 _TAG_FILE: Final = "CACHEDIR.TAG"
 # The Cache Directory Tagging Specification fixes the first line.
 _TAG: Final = b"Signature: 8a477f597d28d172789f06886806bc55\n# Cached results of edgecache. Backups can skip them.\n"
-_SEGMENT: Final = re.compile(r"segment[-.]\w+")
 
 _log = logging.getLogger(__name__)
 
@@ -79,9 +78,7 @@ def dismiss_request(directory: Path) -> None:
 
 def measure_segments(directory: Path) -> int:
     """Return the size of the files that count toward the disk budget of `directory`."""
-    with suppress(OSError):
-        return sum(path.stat().st_size for path in (directory / DISK_DIRECTORY).iterdir() if _SEGMENT.match(path.name))
-    return 0
+    return segments.measure_segments(directory / DISK_DIRECTORY)
 
 
 def read_inherited_bytes(directory: Path) -> int:

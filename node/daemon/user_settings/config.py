@@ -59,7 +59,7 @@ class Config:
     memory_bytes: int | None = None
     """The size of the memory tier. Defaults to 25% of the memory available to this process."""
     disk_bytes: int | None = None
-    """The size of the disk tier, or 0 to disable it. Defaults to 10% of the free space, up to 4 GiB."""
+    """The size of the disk tier, or 0 to disable it. Defaults to `default_disk_bytes`, extended to fit its entries."""
     disk_admit: str = "always"
     """The disk admission policy: `always`, or `second-use` for features requested twice (`docs/storage.md`)."""
     eviction: str = DEFAULT_POLICY

@@ -43,7 +43,8 @@ def build_parser() -> argparse.ArgumentParser:
     add(
         "--disk",
         metavar="SIZE",
-        help="disk space for features; 0 disables it (default: 10%% of the free space, at most 4GiB)",
+        help="disk space for features; 0 disables it "
+        "(default: 10%% of the free space, at most 4GiB, but never less than is stored)",
     )
 
     add = parser.add_argument_group("addresses").add_argument

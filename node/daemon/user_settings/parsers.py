@@ -20,6 +20,7 @@ from ....protocol.errors import InvalidValue
 from ...eviction.policies import POLICIES
 from ...peers.cost_model import EnergyPrices
 from ...peers.offer_table import DelegationPolicy
+from ...tiers.disk.capacity import CAPACITY_BYTES_MIN
 
 Address = tuple[str, int]
 
@@ -36,7 +37,7 @@ REPLICAS_MAX = 16
 NAME_BYTES_MAX = 200  # Must fit in an mDNS announcement and a table row.
 MEMORY_BYTES_MIN = 1024 * 1024
 MEMORY_BYTES_MAX = 1024**4  # The page table takes 1/1024 of this, and no edge device has more.
-DISK_BYTES_MIN = 16 * 1024 * 1024
+DISK_BYTES_MIN = CAPACITY_BYTES_MIN
 AGE_S_MIN, AGE_DAYS_MAX = 2, 3650  # Creation times are rounded down to whole seconds.
 
 _UNITS = {"": 1, "b": 1} | {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -17,6 +18,8 @@ from .slots import Segment, SlotLocation
 
 SCAN_THREADS = 2
 PARALLEL_SLOTS_MIN = 100_000
+
+_log = logging.getLogger(__name__)
 
 
 def recover(open_directory: Callable[[], Directory], limits: IndexLimits) -> tuple[SegmentFiles, DiskIndex]:
@@ -54,6 +57,10 @@ def _build_index(files: SegmentFiles, limits: IndexLimits) -> DiskIndex:
         for row in rows:
             index.entries.remove(row)
     index.finish_loading(files.load_history(), files.load_order())
+    if index.evictions:
+        _log.warning(
+            "Dropped %d entries from the disk, because their index needs a larger memory size.", index.evictions
+        )
     return index
 
 

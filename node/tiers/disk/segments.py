@@ -76,7 +76,7 @@ class SegmentFiles:
 
     def open_segments(self, capacity_bytes: float) -> list[Segment]:
         """Open the newest segments that fit in `capacity_bytes`, quarantine corrupt ones and delete the rest."""
-        total_bytes = self.quarantined_bytes()
+        total_bytes, dropped = self.quarantined_bytes(), 0
         for name in reversed(self._directory.names()):
             match = _NAME.fullmatch(name)
             if match is None:
@@ -91,10 +91,13 @@ class SegmentFiles:
                 self._quarantine(name, error)
                 continue
             if total_bytes + segment.nbytes > capacity_bytes:  # The capacity has been reduced.
+                dropped += _count_records(segment, file)
                 self._directory.remove(name)
                 continue
             total_bytes += segment.nbytes
             self._handles[segment.number] = segment, file
+        if dropped:
+            _log.warning("Dropped %d entries that no longer fit, because the disk size was reduced.", dropped)
         return sorted(segment for segment, _ in self._handles.values())
 
     def scan(self, segment: Segment) -> list[SegmentScan] | None:
@@ -317,9 +320,28 @@ def may_have_segments(path: Path) -> bool:
         return True
 
 
+def measure_segments(path: Path) -> int:
+    """Return the size of the files in `path` that count toward the capacity, as far as they can be examined."""
+    total_bytes = 0
+    with contextlib.suppress(OSError):
+        for file in path.iterdir():
+            if _NAME.fullmatch(file.name) or file.name == _CORRUPT:
+                with contextlib.suppress(OSError):
+                    total_bytes += file.lstat().st_size
+    return total_bytes
+
+
 def is_disk_full(error: OSError) -> bool:
     """Return whether `error` indicates a full disk or quota, which leaves existing data usable."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
+
+def _count_records(segment: Segment, file: File) -> int:
+    """Return the number of records in a segment, or 0 if it is too damaged to be loaded."""
+    try:
+        return sum(len(scan.slots) for scan in _scan(segment, file))
+    except (OSError, ValueError):
+        return 0
 
 
 def _scan(segment: Segment, file: File) -> list[SegmentScan]:
