@@ -10,7 +10,7 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, count
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -205,7 +205,7 @@ class WorkerProcess:
 
     async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. Raises `WorkerFailed` if the process exits first."""
-        waiter = asyncio.create_task(event.wait())
+        waiter: asyncio.Future[Any] = asyncio.create_task(event.wait())
         try:
             await asyncio.wait([waiter, self._exit], return_when=asyncio.FIRST_COMPLETED)
         finally:
