@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import gc
 import importlib
 import importlib.util
 import os
@@ -21,6 +20,8 @@ from edgecache.simulations import cli, world
 from edgecache.simulations.results import report, sweep, sweep_plots
 from edgecache.simulations.scenario import Scenario, apply_overrides
 from edgecache.simulations.world import InvariantViolation
+
+from tests.spies import watch
 
 GRID = """
 scenario = "kiosks"
@@ -295,7 +296,12 @@ def test_a_missing_dask_cluster_is_an_error(
     capsys: pytest.CaptureFixture[str],
 ) -> None:  # fmt: skip
     monkeypatch.setattr(sweep, "DASK_TIMEOUT_S", 0.2)
-    gc.collect()  # Dask's thread deadlocks for 10 s if it is the one that garbage-collects an earlier client.
+    starts = watch(monkeypatch, importlib.import_module("distributed").Client, "start")
     arguments = ["sweep", str(grid), "--out", str(tmp_path / "out.csv"), "--quiet", "--dask", address]
-    assert cli.main(arguments) == 2
+    status = cli.main(arguments)
+    for call in starts.call_args_list:  # Dask leaves the event loop of a client that could not connect running.
+        client = call.args[0]
+        client.close(timeout=60)
+        client._loop_runner.stop()
+    assert status == 2
     assert reason in capsys.readouterr().err
