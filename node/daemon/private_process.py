@@ -191,8 +191,8 @@ def _choose_budget(config: Config, environment: Mapping[str, str], data_dir: Pat
 async def _create_node(config: Config, identity: Identity) -> Node:
     """Create a node without an encoder, a network or the peers that an earlier user of its directory knew."""
     memory_bytes = config.memory_bytes or min(MEMORY_BYTES_MAX, configuration.default_memory_bytes())
-    config = replace(config, memory_bytes=memory_bytes, no_encoder=True, no_mdns=True)
-    settings = resolve_settings(config, "private", _NO_ADDRESS, http_port=0)
+    config = replace(config, no_encoder=True, no_mdns=True)
+    settings = resolve_settings(replace(config, memory_bytes=memory_bytes), "private", _NO_ADDRESS, http_port=0)
     machine = await build_machine(config, (), identity, settings, None)
     if isinstance(machine.disk, DiskStore):
         machine.disk.evicts_on_full_disk = False  # The user is told that new results are kept in memory only.

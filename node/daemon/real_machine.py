@@ -150,6 +150,7 @@ def _create_disk(config: Config, identity: Identity, memory_bytes: int) -> tuple
         capacity_bytes,
         threads=ThreadedExecutor(READS_MAX),
         entries_max=max(ENTRIES_MIN, memory_bytes // INDEX_SHARE // ENTRY_MEMORY_BYTES),
+        is_entries_max_default=config.memory_bytes is None,
     )
     return disk, reason
 

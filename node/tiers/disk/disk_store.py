@@ -94,6 +94,7 @@ class DiskStore:
         *,
         threads: DiskExecutor,
         entries_max: int,
+        is_entries_max_default: bool = False,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         """Create a store of at most `entries_max` entries without any I/O.
@@ -102,6 +103,7 @@ class DiskStore:
         the access history files. Closing the store also closes `threads`.
 
         A capacity of 0 switches the store off: it rejects puts, but keeps its entries until they are deleted.
+        A default `entries_max` rises to the number of entries found at startup, so that it deletes none.
         """
         self.capacity_bytes = capacity_bytes
         self.last_error: str | None = None
@@ -118,7 +120,7 @@ class DiskStore:
         history_bytes = capacity_bytes // HISTORY_SHARE
         self._state_bytes_max = min(history_bytes // 3, ORDER_BYTES_MAX)
         accesses_max = self._state_bytes_max // ACCESS_BYTES_MAX
-        self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
+        self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max, is_entries_max_default)
         self._index = DiskIndex(self._limits._replace(entries_max=0))  # A placeholder until the disk has been read.
         self.kept_by: list[Callable[[bytes], bool]] = []
         self.role_rules: list[Callable[[bytes], Role]] = []
@@ -406,7 +408,7 @@ class DiskStore:
         if self._allocator is None or self.last_error is not None or not self.fits(data_bytes):
             return False
         wanted = self._queue.slots + Counter([slot_bytes_for(HEADER_BYTES + data_bytes)])
-        if len(self) + wanted.total() > self._limits.entries_max:
+        if len(self) + wanted.total() > self._index.limits.entries_max:
             return False
         return self._index.slots.can_provide(wanted, self._allocator.quarantined_bytes)
 

@@ -31,12 +31,14 @@ ENTRY_MEMORY_BYTES = ROW_BYTES + ORDER_ROW_BYTES + 1  # The slot table has one b
 class IndexLimits(NamedTuple):
     """The bounds on the total size of the segments, the number of entries and the length of the access history.
 
-    A capacity of 0 means that the store is switched off, and keeps whatever it holds.
+    A capacity of 0 means that the store is switched off, and keeps whatever it holds. With `is_entries_max_default`,
+    loading raises `entries_max` to the number of entries that it finds.
     """
 
     capacity_bytes: int
     entries_max: int
     accesses_max: int
+    is_entries_max_default: bool = False
 
 
 class DiskIndex:
@@ -81,6 +83,8 @@ class DiskIndex:
         self.history = AccessHistory(sequences.tolist(), self.limits.accesses_max)
         latest_use = int(np.asarray(self._order.last_used)[: self.entries.end].max())
         self.tick = self._synced_sequence = max(saved.tick, latest_use, self.entries.sequences[rows[-1]])
+        if self.limits.is_entries_max_default:
+            self.limits = self.limits._replace(entries_max=max(self.limits.entries_max, len(self.entries)))
         while len(self.entries) > self.limits.entries_max:
             self.evict(is_kept=lambda key: False)
 

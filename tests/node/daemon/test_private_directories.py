@@ -314,3 +314,12 @@ async def test_delete_from_memory_is_not_taken_for_a_full_cache(volume, caplog):
         await client.forget(image(1))
         await notices.check()
     assert "is full" not in caplog.text
+
+
+async def test_default_memory_keeps_what_a_larger_one_indexed(volume, monkeypatch):
+    async with volume.node("first") as client:
+        await put(client, range(4))
+    monkeypatch.setattr("edgecache.node.daemon.real_machine.ENTRIES_MIN", 1)
+    monkeypatch.setattr("edgecache.node.daemon.real_machine.ENTRY_MEMORY_BYTES", private_process.MEMORY_BYTES_MAX)
+    async with volume.node("first") as client:
+        assert await held(client) == [0, 1, 2, 3]

@@ -95,3 +95,15 @@ async def test_smaller_size_logs_how_many_entries_it_dropped(boot, caplog, flag,
         async with boot(flag) as disk:
             assert 0 < len(disk) < count
             assert list_dropped(caplog) == [count - len(disk)]
+
+
+async def test_smaller_default_memory_keeps_the_entries_but_indexes_no_more(boot):
+    async with boot() as disk:
+        await fill(disk, range(6000), 100)
+    for first in (10_000, 20_000):
+        async with boot(ram_mib=4) as disk:
+            assert len(disk) == 6000
+            await fill(disk, range(first, first + 10), 100)
+            assert len(disk) == 6000
+            assert key(first) in disk
+            disk.check()
