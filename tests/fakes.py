@@ -179,6 +179,9 @@ class FakeTier:
     async def encoders(self) -> list[EncoderIdentity]:
         return []
 
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        return []
+
     async def has_encoder(self, encoder: bytes) -> bool:
         return self.count_of(encoder) > 0
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -94,6 +94,19 @@ class ObjectStore(Protocol):
 
     def list(self, prefix: str) -> AsyncIterator[ListedObject]:
         """Yield each object under `prefix`, which must end with a slash."""
+
+    async def list_folders(self, prefix: str) -> Sequence[str]:
+        """Return the folders directly under `prefix`, such as `a/b` for the object `a/b/c`. This lists no objects."""
+
+
+def folders_of(names: Iterable[str], prefix: str) -> list[str]:
+    """Return the folders directly under `prefix` that hold any of the objects `names`, in sorted order."""
+    folders = set()
+    for name in names:
+        folder, slash, _ = name.removeprefix(prefix).partition("/")
+        if slash and name.startswith(prefix):
+            folders.add(prefix + folder)
+    return sorted(folders)
 
 
 def file_url_to_path(url_parts: SplitResult) -> Path:

@@ -168,3 +168,9 @@ class DirectoryStore:
         async for entry in (await self._get_backend()).list(prefix):
             yield entry
         await self._check_mounted()
+
+    async def list_folders(self, prefix: str) -> Sequence[str]:
+        """Return the folders directly under `prefix`, including empty ones, if the volume is mounted."""
+        folders = await (await self._get_backend()).list_folders(prefix)
+        await self._check_mounted()
+        return folders

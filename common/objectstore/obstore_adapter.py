@@ -34,6 +34,7 @@ from .base import (
     ObjectStoreError,
     ObjectStream,
     RequestRejected,
+    folders_of,
 )
 from .diagnostics import Diagnosis, FailureKind, diagnose
 
@@ -208,6 +209,11 @@ class ObstoreAdapter:
         while (batch := await self._call(next_batch)) is not None:
             for meta in batch:
                 yield ListedObject(meta["path"], meta["size"], meta["last_modified"].timestamp())
+
+    async def list_folders(self, prefix: str) -> Sequence[str]:
+        """Return the folders directly under `prefix`, even if the server ignores the delimiter and lists objects."""
+        result = await self._call(lambda: obstore.list_with_delimiter_async(self._store, prefix.rstrip("/")))
+        return [*result["common_prefixes"], *folders_of((meta["path"] for meta in result["objects"]), prefix)]
 
     async def _iter_chunks(self, result: GetResult) -> AsyncIterator[Buffer]:
         chunks = aiter(result.stream(min_chunk_size=CHUNK_BYTES))

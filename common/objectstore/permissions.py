@@ -101,6 +101,14 @@ class PermissionAwareStore:
             await self._verify_read_access()
             raise self._report_denial("list", error) from None
 
+    async def list_folders(self, prefix: str) -> Sequence[str]:
+        """Return the folders directly under `prefix`. Raises `AccessDenied` like `list`."""
+        try:
+            return await self._store.list_folders(prefix)
+        except AccessDenied as error:
+            await self._verify_read_access()
+            raise self._report_denial("list", error) from None
+
     async def _verify_read_access(self) -> None:
         """Raise `RequestRejected` unless an existing object can be read. Success is cached for `READ_CHECK_TTL_S`."""
         async with self._verify_lock:  # Single-flight: concurrent callers share one successful check.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -109,6 +110,13 @@ class CloudAccess:
     async def encoders(self) -> list[EncoderIdentity] | None:
         """Return the encoders listed in the cloud, or None if it is unavailable."""
         return [] if self._tier is None else await _await_or_default(self._tier.encoders(), None)
+
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        """Return the encoders that a clear must consider, as far as the cloud names them in time."""
+        if self._tier is None or self._tier.is_degraded:
+            return await self.encoders() or []
+        described, stored = await asyncio.gather(self.encoders(), _await_or_default(self._tier.stored_encoders(), None))
+        return [*(described or ()), *(stored or ())]
 
     def add_fill(self, payload: Payload, *, is_delegated: bool = False) -> None:
         """Schedule the upload of features that this node has just stored.

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.links import is_label
+from ...protocol.links import is_label, with_derived
 from ...protocol.payload import PAYLOAD_TAG_BYTES, STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
@@ -79,6 +79,8 @@ class CloudRepair:
         self._postponed = 0
         self._awaits_recovery = False
         self._purge_at: dict[int, float] = {}  # By the stamp of a clear.
+        self._listed: tuple[int, list[EncoderIdentity]] | None = None  # In this pass, for the clear with that stamp.
+        self._listing_lock = asyncio.Lock()
         self._together_s = 0.0  # A clock that stops while a member is unreachable.
         self._written: dict[bytes, _RecentChange] = {}  # By image, the oldest first.
         cloud.writer.written_listeners.append(self._on_written)
@@ -119,7 +121,7 @@ class CloudRepair:
         outbox, cloud = self._order.outbox.pending, self._cloud
         start, self._cursor = self._cursor, 0
         started_at = self._now()
-        waiting = 0
+        waiting, self._listed = 0, None
         for rows, resume_at in outbox.scan(cursor=start):
             refused = 0
             for at in range(0, len(rows), CONCURRENCY):
@@ -206,7 +208,15 @@ class CloudRepair:
         """Return the digests of the encoders to purge for the clear `name`."""
         if not is_clear(name):
             return [] if self._order.clears.is_part_of_clear(name, stamp) else [name[DIGEST_BYTES:]]
-        return [encoder.digest for encoder in await self._encoders() if clear_name(encoder.name) == name]
+        async with self._listing_lock:  # One clear has several names for each version, which share a listing.
+            if self._listed is None or self._listed[0] != stamp:
+                self._listed = stamp, await self._cloud.stored_encoders()
+            encoders = dict.fromkeys([*self._listed[1], *self._validity.versions.registry.known()])
+        cleared = [encoder for encoder in encoders if clear_name(encoder.name) == name]
+        # The clear has no names for the links and thumbnails of a version that was unknown when it arrived.
+        derived = [each for encoder in cleared for each in with_derived(encoder)[1:] if each in encoders]
+        unnamed = [each for each in derived if self._order.tombstones.get(clear_name(each.name)) < stamp]
+        return [encoder.digest for encoder in [*unnamed, *cleared]]
 
     async def _may_purge(self, stamp: int) -> bool:
         """Return whether every member has stopped uploading what the clear with `stamp` covers.
@@ -322,9 +332,3 @@ class CloudRepair:
     def is_designated(self) -> bool:
         """Return whether the hash ring assigns cluster-wide cloud maintenance to this node."""
         return self._peer_selector.is_owner(2 * _ALL_IMAGES)
-
-    async def _encoders(self) -> list[EncoderIdentity]:
-        """Return all encoders that are known locally or listed in the cloud tier."""
-        return list(
-            dict.fromkeys([*await self._cloud.encoders(is_fresh=True), *self._validity.versions.registry.known()])
-        )

@@ -7,7 +7,7 @@ import random
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from ...common.objectstore.base import AccessDenied, Buffer, ListedObject, ObjectStoreError, ObjectStream
+from ...common.objectstore.base import AccessDenied, Buffer, ListedObject, ObjectStoreError, ObjectStream, folders_of
 
 LATENCY_S = 0.005, 0.05
 
@@ -67,6 +67,10 @@ class BucketClient:
         for name, data in sorted(self._bucket.objects.items()):
             if name.startswith(prefix):
                 yield ListedObject(name, len(data), self._bucket.modified_s.get(name, 0.0))
+
+    async def list_folders(self, prefix: str) -> Sequence[str]:
+        await self._send("LIST")
+        return folders_of(self._bucket.objects, prefix)
 
     async def _send(self, kind: str) -> None:
         self._bucket.requests[kind] += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -193,6 +194,9 @@ class SiteRemote:
         """Return an empty list, because simulated nodes never need the store's encoders."""
         return []
 
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        return []
+
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether the store has features from `encoder`, at the cost of one small request."""
         return await self._site.has_encoder(encoder)
@@ -208,9 +212,9 @@ class SiteRemote:
         """Delete `keys` and return how many existed."""
         return sum(self._site.remove(key) for key in keys)
 
-    async def remove_image(self, digest: bytes) -> int:
-        """Delete all objects for an image digest and return how many there were."""
-        return self._site.remove_image(digest)
+    async def remove_images(self, digests: Sequence[bytes], known_encoders: Sequence[bytes] = ()) -> Counter[bytes]:
+        """Delete all entries for some image digests, and return their number for each."""
+        return Counter({digest: self._site.remove_image(digest) for digest in digests})
 
     async def remove_encoder(self, encoder: bytes) -> int:
         """Delete all objects for an encoder digest and return how many there were."""

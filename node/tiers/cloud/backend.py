@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Protocol
 
@@ -52,6 +53,9 @@ class CloudBackend(Protocol):
     async def encoders(self) -> list[EncoderIdentity]:
         """Return the encoders that the backend is able to list."""
 
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        """Return every encoder that has entries. Unlike `encoders`, this may take many requests."""
+
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether any features exist for an encoder digest."""
 
@@ -65,8 +69,11 @@ class CloudBackend(Protocol):
     async def remove(self, keys: Sequence[bytes]) -> int:
         """Delete `keys` and return how many existed."""
 
-    async def remove_image(self, digest: bytes) -> int:
-        """Delete all entries for an image digest and return their number."""
+    async def remove_images(self, digests: Sequence[bytes], known_encoders: Sequence[bytes] = ()) -> Counter[bytes]:
+        """Delete all entries for some image digests, and return their number for each.
+
+        The digests `known_encoders` are covered even if the store does not list them.
+        """
 
     async def remove_encoder(self, encoder: bytes) -> int:
         """Delete all entries for an encoder digest and return their number."""

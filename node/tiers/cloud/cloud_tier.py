@@ -20,10 +20,11 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from ....compat import aio
 from ....protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ....protocol.links import is_pseudo_encoder
 from ....protocol.payload import EntryVersion, read_entry_version
-from .backend import Operation
+from .backend import BULK_DELETE_TIMEOUT_S, Operation
 from .backlog import UploadBacklog, WaitingFill
 from .cost_model import CloudCostModel
 from .link import CloudLink
@@ -208,13 +209,21 @@ class CloudTier:
             return write.kind is WriteKind.PUT
         return not self._check_negative_cache(key, self._now()) and await self.read_link.read(self._backend.has(key))
 
-    async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
-        """Return the encoders listed in the cloud, cached unless `is_fresh`. Raises `OSError` on failure."""
+    async def encoders(self) -> list[EncoderIdentity]:
+        """Return the encoders described in the cloud, from a recent listing. Raises `OSError` on failure."""
         async with self._listing_lock:  # Concurrent callers share one listing.
-            if is_fresh or self._now() - self._encoders_at >= NEGATIVE_TTL_S:
+            if self._now() - self._encoders_at >= NEGATIVE_TTL_S:
                 self._encoders = await self.read_link.read(self._backend.encoders())
                 self._encoders_at = self._now()
             return self._encoders
+
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        """Return every encoder that has entries, from a new listing. Raises `OSError` on failure.
+
+        This bypasses the circuit breaker, which would take the many requests for an old bucket as one slow read.
+        """
+        with self._count_denials():
+            return await aio.wait_for(self._backend.stored_encoders(), BULK_DELETE_TIMEOUT_S)
 
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""

@@ -7,6 +7,7 @@ a Hello without a port, so it never connects back. All requests share one connec
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -100,6 +101,9 @@ class NodeBackend:
         except InvalidValue:
             raise self._reject_response(response) from None
 
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        return await self.encoders()
+
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether the cloud node has features for an encoder digest, assuming True if it cannot tell."""
         response = await self._request(messages.Has([], encoders=[encoder]), READ_TIMEOUT_S)
@@ -123,9 +127,10 @@ class NodeBackend:
         """Delete `keys` and return how many existed."""
         return await self._send_delete(messages.Drop(list(keys)))
 
-    async def remove_image(self, digest: bytes) -> int:
-        """Delete all entries for an image digest and return their number."""
-        return await self._send_delete(messages.Drop([digest]))
+    async def remove_images(self, digests: Sequence[bytes], known_encoders: Sequence[bytes] = ()) -> Counter[bytes]:
+        """Delete all entries for some image digests, and return their number for each."""
+        counts = await asyncio.gather(*(self._send_delete(messages.Drop([digest])) for digest in digests))
+        return Counter(dict(zip(digests, counts, strict=True)))
 
     async def remove_encoder(self, encoder: bytes) -> int:
         """Delete all entries for an encoder digest and return their number."""

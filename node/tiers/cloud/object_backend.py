@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 from ....common.objectstore import names
 from ....common.objectstore.base import AccessDenied, ObjectStoreError
 from ....common.objectstore.download import download
+from ....compat import aio
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import (
     ENTRY_VERSION_BYTES,
@@ -18,10 +20,10 @@ from ....protocol.payload import (
     PAYLOAD_TAG_BYTES,
     EntryVersion,
     is_version_1,
-    parse,
     read_entry_version,
 )
-from .backend import DeleteRefused, Operation
+from .backend import WRITE_TIMEOUT_S, DeleteRefused, Operation
+from .encoder_catalog import EncoderCatalog
 from .packs import PackCatalog
 
 if TYPE_CHECKING:
@@ -29,12 +31,9 @@ if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
     from .expiry_sweep import ExpirySweep
 
-ENCODERS_MAX = 4096  # Limits both the descriptions listed for an image delete and those that this node writes.
 _DELETE_BATCH_SIZE = 1000
 # This limit is shared by all writers. Each request needs a connection, or a thread if the store is a directory.
 _CONCURRENT_REQUESTS_MAX = 16
-# Limits on the descriptions that a node reads to discover unknown encoders.
-_DESCRIPTIONS_MAX, _DESCRIPTION_BYTES_MAX = 256, 4096
 # Below this size, checking whether a put is already stored costs as much as uploading it: one round trip.
 _CHECK_BEFORE_UPLOAD_BYTES = 16 * 1024
 # Replaces an object that cannot be deleted. It is shorter than any payload, but long enough for range requests.
@@ -49,7 +48,7 @@ class ObjectBackend:
         self._reads_libraries = reads_libraries
         self.packs = PackCatalog(objects, now)
         self._objects = objects
-        self._described: set[bytes] = set()
+        self._encoders = EncoderCatalog(objects, now)
         self._request_limit = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
     def is_known_present(self, key: bytes) -> bool:
@@ -88,10 +87,6 @@ class ObjectBackend:
         header = await download(self._objects, name, 0, ENTRY_VERSION_BYTES, bytes_max=ENTRY_VERSION_BYTES)
         return None if header is None or header == ERASED else bytes(header)
 
-    async def _find_objects(self, key: bytes) -> list[str]:
-        """Return the names of the standalone objects that exist for `key`, ignoring erased ones."""
-        return [name for name in _object_names(key) if await self._objects.size(name) not in (None, len(ERASED))]
-
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Upload the object for `key`. Returns False if it was skipped because the entry is already stored.
 
@@ -113,11 +108,11 @@ class ObjectBackend:
             highest = max(read_entry_version(header or b"").stamp for header in (stored, other))
             if not is_new or highest >= max(stamp, 1):
                 return False
-        await self._ensure_description(key[DIGEST_BYTES:], data)
+        await self._encoders.describe(key, data)
         if must_replace:  # This comes first, because after a crash no node may know that the old value was replaced.
             await self.remove_shadowed(key, data)
             if await self.packs.lookup(key) is not None or self.packs.is_partial(key):
-                await self._hide_in_packs([key])
+                await self.packs.hide(key)
         if is_new:
             await self._objects.put(name, data)
         return is_new
@@ -141,20 +136,13 @@ class ObjectBackend:
                 except ObjectStoreError:
                     raise DeleteRefused(str(refusal)) from None
 
-    async def _hide_in_packs(self, keys: Sequence[bytes]) -> None:
-        """Write a tombstone object for each key that may be in a pack."""
-        for key in filter(self.packs.may_have, keys):
-            await self._objects.put(names.tombstone_name(key), b"")
-            self.packs.mark_deleted(key)
-
     async def encoders(self) -> list[EncoderIdentity]:
         """Return a bounded list of the encoders described in the store, or an empty list if listing is denied."""
-        try:
-            digests = await self._list_encoder_digests(_DESCRIPTIONS_MAX)
-        except AccessDenied:
-            return []
-        identities = await asyncio.gather(*map(self._fetch_identity, digests))
-        return [identity for identity in identities if identity is not None]
+        return await self._encoders.list_described()
+
+    async def stored_encoders(self) -> list[EncoderIdentity]:
+        """Return every encoder that has entries or packs, or an empty list if listing is denied."""
+        return await self._encoders.list_stored()
 
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether any object or pack exists for an encoder digest."""
@@ -163,58 +151,80 @@ class ObjectBackend:
                 return True
         return False
 
-    async def _fetch_identity(self, encoder: bytes) -> EncoderIdentity | None:
-        """Download the description for an encoder digest and return its identity, or None if there is none."""
-        async with self._request_limit:
-            description = await download(
-                self._objects, names.descriptor_name(encoder), bytes_max=_DESCRIPTION_BYTES_MAX
-            )
-        return None if description is None else names.parse_identity(bytes(description), encoder)
-
-    async def _list_encoder_digests(self, limit: int) -> list[bytes]:
-        """Return the digests of up to `limit` encoders that have a description in the store."""
-        digests: list[bytes] = []
-        async for name, _, _ in self._objects.list(names.ENCODERS):
-            encoder = names.parse_trailing_digest(name.removesuffix(".json"))
-            if encoder is not None and len(digests) < limit:
-                digests.append(encoder)
-        return digests
-
     async def remove(self, keys: Sequence[bytes]) -> int:
         """Delete the objects for `keys`, write tombstones for packed copies and return how many keys existed."""
-        for encoder in dict.fromkeys(key[DIGEST_BYTES:] for key in keys):
-            await self.packs.refresh(encoder)
-        packed = [key for key in keys if self.packs.find(key) is not None]
-        objects = await asyncio.gather(*map(self._find_objects_throttled, keys))
-        standalone = [key for key, object_names in zip(keys, objects, strict=True) if object_names]
-        found = {*packed, *standalone}
-        refused: dict[bytes, ObjectStoreError] = {}
+        return len(await self._remove_keys(keys, await self.packs.list_all()))
+
+    async def remove_images(self, digests: Sequence[bytes], known_encoders: Sequence[bytes] = ()) -> Counter[bytes]:
+        """Delete all entries for some image digests, and return their number for each.
+
+        This takes three listings. They are never cached, because another site may just have added an encoder.
+        """
+        async with aio.timeout(WRITE_TIMEOUT_S):
+            listed, packs = await asyncio.gather(
+                self._encoders.list_digests([names.FEATURES, names.FEATURES_2]), self.packs.list_all()
+            )
+        encoders = dict.fromkeys([*known_encoders, *listed, *(packs or ())])
+        found = await self._remove_keys([digest + encoder for digest in digests for encoder in encoders], packs)
+        return Counter(key[:DIGEST_BYTES] for key in found)
+
+    async def _remove_keys(
+        self, keys: Sequence[bytes], packs: Mapping[bytes, Sequence[ListedObject]] | None
+    ) -> set[bytes]:
+        """Erase `keys`, hide them in the listed `packs`, and return those that existed.
+
+        The work grows with the number of encoders, so each step has its own timeout.
+
+        Raises:
+            DeleteRefused: If some entries remain. Those that the store did not refuse are gone.
+        """
+        standalone = await self._find_standalone(keys)
+        found, remaining, reason = set(standalone), set(), ""
         try:
             if standalone:  # This comes first, because it may free the space that a tombstone needs.
-                await self._erase(list(chain.from_iterable(objects)))
+                await aio.wait_for(self._erase(list(chain.from_iterable(standalone.values()))), WRITE_TIMEOUT_S)
         except DeleteRefused as error:
-            refused |= dict.fromkeys(standalone, error)
+            remaining, reason = set(standalone), str(error)
+        packed = await aio.wait_for(self.packs.select_packed(keys, packs), WRITE_TIMEOUT_S)
         try:
-            await self._hide_in_packs(keys)
+            for key, is_certain in list(packed.items()):
+                if await aio.wait_for(self._ensure_tombstone(key), WRITE_TIMEOUT_S) and is_certain:
+                    found.add(key)
+                del packed[key]
         except ObjectStoreError as error:
-            refused |= dict.fromkeys(filter(self.packs.may_have, keys), error)
-        if refused:
-            raise DeleteRefused(str(next(iter(refused.values()))), found, refused)
-        return len(found)
+            found.update(filter(packed.get, packed))
+            remaining.update(packed)
+            reason = reason or str(error)
+        if remaining:
+            raise DeleteRefused(reason, found, remaining)
+        return found
 
-    async def _find_objects_throttled(self, key: bytes) -> list[str]:
-        """Return the names of the standalone objects for `key`, subject to the concurrency limit."""
-        async with self._request_limit:
-            return await self._find_objects(key)
+    async def _ensure_tombstone(self, key: bytes) -> bool:
+        """Hide `key` in every pack, and return False if it already had a tombstone."""
+        if await self._objects.size(names.tombstone_name(key)) is None:
+            await self.packs.hide(key)
+            return True
+        await self.packs.mark_deleted(key)
+        return False
 
-    async def remove_image(self, digest: bytes) -> int:
-        """Delete an image's entries and return their number. Raises `AccessDenied` if encoders cannot be listed."""
-        return await self.remove([digest + encoder for encoder in await self._list_encoder_digests(ENCODERS_MAX)])
+    async def _find_standalone(self, keys: Sequence[bytes]) -> dict[bytes, list[str]]:
+        """Return the names of the standalone objects of each key that has any, ignoring erased ones."""
+        found: dict[bytes, list[str]] = {}
+
+        async def check(key: bytes, name: str) -> None:
+            async with self._request_limit, aio.timeout(WRITE_TIMEOUT_S):
+                if await self._objects.size(name) not in (None, len(ERASED)):
+                    found.setdefault(key, []).append(name)
+
+        for at in range(0, len(keys), _CONCURRENT_REQUESTS_MAX):
+            batch = keys[at : at + _CONCURRENT_REQUESTS_MAX]
+            await asyncio.gather(*(check(key, name) for key in batch for name in _object_names(key)))
+        return found
 
     async def remove_encoder(self, encoder: bytes) -> int:
         """Delete the entries, packs and tombstones of an encoder digest, and return the number of objects deleted.
 
-        Its description stays. Other nodes write it only once, and `remove_image` would not find their later uploads.
+        Its description stays, because nodes of earlier releases write it only once and need it to delete an image.
         """
         self.packs.drop_encoder(encoder)
         deleted = 0
@@ -307,14 +317,6 @@ class ObjectBackend:
     async def close(self) -> None:
         """Cancel any pack index refreshes in flight."""
         await self.packs.close()
-
-    async def _ensure_description(self, encoder: bytes, data: memoryview) -> None:
-        """Upload the description of a payload's encoder unless it exists, since overwriting may not be permitted."""
-        if encoder not in self._described and len(self._described) < ENCODERS_MAX:
-            name, description = names.descriptor_name(encoder), names.serialize_identity(parse(data).key.encoder)
-            if await self._objects.size(name) != len(description):
-                await self._objects.put(name, description)
-            self._described.add(encoder)
 
 
 def _object_names(key: bytes) -> tuple[str, str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
@@ -23,7 +23,7 @@ from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
-    from ....common.objectstore.base import Buffer, ObjectStore
+    from ....common.objectstore.base import Buffer, ListedObject, ObjectStore
 
 # Libraries are rarely built. Restart a node to make it see a new one immediately.
 REFRESH_S = 300.0
@@ -51,8 +51,6 @@ class _EncoderPacks:
     indexes: dict[str, PackIndex] = field(default_factory=dict)
     unusable: set[str] = field(default_factory=set)
     removed: set[bytes] = field(default_factory=set)
-    are_listed: bool = True
-    """False if listing was denied, in which case there may be packs that only other nodes can see."""
     is_partial: bool = False
     """Whether some packs were not loaded. Other nodes may have loaded them."""
 
@@ -66,6 +64,9 @@ class PackCatalog:
         self._by_encoder: dict[bytes, _EncoderPacks] = {}
         self._refreshes: dict[bytes, asyncio.Task[None]] = {}
         self._failing: set[bytes] = set()  # Encoders whose last refresh failed.
+        # Deletes load these without listing their tombstones, so reads must not use them.
+        self._delete_indexes: dict[str, PackIndex | None] = {}
+        self._delete_lock = asyncio.Lock()
 
     @property
     def features(self) -> int:
@@ -81,11 +82,6 @@ class PackCatalog:
             if (location := index.find(digest)) is not None:
                 return PackLocation(name, location[0], location[0] + location[1])
         return None
-
-    def may_have(self, key: bytes) -> bool:
-        """Return whether any node might still find `key` in a pack."""
-        packs = self._by_encoder.get(key[DIGEST_BYTES:])
-        return packs is None or not packs.are_listed or packs.is_partial or self.find(key) is not None
 
     def is_partial(self, key: bytes) -> bool:
         """Return whether the encoder of `key` has packs that this node has not loaded."""
@@ -124,8 +120,47 @@ class PackCatalog:
         """Update the cached pack indexes for `encoder`. Raises `ObjectStoreError` on failure."""
         await asyncio.shield(self._start_refresh(encoder))
 
-    def mark_deleted(self, key: bytes) -> None:
-        """Hide `key` on this node, unless its encoder's packs are not loaded."""
+    async def list_all(self) -> dict[bytes, list[ListedObject]] | None:
+        """Return the packs of every encoder from one new listing, or None if listing is denied."""
+        listing: dict[bytes, list[ListedObject]] = {}
+        try:
+            async for pack in self._objects.list(names.PACKS):
+                encoder = names.parse_trailing_digest(pack.name.rpartition("/")[0])
+                if encoder is not None and names.parse_trailing_digest(pack.name) is not None:
+                    listing.setdefault(encoder, []).append(pack)
+        except AccessDenied:
+            return None
+        return listing
+
+    async def select_packed(
+        self, keys: Sequence[bytes], listing: Mapping[bytes, Sequence[ListedObject]] | None
+    ) -> dict[bytes, bool]:
+        """Return the keys that a pack in `listing` may hold, each with whether that is certain. This lists nothing."""
+        if listing is None:
+            return dict.fromkeys(keys, False)
+        selected = {}
+        async with self._delete_lock:
+            unserved = {pack.name for packs in listing.values() for pack in packs}
+            unserved.difference_update(*(packs.indexes for packs in self._by_encoder.values()))
+            for name, index in list(self._delete_indexes.items()):
+                if index is None or name not in unserved:  # An unreadable pack may have been restored since.
+                    del self._delete_indexes[name]
+            for key in keys:
+                is_packed = await self._search(key, listing.get(key[DIGEST_BYTES:], ()))
+                if is_packed is not False:
+                    selected[key] = bool(is_packed)
+        return selected
+
+    async def hide(self, key: bytes) -> None:
+        """Write the tombstone that hides `key` in every pack."""
+        await self._objects.put(names.tombstone_name(key), b"")
+        await self.mark_deleted(key)
+
+    async def mark_deleted(self, key: bytes) -> None:
+        """Hide `key`, which has a tombstone, on this node without waiting for the next refresh."""
+        encoder = key[DIGEST_BYTES:]
+        if encoder in self._refreshes and encoder not in self._by_encoder:  # Its listing may predate the tombstone.
+            await asyncio.wait([self._refreshes[encoder]])
         if (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) <= REMOVED_MAX:
             packs.removed.add(key[:DIGEST_BYTES])
             packs.is_partial |= len(packs.removed) > REMOVED_MAX
@@ -142,6 +177,24 @@ class PackCatalog:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # Internals
+
+    async def _search(self, key: bytes, packs: Sequence[ListedObject]) -> bool | None:
+        """Return whether one of `packs` holds `key`, or None if their indexes exceed `LIBRARY_FEATURES_MAX`."""
+        encoder = key[DIGEST_BYTES:]
+        served = self._by_encoder.get(encoder) or _EncoderPacks(0.0)
+        unread = [pack for pack in packs if pack.name not in served.indexes and pack.name not in self._delete_indexes]
+        while unread and self._has_room_for_indexes():
+            batch, unread = unread[:_CONCURRENT_READS_MAX], unread[_CONCURRENT_READS_MAX:]
+            indexes = await asyncio.gather(*(self._fetch_index(name, size, encoder, served) for name, size, _ in batch))
+            self._delete_indexes.update(zip((pack.name for pack in batch), indexes, strict=True))
+        for pack in packs:
+            index = served.indexes.get(pack.name) or self._delete_indexes.get(pack.name)
+            if index is not None and index.find(key[:DIGEST_BYTES]) is not None:
+                return True
+        return None if unread else False
+
+    def _has_room_for_indexes(self) -> bool:
+        return self.features + sum(len(index or ()) for index in self._delete_indexes.values()) < LIBRARY_FEATURES_MAX
 
     def _start_refresh(self, encoder: bytes) -> asyncio.Task[None]:
         """Return the refresh task for `encoder`, starting one if none is running (single-flight)."""
@@ -180,7 +233,7 @@ class PackCatalog:
                 else:
                     new.append((name, size))
         except AccessDenied:  # Packs cannot be read safely without the list of tombstones.
-            self._by_encoder[encoder] = _EncoderPacks(self._now(), are_listed=False)
+            self._by_encoder[encoder] = _EncoderPacks(self._now())
             return
         if old is not None:
             unlisted = old.removed - removed_before - packs.removed  # This node wrote them during the listing.

@@ -25,6 +25,7 @@ PUTS_BYTES_MAX = 32 * 1024 * 1024
 PUTS_MEMORY_SHARE = 1 / 8
 REMOVALS_MAX = 16_384
 DELETE_BATCH_MAX = 500  # An object store deletes 1,000 objects per request, and a key may have two.
+IMAGE_BATCH_MAX = 32  # Images share their listings, but each takes two more requests per encoder.
 PUT_ATTEMPTS_MAX = 4
 
 
@@ -35,6 +36,9 @@ class WriteKind(StrEnum):
     REMOVE = "remove"
     REMOVE_IMAGE = "remove image"
     REMOVE_ENCODER = "remove encoder"
+
+
+_BATCH_MAX = {WriteKind.REMOVE: DELETE_BATCH_MAX, WriteKind.REMOVE_IMAGE: IMAGE_BATCH_MAX, WriteKind.REMOVE_ENCODER: 1}
 
 
 class Lane(StrEnum):
@@ -185,7 +189,7 @@ class WriteQueue:
     def take(self, lane: Lane) -> list[CloudChange]:
         """Return the next batch of `lane` and mark it as in flight.
 
-        A batch holds several key deletes or one other write, and is empty if nothing is ready.
+        A batch holds the deletes of several keys or images, or one other write, and is empty if nothing is ready.
         """
         if lane is Lane.UPLOADS:
             batch = list(islice(self._ready_puts(), 1))
@@ -265,7 +269,7 @@ class WriteQueue:
             if write.lane is not lane or (batch and write.kind is not batch[0].kind) or self._is_blocked(write):
                 continue
             batch.append(write)
-            if write.kind is not WriteKind.REMOVE or len(batch) >= self._batch_sizes[lane]:
+            if len(batch) >= min(_BATCH_MAX[write.kind], self._batch_sizes[lane]):
                 break
         return batch
 

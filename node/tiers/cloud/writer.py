@@ -57,7 +57,7 @@ class CloudWriter:
         self.written_listeners: list[Callable[[CloudChange], None]] = []
         """Called with each change once it is complete."""
         self.encoder_sources: list[Callable[[], Iterable[EncoderIdentity]]] = []
-        """They supply the encoders for image deletes if the cloud denies permission to list them."""
+        """They supply the encoders that image deletes cover, in addition to those that the cloud lists."""
         self.is_closed = False
         self._backend = backend
         self._queue = queue
@@ -192,7 +192,7 @@ class CloudWriter:
     async def _write(self, writes: list[CloudChange], link: CloudLink) -> bool:
         """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
         first = writes[0]
-        timeout_s = BULK_DELETE_TIMEOUT_S if first.kind is WriteKind.REMOVE_ENCODER else WRITE_TIMEOUT_S
+        timeout_s = WRITE_TIMEOUT_S if first.kind in (WriteKind.PUT, WriteKind.REMOVE) else BULK_DELETE_TIMEOUT_S
         found: Counter[bytes] = Counter()
         is_conclusive = True
         try:
@@ -278,7 +278,8 @@ class CloudWriter:
         if kind is WriteKind.REMOVE:  # A cloud node reports only the total, which goes to the first key.
             return Counter({names[0]: await self._backend.remove(names)})
         if kind is WriteKind.REMOVE_IMAGE:
-            return Counter({names[0]: await self._remove_image(names[0])})
+            known = [encoder.digest for source in self.encoder_sources for encoder in source()]
+            return await self._backend.remove_images(names, known)
         try:
             return Counter({names[0]: await self._backend.remove_encoder(names[0])})
         except AccessDenied:  # Outdated versions are never served, and the clear that follows overwrites them.
@@ -295,11 +296,3 @@ class CloudWriter:
         else:
             self.uploads_skipped += 1
         return is_new
-
-    async def _remove_image(self, digest: bytes) -> int:
-        """Delete an image's entries from the backend and return their number."""
-        try:
-            return await self._backend.remove_image(digest)
-        except AccessDenied:  # Listing is denied, so fall back to the encoders that this node knows.
-            known = [encoder for source in self.encoder_sources for encoder in source()]
-            return await self._backend.remove([digest + encoder.digest for encoder in known])

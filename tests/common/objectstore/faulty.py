@@ -12,6 +12,7 @@ from edgecache.common.objectstore.base import (
     ObjectStoreError,
     ObjectStream,
     RequestRejected,
+    folders_of,
 )
 from edgecache.common.objectstore.base import Buffer as Buffer
 
@@ -108,3 +109,7 @@ class FaultyObjects:
         for name in sorted(self.held):
             if name.startswith(prefix):
                 yield ListedObject(name, len(self.held[name]), 0.0)
+
+    async def list_folders(self, prefix: str) -> Sequence[str]:
+        await self._call("list", prefix)
+        return folders_of(self.held, prefix)

@@ -51,6 +51,13 @@ async def test_object_exists_until_deleted(objects: ObjectStore) -> None:
     assert await download(objects, "features/a/bc", bytes_max=1 << 20) == b"kept"
 
 
+async def test_folders_are_listed_one_level_deep(objects: ObjectStore) -> None:
+    for name in "features/a/1", "features/a/2", "features/2/b/1", "features/file", "features2/c/1":
+        await objects.put(name, b"data")
+    listings = [sorted(await objects.list_folders(prefix)) for prefix in ("features/", "features/2/", "packs/")]
+    assert listings == [["features/2", "features/a"], ["features/2/b"], []]
+
+
 async def test_empty_object_exists(objects: ObjectStore) -> None:
     await objects.put("removed/a/b", b"")
     assert await objects.size("removed/a/b") == 0

@@ -126,3 +126,9 @@ async def test_missing_bucket_is_an_error(s3: S3) -> None:
 async def test_archived_object_is_a_miss(s3: S3, objects: ObjectStore) -> None:
     s3.refuses = Refusal(403, "InvalidObjectState", "The operation is not valid for the object's storage class")
     assert await download(objects, "features/a", bytes_max=9) is None
+
+
+async def test_quota_with_status_403_is_not_reported_as_a_missing_permission(s3: S3, objects: ObjectStore) -> None:
+    s3.refuses = Refusal(403, "QuotaExceeded", "The bucket is full.")
+    with pytest.raises(AccessDenied, match=r"^QuotaExceeded: The bucket is full"):
+        await objects.put("features/a", b"features")

@@ -22,7 +22,7 @@ class Harness:
         self.versions = knowing(*encoders, own=own)
         self.encoders, self.cloud, self.sender = AsyncMock(), Mock(), AsyncMock()
         self.store = Mock(cloud=AsyncMock(), sweeps=AsyncMock(), count_of=lambda digest: 0)
-        self.store.cloud.encoders.return_value = None
+        self.store.cloud.stored_encoders.return_value = []
         self.roster = Mock(connections=Mock(broadcast=AsyncMock(return_value=[]), nodes=Mock(return_value=[])))
         self.roster.membership.all.return_value = []
         self.survey = Mock(query=AsyncMock(return_value=Mock(running=frozenset())))
@@ -56,7 +56,7 @@ async def test_invalid_clear_deletes_nothing(problem):
 
 async def test_clear_covers_encoders_that_only_the_cloud_knows_and_waits_for_the_erasure():
     harness = Harness()
-    harness.store.cloud.encoders.return_value = [OWN]
+    harness.store.cloud.stored_encoders.return_value = [OWN]
     assert await harness.invalidator.clear(OWN.name) == 3
     assert {clear_name(OWN.name), EVERY_IMAGE + OWN.digest} <= set(harness.writes.delete.call_args.args[0])
     assert (harness.cloud.resume.call_count, harness.store.sweeps.wait_until_erased.await_count) == (1, 1)

@@ -6,6 +6,8 @@ import pytest
 from edgecache.common.objectstore import names
 from edgecache.common.objectstore.base import AccessDenied
 from edgecache.node.ordering.stamps import UNKNOWN_WRITER
+from edgecache.protocol.keys import EncoderIdentity
+from edgecache.protocol.links import thumbnail_identity
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient
@@ -181,3 +183,22 @@ async def test_crash_during_an_overwrite_in_another_format_leaves_no_old_value()
             await asyncio.sleep(0.001)
         await fleet.kill(0, is_power_cut=True)
         assert not is_in_bucket(fleet, 20)
+
+
+@pytest.mark.parametrize("command", ["rm", "clear", "clear a version", "clear in an outage"])
+@in_virtual_time
+async def test_deletes_find_the_features_and_thumbnails_of_a_model_that_nothing_describes(command):
+    model = EncoderIdentity("foreign", "1", bytes(range(32)))
+    keys = {2: numbered_key(1, model), 3: numbered_key(1, thumbnail_identity(model)), 4: numbered_key(2, TOKENS)}
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        for value, key in keys.items():
+            name = names.feature_name_v2(key.packed) if value % 2 else names.feature_name(key.packed)
+            fleet.bucket.objects[name] = bytes(numbered_payload(key, value).data)
+        fleet.bucket.is_down = "outage" in command
+        if command == "rm":
+            await delete(cluster.nodes[0], 1)
+        else:
+            await cluster.nodes[0].invalidator.clear(model.name, version="1" if "version" in command else None)
+        fleet.bucket.is_down = False
+        await asyncio.sleep(30)
+        assert [value for value in keys if is_in_bucket(fleet, value)] == [4]

@@ -102,5 +102,5 @@ async def test_image_delete_finds_a_fill_that_followed_another_nodes_removal_of_
         await other.remove_encoder(payload(1).key.encoder.digest)
         for image in 2, 3:
             await tier.upload_fill(payload(image))
-        assert await other.remove_image(payload(2).key.digest) == 1
+        assert (await other.remove_images([payload(2).key.digest])).total() == 1
         assert [object_of(payload(image)) in objects.held for image in (1, 2, 3)] == [False, False, True]

@@ -140,7 +140,7 @@ async def test_keys_images_and_encoders_are_removed_and_counted() -> None:
         for entry in (payload(1), payload(1, DECLARED), payload(2), payload(3, DECLARED), payload(4)):
             await env.put(entry)
         assert await env.remote.remove([payload(4).key.packed, payload(9).key.packed]) == 1
-        assert await env.remote.remove_image(digest_of(b"image 1")) == 2
+        assert await env.remote.remove_images([digest_of(b"image 1")]) == {digest_of(b"image 1"): 2}
         assert await env.remote.remove_encoder(DECLARED.digest) == 1
         assert env.cloud.store.keys() == [payload(2).key.packed]
 
@@ -358,11 +358,11 @@ async def test_long_delete_outlasts_the_idle_timeout_unless_the_node_hangs(monke
         await tier.close()
 
 
-@pytest.mark.parametrize("method", ["remove", "remove_image", "remove_encoder"])
+@pytest.mark.parametrize("method", ["remove", "remove_images", "remove_encoder"])
 @in_virtual_time
 async def test_delete_waits_for_the_disk_index(method: str) -> None:
     key = payload(1).key
-    name = {"remove": [key.packed], "remove_image": key.digest, "remove_encoder": ENCODER.digest}[method]
+    name = {"remove": [key.packed], "remove_images": [key.digest], "remove_encoder": ENCODER.digest}[method]
     async with harness() as env:
         await env.cloud.persistence.is_restored.wait()
         env.cloud.store.disk_gate.start_opening()
@@ -371,6 +371,6 @@ async def test_delete_waits_for_the_disk_index(method: str) -> None:
         env.cloud.store.put(payload(1))  # The entry appears only once the index has loaded.
         env.cloud.store.put(kept := payload(2, DECLARED))
         env.cloud.store.disk_gate.open()
-        assert await delete == 1
+        assert await delete == ({key.digest: 1} if method == "remove_images" else 1)
         assert await env.remote.get(key.packed) is None
         assert await env.remote.get(kept.key.packed) == kept.data

@@ -24,12 +24,12 @@ from .test_cloud_tier import ENCODER, cloud, payload, put
 
 
 async def packed(objects: FaultyObjects, *entries: Payload) -> str:
-    writer = PackWriter(ENCODER.digest)
+    writer = PackWriter(entries[0].key.encoder.digest)
     for entry in entries:
         writer.add(entry.key.digest, entry.data)
     digest, data = writer.finish()
-    await objects.put(names.pack_name(ENCODER.digest, digest), data)
-    return names.pack_name(ENCODER.digest, digest)
+    await objects.put(name := names.pack_name(writer.encoder, digest), data)
+    return name
 
 
 @in_virtual_time
