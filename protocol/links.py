@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _ROUNDING = 1e-6  # Tolerance for storing the similarity as float32.
 _PSEUDO_ENCODER_PREFIX = "reuse/"
 LABEL_ENCODER_PREFIX = f"{_PSEUDO_ENCODER_PREFIX}labels/"
+_THUMBNAIL_ENCODER_PREFIX = f"{_PSEUDO_ENCODER_PREFIX}thumbnails/"
 _TARGET_STAMP = "target stamp"
 KEY_FRAME_NAME = re.compile(r"([0-9a-f]{64}) (.{1,100})")
 """An entry in a stream's record: a key frame's digest and the kind of its thumbnail."""
@@ -33,7 +34,7 @@ def link_encoder(encoder: EncoderIdentity) -> EncoderIdentity:
 
 def thumbnail_identity(encoder: EncoderIdentity) -> EncoderIdentity:
     """Return the pseudo-encoder under which streams store the thumbnails of their key frames."""
-    return EncoderIdentity.declared(f"{_PSEUDO_ENCODER_PREFIX}thumbnails/{encoder.digest.hex()}", "1")
+    return EncoderIdentity.declared(_THUMBNAIL_ENCODER_PREFIX + encoder.digest.hex(), "1")
 
 
 @lru_cache(256)
@@ -70,6 +71,12 @@ def is_stream_record(payload: Payload) -> bool:
     if payload.key.encoder.name != UNNAMED or not (note := payload.note()):
         return False
     return all(map(KEY_FRAME_NAME.fullmatch, note))
+
+
+def stays_at_site(payload: Payload) -> bool:
+    """Return whether `payload` is a label, a thumbnail or a stream's record, none of which is ever uploaded."""
+    encoder = payload.key.encoder
+    return is_label(encoder) or encoder.name.startswith(_THUMBNAIL_ENCODER_PREFIX) or is_stream_record(payload)
 
 
 def create_link(key: FeatureKey, target_digest: bytes, similarity: float, target_stamp: int = 0) -> Payload:

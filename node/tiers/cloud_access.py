@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...compat import aio
-from ...protocol.links import is_label
+from ...protocol.links import stays_at_site
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
 
@@ -24,8 +24,8 @@ _U = TypeVar("_U")
 
 
 def belongs_in_cloud(payload: Payload) -> bool:
-    """Return whether to upload `payload`. Nothing reads labels back, and query images stay in the cluster."""
-    return not payload.is_query and not is_label(payload.key.encoder)
+    """Return whether to upload `payload`. A query image is uploaded only once it has become a search result."""
+    return not payload.is_query and not stays_at_site(payload)
 
 
 async def _await_or_default(request: Awaitable[_T], default: _U) -> _T | _U:

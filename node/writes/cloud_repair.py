@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.links import is_label, with_derived
+from ...protocol.links import with_derived
 from ...protocol.payload import PAYLOAD_TAG_BYTES, STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
 from ..ordering.tombstone_names import clear_name, is_clear, is_encoder_wide
 from ..tiers.cloud.queue import CloudChange, WriteKind
+from ..tiers.cloud_access import belongs_in_cloud
 from .key_repair import NO_OBJECT, KeyStamps, Repair
 from .uploader import SYNC_VALID_S, fetch_current
 
@@ -246,7 +247,7 @@ class CloudRepair:
         current = None
         if stamps.may_cluster_be_newer:
             current = await fetch_current(key, self._store, self._peer_selector, self._validity, self._now)
-        if current is not None and is_label(current.key.encoder):
+        if current is not None and not belongs_in_cloud(current):
             current = None
         if order.stamp_of_packed(key) != tombstone or cloud.is_queued(key):
             return  # A newer write has arrived meanwhile.

@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING
 
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
+from ...protocol.links import stays_at_site
 from ..peers.peer_search import fetch_in_background
 from ..tiers.cloud.writer import CLOSE_TIMEOUT_S, RETRY_S
+from ..tiers.cloud_access import belongs_in_cloud
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
@@ -144,7 +146,9 @@ class Uploader:
         payload = await fetch_current(fill.key, self._store, self._peer_selector, self._validity, self._now)
         if self._is_obsolete(fill):
             return True
-        if payload is not None and not payload.is_query:
+        if payload is not None and stays_at_site(payload):  # An earlier release has listed it.
+            return True
+        if payload is not None and belongs_in_cloud(payload):
             # An unfinished clear is about to delete whatever would make the upload unnecessary.
             return await self._cloud.upload_fill(payload, must_replace=self._validity.order.is_being_cleared(fill.key))
         if self._store.is_disk_miss_inconclusive(fill.key):

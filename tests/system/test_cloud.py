@@ -9,6 +9,10 @@ from pathlib import Path
 import pytest
 from edgecache.common.extras import install_command
 from edgecache.common.network.cluster_key import create_key_file
+from edgecache.common.objectstore import names
+from edgecache.protocol.keys import UNNAMED, EncoderIdentity
+from edgecache.protocol.links import link_encoder, thumbnail_identity
+from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 
 from tests import forks
 from tests.common.objectstore.s3 import OBJECTS_ONLY, serving_s3
@@ -101,6 +105,22 @@ def test_invalidation_leaves_the_cloud_to_other_sites_until_cleared(nodes: Nodes
     assert result.returncode == 0, result.stderr
     assert "affects every site" in result.stderr
     until(lambda: objects(bucket) == [], "removed")
+
+
+def test_upgrade_step_deletes_old_thumbnails_and_nothing_else(nodes: Nodes, bucket: Path) -> None:
+    model, paths = EncoderIdentity("retired", "1", bytes(range(32))), []
+    for encoder in thumbnail_identity(model), model, link_encoder(model), EncoderIdentity.declared(UNNAMED, "1"):
+        key = numbered_key(1, encoder)
+        paths.append(path := bucket / names.feature_name_v2(key.packed))
+        path.parent.mkdir(parents=True)
+        path.write_bytes(numbered_payload(key, 1).data)
+    node = start(nodes, bucket)
+    for path in paths:
+        name = f"reuse/thumbnails/{path.parent.name}"
+        result = edgecache("clear", "--encoder", name, "--version", "1", "--new", "--yes", url=node.url)
+        assert result.returncode == 0, result.stderr
+    until(lambda: node.get("/v1/stats").json()["cloud_pending"] == 0, "cleared")
+    assert set(objects(bucket)) == set(paths[1:])
 
 
 def test_corrupt_cloud_object_is_a_counted_miss_until_it_is_replaced(nodes: Nodes, bucket: Path) -> None:

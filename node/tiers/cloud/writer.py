@@ -40,7 +40,7 @@ class CloudWriter:
     def __init__(self, backend: CloudBackend, queue: WriteQueue, now: Callable[[], float], rng: random.Random) -> None:
         """Start the background tasks. This requires a running event loop."""
         self.uploads = 0
-        """The number of images whose features were uploaded. Links and thumbnails do not count."""
+        """The number of images whose features were uploaded. Links do not count."""
         self.uploads_skipped = 0
         self.abandoned_fills = 0
         self.removals = 0

@@ -11,8 +11,9 @@ from edgecache.node.tiers.disk import entry_table
 from edgecache.node.writes import cloud_repair
 from edgecache.node.writes.batches import PutEntry
 from edgecache.node.writes.uploader import UPLOADS_MAX
-from edgecache.protocol.keys import FeatureKey
-from edgecache.protocol.links import label_encoder
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import UNNAMED, EncoderIdentity
+from edgecache.protocol.links import label_encoder, link_encoder, thumbnail_identity
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient
@@ -167,15 +168,33 @@ async def test_fill_does_not_replace_the_put_of_another_site():
         assert uploaded(fleet) == [2, 11]
 
 
-@pytest.mark.parametrize("is_fill", [False, True])
+@pytest.mark.parametrize("path", ["put", "fill", "saved backlog", "saved outbox"])
 @in_virtual_time
-async def test_labels_are_not_uploaded(is_fill):
+async def test_labels_thumbnails_and_stream_records_stay_at_their_site(path):
+    unnamed = EncoderIdentity.declared(UNNAMED, "1")
+    encoders = [
+        TOKENS,
+        link_encoder(TOKENS),
+        unnamed,
+        label_encoder(TOKENS.digest),
+        thumbnail_identity(TOKENS),
+        unnamed,
+    ]
+    *entries, last = (numbered_payload(numbered_key(n, encoder), n) for n, encoder in enumerate(encoders, 1))
+    entries.append(payloads.encode(last.array(), last.key, exact=True, note={f"{'ab' * 32} rgb": ""}))
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
-        node, image = cluster.nodes[0], numbered_key(1)
-        key = FeatureKey(image.digest, label_encoder(image.encoder.digest))
-        await node.writes.put_many([PutEntry(key, numbered_payload(key, 1), is_fill, 0 if is_fill else None)])
+        node, is_fill = cluster.nodes[0], path in ("fill", "saved backlog")
+        for entry in entries:
+            stored = (await node.writes.put(entry, is_fill=is_fill)).payload
+            if path == "saved backlog":
+                node.store.cloud.lower.tier.add_fill(stored)
+            elif path == "saved outbox":
+                node.order.outbox.add([(stored.key.packed, stored.stamp)])
         await asyncio.sleep(30)
-        assert (key.packed in node.store, fleet.bucket.objects, len(node.order.outbox)) == (True, {}, 0)
+        counters = node.store.cloud.counters()
+        assert uploaded(fleet) == [1, 2, 3]
+        assert (len(node.order.outbox), counters["queued"], counters["uploads_missed"]) == (0, 0, 0)
+        assert all(entry.key.packed in node.store for entry in entries)
 
 
 @pytest.mark.parametrize(("is_reading", "expected"), [(False, UPLOADS_MAX), (True, 1)])

@@ -114,3 +114,10 @@ def test_delegated_fill_leaves_its_worker_a_head_start_and_delays_no_other():
     backlog.add(fill(1), 0, is_delegated=True)
     backlog.add(fill(2), 0)
     assert [backlog.take_fresh(now) for now in (0, 0, HEAD_START_S)] == [fill(2), None, fill(1)]
+
+
+def test_files_of_an_earlier_release_are_restored(tmp_path):
+    for number in 0, 7:  # File 0 listed the uploads in flight.
+        (tmp_path / str(number)).write_bytes(bytes(64) + number.to_bytes(8, "little") + b"\x01")
+    (backlog := UploadBacklog()).restore(BacklogFiles(tmp_path).load())
+    assert (backlog.images, drain(backlog)) == (2, [7, 0])
