@@ -44,6 +44,10 @@ def test_systemd_unit_uses_valid_settings() -> None:
     assert config.load(*DEPLOYMENTS["service"]).data_dir == Path("/var/lib", *read_words(UNIT, "StateDirectory="))
 
 
+def test_service_shares_new_files_with_their_group_but_not_its_data_directory() -> None:
+    assert (read_words(UNIT, "UMask="), read_words(UNIT, "StateDirectoryMode=")) == (["0007"], ["0700"])
+
+
 @pytest.mark.parametrize("deployment", DEPLOYMENTS)
 @pytest.mark.parametrize(
     ("missing", "flags", "variables", "expected"),
