@@ -314,7 +314,11 @@ class CloudRepair:
             # Without a tombstone, the entry was distrusted, and its upload may have replaced a newer value.
             rows = order.tombstones.rows_under(name) or ([(name, written.stamp)] if is_own_upload else [])
             # With the stamp of a write that a clear has superseded, the recheck would delete another site's upload.
-            order.outbox.add((key, max(stamp, order.stamp_of_packed(key))) for key, stamp in rows)
+            stamps = {key: max(stamp, order.stamp_of_packed(key)) for key, stamp in rows}
+            # The delete of an image erases all its objects, so its older keys need no requests of their own.
+            image = name[:DIGEST_BYTES]
+            erased = max(stamps.get(image, 0), order.outbox.pending.get(image))
+            order.outbox.add((key, stamp) for key, stamp in stamps.items() if key == image or stamp > erased)
 
     # Work that one member does for the whole cluster
 

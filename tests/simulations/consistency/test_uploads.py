@@ -273,3 +273,16 @@ async def test_clears_finish_when_more_are_waiting_than_the_table_holds(monkeypa
         assert uploaded(fleet) == [1]
         await asyncio.sleep(120)
         assert (uploaded(fleet), len(node.order.outbox)) == ([], 0)
+
+
+@pytest.mark.parametrize("is_put", [False, True])
+@in_virtual_time
+async def test_delete_of_a_recent_upload_takes_three_listings(is_put):
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        for number in 1, 2:
+            await (put(cluster.nodes[0], number, number) if is_put else fill(cluster.nodes[0], number))
+        await asyncio.sleep(10)
+        fleet.bucket.requests.clear()
+        await delete(cluster.nodes[0], 1)
+        await asyncio.sleep(30)
+        assert (uploaded(fleet), fleet.bucket.requests["LIST"]) == ([2], 3)
