@@ -1,17 +1,27 @@
 """Two sites share a directory, a cloud node or MinIO. `make test-cloud` sets `MINIO` to the server's path."""
 
+import json
 import os
 import socket
 import subprocess
 import urllib.request
 from hashlib import sha256
 
+import obstore
 import pytest
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 from edgecache.common.network.cluster_key import create_key_file
+from edgecache.common.objectstore import names
+from edgecache.protocol.keys import EncoderIdentity
+from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
+from obstore.store import S3Store
 
 from tests.system.nodes import MODELLED, edgecache, photo, until
 
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "dummyuser", "AWS_SECRET_ACCESS_KEY": "dummysecret", "AWS_REGION": "us-east-1"}
+PAGE_OBJECTS = 1000  # S3 lists at most this many objects or folders per response.
 
 pytestmark = pytest.mark.soak
 
@@ -104,3 +114,57 @@ def test_delete_removes_one_image_and_invalidation_removes_none(start_site):
     run(first, "invalidate", "--encoder", "modelled", "--version", "99", "--now")
     assert hits(first, 1, 2) == []
     assert hits(start_site(), 1, 2) == [2]
+
+
+def set_quota(endpoint, quota_bytes):
+    """Limit the bucket through MinIO's admin API. 0 lifts the limit."""
+    body = json.dumps({"quota": quota_bytes, "size": quota_bytes, "quotatype": "hard"}).encode()
+    request = AWSRequest("PUT", f"{endpoint}/minio/admin/v3/set-bucket-quota?bucket=bucket", data=body)
+    key_id, secret, region = CREDENTIALS.values()
+    S3SigV4Auth(Credentials(key_id, secret), "s3", region).add_auth(request)
+    urllib.request.urlopen(urllib.request.Request(request.url, body, dict(request.headers), method="PUT")).close()
+
+
+@pytest.mark.parametrize("start_site", ["MinIO"], indirect=True)
+def test_bucket_that_refuses_uploads_serves_reads_and_deletes_and_recovers(start_site, minio):
+    def cloud_state():
+        return second.get("/readyz").json()["parts"]["cloud"]
+
+    first, second = start_site(), start_site()
+    encode(first, 1, 2, 3)
+    set_quota(minio, 1)
+    assert second.request("POST", "/v1/features", photo(4), Content_Type="image/jpeg").status == 200
+    until(lambda: cloud_state() == "degraded", "the refusal is reported")
+    status = edgecache("status", url=second.url).stdout
+    assert "The cloud refuses uploads" in status
+    assert "QuotaExceeded" in status
+    assert hits(second, 1, 2) == [1, 2]
+    assert edgecache("rm", sha256(photo(3)).hexdigest(), url=second.url).returncode == 0
+    assert hits(start_site(), 2, 3, 4) == [2]
+    set_quota(minio, 0)
+    until(lambda: cloud_state() == "ok", "recovered")
+    settle(second)
+    assert hits(first, 4) == [4]
+
+
+@pytest.mark.parametrize("start_site", ["MinIO"], indirect=True)
+def test_clear_and_delete_span_several_pages_of_a_listing_without_descriptions(start_site, minio):
+    def upload(key):
+        obstore.put(store, name := names.feature_name(key.packed), bytes(numbered_payload(key, 2).data))
+        return name
+
+    def stored():
+        return {meta["path"] for page in obstore.list(store, "features") for meta in page}
+
+    config = CREDENTIALS | {"AWS_ENDPOINT_URL": minio}
+    store = S3Store("bucket", prefix="edgecache", config=config, client_options={"allow_http": True})
+    site, kept = start_site(), upload(numbered_key(1))
+    for number in range(2 * PAGE_OBJECTS + 1):
+        upload(numbered_key(number, EncoderIdentity("retired", "1", bytes(range(32)))))
+    run(site, "clear", "--encoder", "retired", "--yes")
+    assert stored() == {kept}
+    for version in range(PAGE_OBJECTS + 10):
+        upload(numbered_key(2, EncoderIdentity.declared("function", str(version))))
+    site.request("DELETE", f"/v1/features/{numbered_key(2).digest.hex()}")
+    settle(site)
+    assert stored() == {kept}
