@@ -10,7 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from ...node.tiers.cloud.encoder_catalog import RECHECK_S
 from ...node.tiers.cloud.packs import REFRESH_S
+from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import EntryVersion
 from .disk import PayloadTable
 from .links import PACKET_BYTES, AccessLink, Link, NetworkPath
@@ -66,6 +68,7 @@ class Site:
         self.bytes_stored = 0
         self.library: set[bytes] = set()
         """The keys that are in packs."""
+        self._described: set[bytes] = set()
         self._first_byte_s = self.latency_s - self.uplink.round_trip_s
         self._objects = PayloadTable(bodies)
         self._rng = random.Random(f"{seed}:cloud")
@@ -109,19 +112,31 @@ class Site:
         return data
 
     async def has(self, key: bytes) -> bool:
-        """Return whether an object exists, after the latency of one request."""
-        await self._send(_HEADER_BYTES)
-        self.gets += 1
+        """Return whether an object exists, after concurrent requests for both payload formats."""
+        await self._send(2 * _HEADER_BYTES)
+        self.gets += 2
         exists = key in self._objects
-        await self._receive(_HEADER_BYTES)
+        await self._receive(2 * _HEADER_BYTES)
         return exists
 
     async def list_packs(self) -> None:
         """Spend the time and money that it takes to list a library's tombstones and then its packs."""
         for _ in range(2):
-            await self._send(_HEADER_BYTES)
+            await self._exchange_headers()
             self.puts += 1
-            await self._receive(_HEADER_BYTES)
+
+    async def describe(self, encoder: bytes) -> None:
+        """Spend what it takes to check an encoder's description, and to upload it the first time."""
+        await self._exchange_headers()
+        self.gets += 1
+        if encoder not in self._described:
+            await self._exchange_headers()
+            self.puts += 1
+            self._described.add(encoder)
+
+    async def _exchange_headers(self) -> None:
+        await self._send(_HEADER_BYTES)
+        await self._receive(_HEADER_BYTES)
 
     async def put(self, key: bytes, data: memoryview) -> None:
         """Store an object after the simulated upload time."""
@@ -169,6 +184,7 @@ class SiteRemote:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._listed_at = -math.inf
+        self._described_at: dict[bytes, float] = {}
         self._listing: asyncio.Task[None] | None = None
 
     def is_known_present(self, key: bytes) -> bool:
@@ -177,18 +193,24 @@ class SiteRemote:
 
     async def get(self, key: bytes) -> bytes | None:
         """Download the payload for `key`, or return None if there is none."""
-        now = asyncio.get_running_loop().time()
-        if now - self._listed_at > REFRESH_S:
-            self._listed_at = now
-            self._listing = asyncio.ensure_future(self._site.list_packs())
+        listing = self._list_packs_if_due()
         data = await self._site.get(key)
-        if data is None and self._listing is not None:  # It may be in a new pack.
-            await asyncio.shield(self._listing)
+        if data is None:  # It may be in a new pack.
+            await asyncio.shield(listing)
         return data
 
     async def has(self, key: bytes) -> bool:
-        """Return whether `key` exists, at the cost of one small request."""
-        return await self._site.has(key)
+        """Return whether `key` is in the library, or else exists as an object."""
+        await asyncio.shield(self._list_packs_if_due())
+        return self.is_known_present(key) or await self._site.has(key)
+
+    def _list_packs_if_due(self) -> asyncio.Task[None]:
+        """Return the latest listing of packs, starting a new one if that is old."""
+        now = asyncio.get_running_loop().time()
+        if self._listing is None or now - self._listed_at > REFRESH_S:
+            self._listed_at = now
+            self._listing = asyncio.ensure_future(self._site.list_packs())
+        return self._listing
 
     async def encoders(self) -> list[EncoderIdentity]:
         """Return an empty list, because simulated nodes never need the store's encoders."""
@@ -198,13 +220,17 @@ class SiteRemote:
         return []
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Return whether the store has features from `encoder`, at the cost of one small request."""
+        """Return whether the store has features from `encoder`, at the cost of a lookup."""
         return await self._site.has_encoder(encoder)
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Upload `data` if `key` is absent or must be replaced, and return whether it was uploaded."""
-        if not must_replace and (self.is_known_present(key) or await self._site.has(key)):
+        if not must_replace and await self.has(key):
             return False
+        encoder, now = key[DIGEST_BYTES:], asyncio.get_running_loop().time()
+        if now - self._described_at.get(encoder, -math.inf) >= RECHECK_S:
+            self._described_at[encoder] = now
+            await self._site.describe(encoder)
         await self._site.put(key, data)
         return True
 
@@ -228,7 +254,7 @@ class SiteRemote:
         return await self.remove_encoder(encoder) if is_obsolete(EntryVersion()) else 0
 
     async def probe(self, operation: Operation) -> None:
-        """Send one small request. A site's store fails only as a whole."""
+        """Look up a key. A site's store fails only as a whole."""
         await self._site.has(b"")
 
     async def close(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from collections import Counter
 from hashlib import sha256
 from pathlib import Path
 
@@ -171,6 +172,28 @@ def test_deletes_say_that_they_have_not_reached_the_cloud(nodes: Nodes, bucket: 
     assert "The cloud is not up to date yet" in edgecache("rm", digest, url=node.url).stderr
     name = node.get("/v1/cluster").json()["node"]["encoder"].partition("@")[0]
     assert "The cloud is not up to date yet" in edgecache("clear", "--encoder", name, "--yes", url=node.url).stderr
+
+
+def test_requests_per_operation_are_as_documented(nodes: Nodes, tmp_path: Path) -> None:
+    def count_requests() -> Counter[str]:
+        until(lambda: node.get("/v1/stats").json()["tiers"]["cloud"]["queued"] == 0, "nothing is waiting")
+        calls, s3.calls = s3.calls, []
+        return Counter("LIST" if "list-type" in name else method for method, name in calls)
+
+    with serving_s3() as s3:
+        flags = "--cloud", "s3://bucket/cache", "--no-mdns", *MODELLED
+        node = nodes.start(*flags, environment=s3.environment(tmp_path))
+        until(lambda: any("encoders" in name for _, name in s3.calls), "the listing at startup")
+        encoded(node, photo(1))
+        count_requests()
+        digest = sha256(photo(2)).hexdigest()
+        assert node.get(f"/v1/features/{digest}").status == 404
+        assert count_requests() == {"GET": 2}
+        encoded(node, photo(2))  # The node remembers the miss, so this adds only the upload.
+        assert count_requests() == {"GET": 2, "PUT": 1}
+        assert edgecache("rm", digest, url=node.url).returncode == 0
+        assert count_requests() == {"LIST": 3, "HEAD": 2, "POST": 1}
+        nodes.kill_all()
 
 
 def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> None:
