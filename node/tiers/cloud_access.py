@@ -113,8 +113,8 @@ class CloudAccess:
 
     async def stored_encoders(self) -> list[EncoderIdentity]:
         """Return the encoders that a clear must consider, as far as the cloud names them in time."""
-        if self._tier is None or self._tier.is_degraded:
-            return await self.encoders() or []
+        if self._tier is None:
+            return []
         described, stored = await asyncio.gather(self.encoders(), _await_or_default(self._tier.stored_encoders(), None))
         return [*(described or ()), *(stored or ())]
 

@@ -220,8 +220,9 @@ class CloudTier:
     async def stored_encoders(self) -> list[EncoderIdentity]:
         """Return every encoder that has entries, from a new listing. Raises `OSError` on failure.
 
-        This bypasses the circuit breaker, which would take the many requests for an old bucket as one slow read.
+        Only a probe goes through the circuit breaker, which would take an old bucket's many requests as one slow read.
         """
+        await self.read_link.read(self._backend.probe(Operation.READS))
         with self._count_denials():
             return await aio.wait_for(self._backend.stored_encoders(), BULK_DELETE_TIMEOUT_S)
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.peers.inconclusive import InconclusiveMiss
+from edgecache.protocol.keys import EncoderIdentity
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -104,3 +105,19 @@ async def test_idle_node_notices_the_end_of_an_outage_and_then_sends_nothing():
         await asyncio.sleep(RECOVERY_S)
         assert (health(node), fleet.bucket.objects) == ("ok", {})
         assert await requests_during(fleet, 1000) == 0
+
+
+@in_virtual_time
+async def test_clear_of_many_versions_resumes_soon_after_an_outage():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        node = cluster.nodes[0]
+        for version in range(1, 21):
+            await node.encoders.announce(encoder := EncoderIdentity.declared("function", str(version)))
+            await node.writes.put(numbered_payload(numbered_key(1, encoder), version))
+        await asyncio.sleep(200)
+        fleet.bucket.is_down = True
+        await node.invalidator.clear("function")
+        await asyncio.sleep(30)
+        fleet.bucket.is_down = False
+        await asyncio.sleep(RECOVERY_S)
+        assert (uploaded(fleet), health(node)) == ([], "ok")
