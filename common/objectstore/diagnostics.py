@@ -99,6 +99,7 @@ _NO_STORE = re.compile(r"Header missing from response|Got invalid \w+ response|h
 _INSTANCE_METADATA = re.compile(r"latest/(?:api/token|meta-data)|computeMetadata/|metadata/identity/")
 _GOOGLE_ACCOUNT_TYPE = re.compile(r"unknown variant `(\w{1,60})`, expected .*`service_account`")
 _FILE_ERROR = re.compile(r"LocalFileSystem error: (.+): ([^:]+) \(os error \d+\)")
+_DIGEST = re.compile(r"([0-9a-f]{8})[0-9a-f]{56}")
 _PROVIDER = re.compile(r"credential provider: (?:\w+: )?([^\n]+)")
 
 
@@ -114,7 +115,8 @@ def diagnose(text: str) -> Diagnosis:
     if (reason := _first_group(_PROVIDER, summary)) is not None:
         return Diagnosis(FailureKind.CREDENTIALS, _sanitize(f"no credentials: {reason}"))
     if (file_error := _FILE_ERROR.search(summary)) is not None:  # The reason goes first, since a long path is cut off.
-        return Diagnosis(FailureKind.TRANSIENT, _sanitize(f"{file_error[2]}: {file_error[1]}"))
+        action = _DIGEST.sub(r"\1…", file_error[1])
+        return Diagnosis(FailureKind.TRANSIENT, _sanitize(f"{file_error[2]}: {action}"))
     code = "PermanentRedirect" if "redirect without LOCATION" in summary else _first_group(_CODE, summary)
     status = _first_group(_STATUS, summary)
     if code is None and status is None:

@@ -152,3 +152,8 @@ def test_message_is_sanitized_and_truncated() -> None:
     message = diagnose(response_error("500 Internal Server Error", "Odd", "\x1b[31m" + 1000 * "a")).message
     assert message.isprintable()
     assert len(message) == MESSAGE_CHARS_MAX + 1
+
+
+def test_file_error_starts_with_its_reason_and_shortens_digests() -> None:
+    text = f"Generic LocalFileSystem error: Unable to open file /nas/{'ab' * 32}: Read-only file system (os error 30)"
+    assert diagnose(text).message == "Read-only file system: Unable to open file /nas/abababab…"
