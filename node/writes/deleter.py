@@ -69,7 +69,7 @@ class Deleter:
     async def _delete_batch(self, names: Sequence[bytes], by: str, fence: Fence | None) -> int | None:
         """Stamp and broadcast a delete of up to `KEYS_MAX` names, retrying once if a member has a higher stamp.
 
-        Returns the number of copies dropped, or None if there were none but some member did not respond.
+        Returns the number of copies dropped, or None if there were none but a member or the cloud has not responded.
         """
         dropped, objects = 0, [name for name in names if not is_encoder_wide(name)]
         attempts = WriteAttempts(self._order, self._writer.requests, self._retention.wall, names, fence, by)
@@ -83,4 +83,5 @@ class Deleter:
             attempts.observe(write, responses)
         if not has_saved(responses) and not await self._persistence.record_writes():
             raise NotSaved("delete", self._persistence.write_error)
-        return None if not dropped and None in responses else dropped
+        is_unanswered = None in responses or any(map(self._order.outbox.pending.get, objects))
+        return None if not dropped and is_unanswered else dropped

@@ -87,7 +87,7 @@ _TIER_COUNTERS = {
     "late": "Requests that timed out waiting for a read.",
     "uploads": "Entries uploaded to the cloud.",
     "uploads_skipped": "Uploads skipped because the cloud already had the entry.",
-    "uploads_dropped": "Uploads that the cloud refused, and puts that left a full queue to be retried later.",
+    "uploads_dropped": "Abandoned uploads, and puts that left the queue to be retried later.",
     "uploads_missed": "Computed features that were evicted or dropped before their upload.",
     "removals": "Entries deleted from the cloud.",
     "removals_dropped": "Cloud deletes dropped because the queue was full.",

@@ -10,6 +10,7 @@ from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.links import thumbnail_identity
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines import bucket
 from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -202,3 +203,21 @@ async def test_deletes_find_the_features_and_thumbnails_of_a_model_that_nothing_
         fleet.bucket.is_down = False
         await asyncio.sleep(30)
         assert [value for value in keys if is_in_bucket(fleet, value)] == [4]
+
+
+@in_virtual_time
+async def test_delete_does_not_report_a_miss_before_a_slow_bucket_has_responded(monkeypatch):
+    async with Fleet(1, has_cloud=True).cluster as cluster:
+        assert await delete(cluster.nodes[0], 1) == 0
+        monkeypatch.setattr(bucket, "LATENCY_S", (3, 3))
+        assert await delete(cluster.nodes[0], 2) is None
+
+
+@in_virtual_time
+async def test_put_that_stays_at_its_site_sends_no_request():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        await asyncio.sleep(10)
+        fleet.bucket.requests.clear()
+        await cluster.nodes[0].writes.put(numbered_payload(numbered_key(1, thumbnail_identity(TOKENS)), 1))
+        await asyncio.sleep(10)
+        assert not fleet.bucket.requests
