@@ -214,6 +214,9 @@ class FakeTier:
     async def ready(self) -> None:
         await asyncio.sleep(0)
 
+    def fits(self, data_bytes: int) -> bool:
+        return True
+
     def review_roles(self) -> None:
         pass
 

@@ -1,4 +1,4 @@
-"""Reconciles the memory and disk tiers at startup, at shutdown and during repairs."""
+"""Reconciles the memory and disk tiers at startup and shutdown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from itertools import islice
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
 from ...protocol.payload import Payload, parse
-from .tier import Role, in_batches
+from .tier import in_batches
 from .tiered_store import QUEUED_BYTES_MAX, TieredStore
 
 # At startup, this many entries of an encoder are read in search of one that may be served.
@@ -70,20 +70,6 @@ async def write_back(store: TieredStore, *, distrusted_below: Callable[[bytes], 
             if store.disk is not None:
                 store.demote(payload)
             await disk.wait_for_backlog()
-        await asyncio.sleep(0)
-
-
-async def save_replicas(store: TieredStore, select: Callable[[Payload], bool]) -> None:
-    """Write the selected replicas that only memory has to disk. No member sends a key that this node can serve."""
-    if store.disk is None or not store.keeps_all_on_disk:
-        return
-    disk = store.disk.tier
-    for keys in in_batches(store.memory.keys()):
-        for key, is_on_disk in zip(keys, disk.contains_many(keys), strict=True):
-            payload = None if is_on_disk else store.peek(key)
-            if payload is not None and store.role_of(key) is Role.REPLICA and select(payload):
-                store.demote(payload)
-                await disk.wait_for_backlog()
         await asyncio.sleep(0)
 
 

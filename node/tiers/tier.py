@@ -147,6 +147,9 @@ class DiskTier(Tier, Protocol):
     def entry_version_of(self, key: bytes) -> EntryVersion | None:
         """Return the version of an entry without any I/O, or None if there is no such entry."""
 
+    def fits(self, data_bytes: int) -> bool:
+        """Return whether an entry of `data_bytes` is within the per-entry size limit."""
+
     def has_room(self, data_bytes: int) -> bool:
         """Return whether an entry of `data_bytes` can be written after the queued ones without evicting any."""
 

@@ -149,7 +149,7 @@ class ModeledDisk:
     def put(self, key: bytes, data: memoryview) -> bool:
         """Store `data` immediately and simulate a background write. Return False if it exceeds the disk's capacity."""
         size = len(data)
-        if size > self.capacity_bytes:
+        if not self.fits(size):
             return False
         self._payloads.put(key, data)
         role = apply_role_rules(self.role_rules, key)
@@ -178,6 +178,9 @@ class ModeledDisk:
         """Find the copies again, because the ring has changed."""
         copies = (key for key in self._payloads if apply_role_rules(self.role_rules, key) is not Role.REPLICA)
         self._copies = OrderedDict.fromkeys(copies)
+
+    def fits(self, data_bytes: int) -> bool:
+        return data_bytes <= self.capacity_bytes
 
     def has_room(self, data_bytes: int) -> bool:
         """Return whether an entry of `data_bytes` fits without evicting any."""

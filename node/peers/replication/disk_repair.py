@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...tiers.restarts import save_replicas
-
 if TYPE_CHECKING:
     from ...discovery.node_id import NodeId
     from ...tiers.tiered_store import TieredStore
     from ..peer_client import PeerClient
+    from .surplus import SurplusEvictor
 
 REQUEST_TIMEOUT_S = 2.0
 
@@ -21,9 +20,10 @@ REQUEST_TIMEOUT_S = 2.0
 class DiskRepair:
     """Notices the recovery of a disk, and has its missing replicas written."""
 
-    def __init__(self, store: TieredStore, peers: PeerClient) -> None:
+    def __init__(self, store: TieredStore, peers: PeerClient, surplus: SurplusEvictor) -> None:
         self._store = store
         self._peers = peers
+        self._surplus = surplus
         self._has_failed = False
         self._unasked: list[NodeId] = []
 
@@ -39,7 +39,7 @@ class DiskRepair:
         if self._has_failed:
             self._has_failed = False
             self._unasked = list(self._peers.peer_ids())
-            await save_replicas(self._store, lambda payload: True)
+            await self._surplus.save_replicas()
         members = set(self._peers.peer_ids())
         self._unasked = [node for node in self._unasked if node in members]
         for node in filter(self._peers.is_healthy, self._unasked.copy()):

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING
 from ....protocol.messages import KEYS_MAX, Purpose
 from ....protocol.monitoring import ReplicaStatus
 from ...ring.ring import rebalance_targets
-from ...tiers.restarts import save_replicas
 from .pacer import Pacer, rest_s
 from .windows import read_window
 
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from ...tiers.tiered_store import TieredStore
     from ..peer_selector import PeerSelector
     from .replicator import Replicator
+    from .surplus import SurplusEvictor
 
 QUERY_TIMEOUT_S = 2.0
 HINT_RETRY_S = 10.0  # Gives a slow or stopped replica time to recover.
@@ -56,6 +56,7 @@ class Rebalancer:
         *,
         store: TieredStore,
         replicator: Replicator,
+        surplus: SurplusEvictor,
         stats: Stats,
         now: Callable[[], float],
     ) -> None:
@@ -63,6 +64,7 @@ class Rebalancer:
         self._rings = peer_selector.rings
         self._peer_selector = peer_selector
         self._store = store
+        self._surplus = surplus
         self._backlog = replicator.backlog
         self._last_delivery_at = now()
         self._stats = stats
@@ -130,7 +132,7 @@ class Rebalancer:
         self._pacers.clear()
         self._full.clear()
         try:
-            await save_replicas(self._store, self._store.should_demote)
+            await self._surplus.save_replicas()
             batches = await self._store.ranked_keys() if len(change.after.nodes) > 1 else ()
             is_complete = await self._transfer(batches, change)
             if self._rings.is_current(change):
@@ -274,8 +276,9 @@ class Rebalancer:
         if not before.nodes:  # This node has just started, and the others may count on it to copy this key.
             return lacking
         targets = rebalance_targets(key, self._me, before, after, lambda _: reported)
-        if lacking and self._me in replicas:
+        if lacking and (self._me in replicas or len(lacking) == len(replicas)):
             # A member that restarts or leaves takes its hints with it, so an old replica may never have got the key.
+            # All replicas may also have evicted it while they were standing in for another member.
             previous, unsynced = before.holders(key), peers.unsynced_peers()
             targets += [node for node in lacking if node in previous and node not in unsynced]
         return targets

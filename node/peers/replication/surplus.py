@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-from ...tiers.tier import SCAN_KEYS, Role
+from ...tiers.tier import SCAN_KEYS, Role, in_batches
 
 if TYPE_CHECKING:
     from ...discovery.node_id import NodeId
@@ -40,6 +40,30 @@ class SurplusEvictor:
                         return True
             await asyncio.sleep(0)
         return freed_bytes > 0
+
+    async def save_replicas(self) -> None:
+        """Write the replicas that only memory has to disk, as far as free space and spare copies make room.
+
+        No member repairs those, because this node can serve them.
+        """
+        store = self._store
+        if store.disk is None or not store.keeps_all_on_disk:
+            return
+        disk = store.disk.tier
+        for keys in in_batches(store.memory.keys()):
+            unsaved = [key for key, is_saved in zip(keys, disk.contains_many(keys), strict=True) if not is_saved]
+            unsaved = [
+                key for key in unsaved if self._placement.role_of(key) is Role.REPLICA and disk.fits(store.size_of(key))
+            ]
+            for place, key in enumerate(unsaved):
+                while key in store.memory and not disk.has_room(store.size_of(key)):
+                    has_freed = await self.evict(sum(map(store.size_of, unsaved[place:])), leaving=None)
+                    if not (has_freed and await disk.flush()):
+                        return
+                if (payload := store.peek(key)) is not None:
+                    store.demote(payload)
+                await disk.wait_for_backlog()
+            await asyncio.sleep(0)
 
     def _list_candidates(self) -> Iterator[bytes]:
         """Iterate over the entries on disk or, if memory holds them all, over its colder half."""
