@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,8 @@ class SurplusEvictor:
     """Evicts spare copies from the tier that limits what this node can keep."""
 
     def __init__(self, store: TieredStore, placement: Placement) -> None:
+        self.exhaustion_listeners: list[Callable[[], None]] = []
+        """Called when a replica needs room, and there is no spare copy to evict."""
         self._store = store
         self._placement = placement
         self._candidates: Iterator[bytes] = iter(())  # Each request continues where the last one stopped.
@@ -39,6 +41,9 @@ class SurplusEvictor:
                     if freed_bytes >= wanted_bytes:
                         return True
             await asyncio.sleep(0)
+        if not freed_bytes:
+            for listener in self.exhaustion_listeners:
+                listener()
         return freed_bytes > 0
 
     async def save_replicas(self) -> None:

@@ -1,0 +1,74 @@
+"""Asks the members for the replicas that this node could not store earlier, once it can.
+
+Nobody keeps hints for those. A failing disk refuses entries that their senders saw accepted into memory. A full disk
+refuses background copies, although its own copies may become spare as soon as rebalancing has moved them.
+
+This node knows only fingerprints of what it lacks, so it asks for a whole rebalancing pass, as if it had restarted.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ...discovery.node_id import NodeId
+    from ...ring.ring import Ring
+    from ...tiers.tiered_store import TieredStore
+    from ..peer_selector import PeerSelector
+    from .surplus import SurplusEvictor
+
+REQUEST_TIMEOUT_S = 2.0
+KEY_LIST_DELAY_S = 15.0  # After rebalancing, the key lists get this long to show which copies have become spare.
+
+
+class RepairRequester:
+    """Notices when a disk has recovered or has gained room, and has its missing replicas written."""
+
+    def __init__(
+        self, store: TieredStore, selector: PeerSelector, surplus: SurplusEvictor, now: Callable[[], float]
+    ) -> None:
+        self._store = store
+        self._peers = selector.peers
+        self._rings = selector.rings
+        self._surplus = surplus
+        self._now = now
+        self._has_failed = False
+        self._recheck_at = math.inf
+        self._rechecked_ring: Ring | None = None
+        self._unasked: list[NodeId] = []
+        surplus.exhaustion_listeners.append(self._schedule_recheck)
+
+    def poll(self) -> bool:
+        """Sample the disk, and return whether `run` has work. Call this every second."""
+        if self._store.disk is not None and self._store.disk.tier.last_error is not None:
+            self._has_failed = True
+            return False
+        if self._recheck_at < math.inf and not self._rings.is_balanced:
+            self._schedule_recheck()
+        is_due = self._has_failed or self._now() >= self._recheck_at or bool(self._unasked)
+        return is_due and self._store.disk_gate.is_readable
+
+    async def run(self) -> None:
+        """Save what only memory has, and ask the members for the rest. Those that do not respond are asked again."""
+        if self._has_failed or await self._recheck_room():
+            self._has_failed = False
+            self._unasked = list(self._peers.peer_ids())
+            await self._surplus.save_replicas()
+        members = set(self._peers.peer_ids())
+        self._unasked = [node for node in self._unasked if node in members]
+        for node in filter(self._peers.is_healthy, self._unasked.copy()):
+            if await self._peers.request_repair(node, REQUEST_TIMEOUT_S):
+                self._unasked.remove(node)
+
+    def _schedule_recheck(self) -> None:
+        """Look for room later, but only once per ring, or a full cluster would never stop rebalancing."""
+        if self._rings.ring() is not self._rechecked_ring:
+            self._recheck_at = self._now() + KEY_LIST_DELAY_S
+
+    async def _recheck_room(self) -> bool:
+        if self._now() < self._recheck_at:
+            return False
+        self._recheck_at, self._rechecked_ring = math.inf, self._rings.ring()
+        return await self._surplus.evict(1, leaving=None)

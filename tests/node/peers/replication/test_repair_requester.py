@@ -1,0 +1,51 @@
+"""A disk that recovers or gains room gets the replicas that it refused."""
+
+import asyncio
+
+import pytest
+from edgecache.protocol.messages import CAPABILITIES, REPAIR
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.simulations.consistency.helpers import load
+
+
+async def write_during_a_failure(fleet):
+    """Return whether each entry that device 1 was a replica of has reached its disk a minute after it recovered."""
+    writer, node = fleet.cluster.nodes[:2]
+    await asyncio.sleep(15)
+    fleet.set_disk(1, is_failing=True)
+    keys = [payload.key.packed for payload in await load(writer, range(40))]
+    fleet.set_disk(1)
+    await asyncio.sleep(60)
+    return {node.store.is_on_disk(key) for key in keys if node.id in node.ring().holders(key)}
+
+
+@pytest.mark.parametrize("size", [2, 4])
+@in_virtual_time
+async def test_replicas_return_from_memory_and_from_the_members(size):
+    async with (fleet := Fleet(size, memory_bytes=100_000)).cluster:
+        assert await write_during_a_failure(fleet) == {True}
+
+
+@in_virtual_time
+async def test_members_of_an_earlier_release_are_not_asked():
+    async with (fleet := Fleet(2, memory_bytes=100_000, capabilities=CAPABILITIES & ~REPAIR)).cluster:
+        assert await write_during_a_failure(fleet) == {True, False}
+
+
+@in_virtual_time
+async def test_device_that_filled_its_disk_while_cut_off_gets_its_replicas_back():
+    disk_bytes = {0: 1 << 20, 1: 4 << 20, 2: 4 << 20}
+    async with (fleet := Fleet(3, disk_bytes=disk_bytes, memory_bytes=100_000)).cluster as cluster:
+        node = cluster.nodes[0]
+        stored = await load(cluster.nodes[1], range(40))
+        await asyncio.sleep(15)
+        fleet.partition(0)
+        await asyncio.sleep(60)
+        await load(node, range(100, 145))
+        cluster.network.heal()
+        await asyncio.sleep(90)
+        keys = [payload.key.packed for payload in stored]
+        assert {node.store.is_on_disk(key) for key in keys if node.id in node.ring().holders(key)} == {True}
+        assert all(each.rebalancer.is_done for each in cluster.nodes)
