@@ -39,6 +39,7 @@ class FaultKind(StrEnum):
 CRASHES = FaultKind.KILL, FaultKind.POWER_CUT
 STOPS = FaultKind.SHUTDOWN, *CRASHES
 ABSENCES = *STOPS, FaultKind.PAUSE, FaultKind.PARTITION
+CLOUD_FAULTS = FaultKind.CLOUD_OUTAGE, FaultKind.FULL_BUCKET
 
 
 @dataclass(slots=True, kw_only=True)

@@ -12,7 +12,7 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
-from ..consistency.injector import CRASHES, STOPS, FaultKind
+from ..consistency.injector import CLOUD_FAULTS, CRASHES, STOPS, FaultKind
 from ..machines import virtual_time
 from ..world import InvariantViolation
 from .findings import Findings
@@ -21,10 +21,9 @@ from .retention import REPLICAS
 from .site import DEVICES_MAX, Site
 from .workload import Workload
 
-CLOUD_FAULTS = "cloud outage", "full bucket"
 FAULTS = (
     "crash", "shutdown", "full restart", "wiped disk", "pause", "join", "leave", "partition", "cut pair", "slow link",
-    "stalled encoder", "failing disk", *CLOUD_FAULTS,
+    "stalled encoder", "failing disk", "cloud outage", "full bucket",
 )  # fmt: skip
 DURATIONS_S = 3.0, 20.0, 90.0
 DELAY_MIN_S, DELAY_MAX_S = 2.0, 6.0
@@ -105,7 +104,7 @@ class PromiseChecker:
 
     async def _check_settled(self) -> None:
         workload = self._workload
-        workload.health.check_settled()
+        workload.health.check_settled(has_missed_uploads=workload.has_missed_uploads())
         workload.retention.check_settled()
         workload.delivery.check_settled(workload.retention.promised)
         await workload.listings.check(self._rng.choice(self._site.members), is_settled=True)

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import TYPE_CHECKING
 
-from ..consistency.injector import CRASHES, UNSYNCED_S
+from ..consistency.injector import CLOUD_FAULTS, CRASHES, STOPS, FaultKind
 from .findings import Findings, Limit, Promise
+from .progress import CLOUD_RECOVERY_S
 
 if TYPE_CHECKING:
     from .site import Site
+
+UNSAVED_S = 3.0  # Waiting uploads are saved every 2 s, and a power cut may undo the puts of the last 3 s.
 
 
 class DeliveryCheck:
@@ -30,12 +33,18 @@ class DeliveryCheck:
     def check_settled(self, retained: Container[bytes]) -> None:
         """Check the bucket. The retention check has already judged the keys that are no longer `retained`."""
         for key, (device, written_at) in self._owed.items():
-            crashes = self._site.injector.find(CRASHES, written_at, device)
-            excuse = None
-            if key not in retained:
-                excuse = Limit.LOST_BEFORE_UPLOAD
-            elif crashes and crashes[0].started_at < written_at + UNSYNCED_S:
-                excuse = Limit.UNSAVED_UPLOAD
+            excuse = self._excuse(device, written_at) if key in retained else Limit.LOST_BEFORE_UPLOAD
             problem = f"entry {key.hex()[:8]}, which n{device} returned at {written_at:.1f} s, is not in the bucket"
             self._findings.check(Promise.DELIVERY, self._site.is_uploaded(key), problem, excuse)
         self._owed.clear()
+
+    def _excuse(self, device: int, written_at: float) -> Limit | None:
+        find = self._site.injector.find
+        for stop in find(STOPS, written_at, device):
+            is_unsaved = stop.kind in CRASHES and stop.started_at < written_at + UNSAVED_S
+            failures = find([FaultKind.FAILING_DISK], stop.started_at - UNSAVED_S, device)
+            if is_unsaved or any(failure.started_at < written_at + UNSAVED_S for failure in failures):
+                return Limit.UNSAVED_UPLOAD
+        if device not in self._site.members and find(CLOUD_FAULTS, written_at - CLOUD_RECOVERY_S):
+            return Limit.RETIRED_UPLOADER
+        return None

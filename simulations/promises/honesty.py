@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.label_records import record_key
 from ...protocol.listing import Cursor
-from ..consistency.injector import STOPS, Fault, FaultKind
+from ..consistency.injector import CLOUD_FAULTS, STOPS, Fault, FaultKind
 from .findings import Findings, Limit, Promise
 from .progress import RECOVERY_S
 from .site import DEVICES_MAX, MODEL
@@ -22,8 +22,6 @@ NOTICE_S = 60.0  # A node must report a fault that has affected it for this long
 POLL_S = 5.0
 KEY_LIST_LAG_S = 2.0 * DEVICES_MAX
 PAGE_ENTRIES = 200
-
-_CLOUD_FAULTS = FaultKind.CLOUD_OUTAGE, FaultKind.FULL_BUCKET
 
 
 class HealthCheck:
@@ -50,11 +48,16 @@ class HealthCheck:
                 if fault.started_at <= since:
                     self._check_reported(fault, since)
 
-    def check_settled(self) -> None:
-        """Check that health is ok again, although there has been no request since the faults healed."""
+    def check_settled(self, *, has_missed_uploads: bool) -> None:
+        """Check that health is ok again, although there has been no request since the faults healed.
+
+        Only an upload that was really missed may still be reported, since it does not heal.
+        """
         self._writes.clear()
         for device in self._site.members:
             issues = self.issues_of(device)
+            if has_missed_uploads:
+                issues = [issue for issue in issues if "Uploads fell behind" not in issue]
             self._findings.check(Promise.HONESTY, not issues, f"n{device} has no fault, but reports {issues}")
 
     def issues_of(self, device: int) -> list[str]:
@@ -73,7 +76,7 @@ class HealthCheck:
         """Yield each component or member that `device` must name, because `fault` has affected it ever `since`."""
         site, encoder = self._site, self._site.encoders[device]
         written = [key for writer, key, at in self._writes if writer == device and fault.started_at < at <= since]
-        if fault.kind in _CLOUD_FAULTS and site.fleet.uses_cloud(device) and written:
+        if fault.kind in CLOUD_FAULTS and site.fleet.uses_cloud(device) and written:
             yield "cloud:"
         if fault.kind is FaultKind.FAILING_DISK and device in fault.side and written:
             yield "disk:"
@@ -118,14 +121,17 @@ class ListingCheck:
 
     async def _list(self, device: int) -> tuple[set[bytes], list[str]]:
         """Return the keys of the entries and label records, and the names of the members that are said to be away."""
+        node = self._site.nodes[device]
         self._listings += 1
         cursor: Cursor | None = Cursor(self._listings)
         keys, unanswered = set[bytes](), set[str]()
         while cursor is not None:
-            page = await self._site.nodes[device].lister.list_page([MODEL], cursor, PAGE_ENTRIES)
+            page = await node.lister.list_page([MODEL], cursor, PAGE_ENTRIES)
             keys.update(entry.key.packed for entry in page.entries)
             keys.update(record_key(entry.key).packed for entry in page.entries if entry.labels)
             unanswered.update(page.unanswered.values())
+            if node.reachability.miss_error() is not None:  # GET /v1/entries reports this too.
+                unanswered.add(node.name)
             cursor = page.cursor
         return keys, sorted(unanswered)
 
@@ -133,11 +139,12 @@ class ListingCheck:
         site, retention = self._site, self._retention
         faults = site.injector.find(list(FaultKind), started_at - RECOVERY_S)
         absences = [fault for fault in faults if fault.separates(device, holder)]
-        apart_since = absences[0].started_at if absences else started_at
-        if max(site.joined_at[device], site.joined_at[holder]) > apart_since - RECOVERY_S:
-            return Limit.UNKNOWN_MEMBER
         if not absences:
             return None
+        apart_since = absences[0].started_at
+        is_known = any(peer.id == site.nodes[holder].id for peer in site.nodes[device].persistence.peers())
+        if not is_known and max(site.joined_at[device], site.joined_at[holder]) > apart_since - RECOVERY_S:
+            return Limit.UNKNOWN_MEMBER
         if any(drop.at >= apart_since and drop.device != holder for drop in retention.drops[key]):
             return Limit.EVICTED_SINCE
         is_clean = all(fault.kind is FaultKind.SHUTDOWN for fault in absences)

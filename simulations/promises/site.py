@@ -9,8 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...common.objectstore import names
+from ...node.eviction.policies import DEFAULT_POLICY, POLICIES
 from ...node.tiers.disk.records import HEADER_BYTES
 from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN, slot_bytes_for
+from ...node.tiers.memory.memory_store import MemoryStore
 from ...protocol.keys import EncoderIdentity, FeatureKey
 from ...protocol.payload import Payload
 from ..consistency.fleet import Fleet
@@ -72,6 +74,8 @@ class Site:
             disk_bytes={device: round(scales[device] * DISK_BYTES) for device in devices},
             remembers_peers=True,
             memory_bytes=MEMORY_BYTES,
+            # An arena frees its slots when the garbage collector runs, which no seed determines.
+            memory=lambda device: MemoryStore(MEMORY_BYTES, POLICIES[DEFAULT_POLICY](MEMORY_BYTES)),
             encoder=self.encoders.__getitem__,
             pack=lambda device: pack_exactly,
             is_secured=True,  # Otherwise, nodes do not share jobs.

@@ -80,6 +80,10 @@ class Workload:
             device = self._rng.choice(devices)
             await self._request("listing", device, partial(self.listings.check, device), Sources.can_write)
 
+    def has_missed_uploads(self) -> bool:
+        """Return whether the bucket lacks an image that was requested, even if the request did not finish."""
+        return any(key not in self._deleted and not self._site.is_uploaded(key.packed) for key in self.images)
+
     def _create_key(self) -> FeatureKey:
         image = numbered_image(next(self._numbers))
         key = SearchableKey(digest_of(image), MODEL)
@@ -120,11 +124,11 @@ class Workload:
         return await self._request("put", device, put, Sources.can_write)
 
     def _record_write(self, device: int, payload: Payload, started_at: float) -> Payload:
-        """Tell the checks of an acknowledged write, and return a copy of `payload` that pins no memory of a node."""
+        """Tell the checks of an acknowledged write, and return its `payload`."""
         self.retention.promised[payload.key.packed] = self._site.now()
         self.delivery.record_write(device, payload.key.packed)
         self.health.record_write(device, payload.key.packed, started_at)
-        return payload.with_buffer(memoryview(bytes(payload.data)))
+        return payload
 
     async def _label(self, device: int, payload: Payload) -> None:
         async def label() -> None:

@@ -69,5 +69,7 @@ def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_command_prints_the_events(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert cli.main(["soak", "--seeds", "1", "--first", "18", "--minutes", "0.2", "--quiet"]) == 0
-    assert "1 seeds of 0.2 virtual minutes, no invariant violated: " in capsys.readouterr().out
+    assert "1 seeds of 0.2 virtual minutes, no invariant violated: " in (output := capsys.readouterr().out)
+    assert all(f"check of {promise}" in output for promise in ("retention", "progress", "honesty"))
+    assert "no wrong value, retention, delivery, progress, honesty" in output
     assert cli.main(["soak", "--seeds", "0"]) == 2

@@ -1,0 +1,79 @@
+"""The promise checker passes on real nodes, and fails on nodes that break a promise."""
+
+import functools
+import re
+from pathlib import Path
+
+import pytest
+from edgecache.node.discovery.dial_failures import DialFailures
+from edgecache.node.lookup.encoder_queue import EncoderQueue
+from edgecache.node.peers import worker_choice
+from edgecache.node.peers.reachability import Reachability
+from edgecache.node.peers.replication.placement import Placement
+from edgecache.node.peers.replication.repair_requester import RepairRequester
+from edgecache.node.tiers.cloud_access import CloudAccess
+from edgecache.node.tiers.tier import Role
+from edgecache.simulations.promises.checker import check_promises
+from edgecache.simulations.promises.findings import Limit, Promise
+from edgecache.simulations.world import InvariantViolation
+
+from tests.seeds import soaked
+
+events_of = functools.cache(check_promises)
+
+
+@pytest.mark.parametrize("seed", [2, 3, 17, *soaked([28, 73, 95])])
+def test_site_keeps_its_promises(seed):
+    assert all(events_of(seed)[f"check of {promise}"] > 10 for promise in Promise)
+
+
+def test_seed_determines_the_run():
+    assert check_promises(3) == events_of(3)
+
+
+@pytest.mark.parametrize("limit", Limit)
+def test_every_excuse_is_in_the_manual(limit):
+    page = (Path(__file__).parents[3] / "docs" / "limits.md").read_text()
+    assert limit in " ".join(re.sub(r"\[|\]\([^)]*\)", "", page).lower().split())
+
+
+def assert_caught(problem, faults, seed, rounds=1):
+    with pytest.raises(InvariantViolation, match=rf"{problem}.*\(seed {seed}\)"):
+        check_promises(seed, rounds, faults)
+
+
+def test_copies_that_displace_replicas_break_retention(monkeypatch):
+    monkeypatch.setattr(Placement, "role_of", lambda self, key, leaving=None: Role.REPLICA)
+    assert_caught("retention: ", [], seed=0)
+
+
+def test_unrepaired_disk_breaks_retention(monkeypatch):
+    monkeypatch.setattr(RepairRequester, "poll", lambda self: False)
+    assert_caught("retention: .* is on 1 of 2 disks", ["failing disk"], seed=0)
+
+
+def test_dropped_uploads_break_delivery(monkeypatch):
+    monkeypatch.setattr(CloudAccess, "add_fill", lambda *arguments, **options: None)
+    assert_caught("delivery: .* is not in the bucket", [], seed=3)
+
+
+def test_waiting_for_a_stalled_encoder_breaks_progress(monkeypatch):
+    monkeypatch.setattr(worker_choice, "late_at", lambda *arguments: float("inf"))
+    monkeypatch.setattr(EncoderQueue, "stalled_s", 0.0)
+    assert_caught("progress: .* took over 30 s", ["stalled encoder"], seed=0)
+
+
+def test_unreported_fault_breaks_honesty(monkeypatch):
+    monkeypatch.setattr(DialFailures, "record", lambda *arguments, **options: False)
+    assert_caught("honesty: .* does not report the cut pair", ["cut pair"], seed=0)
+
+
+def test_issue_that_outlasts_its_fault_breaks_honesty(monkeypatch):
+    monkeypatch.setattr(DialFailures, "forget", lambda self, node: None)
+    assert_caught("honesty: .* has no fault, but reports", ["cut pair"], seed=0)
+
+
+def test_listing_that_hides_an_absence_breaks_honesty(monkeypatch):
+    monkeypatch.setattr(Reachability, "unlistable", lambda self: {})
+    monkeypatch.setattr(Reachability, "miss_error", lambda self: None)
+    assert_caught("honesty: .* claims to be complete", ["partition"], seed=0)
