@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from cryptography import x509
 from edgecache.common.network import auth_failure_filter, peer_protocol, tls
-from edgecache.common.network.base import Address, Network
+from edgecache.common.network.base import Address, KeyMismatch, Network
 from edgecache.common.network.certificates import create_tls_contexts
 from edgecache.common.network.cluster_key import ClusterKey
 from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES
@@ -252,6 +252,48 @@ def test_a_certificate_of_another_key_is_refused_by_both_sides(
         _run(new_loop, scenario)
     assert "its certificate was not made with this cluster key" in caplog.text
     assert not any(record.exc_info for record in caplog.records)
+
+
+def _issues_of(node):
+    return " ".join(f"{issue['summary']}: {issue['cause']}" for issue in node.cluster()["node"]["issues"])
+
+
+@LOOPS
+@pytest.mark.usefixtures("short_grace_period")
+def test_both_sides_of_a_key_mismatch_say_why_they_are_alone_until_they_have_a_member(new_loop):
+    async def scenario(node):
+        other = await _start_with_key("other", node.peer_address, keys=[OTHER_KEY])
+        await until(lambda: all("is alone: a neighbor has another" in _issues_of(each) for each in (node, other)))
+        member = await _start_with_key("member", node.peer_address)
+        await until(lambda: node.membership.size == 2)
+        assert _issues_of(node) == ""
+        await other.stop()
+        await member.stop()
+
+    _run(new_loop, scenario)
+
+
+@LOOPS
+@pytest.mark.usefixtures("short_grace_period")
+def test_port_scan_is_not_taken_for_a_neighbor_with_another_key(new_loop, caplog):
+    async def scenario(node):
+        _, writer = await asyncio.open_connection(*node.peer_address)
+        writer.close()
+        await until(lambda: "a port scan" in caplog.text)
+        assert _issues_of(node) == ""
+
+    _run(new_loop, scenario)
+
+
+async def test_only_the_latest_neighbors_with_another_key_are_remembered():
+    stats = Stats()
+    network, stranger = _tls("node", stats=stats), _tls("other", OTHER_KEY)
+    servers = [await stranger.listen(asyncio.Protocol, ("127.0.0.1", 0)) for _ in range(tls.OTHER_KEYS_MAX + 2)]
+    for server in servers:
+        with pytest.raises(KeyMismatch):
+            await network.connect(asyncio.Protocol, server.address)
+        server.close()
+    assert list(stats.other_keys) == [f"127.0.0.1:{server.address[1]}" for server in servers[2:]]
 
 
 @LOOPS

@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
+from edgecache.common.network.base import KeyMismatch
 from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.node.discovery import bootstrapper as module
 from edgecache.node.discovery.bootstrapper import GIVE_UP_AFTER_S, SEED_RECHECK_S, TARGETS_MAX, PeerBootstrapper
+from edgecache.node.monitoring.health import OTHER_KEY_TTL_S
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .test_connection_pool import PoolHarness, hello
@@ -340,4 +342,19 @@ async def test_evicted_dial_does_not_remove_its_successor_at_the_same_address(mo
         harness.bootstrapper.add_candidate(make_candidate(node))
     await asyncio.sleep(1)
     assert list(harness.bootstrapper._targets) == [("b", 7441)]
+    await harness.close()
+
+
+@in_virtual_time
+async def test_lone_node_keeps_dialing_a_neighbor_with_another_key():
+    harness = BootstrapHarness()
+
+    async def refuse(address):
+        raise KeyMismatch
+
+    harness.pool.connections.dial = refuse
+    dials = record_dials(harness)
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(2 * GIVE_UP_AFTER_S)
+    assert asyncio.get_running_loop().time() - dials[-1][0] < OTHER_KEY_TTL_S
     await harness.close()

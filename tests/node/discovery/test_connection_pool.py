@@ -14,10 +14,10 @@ from edgecache.node.discovery import connection_pool as module
 from edgecache.node.discovery.advertiser import Advertiser
 from edgecache.node.discovery.connection_pool import (
     CONNECTION_IDLE_S,
-    DIAL_FAILURE_PENALTY_S,
     UNRESPONSIVE_TIMEOUT_S,
     ConnectionPool,
 )
+from edgecache.node.discovery.dial_failures import PENALTY_S
 from edgecache.node.discovery.membership import REAP_AFTER_S, Membership
 from edgecache.node.discovery.rumor_queue import RumorQueue
 from edgecache.protocol import messages
@@ -105,7 +105,7 @@ async def test_refused_dial_marks_member_temporarily_unhealthy() -> None:
     assert await harness.connections.connect("b", 1.0) is None
     assert not harness.connections.is_healthy("b")
     assert await harness.connections.ping("b", 1.0) is False
-    await asyncio.sleep(DIAL_FAILURE_PENALTY_S)
+    await asyncio.sleep(PENALTY_S)
     assert harness.connections.is_healthy("b")
     await harness.connections.close()
 

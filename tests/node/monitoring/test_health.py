@@ -11,8 +11,11 @@ from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.monitoring.health import (
     DISK_DROPS_MIN,
     DISK_STALL_S,
+    ENCODER_STALL_S,
+    OTHER_KEY_TTL_S,
     DiskHealth,
     EncoderHealth,
+    check_lone_node,
     check_members,
 )
 from edgecache.node.monitoring.inference_times import InferenceTimes
@@ -124,3 +127,20 @@ def test_refused_download_is_an_issue_until_it_advances():
         assert health.check().cause == refusal
     health.record_state("downloading, 1 of 88 MB")
     assert health.check() is None
+
+
+def test_lone_node_names_a_neighbor_with_another_key_once_and_only_while_it_is_there():
+    other_keys = {"192.0.2.7": 0.0, "192.0.2.7:7441": 0.0}
+    assert check_lone_node(1.0, other_keys, is_keyed_on_loopback=False).cause.count("192.0.2.7") == 1
+    assert check_lone_node(OTHER_KEY_TTL_S, other_keys, is_keyed_on_loopback=False) is None
+    assert "--listen" in check_lone_node(OTHER_KEY_TTL_S, other_keys, is_keyed_on_loopback=True).remedy
+
+
+def test_time_spent_loading_a_model_is_no_stall():
+    health = EncoderHealth()
+    for now, state in (100, "loading"), (101, "ready"):
+        health.record_state(state, now)
+        health.record_stall(now, now)
+        assert health.check() is None
+    health.record_stall(200, 100 + ENCODER_STALL_S)
+    assert health.check().summary == "The encoder has stalled"

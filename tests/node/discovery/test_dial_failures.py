@@ -1,0 +1,84 @@
+"""A member that is alive, but unreachable from one node."""
+
+import asyncio
+
+import msgspec
+import pytest
+from edgecache.client.cli import doctor
+from edgecache.client.cli.formatting import format_status
+from edgecache.node.discovery.dial_failures import UNREACHABLE_AFTER_S, DialFailures
+from edgecache.protocol.api import ClusterInfo
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.simulations.consistency.helpers import get, list_all, load
+
+
+def test_only_failures_of_a_live_member_make_it_unreachable():
+    failures = DialFailures()
+    assert not failures.record(0, "a", is_alive=True)
+    assert not failures.record(100, "a", is_alive=False)
+    assert not failures.record(101, "a", is_alive=True)
+    assert failures.record(100 + UNREACHABLE_AFTER_S, "a", is_alive=True)
+    assert failures.is_failing(1000, "a")
+    failures.forget("a")
+    assert (failures.is_failing(1000, "a"), failures.due(1000)) == (False, [])
+
+
+@in_virtual_time
+async def test_lookups_skip_an_isolated_member_and_listings_status_and_doctor_name_it():
+    async with Fleet(3).cluster as cluster:
+        server, node, _ = cluster.nodes
+        stored = await load(server, range(10))
+        cluster.network.cut("n1", "n2")
+        await asyncio.sleep(20)
+
+        began = asyncio.get_running_loop().time()
+        assert [await get(node, number) for number in range(10)] == [None] * 10
+        assert all([await node.lookup.get(payload.key) for payload in stored])
+        assert await list_all(node) == (set(range(10)), {"n2"})
+        assert asyncio.get_running_loop().time() - began < 0.5
+        assert len(node.ring().nodes) == 3
+
+        status = "\n".join(format_status(node.cluster(), node.counters()))
+        assert "2 alive, 1 unreachable" in status
+        assert "unreachable from here: n1 cannot connect to n2" in status
+        assert "client isolation" in node.reachability.advise()
+        info = msgspec.convert(node.cluster(), ClusterInfo)
+        checks = doctor.check_health(info, "") + doctor.check_members(info)
+        assert [(check.ok, "firewall" in check.hint) for check in checks if "n2" in check.detail] == [(False, True)]
+        assert server.cluster()["node"]["issues"] == []
+
+
+@in_virtual_time
+async def test_health_and_replicas_recover_without_a_request():
+    async with Fleet(3).cluster as cluster:
+        _, node, other = cluster.nodes
+        cluster.network.cut("n1", "n2")
+        await asyncio.sleep(30)
+        keys = [payload.key.packed for payload in await load(node, range(20))]
+        await asyncio.sleep(120)
+        assert node.rebalancer.is_done
+        for key in keys:
+            other.store.evict(key)
+        cluster.network.heal()
+        await asyncio.sleep(30)
+        assert [each.cluster()["node"]["issues"] for each in cluster.nodes] == [[], [], []]
+        shared = [key for key in keys if set(node.ring().holders(key)) == {node.id, other.id}]
+        assert {key in other.store for key in shared} == {True}
+
+
+@pytest.mark.parametrize("was_isolated", [False, True])
+@in_virtual_time
+async def test_dead_member_is_reported_only_as_dead(was_isolated):
+    async with Fleet(3).cluster as cluster:
+        if was_isolated:
+            cluster.network.cut("n1", "n2")
+        await asyncio.sleep(20)
+        await cluster.crash(2)
+        await asyncio.sleep(30)
+        node = cluster.nodes[1].cluster()["node"]
+        assert ([issue["summary"] for issue in node["issues"]], node["unreachable"]) == (
+            ["A member is unreachable"],
+            [],
+        )

@@ -1,0 +1,72 @@
+"""Which copies a cluster with full disks may give up."""
+
+import asyncio
+
+from edgecache.node.peers.replication import placement
+from edgecache.node.tiers.tier import Role
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.simulations.consistency.helpers import load
+
+
+def small_fleet():
+    """Return four devices that each have room for 45 entries."""
+    return Fleet(4, disk_bytes=dict.fromkeys(range(4), 1 << 20), memory_bytes=100_000, remembers_peers=True)
+
+
+async def load_slowly(node, numbers):
+    stored = [(await load(node, [number]))[0] for number in numbers]
+    await asyncio.sleep(10)
+    return stored
+
+
+def is_replica(node, payload):
+    return node.id in node.ring().holders(payload.key.packed)
+
+
+@in_virtual_time
+async def test_reads_a_restart_and_further_writes_leave_every_replica_on_its_disk():
+    async with (fleet := small_fleet()).cluster as cluster:
+        stored = await load_slowly(cluster.nodes[0], range(55))
+        for device, node in enumerate(cluster.nodes):
+            for payload in stored:
+                assert await node.lookup.get(payload.key)
+            await fleet.shut_down(device)
+            await cluster.restart(device)
+            await asyncio.sleep(5)
+        stored += await load_slowly(cluster.nodes[0], range(55, 65))
+        for node in cluster.nodes:
+            assert node.store.disk.tier.evictions
+            assert all(node.store.is_on_disk(each.key.packed) for each in stored if is_replica(node, each))
+
+
+@in_virtual_time
+async def test_copy_is_spare_only_while_a_reachable_replica_lists_it():
+    async with small_fleet().cluster as cluster:
+        (payload,) = await load_slowly(cluster.nodes[0], [1])
+        key = payload.key.packed
+        other, _, first, second = sorted(cluster.nodes, key=lambda node: is_replica(node, payload))
+        first.store.evict(key)
+        await asyncio.sleep(10)
+        assert [node.placement.role_of(key) for node in (first, other)] == [Role.REPLICA, Role.SPARE]
+        cluster.network.cut(other.name, second.name)
+        await asyncio.sleep(20)
+        assert other.placement.role_of(key) is Role.COPY
+
+
+@in_virtual_time
+async def test_disk_that_is_full_of_replicas_still_makes_a_spare_copy_durable(monkeypatch):
+    async with small_fleet().cluster as cluster:
+        node = cluster.nodes[0]
+        stored = await load_slowly(cluster.nodes[1], range(130))
+        *_, earlier, payload = (each for each in stored if not is_replica(node, each))
+        await node.lookup.get(payload.key)
+        assert await node.writes.make_durable(payload)
+        assert node.placement.role_of(payload.key.packed) is Role.COPY
+
+        monkeypatch.setattr(placement, "PINS_MAX", 1)
+        node.placement.pin(earlier.key.packed)
+        assert node.placement.role_of(payload.key.packed) is Role.SPARE
+        await asyncio.sleep(placement.PIN_S + 1)
+        assert node.placement.role_of(earlier.key.packed) is Role.SPARE
