@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ...protocol.messages import MEMBERS_MAX
+
 if TYPE_CHECKING:
     from .node_id import NodeId
 
@@ -37,6 +39,8 @@ class DialFailures:
         """Record a failed dial, and return whether `node` has thereby become unreachable."""
         failures = self._failures.setdefault(node, _Failures(now, now))
         failures.last_at = now
+        if len(self._failures) > MEMBERS_MAX:
+            self.forget(next(iter(self._failures)))
         if not is_alive:  # The failure detector decides about a suspect.
             failures.first_at = now
         if now - failures.first_at < UNREACHABLE_AFTER_S or node in self.unreachable:

@@ -11,6 +11,7 @@ from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
 from edgecache.node.discovery import connection_pool as module
+from edgecache.node.discovery import dial_failures
 from edgecache.node.discovery.advertiser import Advertiser
 from edgecache.node.discovery.connection_pool import (
     CONNECTION_IDLE_S,
@@ -332,7 +333,7 @@ async def test_connect_at_a_members_address_shares_its_dial():
 async def test_nothing_is_dialed_without_time_or_an_address_or_after_closing():
     async with serving("b") as (harness, pool):
         assert await pool.connect("b", 0.0) is await pool.connect("unknown", 1.0) is None
-        assert (pool._unhealthy_until, pool._pending_dials) == ({}, {})
+        assert (pool.is_healthy("b"), pool._pending_dials) == (True, {})
         await pool.close()
         assert await pool.connect("b", 1.0) is None
         await asyncio.sleep(1)
@@ -377,7 +378,7 @@ async def test_suspect_and_undialable_members_come_last_until_they_respond():
 
 @in_virtual_time
 async def test_failed_dials_are_remembered_up_to_a_limit(monkeypatch):
-    monkeypatch.setattr(module, "LINKS_MAX", 2)
+    monkeypatch.setattr(dial_failures, "MEMBERS_MAX", 2)
     pool = PoolHarness(*"bcd").connections
     for node in "bcd":
         await pool.connect(node, 1.0)

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from edgecache.client.cli import doctor
 from edgecache.client.cli.formatting import format_status
+from edgecache.node.discovery import connection_pool
 from edgecache.node.discovery.dial_failures import UNREACHABLE_AFTER_S, DialFailures
 from edgecache.protocol.api import ClusterInfo
 from edgecache.simulations.consistency.fleet import Fleet
@@ -66,6 +67,19 @@ async def test_health_and_replicas_recover_without_a_request():
         assert [each.cluster()["node"]["issues"] for each in cluster.nodes] == [[], [], []]
         shared = [key for key in keys if set(node.ring().holders(key)) == {node.id, other.id}]
         assert {key in other.store for key in shared} == {True}
+
+
+@in_virtual_time
+async def test_members_take_turns_when_too_many_must_be_dialed_again(monkeypatch):
+    monkeypatch.setattr(connection_pool, "REDIALS_MAX", 1)
+    async with Fleet(5).cluster as cluster:
+        for other in "n2", "n3", "n4":
+            cluster.network.cut("n1", other)
+        unreachable = cluster.nodes[1].roster.connections.unreachable
+        await cluster.wait_until(lambda: len(unreachable) == 3)
+        cluster.network.heal(remaining=[("n1", "n2")])
+        await asyncio.sleep(20)
+        assert list(unreachable) == [cluster.nodes[2].id]
 
 
 @pytest.mark.parametrize("was_isolated", [False, True])

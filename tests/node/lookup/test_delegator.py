@@ -43,6 +43,8 @@ class Worker:
         self.outcomes, self.offer_delay_s, self.upload_s = list(outcomes), offer_delay_s, upload_s
         self.is_available = True
 
+    stalled_s = 0.0
+
     def make_offer(self, sender, free_bytes):
         return self.offer
 

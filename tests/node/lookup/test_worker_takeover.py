@@ -36,7 +36,7 @@ class Workers:
         self._delegator = Delegator(
             selector, policy=policy, is_secured=is_secured, accepts=Mock(), now=self._now, stats=self.stats
         )
-        state = Mock(queue=Mock(make_offer=lambda *_: local))
+        state = Mock(queue=Mock(make_offer=lambda *_: local, stalled_s=0.0))
         self._local = local and LocalWorker(state, self._encode_locally, offers_until=self._started + 0.1)
 
     def _note(self, event):

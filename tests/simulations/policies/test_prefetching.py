@@ -39,9 +39,9 @@ async def test_eviction_policy_receives_stream_and_hour(
         memory, received = cluster.nodes[0].store.memory, []
         put = memory.put
 
-        def record_put(payload: Payload, hints: EvictionHints = NO_HINTS) -> bool:
+        def record_put(payload: Payload, hints: EvictionHints = NO_HINTS, **options) -> bool:
             received.append((hints.stream, hints.hour))
-            return put(payload, hints)
+            return put(payload, hints, **options)
 
         monkeypatch.setattr(memory, "put", record_put)
         for image, stream in ((b"one", "gate"), (b"two", "yard")):

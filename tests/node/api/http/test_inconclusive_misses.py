@@ -13,7 +13,7 @@ import pytest
 from edgecache import NoNodeAnswers
 from edgecache.client.encoding import EAGER_UPLOAD_BYTES_MAX
 from edgecache.compat import aio
-from edgecache.node.discovery import connection_pool
+from edgecache.node.discovery import dial_failures
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
@@ -51,7 +51,7 @@ async def kitchen(cluster, node: LocalNode) -> LocalNode:
 @pytest.fixture
 async def outage(cluster, kitchen: LocalNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ExitStack]:
     """Make `kitchen` unresponsive until `outage.close()` is called."""
-    monkeypatch.setattr(connection_pool, "DIAL_FAILURE_PENALTY_S", 0.01)
+    monkeypatch.setattr(dial_failures, "PENALTY_S", 0.01)
     with ExitStack() as outage:
         outage.enter_context(cluster.refusing_connections(kitchen))
         yield outage

@@ -36,8 +36,8 @@ async def test_reads_a_restart_and_further_writes_leave_every_replica_on_its_dis
             await cluster.restart(device)
             await asyncio.sleep(5)
         stored += await load_slowly(cluster.nodes[0], range(55, 65))
+        assert sum(node.store.disk.tier.evictions for node in cluster.nodes) > 10
         for node in cluster.nodes:
-            assert node.store.disk.tier.evictions
             assert all(node.store.is_on_disk(each.key.packed) for each in stored if is_replica(node, each))
 
 
@@ -47,6 +47,7 @@ async def test_copy_is_spare_only_while_a_reachable_replica_lists_it():
         (payload,) = await load_slowly(cluster.nodes[0], [1])
         key = payload.key.packed
         other, _, first, second = sorted(cluster.nodes, key=lambda node: is_replica(node, payload))
+        await asyncio.sleep(10)  # The first rebalancing would repair the replica.
         first.store.evict(key)
         await asyncio.sleep(10)
         assert [node.placement.role_of(key) for node in (first, other)] == [Role.REPLICA, Role.SPARE]
