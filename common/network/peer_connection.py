@@ -69,13 +69,17 @@ class PeerConnection:
         finally:
             self._in_flight.pop(stream, None)
         if response.response is None:
-            self.is_slow = True
-            self.changed.set()
+            self.mark_slow()
             if on_partial is not None and response.partial is not None:
                 on_partial(response.partial, response.blob)
         if response.response is None or isinstance(response.response, messages.Refused):
             return None
         return response
+
+    def mark_slow(self) -> None:
+        """Record that the node has not responded in time."""
+        self.is_slow = True
+        self.changed.set()
 
     @property
     def is_busy(self) -> bool:

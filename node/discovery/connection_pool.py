@@ -353,6 +353,8 @@ class ConnectionPool:
         except ConnectionRefusedError:
             return False
         except (OSError, ValueError):  # This includes TimeoutError.
+            if connection is not None:  # The timeout above cancels the ping before its own can expire.
+                connection.mark_slow()
             return None
 
     async def _ping(self, connect: Callable[[], Awaitable[PeerConnection | None]], timeout_s: float) -> bytes:

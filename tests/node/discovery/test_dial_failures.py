@@ -82,6 +82,17 @@ async def test_members_take_turns_when_too_many_must_be_dialed_again(monkeypatch
         assert list(unreachable) == [cluster.nodes[2].id]
 
 
+@pytest.mark.parametrize("size", [3, 4, 8])
+@in_virtual_time
+async def test_idle_nodes_notice_that_their_open_connection_leads_nowhere(size):
+    async with Fleet(size).cluster as cluster:
+        _, one, other, *_ = cluster.nodes
+        assert await one.roster.connections.connect(other.id, 1.0)
+        await asyncio.sleep(30)
+        cluster.network.cut("n1", "n2")
+        assert await cluster.wait_until(lambda: one.peers.is_unreachable(other.id)) < 15 + 2 * size
+
+
 @pytest.mark.parametrize("was_isolated", [False, True])
 @in_virtual_time
 async def test_dead_member_is_reported_only_as_dead(was_isolated):
