@@ -112,9 +112,10 @@ class PeerSelector:
             (node for node in self.rings.ring().holders(key) if node == self.me or self.is_available(node)), None
         )
 
-    def is_owner(self, key: bytes) -> bool:
-        """Return whether this node is the first holder of `key` on the ring."""
-        return self.rings.ring().holders(key)[0] == self.me
+    def is_owner(self, key: bytes, skipped_flags: int = 0) -> bool:
+        """Return whether this node comes first on the ring for `key`, not counting peers with the `skipped_flags`."""
+        nodes = self.rings.ring().walk(key)
+        return self.me == next(node for node in nodes if not self.peers.capabilities(node) & skipped_flags)
 
     def late_after_s(self, node: NodeId) -> float:
         """Return the time after which a small response from `node` counts as overdue."""

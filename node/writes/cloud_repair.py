@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.links import with_derived
+from ...protocol.messages import NO_CLOUD
 from ...protocol.payload import PAYLOAD_TAG_BYTES, STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
@@ -335,5 +336,5 @@ class CloudRepair:
                 await asyncio.sleep(0)
 
     def is_designated(self) -> bool:
-        """Return whether the hash ring assigns cluster-wide cloud maintenance to this node."""
-        return self._peer_selector.is_owner(2 * _ALL_IMAGES)
+        """Return whether this node maintains the cloud for the cluster, as the first on the ring that has one."""
+        return self._peer_selector.is_owner(2 * _ALL_IMAGES, skipped_flags=NO_CLOUD)

@@ -151,10 +151,19 @@ class Uploader:
         if payload is not None and belongs_in_cloud(payload):
             # An unfinished clear is about to delete whatever would make the upload unnecessary.
             return await self._cloud.upload_fill(payload, must_replace=self._validity.order.is_being_cleared(fill.key))
-        if self._store.is_disk_miss_inconclusive(fill.key):
+        if self._store.is_disk_miss_inconclusive(fill.key) or (payload is None and self._may_return(fill.key)):
             return False
-        self._cloud.record_missed_uploads(int(fill.is_image))
+        try:
+            if fill.is_image and not await self._cloud.has(fill.key):  # Its worker may have uploaded it.
+                self._cloud.record_missed_uploads(1)
+        except OSError:
+            return False
         return True
+
+    def _may_return(self, key: bytes) -> bool:
+        """Return whether a member that is out of reach may hold `key`."""
+        roster = self._roster
+        return bool(roster.known.unanswered() or roster.directory_sync.unsynced_peers()) and roster.may_be_held(key)
 
     def _is_obsolete(self, fill: WaitingFill) -> bool:
         """Return whether a put, a delete or an invalidation has superseded a fill since it was stored."""

@@ -35,6 +35,7 @@ ENCODER_TOMBSTONES: Final = 268435456  # Drops the entries that an `EVERY_IMAGE`
 SAFEKEEPING: Final = 536870912  # Honors PutMany.purpose, and sends Leave.is_replicated.
 TEMPORARY_ID: Final = 1073741824  # Has no data directory, so it never starts again under this ID.
 REPAIR: Final = 2147483648  # Accepts Repair.
+NO_CLOUD: Final = 4294967296  # Has no cloud tier, so it cannot maintain one for the cluster.
 
 # What every node of this release announces.
 CAPABILITIES: Final = (

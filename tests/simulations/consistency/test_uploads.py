@@ -286,3 +286,35 @@ async def test_delete_of_a_recent_upload_takes_three_listings(is_put):
         await delete(cluster.nodes[0], 1)
         await asyncio.sleep(30)
         assert (uploaded(fleet), fleet.bucket.requests["LIST"]) == ([2], 3)
+
+
+@in_virtual_time
+async def test_upload_waits_for_the_member_that_has_its_only_copy():
+    async with (fleet := Fleet(3, has_cloud=True, without_cloud=[1, 2], remembers_peers=True)).cluster as cluster:
+        await asyncio.sleep(15)
+        fleet.bucket.is_down = True
+        await put(cluster.nodes[0], 1, 1, is_fill=True)
+        assert await get(cluster.nodes[2], 1) == 1
+        for node in cluster.nodes[:2]:
+            node.store.evict(numbered_key(1).packed)
+        await asyncio.sleep(10)
+        await fleet.kill(2)
+        fleet.bucket.is_down = False
+        await asyncio.sleep(100)
+        await cluster.restart(2)
+        await asyncio.sleep(30)
+        assert is_in_bucket(fleet, 1)
+        assert check_cloud(cluster.nodes[0].store.cloud.counters()) is None
+
+
+@pytest.mark.parametrize("uplink", range(3))
+@in_virtual_time
+async def test_the_only_member_with_a_cloud_expires_its_objects(uplink):
+    async with (
+        fleet := Fleet(3, has_cloud=True, without_cloud={0, 1, 2} - {uplink}, max_age_s=40.0)
+    ).cluster as cluster:
+        await put(cluster.nodes[uplink], 1, 1, is_fill=True)
+        await asyncio.sleep(5)
+        assert is_in_bucket(fleet, 1)
+        await asyncio.sleep(120)
+        assert not is_in_bucket(fleet, 1)
