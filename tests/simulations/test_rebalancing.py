@@ -272,7 +272,7 @@ async def test_most_valuable_entries_move_first() -> None:
         assert all(entry.key.packed in newcomer.store for entry in hot)
 
 
-@pytest.mark.parametrize(("link", "size", "count"), [("lan", 3, 200), ("wifi", 3, 100), ("wifi", 8, 400)])
+@pytest.mark.parametrize(("link", "size", "count"), [("lan", 3, 200), ("wifi", 3, 100), ("wifi", 8, 1000)])
 def test_all_nodes_together_repair_at_a_fifth_of_the_link(link: str, size: int, count: int) -> None:
     repair = run(simulate(link, size, 196, count, idle_s=3.0))
     link_bytes_per_s = LINKS[link].up_bytes_per_s / (2 if LINKS[link].is_shared else 1)

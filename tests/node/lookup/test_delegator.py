@@ -226,7 +226,7 @@ async def test_window_counts_only_the_workers_that_take_bulk_images():
         ),
         ({"a": Worker(1.0, HANGS_S), "me": Worker(3.0)}, at(a=0, me=1.75)),
         ({"a": Worker(None, 1.0), "me": Worker(3.0)}, at(a=0, me=0)),
-        ({"a": Worker(0.9), "me": Worker(1.0, 9.0)}, at(me=0)),
+        ({"a": Worker(0.9), "me": Worker(1.0, 2.0)}, at(me=0)),
     ],
 )
 @in_virtual_time

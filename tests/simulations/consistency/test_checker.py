@@ -84,7 +84,7 @@ WRONG_VALUE = "divergence|stale read"
     ("owner", "name", "sabotage", "fault", "first_seed", "violation"),
     [
         (WriteSync, "merge", lambda *_: None, "partition", 82, WRONG_VALUE),
-        (Sweeper, "distrust", lambda *_: None, "burst", 20, WRONG_VALUE),
+        (Sweeper, "distrust", lambda *_: None, "burst", 44, WRONG_VALUE),
         (Sweeper, "_is_superseded", lambda *_: False, "partition", 12, "stale read"),
         (SegmentFiles, "zero", lambda *_: None, "partition", 12, "not erased"),
         (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),

@@ -35,7 +35,7 @@ async def test_reads_a_restart_and_further_writes_leave_every_replica_on_its_dis
             await fleet.shut_down(device)
             await cluster.restart(device)
             await asyncio.sleep(5)
-        stored += await load_slowly(cluster.nodes[0], range(55, 65))
+        stored += await load_slowly(cluster.nodes[0], range(55, 70))
         assert sum(node.store.disk.tier.evictions for node in cluster.nodes) > 10
         for node in cluster.nodes:
             assert all(node.store.is_on_disk(each.key.packed) for each in stored if is_replica(node, each))
