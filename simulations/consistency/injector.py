@@ -47,6 +47,8 @@ class Fault(Outage):
     """A period in which a fault affects the devices in `side`."""
 
     kind: FaultKind
+    handover_s: float = 0.0
+    """How long a clean shutdown took."""
 
     def separates(self, one: int, other: int) -> bool:
         """Return whether this fault keeps two devices apart. A device that does not run cannot reach itself."""
@@ -91,6 +93,7 @@ class FaultInjector:
         fault = self._begin(how, [device])
         if how is FaultKind.SHUTDOWN:
             await self._fleet.shut_down(device)
+            fault.handover_s = self._now() - fault.started_at
         else:
             await self._fleet.kill(device, is_power_cut=how is FaultKind.POWER_CUT)
         return fault

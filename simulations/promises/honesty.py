@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.label_records import record_key
 from ...protocol.listing import Cursor
+from ...protocol.messages import Presence
 from ..consistency.injector import CLOUD_FAULTS, STOPS, Fault, FaultKind
 from .findings import Findings, Limit, Promise
 from .progress import RECOVERY_S
@@ -104,6 +105,7 @@ class ListingCheck:
     async def check(self, device: int, *, is_settled: bool = False) -> None:
         """List the entries through `device`. Once the cluster `is_settled`, the listing must be complete."""
         started_at, retention = self._site.now(), self._retention
+        verdicts = {peer.id: peer.presence for peer in self._site.nodes[device].persistence.peers()}
         listed, unanswered = await self._list(device)
         if unanswered:
             self._findings.check(Promise.HONESTY, not is_settled, f"a listing by n{device} waits for {unanswered}")
@@ -116,7 +118,8 @@ class ListingCheck:
             for holder, held_since in retention.copies[key].items():
                 if held_since < started_at:
                     problem = f"a listing by n{device} claims to be complete, but lacks {key.hex()[:8]} of n{holder}"
-                    excuse = self._excuse(device, holder, key, started_at)
+                    verdict = verdicts.get(self._site.nodes[holder].id)
+                    excuse = self._excuse(device, holder, key, started_at, verdict)
                     self._findings.check(Promise.HONESTY, False, problem, excuse)
 
     async def _list(self, device: int) -> tuple[set[bytes], list[str]]:
@@ -135,17 +138,22 @@ class ListingCheck:
             cursor = page.cursor
         return keys, sorted(unanswered)
 
-    def _excuse(self, device: int, holder: int, key: bytes, started_at: float) -> Limit | None:
+    def _excuse(
+        self, device: int, holder: int, key: bytes, started_at: float, verdict: Presence | None
+    ) -> Limit | None:
+        """Return the limit that explains why `device`, with this `verdict` on `holder`, has omitted its `key`."""
         site, retention = self._site, self._retention
         faults = site.injector.find(list(FaultKind), started_at - RECOVERY_S)
         absences = [fault for fault in faults if fault.separates(device, holder)]
         if not absences:
             return None
         apart_since = absences[0].started_at
-        is_known = any(peer.id == site.nodes[holder].id for peer in site.nodes[device].persistence.peers())
-        if not is_known and max(site.joined_at[device], site.joined_at[holder]) > apart_since - RECOVERY_S:
+        if verdict is None and max(site.joined_at[device], site.joined_at[holder]) > apart_since - RECOVERY_S:
             return Limit.UNKNOWN_MEMBER
-        if any(drop.at >= apart_since and drop.device != holder for drop in retention.drops[key]):
+        if verdict is not Presence.REPLICATED:
+            return None
+        gone_at = apart_since + absences[0].handover_s
+        if any(drop.at >= gone_at and drop.device != holder for drop in retention.drops[key]):
             return Limit.EVICTED_SINCE
         is_clean = all(fault.kind is FaultKind.SHUTDOWN for fault in absences)
         changed_at = max([retention.promised[key], *(drop.at for drop in retention.drops[key])])

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 CONCURRENCY = 8  # Of one job.
 FOREIGN_ENTRIES = 4  # Another site uploads this many per round.
-LISTINGS = 3  # Per round.
+LISTINGS = 6  # Per round.
 ENCODED_SHARE, LABELED_SHARE, DELETED_SHARE = 0.7, 0.3, 0.05
 
 

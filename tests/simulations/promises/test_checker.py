@@ -37,9 +37,9 @@ def test_every_excuse_is_in_the_manual(limit):
     assert limit in " ".join(re.sub(r"\[|\]\([^)]*\)", "", page).lower().split())
 
 
-def assert_caught(problem, faults, seed, rounds=1):
+def assert_caught(problem, faults, seed):
     with pytest.raises(InvariantViolation, match=rf"{problem}.*\(seed {seed}\)"):
-        check_promises(seed, rounds, faults)
+        check_promises(seed, 1, faults)
 
 
 def test_copies_that_displace_replicas_break_retention(monkeypatch):
@@ -76,4 +76,4 @@ def test_issue_that_outlasts_its_fault_breaks_honesty(monkeypatch):
 def test_listing_that_hides_an_absence_breaks_honesty(monkeypatch):
     monkeypatch.setattr(Reachability, "unlistable", lambda self: {})
     monkeypatch.setattr(Reachability, "miss_error", lambda self: None)
-    assert_caught("honesty: .* claims to be complete", ["partition"], seed=0, rounds=2)
+    assert_caught("honesty: .* claims to be complete", ["partition"], seed=0)
