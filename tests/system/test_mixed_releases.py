@@ -20,8 +20,8 @@ from tests.system.test_released import RELEASES
 
 pytestmark = pytest.mark.soak
 
-PREVIOUS = "2cf4c9c"
-JOINING = ["bf5bd3b", PREVIOUS]
+PREVIOUS = "8e8bb69"
+JOINING = ["bf5bd3b", "2cf4c9c", PREVIOUS]
 EARLIER = [release for release in RELEASES if release not in JOINING]
 with_previous = pytest.mark.parametrize("release", JOINING)
 with_every_release = pytest.mark.parametrize("release", [*EARLIER, *JOINING])

@@ -76,4 +76,4 @@ def test_issue_that_outlasts_its_fault_breaks_honesty(monkeypatch):
 def test_listing_that_hides_an_absence_breaks_honesty(monkeypatch):
     monkeypatch.setattr(Reachability, "unlistable", lambda self: {})
     monkeypatch.setattr(Reachability, "miss_error", lambda self: None)
-    assert_caught("honesty: .* claims to be complete", ["partition"], seed=0)
+    assert_caught("honesty: .* claims to be complete", ["partition"], seed=3)
