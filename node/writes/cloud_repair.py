@@ -54,6 +54,8 @@ class _RecentChange(NamedTuple):
     name: bytes
     stamp: int
     tag: bytes
+    is_doubted: bool = False
+    """Whether it is in the outbox again only because it may have replaced a write that this node missed."""
 
 
 class CloudRepair:
@@ -240,8 +242,8 @@ class CloudRepair:
         order, cloud = self._order, self._cloud
         tombstone = order.stamp_of_packed(key)
         stored = await cloud.get(key, is_fresh=True)
-        if stored is not None and order.is_last_clear(key, pending) and not self._has_uploaded(key, stored):
-            order.outbox.remove(key, pending)  # The purge deletes older objects, so another site's upload is new.
+        if stored is not None and self._concerns_own_upload(key, pending) and not self._has_uploaded(key, stored):
+            order.outbox.remove(key, pending)  # The object is a later one, and may be another site's.
             return
         stored_stamp = NO_OBJECT if stored is None else read_entry_version(stored).stamp
         stamps = KeyStamps(tombstone, pending, stored_stamp, order.horizon)
@@ -270,6 +272,13 @@ class CloudRepair:
                 self._on_written(CloudChange(WriteKind.PUT, key, memoryview(stored), stamp=stored_stamp))
             case Repair.DELETE:
                 await cloud.remove_and_wait([key], 0.0, stamps.required)
+
+    def _concerns_own_upload(self, key: bytes, pending: int) -> bool:
+        """Return whether the change with the stamp `pending` only needs to undo what this node has uploaded."""
+        written = self._written.get(key[:DIGEST_BYTES])
+        if written is not None and written.is_doubted and (written.name, written.stamp) == (key, pending):
+            return True
+        return self._order.is_last_clear(key, pending)  # The purge deletes the older objects.
 
     def _has_uploaded(self, key: bytes, stored: Buffer) -> bool:
         """Return whether the object `stored` is what this node last uploaded for `key`."""
@@ -312,8 +321,11 @@ class CloudRepair:
             is_own_upload = written.name == name and len(name) > DIGEST_BYTES
             if is_own_upload and written.stamp == order.stamp_of_packed(name):
                 return  # No write has followed, so a newer object is another site's.
-            # Without a tombstone, the entry was distrusted, and its upload may have replaced a newer value.
-            rows = order.tombstones.rows_under(name) or ([(name, written.stamp)] if is_own_upload else [])
+            rows = order.tombstones.rows_under(name)
+            if is_own_upload and not rows:  # The entry was distrusted, and its upload may have replaced a newer value.
+                rows = [(name, written.stamp)]
+                if not order.outbox.pending.get(name):
+                    self._written[name[:DIGEST_BYTES]] = written._replace(is_doubted=True)
             # With the stamp of a write that a clear has superseded, the recheck would delete another site's upload.
             stamps = {key: max(stamp, order.stamp_of_packed(key)) for key, stamp in rows}
             # The delete of an image erases all its objects, so its older keys need no requests of their own.

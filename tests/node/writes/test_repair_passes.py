@@ -4,12 +4,15 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from edgecache.common.objectstore.names import feature_name
 from edgecache.node.discovery.membership import MemberState
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
 from edgecache.node.tiers.cloud.queue import CloudChange, WriteKind
 from edgecache.node.writes import cloud_repair
 from edgecache.node.writes.cloud_repair import LATE_UPLOADS_S, RECENT_S, RETRY_S, CloudRepair
-from edgecache.simulations.consistency.numbered import numbered_key
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload, values_in
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.node.ordering.test_interleavings import new_order
@@ -32,6 +35,7 @@ class Repairs:
         self.members = [Mock(state=MemberState.ALIVE), Mock(state=MemberState.LEFT)]
         self.roster = Mock(sync=AsyncMock(), known=Mock(may_be_split=Mock(return_value=False)))
         self.roster.membership.all.return_value = self.members
+        self.roster.membership.in_ring.return_value = []
         self.selector = Mock()
         self.repair = CloudRepair(self.cloud, Mock(), Mock(order=self.order), self.selector, self.roster, self.now)
 
@@ -168,3 +172,22 @@ async def test_designated_member_adopts_orphaned_changes_once_per_membership(obs
     if obstacle == "adopted":
         await repairs.repair.adopt()
     assert (repairs.repair.adopt in repairs.repair.due_jobs()) == (obstacle is None)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+@in_virtual_time
+async def test_distrusted_upload_is_undone_only_while_the_object_is_still_that_upload(is_own):
+    async with (fleet := Fleet(1, has_cloud=True, tombstones_max=16)).cluster as cluster:
+        node = cluster.nodes[0]
+        for number in range(40):  # The later puts push the first one's tombstone out.
+            await node.writes.put(numbered_payload(numbered_key(number), 2))
+        await asyncio.sleep(10)
+        name = feature_name(KEY.packed)
+        if is_own:  # The cluster has a newer value, which the upload has replaced.
+            node.store.put(numbered_payload(KEY, 4).with_entry_version(EntryVersion(node.order.horizon, 0)))
+        else:
+            node.store.evict(KEY.packed)
+            fleet.bucket.objects[name] = bytes(numbered_payload(KEY, 4).data)
+        node.store.cloud.cancel_transfers(KEY.packed)
+        await asyncio.sleep(10)
+        assert values_in(fleet.bucket.objects[name]) == {4}
