@@ -145,12 +145,10 @@ class ListingCheck:
         site, retention = self._site, self._retention
         faults = site.injector.find(list(FaultKind), started_at - RECOVERY_S)
         absences = [fault for fault in faults if fault.separates(device, holder)]
-        if not absences:
-            return None
-        apart_since = absences[0].started_at
+        apart_since = absences[0].started_at if absences else started_at
         if verdict is None and max(site.joined_at[device], site.joined_at[holder]) > apart_since - RECOVERY_S:
             return Limit.UNKNOWN_MEMBER
-        if verdict is not Presence.REPLICATED:
+        if not absences or verdict is not Presence.REPLICATED:
             return None
         gone_at = apart_since + absences[0].handover_s
         if any(drop.at >= gone_at and drop.device != holder for drop in retention.drops[key]):

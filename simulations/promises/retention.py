@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from .site import Site
 
 REPLICAS = 2
-OVERHEAD_BYTES = 2 * SEGMENT_BYTES_MIN  # One segment holds the labels, and the eviction history displaces another.
+OVERHEAD_SEGMENTS = 2  # One holds the labels, and the eviction history displaces another.
 
 
 class Drop(NamedTuple):
@@ -142,5 +142,7 @@ class RetentionCheck:
         """Return whether the ring, as `device` sees it, gives it more entries than its disk holds."""
         node = self._site.nodes[device]
         ring = node.ring()
-        share = sum(node.id in ring.holders(key) for key in self.promised if key.endswith(MODEL.digest))
-        return share * ENTRY_BYTES >= self._site.fleet.disk_bytes[device] - OVERHEAD_BYTES
+        stored = (key for key, holders in self.copies.items() if holders and key.endswith(MODEL.digest))
+        share = sum(node.id in ring.holders(key) for key in stored)
+        segments = self._site.fleet.disk_bytes[device] // SEGMENT_BYTES_MIN - OVERHEAD_SEGMENTS
+        return share >= segments * (SEGMENT_BYTES_MIN // ENTRY_BYTES)
