@@ -102,7 +102,7 @@ def format_status(
         *_format_current_versions(cluster.get("current", {})),
         *([f"saved     {stats['saved_seconds']:,.1f} s of inference"] if "saved_seconds" in stats else []),
         _format_releases(cluster),
-        *_format_health(node, (fleet or {}).get("issues", [])),
+        *_format_health(node, (fleet or {}).get("issues", []), has_cloud="cloud" in stats.get("tiers", ())),
     ]
 
 
@@ -163,12 +163,13 @@ def format_encoder_table(figures: Mapping[str, Any], title: str) -> list[str]:
     return ["", *table, *map(escape_controls, notes)]
 
 
-def _format_health(node: Mapping[str, Any], fleet_issues: Iterable[Mapping[str, Any]]) -> list[str]:
+def _format_health(node: Mapping[str, Any], fleet_issues: Iterable[Mapping[str, Any]], *, has_cloud: bool) -> list[str]:
     """Return each of the node's issues, and those of other members that affect it. Older releases report none."""
     issues = list(node.get("issues") or ())
-    components = ("disk",) if node.get("encoder") else ("disk", "encoder")  # Members encode for a node without one.
+    # A node without an encoder or a cloud relies on those of its members.
+    is_affected_by = {"disk": True, "encoder": not node.get("encoder"), "cloud": not has_cloud}
     for issue in fleet_issues:
-        if issue["component"] in components and issue["node"] != node["name"]:
+        if is_affected_by.get(issue["component"]) and issue["node"] != node["name"]:
             issues.append({**issue, "summary": f"{issue['summary']} on {issue['node']}"})
     return ["health    ok"] if node.get("issues") is not None and not issues else format_issues(issues)
 

@@ -101,6 +101,11 @@ class Member:
     """The last status logged for the member, used to suppress duplicates."""
 
     @property
+    def may_have_cloud(self) -> bool:
+        """Whether the member may have a cloud tier. Releases up to 0.3.0 do not say."""
+        return not (self.capabilities or 0) & messages.NO_CLOUD
+
+    @property
     def is_in_ring(self) -> bool:
         """Whether the member is alive or suspect, and therefore owns keys."""
         return self.state in _IN_RING

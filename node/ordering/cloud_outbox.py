@@ -88,14 +88,27 @@ class CloudOutbox:
         """Stay responsible for the changes up to `dot`, whose writer ID this process has stopped using."""
         self._adopted.add(dot)
 
-    def adopt(self, live_writers: Container[int]) -> Iterator[None]:
-        """Take over the unconfirmed cloud changes of processes that are gone. Yields between slices."""
+    def has_orphans(self, live_writers: Container[int]) -> bool:
+        """Return whether other writers than `live_writers` have changes that are neither confirmed nor adopted."""
+        progress = self._progress
+        new = [dot for dot in progress.applied if not self._adopted.covers(dot)]
+        new += [dot for dot in progress.latest if not self._taken_over.covers(dot)]
+        return any(dot & WRITER_MASK not in live_writers and not progress.uploaded.covers(dot) for dot in new)
+
+    def adopt(self, live_writers: Container[int], *, only_new: bool = False) -> Iterator[None]:
+        """Take over the unconfirmed cloud changes of all but the `live_writers`. Yields between slices.
+
+        With `only_new`, the changes that were adopted before are not queued again.
+        """
         applied, uploaded = self._progress.applied, self._progress.uploaded
         # After a gap, the last writes can be in `latest` only. They are never confirmed, since some may be missing.
         known = [*applied, *(dot for dot in self._progress.latest if not self._taken_over.covers(dot))]
         orphans = [dot for dot in known if dot & WRITER_MASK not in live_writers and not uploaded.covers(dot)]
         complete = [dot for dot in orphans if applied.entry(dot) == dot]
-        confirmed = stamps_by_writer((uploaded.entry(dot) or dot & WRITER_MASK for dot in orphans), STAMP_MAX)
+        handled = [uploaded.entry(dot) or dot & WRITER_MASK for dot in orphans]
+        if only_new:
+            handled = [max(dot, self._adopted.entry(dot)) for dot in handled]
+        confirmed = stamps_by_writer(handled, STAMP_MAX)
         for rows, _ in self._tombstones.scan(lambda stamps, writers: stamps > confirmed[writers]):
             self.add(row[:2] for row in rows)
             yield

@@ -217,14 +217,16 @@ class WriteSync:
         return all(await asyncio.gather(*pulls))
 
     async def live_writers(self) -> set[int]:
-        """Sync with each member in turn, and return the writer IDs of this node and the members.
+        """Sync with each member in turn, and return the writer IDs of this node and the members that have a cloud.
 
         An unreachable member contributes its last known ID.
         """
         writers = set(writers_of(self._order.writer))
         for node in tuple(self._membership.in_ring_ids):
             await self._connect_and_pull(node, peer := self._peer(node))
-            writers.update(writers_of(peer.writer))
+            member = self._membership.get(node)
+            if member is None or member.may_have_cloud:
+                writers.update(writers_of(peer.writer))
         return writers
 
     async def close(self) -> None:

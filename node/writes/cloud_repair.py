@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
+ADOPT_INTERVAL_S = 5.0  # Each adoption syncs with every member and scans the tombstones.
 DEGRADED_WAIT_S = 1.0  # How long a pass waits for a batch of changes while the store refuses some.
 RESCAN_S = 0.001  # The pause after a pass, for each change that has to wait for the store. Scans cost CPU time.
 WAITING_CLEARS_MAX = 1024  # Further clears hold up the outbox while they wait.
@@ -78,6 +79,8 @@ class CloudRepair:
         self._now = now
         self._roster = roster
         self._adopted_for = -1  # The membership version.
+        self._adopt_at = 0.0
+        self._live_writers: Collection[int] = ()  # Those that make their own cloud changes, as of the last adoption.
         self._retry_at = 0.0
         self._cursor = 0
         self._postponed = 0
@@ -336,15 +339,24 @@ class CloudRepair:
     # Work that one member does for the whole cluster
 
     def _is_adoption_due(self) -> bool:
-        """Return whether to call `adopt`, which is needed after each membership change."""
-        has_changed = self._adopted_for != self._roster.membership.version
-        return has_changed and self._peer_selector.rings.is_balanced and self.is_designated()
+        """Return whether to call `adopt`: after a membership change, or a write through a member without a cloud."""
+        membership = self._roster.membership
+        if self._adopted_for != membership.version and self._peer_selector.rings.is_balanced:
+            return self.is_designated()
+        if self._now() < self._adopt_at or not self._order.outbox.has_orphans(self._live_writers):
+            return False
+        return self.is_designated() and not all(member.may_have_cloud for member in membership.in_ring())
 
     async def adopt(self) -> None:
-        """Finish the cloud changes of coordinators that died or lost their outbox in a power cut."""
-        self._adopted_for, progress = self._roster.membership.version, self._order.progress
+        """Finish the cloud changes of coordinators that have no cloud, died or lost their outbox in a power cut."""
+        version, progress = self._roster.membership.version, self._order.progress
+        has_changed = self._adopted_for != version and self._peer_selector.rings.is_balanced
+        if has_changed:
+            self._adopted_for = version
+        self._adopt_at = self._now() + ADOPT_INTERVAL_S
         if not progress.uploaded.covers_all(progress.latest):
-            for _ in self._order.outbox.adopt(await self._roster.sync.live_writers()):
+            self._live_writers = await self._roster.sync.live_writers()
+            for _ in self._order.outbox.adopt(self._live_writers, only_new=not has_changed):
                 await asyncio.sleep(0)
 
     def is_designated(self) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from edgecache.client.cli.formatting import format_status
 from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol.keys import EncoderIdentity
@@ -121,3 +122,13 @@ async def test_clear_of_many_versions_resumes_soon_after_an_outage():
         fleet.bucket.is_down = False
         await asyncio.sleep(RECOVERY_S)
         assert (uploaded(fleet), health(node)) == ([], "ok")
+
+
+@in_virtual_time
+async def test_status_of_a_node_without_a_cloud_shows_the_cloud_issues_of_its_members():
+    issue = {"node": "nas", "component": "cloud", "summary": "Deletes fail", "cause": "denied", "remedy": ""}
+    async with Fleet(2, has_cloud=True, without_cloud=[1]).cluster as cluster:
+        pages = [
+            "\n".join(format_status(node.cluster(), node.counters(), {"issues": [issue]})) for node in cluster.nodes
+        ]
+    assert ["Deletes fail on nas" in page for page in pages] == [False, True]

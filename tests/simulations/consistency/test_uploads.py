@@ -318,3 +318,29 @@ async def test_the_only_member_with_a_cloud_expires_its_objects(uplink):
         assert is_in_bucket(fleet, 1)
         await asyncio.sleep(120)
         assert not is_in_bucket(fleet, 1)
+
+
+@pytest.mark.parametrize("is_uplink_away", [False, True])
+@in_virtual_time
+async def test_writes_through_a_member_without_a_cloud_reach_the_bucket(is_uplink_away):
+    async with (fleet := Fleet(3, has_cloud=True, without_cloud=[1, 2], remembers_peers=True)).cluster as cluster:
+        uplink, other, _ = cluster.nodes
+        for number in 1, 2, 3:
+            await put(uplink, number, number, is_fill=True)
+        await uplink.encoders.announce(TOKENS)
+        await uplink.writes.put(numbered_payload(numbered_key(4, TOKENS), 4), is_fill=True)
+        await asyncio.sleep(2 * cloud_repair.RECENT_S)  # Until then, the uploader rechecks its own objects.
+        if is_uplink_away:
+            await fleet.shut_down(0)
+        await delete(other, 1)
+        await put(other, 2, 20)
+        await asyncio.sleep(10)
+        await other.invalidator.clear(TOKENS.name)
+        if is_uplink_away:
+            await cluster.restart(0)
+        await asyncio.sleep(30)
+        assert [value for value in (1, 2, 20, 3, 4) if is_in_bucket(fleet, value)] == [20, 3]
+        await asyncio.sleep(60)
+        fleet.bucket.requests.clear()
+        await asyncio.sleep(60)
+        assert not fleet.bucket.requests
