@@ -34,6 +34,8 @@ class RingChange:
     """The boot ID of each peer in `after`."""
     version: int
     """The membership version for which the change was computed."""
+    repairs: frozenset[NodeId] = frozenset()
+    """The members that may lack any of their replicas, which every holder offers them."""
 
 
 class RingHistory:
@@ -55,7 +57,8 @@ class RingHistory:
         self._changed_at: float | None = now()  # None once this node has rebalanced for the current ring.
         self._balanced: Ring | None = None  # The ring of the last completed rebalance.
         self._balanced_boots: Mapping[NodeId, str] = {}
-        self._lacking: set[NodeId] = set()  # The members that the next rebalance treats as restarted.
+        self._lacking: set[NodeId] = set()  # The members that need a repair which has not started.
+        self._repairs: frozenset[NodeId] = frozenset()
         self._previous: Ring | None = None  # The ring before that one.
         self._previous_until = 0.0
 
@@ -125,15 +128,15 @@ class RingHistory:
             return None
         ring = self.ring()
         boots = {member.id: member.boot for member in self._membership.in_ring()}
-        self._balanced_boots = {**self._balanced_boots, **dict.fromkeys(self._lacking, "")}
+        self._repairs = self._repairs.union(self._lacking).intersection(boots)
         self._lacking.clear()
         if self._balanced is None:
             before = ring.without(ring.nodes)
         else:
             restarted = [node for node, boot in boots.items() if self._balanced_boots.get(node, boot) != boot]
             before = self._balanced.without(restarted)
-        change = RingChange(before, ring, boots, self._seen_version)
-        if ring.virtual_nodes != before.virtual_nodes:
+        change = RingChange(before, ring, boots, self._seen_version, self._repairs)
+        if ring.virtual_nodes != before.virtual_nodes or change.repairs:
             return change
         self.finish(change)
         return None
@@ -147,6 +150,7 @@ class RingHistory:
         if self._balanced is not None and self._balanced.virtual_nodes != change.after.virtual_nodes:
             self._previous, self._previous_until = self._balanced, self._now() + PREVIOUS_RING_TTL_S
         self._balanced, self._balanced_boots, self._changed_at = change.after, change.boots, None
+        self._repairs = frozenset()
 
     def retry(self) -> None:
         """Make the pending change due again after `REBALANCE_DELAY_S`, for example because a peer did not respond."""

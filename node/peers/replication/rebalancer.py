@@ -155,7 +155,11 @@ class Rebalancer:
                 return False
             started = self._now()
             for key in keys:
-                for node in self._targets(key, change.before, change.after):
+                targets = self._targets(key, change.before, change.after)
+                if change.repairs:
+                    repaired = (node for node in change.after.holders(key) if node in change.repairs)
+                    targets = list(dict.fromkeys([*targets, *repaired]))
+                for node in targets:
                     plan[node].append(key)
             checked += len(keys)
             await asyncio.sleep(rest_s(self._now() - started))

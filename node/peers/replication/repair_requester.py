@@ -3,7 +3,7 @@
 Nobody keeps hints for those. A failing disk refuses entries that their senders saw accepted into memory. A full disk
 refuses background copies, although its own copies may become spare as soon as rebalancing has moved them.
 
-This node knows only fingerprints of what it lacks, so it asks for a whole rebalancing pass, as if it had restarted.
+This node knows only fingerprints of what it lacks, so it asks for a whole rebalancing pass.
 """
 
 from __future__ import annotations
