@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -127,6 +128,11 @@ class CloudAccess:
             self.lower.counters.puts += 1
             self.lower.counters.bytes_in += payload.nbytes
             self.lower.tier.add_fill(payload, is_delegated=is_delegated)
+
+    def hold_fills(self) -> None:
+        """Move the fresh fills to the backlog, which is uploaded only in sync with a member."""
+        if self.lower is not None:
+            self.lower.tier.backlog.age(math.inf)
 
     def cancel_transfers(self, name: bytes = b"") -> None:
         """Cancel the pending reads and uploads of a key, an image digest or, by default, all keys."""

@@ -84,6 +84,9 @@ class FillWriter:
                 continue
             if self._writer.store(payload, started, is_new=True, is_bulk=True, is_copy=is_copy):
                 stored.add(payload.key.packed)
+        peers = self._selector.peers
+        if not any(map(peers.is_healthy, peers.peer_ids())):  # The members may have cleared these old values.
+            store.cloud.hold_fills()
         replicas = await self._replicator.replicate(payloads, started, is_bulk=True, purpose=Purpose.REBALANCING)
         results = build_results(payloads, stored, replicas, self._order)
         unplaced = [payload for payload in payloads if not results[payload.key.packed].copies]

@@ -344,3 +344,22 @@ async def test_writes_through_a_member_without_a_cloud_reach_the_bucket(is_uplin
         fleet.bucket.requests.clear()
         await asyncio.sleep(60)
         assert not fleet.bucket.requests
+
+
+@in_virtual_time
+async def test_import_on_a_device_that_is_cut_off_does_not_undo_a_clear():
+    async with (fleet := Fleet(3, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        node, _, isolated = cluster.nodes
+        await node.encoders.announce(TOKENS)
+        cleared = (await node.writes.put(numbered_payload(numbered_key(1, TOKENS), 1))).payload
+        kept = numbered_payload(numbered_key(2), 2)
+        fleet.partition(2)
+        await node.invalidator.clear(TOKENS.name)
+        await asyncio.sleep(60)
+        entries = [PutEntry(each.key, each, True, isolated.order.clock, is_replica=True) for each in (cleared, kept)]
+        await isolated.writes.put_many(entries)
+        await asyncio.sleep(10)
+        assert not is_in_bucket(fleet, 1)
+        cluster.network.heal()
+        await asyncio.sleep(30)
+        assert [is_in_bucket(fleet, value) for value in (1, 2)] == [False, True]
