@@ -152,11 +152,15 @@ class HistoryChecker:
     async def _check_key(self, workload: Workload, key: FeatureKey) -> set[int | None]:
         """Check that all devices agree on a legal value for `key`, and return the values that may remain in storage."""
         history = workload.histories[key]
+        remembers_miss = [node.store.cloud.is_known_missing(key.packed) for node in self._cluster.nodes]
+        is_local = any(key.packed in node.store for node in self._cluster.nodes)
         try:
             values = [await workload.read(key, device) for device in self._devices]
         except InconclusiveMiss as error:
             workload.report(key, f"no response from a healed cluster: {error}")
             return set()
+        if not is_local and any(values):  # A node remembers a cloud miss for a minute, even if a late upload follows.
+            values = [value for value, may_miss in zip(values, remembers_miss, strict=True) if value or not may_miss]
         workload.report(key, history.check_settled(values, self._find_orphans(history)))
         return history.retainable(values)
 
