@@ -168,11 +168,13 @@ def with_forked_children(program: str, server: forks.ForkServer) -> str:
     return f"import sys; sys.executable = {server.python!r}\n{program}"
 
 
-def until(condition: Callable[[], bool], what: str, interval_s: float = 0.02) -> None:
+def until(
+    condition: Callable[[], bool], what: str, interval_s: float = 0.02, timeout_s: float = START_TIMEOUT_S
+) -> None:
     """Poll for `condition`."""
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"not within {START_TIMEOUT_S} s: {what}"
+        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
         time.sleep(interval_s)
 
 

@@ -77,7 +77,7 @@ def settle(site):
         stats = site.get("/v1/stats").json()
         return stats["tiers"]["cloud"]["queued"] == stats["cloud_pending"] == 0
 
-    until(is_settled, "nothing is waiting for the cloud")
+    until(is_settled, "nothing is waiting for the cloud", timeout_s=120)  # A clear reads each object.
 
 
 def encode(site, *seeds):
