@@ -3,7 +3,8 @@
 Once a new ring takes effect, each node walks its keys, most valuable first, and sends each to the new replicas that
 lack it. If the membership changes again, the node restarts from the last ring that it completed and skips the keys that
 replicas already have. It also repairs the existing replicas that lack a key according to the directory, and delivers
-the hints in `ReplicationBacklog`.
+the hints in `ReplicationBacklog`. Such a late copy goes to every replica that lacks the key: its receiver may already
+have finished its own pass, and the other holders would then wait for it to supply the new replicas.
 
 A restarted member counts as new, because it has lost its memory tier. After its own startup, a node sends the keys on
 its disk to every replica that is not known to have them.
@@ -191,11 +192,12 @@ class Rebalancer:
                 # Use the settled ring, not the current one. A replica that was briefly presumed dead does not count as
                 # new when it returns, so only this hint can deliver the entry.
                 if node in self._rings.last_balanced_holders(key):
-                    plan[node].append(key)
+                    for replica in (node, *self._lacking_replicas(key, self._rings.ring())):
+                        plan[replica].append(key)
                 else:
                     self._backlog.discard(node, key)
             for node, keys in plan.items():
-                await self._deliver_hints_to(node, keys)
+                await self._deliver_hints_to(node, list(dict.fromkeys(keys)))
         finally:
             self._task = None
 
@@ -275,17 +277,22 @@ class Rebalancer:
     def _targets(self, key: bytes, before: Ring, after: Ring) -> list[NodeId]:
         """Return the nodes to which this node must send `key` when the ring changes from `before` to `after`."""
         peers = self._peer_selector.peers
-        replicas, reported = after.holders(key), peers.reported_holders(key)
-        lacking = [node for node in replicas if node != self._me and node not in reported]
+        replicas, lacking = after.holders(key), self._lacking_replicas(key, after)
         if not before.nodes:  # This node has just started, and the others may count on it to copy this key.
             return lacking
-        targets = rebalance_targets(key, self._me, before, after, lambda _: reported)
+        targets = rebalance_targets(key, self._me, before, after, peers.reported_holders)
         if lacking and (self._me in replicas or len(lacking) == len(replicas)):
             # A member that restarts or leaves takes its hints with it, so an old replica may never have got the key.
             # All replicas may also have evicted it while they were standing in for another member.
             previous, unsynced = before.holders(key), peers.unsynced_peers()
-            targets += [node for node in lacking if node in previous and node not in unsynced]
+            if any(node in previous and node not in unsynced for node in lacking):
+                return list(dict.fromkeys([*targets, *lacking]))
         return targets
+
+    def _lacking_replicas(self, key: bytes, ring: Ring) -> list[NodeId]:
+        """Return the other replicas of `key` that do not have it according to the directory."""
+        reported = self._peer_selector.peers.reported_holders(key)
+        return [node for node in ring.holders(key) if node != self._me and node not in reported]
 
     async def close(self) -> None:
         """Cancel rebalancing and prevent it from restarting."""
