@@ -240,6 +240,18 @@ def test_replica_is_repaired_after_its_hints_are_lost() -> None:
     run(scenario())
 
 
+@in_virtual_time
+async def test_hinted_entry_goes_to_every_replica_that_lacks_it():
+    async with _cluster(4, 2) as cluster:
+        entry = ENTRIES[0]
+        owner, replica = await _settled_holders(cluster, entry)
+        substitute, bystander = (node for node in cluster.nodes if node not in (owner, replica))
+        substitute.local_writer.store(entry, asyncio.get_running_loop().time())
+        substitute.replicator.backlog.add(owner.id, entry.key.packed)  # The hint is older than the other replica.
+        await cluster.wait_until(lambda: all(entry.key.packed in node.store for node in (owner, replica)), 60.0)
+        assert entry.key.packed not in bystander.store
+
+
 def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
     async def scenario() -> None:
         async with _cluster(5, 2) as cluster:
