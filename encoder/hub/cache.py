@@ -37,6 +37,11 @@ _READ_ONLY_ERRORS = errno.EROFS, errno.EACCES, errno.EPERM
 _log = logging.getLogger(__name__)
 
 
+def pin_ref(label: str) -> str:
+    """Return the name of the ref that `CachedModel.pin` writes for a preset or a revision."""
+    return f"edgecache-{label}"
+
+
 class CachedModel:
     """The cache's directory for one Hub repository. `root` defaults to the Hugging Face cache."""
 
@@ -74,9 +79,12 @@ class CachedModel:
                 self._write_ref(revision, commit)
 
     def pin(self, commit: str, label: str) -> None:
-        """Keep a snapshot from `hf cache prune`, which deletes those that no ref names. A failure does not raise."""
+        """Name a snapshot by a ref that no other program moves. A failure does not raise.
+
+        This also keeps it from `hf cache prune`, which deletes the snapshots that no ref names.
+        """
         try:
-            self._write_ref(f"edgecache-{label}", commit)
+            self._write_ref(pin_ref(label), commit)
         except OSError as error:
             if error.errno not in _READ_ONLY_ERRORS:  # This user cannot prune a read-only cache either.
                 _log.warning("`hf cache prune` would delete %s: cannot write a ref: %s", self._repository, error)

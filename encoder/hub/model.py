@@ -21,7 +21,7 @@ from ..description import Description, compute_fingerprint
 from ..images.preprocessing import Preprocessing
 from ..native import checkpoint
 from ..runtimes import require_extra
-from .cache import CachedModel
+from .cache import CachedModel, pin_ref
 from .client import list_files, resolve_commit
 from .model_files import hash_file
 from .retries import TransferFailed, Unreachable
@@ -106,8 +106,7 @@ def resolve_model(source: str) -> Model:
         raise InvalidValue(f"{repository} has no branch, tag or commit {revision!a} on the hub") from error
     cache = CachedModel(repository)
     cache.remove_leftovers()
-    if revision == directory.name:
-        cache.pin(revision, revision)
+    cache.pin(directory.name, revision or _MAIN)
     return Model(directory, repository, directory.name)
 
 
@@ -122,22 +121,24 @@ def copy_model(source: str, root: Path) -> None:
     copy.add_copies(model.version, [model.directory / name for name in names])
     revision = source.partition("@")[2] or _MAIN
     copy.write_ref(revision, model.version)
-    if revision == model.version:
-        copy.pin(revision, revision)
+    copy.pin(model.version, revision)
 
 
 def _fetch_snapshot(repository: str, revision: str | None) -> Path:
     """Return the directory of a Hub snapshot, downloading files only if the cached copy is missing or incomplete."""
     label = f"{repository} at revision {revision or _MAIN}"
     # Do not check for updates. Devices must start offline, and a push to the repository must not change a fleet's
-    # encoder.
-    cached = find_snapshot(repository, revision)
+    # encoder. Other programs move the revision's own ref whenever they ask the Hub, so the pin comes first.
+    pinned = find_snapshot(repository, pin_ref(revision or _MAIN))
+    cached = pinned or find_snapshot(repository, revision)
     if cached is not None and not _find_missing(cached):
         return cached
     try:
-        # If another program downloaded only the weights, try to fetch the rest from the same commit first.
-        can_resume = cached is not None and _is_on_hub(repository, cached.name) and any(cached.glob("*.safetensors"))
-        for candidate in [cached.name, revision] if cached is not None and can_resume else [revision]:
+        candidates = [revision]
+        # Stay on the commit if it is pinned, or if another program has downloaded its weights.
+        if cached is not None and _is_on_hub(repository, cached.name) and (pinned or any(cached.glob("*.safetensors"))):
+            candidates.insert(0, cached.name)
+        for candidate in candidates:
             directory, names = _download_snapshot(repository, candidate)
             if not (missing := _find_missing(directory)):
                 return directory

@@ -142,6 +142,39 @@ def test_snapshots_are_found_whoever_downloaded_them():
     assert fetch_preset(PRESET) == find_snapshot("org/model", PRESET.commit)
 
 
+def _push(tmp_path, commit):
+    (tmp_path / "hub/org/model/refs.json").write_text(json.dumps({"main": commit}))
+
+
+@pytest.mark.parametrize("source", ["org/model", "org/model@main"])
+@pytest.mark.parametrize("downloaded", ["*", "config.json"])
+def test_another_program_does_not_update_a_model(source, downloaded, tmp_path, monkeypatch):
+    snapshot_download("org/model")  # As in an earlier release, only `refs/main` names the commit.
+    _push(tmp_path, UNUSED)
+    assert resolve_model(source).version == MAIN
+    assert snapshot_download("org/model", allow_patterns=downloaded).endswith(UNUSED)
+    assert resolve_model(source).version == MAIN
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert resolve_model(source).version == MAIN
+
+
+def test_lost_weights_are_downloaded_from_the_pinned_commit(tmp_path):
+    (resolve_model("org/model").directory / "model.safetensors").unlink()
+    _push(tmp_path, UNUSED)
+    assert resolve_model("org/model").version == MAIN
+
+
+def test_owner_updates_a_model_by_naming_a_commit_or_removing_it(tmp_path):
+    resolve_model("org/model")
+    _push(tmp_path, UNUSED)
+    assert resolve_model(f"org/model@{UNUSED}").version == UNUSED
+    assert resolve_model("org/model").version == MAIN
+    command = [sys.executable, "-m", "huggingface_hub.cli.hf", "cache", "rm", "model/org/model", "--yes"]
+    environment = {"HF_HOME": str(tmp_path), "HF_HUB_CACHE": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"}
+    subprocess.run(command, env=os.environ | environment, check=True, capture_output=True)
+    assert resolve_model("org/model").version == UNUSED
+
+
 def test_prune_deletes_only_what_we_do_not_use(tmp_path, monkeypatch):
     secondary = replace(PRESET, name="secondary", repository="org/secondary")
     monkeypatch.setitem(PRESETS, secondary.name, secondary)
