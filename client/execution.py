@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import queue
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextvars import ContextVar
-from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from ..common.tasks import offload_if_large
@@ -119,7 +119,8 @@ class WaitingCaller:
     """
 
     def __init__(self, call: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop) -> None:
-        self._steps: SimpleQueue[tuple[Future[Any], Callable[..., Any], tuple[Any, ...]] | None] = SimpleQueue()
+        self._steps: queue.SimpleQueue[tuple[Future[Any], Callable[..., Any], tuple[Any, ...]] | None]
+        self._steps = queue.SimpleQueue()  # Not imported by name, because gevent may replace the class later.
         self._lock = threading.Lock()
         self._is_waiting = True
         token = _waiting_caller.set(self)  # The task inherits this thread's context.

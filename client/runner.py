@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .client import Client, get_core
 from .execution import InlineExecutor, WaitingCaller
+from .greenlets import ProcessLock, run_loop
 from .write_behind import LINGER_S, WriteBehind
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ _T = TypeVar("_T")
 # How long to wait for connections to close when the process exits.
 CLOSE_TIMEOUT_S = 1.0
 
-_restart_lock = threading.Lock()
+_restart_lock = ProcessLock()
 _pid = _importer_pid = os.getpid()  # Cached to avoid a system call per request.
 
 
@@ -74,7 +75,7 @@ class ClientRunner:
         executor = InlineExecutor(partial(_wait_for, self.loop))  # It must not keep this object alive.
         self.writes = self.core.read_through.enable_write_behind(executor)
         self.core.local_encoding.may_defer = not _is_worker_process()
-        self._thread = threading.Thread(target=self.loop.run_forever, name="edgecache client", daemon=True)
+        self._thread = threading.Thread(target=run_loop, args=(self.loop,), name="edgecache client", daemon=True)
         self._thread.start()
         self._pid = _pid
         # If `close` is never called, clean up quietly on garbage collection or at exit.
@@ -113,7 +114,7 @@ class ClientRunner:
         if self._is_closed:
             raise RuntimeError("this client is closed")
         if self._pid != _pid:
-            with _restart_lock:
+            with _restart_lock.get():
                 if self._pid != _pid and not self._is_closed:
                     self._inherited.append((self._client, self.loop))
                     self._start(self.core)

@@ -157,6 +157,12 @@ def total_suspend_s() -> float:
     return 0.0
 
 
+def is_patched_by_gevent(module: str) -> bool:
+    """Return whether gevent has replaced the blocking calls of a standard module."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched(module))
+
+
 def set_blocking(descriptor: int) -> None:
     """Undo `O_NONBLOCK`."""
     if sys.platform != "win32":

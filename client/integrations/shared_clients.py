@@ -7,13 +7,13 @@ A forked child keeps the table, because an inherited `SyncClient` opens its own 
 from __future__ import annotations
 
 import os
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from ...common.variables import PREFIX
 from .. import environment
+from ..greenlets import ProcessLock
 from ..sync import SyncClient
 
 # Beyond this, the least recently requested client lives only as long as its users.
@@ -24,7 +24,7 @@ _VARIABLES: Final = (
 )  # fmt: skip
 
 _clients: dict[object, SyncClient] = {}
-_lock = threading.Lock()
+_lock = ProcessLock()
 
 
 def get_shared_client(
@@ -41,7 +41,7 @@ def get_shared_client(
     """
     files = cluster_key, os.environ.get(environment.CLUSTER_KEY), os.environ.get(environment.NAMESPACE)
     key = url, timeout_s, token, namespace, *files, *map(_read_secrets, files), *map(os.environ.get, _VARIABLES)
-    with _lock:
+    with _lock.get():
         client = _clients.pop(key, None)
         if client is None:
             client = SyncClient(url, timeout_s=timeout_s, cluster_key=cluster_key, token=token, namespace=namespace)
@@ -57,13 +57,3 @@ def _read_secrets(path: str | Path | None) -> bytes | None:
         with suppress(OSError):
             return Path(path).read_bytes()
     return None
-
-
-def _replace_lock() -> None:
-    """Give a forked child a new lock, because another thread of its parent may have held the old one."""
-    global _lock
-    _lock = threading.Lock()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_replace_lock)

@@ -149,9 +149,10 @@ class ClientDialer:
 def _set_kernel_timeout(sock: socket.socket, timeout_s: float) -> socket.socket:
     """Let the kernel enforce the timeout of `sock` where possible, and return `sock`.
 
-    Python's own socket timeout costs an extra system call per operation.
+    Python's own socket timeout costs an extra system call per operation. gevent never blocks in the kernel, so it needs
+    Python's.
     """
-    if sys.platform == "linux":
+    if sys.platform == "linux" and not system.is_patched_by_gevent("socket"):
         timeval = struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1_000_000))  # struct timeval
         with contextlib.suppress(OSError):  # C libraries disagree on the size of the struct.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
