@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import logging
 import numbers
 import struct
 import sys
@@ -27,6 +28,7 @@ from .standard_values import flatten
 DEPTH_MAX: Final = 100
 
 _EXIF_ORIENTATION: Final = 0x0112
+_LOCK_TYPES: Final = (("_thread", "lock"), ("_thread", "RLock"), ("threading", "_RLock"), ("gevent.thread", "LockType"))
 
 Reducer: TypeAlias = Callable[[Any], object]
 """Returns a hashable description of an object of an unknown type, or `NotImplemented`."""
@@ -34,6 +36,16 @@ Reducer: TypeAlias = Callable[[Any], object]
 
 class Unhashable(Exception):
     """A value cannot be part of a cache key, so the call that depends on it must bypass the cache."""
+
+
+def is_inert(value: object) -> bool:
+    """Return whether `value` is a logger or a lock, which cannot affect a result.
+
+    Locks are recognized by name, because gevent replaces their types, either before or after a model creates one.
+    """
+    if isinstance(value, logging.Logger):
+        return True
+    return any((cls.__module__, cls.__name__) in _LOCK_TYPES for cls in type(value).__mro__)
 
 
 def hash_value(value: object, *, reduce: Reducer | None = None, algorithm: Callable[[], Any] = hashlib.sha256) -> bytes:

@@ -27,7 +27,7 @@ from ..tensors import convert_features, convert_note
 from .packing import CachedResult, PackedResult, PackingError, pack, unpack
 from .saved_client import SavedClient
 from .shared_clients import get_shared_client
-from .statistics import CacheStatistics
+from .statistics import BreakEven, CacheStatistics
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -54,6 +54,9 @@ class ModelCache:
 
     It starts probing for a node when it is created. With `autostart`, it starts the private node if it finds none.
     """
+
+    is_automatic = False
+    """Whether `edgecache run` added the cache, without the program's knowledge."""
 
     def __init__(self, client: SyncClient | SavedClient | None, *, exact: bool, autostart: bool = True) -> None:
         self.statistics = CacheStatistics()
@@ -98,6 +101,10 @@ class ModelCache:
         """Return `self`, so that copies of a model share their connections."""
         return self
 
+    def create_break_even(self) -> BreakEven:
+        """Return what judges whether the lookups of one cached method pay."""
+        return BreakEven()
+
     def probe_node(self) -> bool:
         """Return whether a node is responding, so that a caller can skip hashing if none is."""
         if self._disabled_reason:
@@ -130,14 +137,15 @@ class ModelCache:
 
     def store(
         self, results: Mapping[bytes, object], encoder: str, version: str, compute_s: float, device: object = None
-    ) -> None:
-        """Copy nested `results`, which took `compute_s` each, and store them in the background like `put`."""
+    ) -> int:
+        """Copy nested `results`, which took `compute_s` each, store them like `put`, and return their size in bytes."""
         try:
             entries = {digest: pack(CachedResult(value, compute_s), device) for digest, value in results.items()}
         except PackingError as error:
             self.statistics.record_bypass(str(error))
-        else:
-            self.store_packed(entries, encoder, version)
+            return 0
+        self.store_packed(entries, encoder, version)
+        return sum(entry.nbytes for entry in entries.values())
 
     def get(self, digests: Sequence[bytes], encoder: str, version: str, timeout_s: float) -> dict[bytes, Features]:
         """Return the cached features that arrive within `timeout_s`, by digest."""

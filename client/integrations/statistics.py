@@ -33,6 +33,8 @@ class CacheInfo:
     """The number of calls that were not cached, by reason."""
     hits_from_other_code: int = 0
     """The hits of a function that were computed by different code with the same name and version."""
+    native_misses: int = 0
+    """The misses of a model that ran on the native runtime. The others ran in torch."""
 
 
 class CacheStatistics:
@@ -42,7 +44,7 @@ class CacheStatistics:
         self.reset()
 
     def reset(self) -> None:
-        self._hits = self._misses = self._hits_from_other_code = 0
+        self._hits = self._misses = self._native_misses = self._hits_from_other_code = 0
         self._saved_s = 0.0
         self._bypasses: Counter[str] = Counter()
 
@@ -56,8 +58,10 @@ class CacheStatistics:
         self._hits_from_other_code += count
         return is_first
 
-    def record_misses(self, count: int) -> None:
+    def record_misses(self, count: int, *, is_native: bool = False) -> None:
         self._misses += count
+        if is_native:
+            self._native_misses += count
 
     def record_bypass(self, reason: str, *, warn: bool = True) -> None:
         """Count a call that was not cached, and log a warning the first time that `reason` occurs."""
@@ -68,7 +72,14 @@ class CacheStatistics:
         self._bypasses[reason] += 1
 
     def snapshot(self) -> CacheInfo:
-        return CacheInfo(self._hits, self._misses, self._saved_s, dict(self._bypasses), self._hits_from_other_code)
+        return CacheInfo(
+            self._hits,
+            self._misses,
+            self._saved_s,
+            dict(self._bypasses),
+            self._hits_from_other_code,
+            self._native_misses,
+        )
 
 
 class BreakEven:
@@ -88,12 +99,21 @@ class BreakEven:
         self._lookups_s[size.bit_length()].append(seconds)
 
     def record_compute(self, size: int, seconds: float) -> None:
-        """Record an inference, and warn if every recent lookup took longer than the median one."""
-        if self._has_warned:
-            return
+        self._computes_s[size.bit_length()].append(seconds)
+        self.check(size)
+
+    def find_loss(self, size: int) -> tuple[float, float] | None:
+        """Return the seconds of the fastest recent lookup and of the median inference, if the lookup took longer."""
         lookups_s, computes_s = self._lookups_s[size.bit_length()], self._computes_s[size.bit_length()]
-        computes_s.append(seconds)
-        if len(lookups_s) == WINDOW and (lookup_s := min(lookups_s)) > (compute_s := median(computes_s)):
+        if len(lookups_s) < WINDOW or not computes_s:
+            return None
+        lookup_s, compute_s = min(lookups_s), median(computes_s)
+        return (lookup_s, compute_s) if lookup_s > compute_s else None
+
+    def check(self, size: int) -> None:
+        """Warn if lookups for inputs of `size` do not pay."""
+        if not self._has_warned and (loss := self.find_loss(size)):
+            lookup_s, compute_s = loss
             self._has_warned = True
             _log.warning(
                 "Caching %s costs this device more than it saves: a lookup takes %.2f ms and a call %.2f ms. Results "

@@ -9,7 +9,6 @@ import os
 import re
 import stat
 import sys
-import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from ....compat import object_state
 from ..bytecode import is_library, package_of
 from ..containers import take_apart
-from ..hashing import DEPTH_MAX, Unhashable, hash_value
+from ..hashing import DEPTH_MAX, Unhashable, hash_value, is_inert
 from .image_arguments import Source, identify_object, identify_path
 
 # A word that names a directory with more entries than this bypasses the cache.
@@ -31,7 +30,6 @@ MEDIA_SUFFIX: Final = re.compile(
 )
 _URL: Final = re.compile(r"[a-z][a-z0-9+.-]{1,20}://", re.IGNORECASE)
 _SCALARS: Final = frozenset({type(None), bool, int, float})
-_INERT_TYPES: Final = (logging.Logger, type(threading.Lock()), type(threading.RLock()))
 # Their image transforms and processors are fingerprinted like models.
 _PREPROCESSING_PACKAGES: Final = frozenset({"open_clip", "timm", "torchvision", "transformers"})
 _REMEDY: Final = "pass key= or ignore= to cached(), or, if it is a method's instance, name that parameter self"
@@ -125,7 +123,7 @@ class ArgumentKey:
             children = [dict(sorted(vars(value).items()))]
         elif self._describe_opaque is None:
             return describe_model(value) if is_model(value) else value
-        elif isinstance(value, _INERT_TYPES):
+        elif is_inert(value):
             return None
         elif _is_plain_object(value):
             children = [object_state(value)]

@@ -25,16 +25,18 @@ from ..cluster_history import ClusterHistory
 from ..hashing import Unhashable, hash_value
 from ..model_cache import ModelCache
 from ..packing import CachedResult
-from ..statistics import BreakEven
 from .call_policy import CallPolicy
 from .fingerprint import Fingerprint, Fingerprinter, torch_settings
 from .independence import find_layout
 from .inputs import Arguments, Batch
 from .outputs import Layout, LayoutMismatch, join_results, split_result
-from .random_draws import TRACED_AT_FIRST, RandomDraws
+from .random_draws import DRAWS_RANDOM_NUMBERS, TRACED_AT_FIRST, RandomDraws
+from .training import NEVER_REPEATS, StoreBudget, WeightChurn
 from .versions import describe_difference, is_legacy_version
 
 LAYOUTS_MAX: Final = 64
+# The first of these may be due to another thread, whose draws are told apart only from then on.
+RANDOM_CALLS_MAX: Final = 3
 MISS: Final = object()
 _BUSY: Final = object()
 
@@ -51,8 +53,15 @@ class MethodState:
     fingerprinter: Fingerprinter
     is_portable: bool
     """Whether results are known to be on the model's device, so that CPUs and accelerators can share them."""
+    has_parts: bool = False
+    """Whether the module contains other cached methods, which can take over when this one bypasses the cache."""
+    prefers_parts: bool = False
+    """Whether the module is being trained around a frozen part, whose results outlive those of a validation pass."""
+    budget: StoreBudget = field(default_factory=StoreBudget)
+    churn: WeightChurn = field(default_factory=WeightChurn)
+    random_calls: deque[str] = field(default_factory=lambda: deque(maxlen=RANDOM_CALLS_MAX))
+    """The versions of the latest consecutive calls that drew random numbers."""
     timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
-    break_even: BreakEven = field(default_factory=BreakEven)
     layouts: dict[bytes, Layout | None] = field(default_factory=dict)
     shared_generators: frozenset[str] | None = None
     """The random generators that have changed during a call, or None before the first."""
@@ -60,6 +69,7 @@ class MethodState:
 
     def __post_init__(self) -> None:
         self.history = ClusterHistory(self.cache, self.encoder)
+        self.break_even = self.cache.create_break_even()
 
 
 class NativeRun(NamedTuple):
@@ -83,12 +93,19 @@ class ModuleCall:
         arguments: Arguments,
         tensors: Sequence[torch.Tensor],
         native: NativeRun | None = None,
+        *,
+        feeds_training: bool = False,
     ) -> None:
+        """`feeds_training` says that the surrounding model is being trained, whatever the mode of this module."""
         self._started = native.started if native else time.perf_counter()
         self._state, self._policy, self._run, self._arguments = state, policy, run, arguments
         self._size = sum(tensor.numel() for tensor in tensors)
+        self._model = native.fingerprint if native else state.fingerprinter.fingerprint(state.churn)
+        self._is_native = native is not None
+        self._is_training = feeds_training or self._model.structure.is_training
+        if (self._is_training or state.has_parts) and state.random_calls.count(self._model.version) == RANDOM_CALLS_MAX:
+            raise Unhashable(DRAWS_RANDOM_NUMBERS)
         self._input_checksum = _checksum(arguments)
-        self._model = native.fingerprint if native else state.fingerprinter.fingerprint()
         self._device = self._model.device or tensors[0].device
         settings = torch_settings(self._device)
         if self._model.scope is not None:
@@ -100,6 +117,7 @@ class ModuleCall:
             _own_versions.append(self._model.version)
         self._compute_s = 0.0
         self._flight = NO_FLIGHT
+        self._last_alone: Any = None
 
         batch = policy.split(arguments)
         self._batch = batch if batch is not None and (len(batch.samples) > 1 or batch.traits) else None
@@ -148,11 +166,17 @@ class ModuleCall:
         result, hits = MISS, []
         if len(found) < len(set(self._digests)) or not found:
             hits = list(self._load([self._call_digest]).values())
+        if hits or found:
+            self._state.churn.record_hit()
+            if self._is_training:  # The hits of a validation pass say nothing about augmentation.
+                self._state.budget.record_hit()
         if hits:
             result = hits[0].value
         elif not layout:
             if not self._claim_all([self._call_digest]):
                 return _BUSY
+            if self._needs_test():
+                result = self._test_with_cached_sample()
         elif found or not self._claim_all(self._digests):
             try:
                 result = self._complete(found, layout)
@@ -174,22 +198,60 @@ class ModuleCall:
     def store(self, result: Any, started: float) -> None:
         """Cache the result of the original call, which began at the `perf_counter` time `started`."""
         compute_s = _elapsed_s(started, self._device)
+        self._check_purity()
+        if self._batch is not None and self._needs_test():
+            self._test_independence(self._batch, result)
+        self._store_call(result, compute_s)
+
+    def _store_call(self, result: Any, compute_s: float) -> None:
         self._state.timeout.record(self._size, compute_s)
         self._state.break_even.record_compute(self._size, compute_s)
-        self._check_purity()
-        batch, layouts = self._batch, self._state.layouts
-        if batch is not None and self._layout_digest not in layouts and len(set(self._digests)) > 1:
-            verdict = find_layout(self._run_trimmed, batch, result, stress=self._policy.needs_stress_test)
-            self._check_purity()
-            self._remember_layout(verdict)
-            self._store({self._layout_digest: verdict}, 0.0)
         results, count = {self._call_digest: result}, 1
-        if batch is not None and (layout := layouts.get(self._layout_digest)):
+        if self._batch is not None and (layout := self._state.layouts.get(self._layout_digest)):
             with suppress(LayoutMismatch):
-                results = dict(zip(self._digests, split_result(result, layout, batch), strict=True))
+                results = dict(zip(self._digests, split_result(result, layout, self._batch), strict=True))
                 count = len(self._digests)
-        self._state.cache.statistics.record_misses(count)
+        self._state.cache.statistics.record_misses(count, is_native=self._is_native)
         self._store(results, compute_s / count)
+
+    def _needs_test(self) -> bool:
+        return self._layout_digest not in self._state.layouts and len(set(self._digests)) > 1
+
+    def _test_independence(self, batch: Batch, result: Any) -> Layout | None:
+        stress = self._policy.needs_stress_test
+        verdict = find_layout(self._run_trimmed, batch, result, stress=stress, last=self._last_alone)
+        self._check_purity()
+        self._remember_layout(verdict)
+        self._state.cache.store({self._layout_digest: verdict}, self._state.encoder, self._model.version, 0.0)
+        return verdict
+
+    def _test_with_cached_sample(self) -> Any:
+        """Find an entry for the independence test to compare with. Return the call's result if that took computing it.
+
+        The sample must come last. In a chat it comes first, where it would not reveal a model in which an image
+        depends on its position or on those before it, so the batch is computed in another order.
+        """
+        batch = self._batch
+        assert batch is not None
+        found = self._load(self._digests if batch.is_lossless else self._digests[-1:])
+        if not found:
+            return MISS
+        order = sorted(range(len(self._digests)), key=lambda index: self._digests[index] in found)
+        self._last_alone = found[self._digests[order[-1]]].value
+        if self._digests[-1] in found:
+            return MISS
+
+        [(_, reordered)] = batch.select(order)
+        started = time.perf_counter()
+        result, compute_s = self._compute(reordered)
+        layout = self._test_independence(reordered, result)
+        self._compute_s += time.perf_counter() - started - compute_s
+        if layout is None:
+            return MISS
+        samples = dict(zip(order, split_result(result, layout, reordered), strict=True))
+        result = join_results([samples[index] for index in sorted(samples)], layout, batch)
+        self._store_call(result, compute_s)
+        return result
 
     def _complete(self, found: dict[bytes, CachedResult], layout: Layout) -> Any:
         """Compute the samples that were not `found`, or add them if another caller does. Return the batch's result."""
@@ -210,17 +272,24 @@ class ModuleCall:
             self._open_flight(len(missing)).complete(self._model.version, missing, compute, find)
         results = {digest: hit.value for digest, hit in found.items()} | computed
         result = join_results([results[digest] for digest in self._digests], layout, batch)
-        self._state.cache.statistics.record_misses(sum(digest in computed for digest in self._digests))
+        misses = sum(digest in computed for digest in self._digests)
+        self._state.cache.statistics.record_misses(misses, is_native=self._is_native)
         return result
 
-    def _compute_part(self, part: Batch, digests: list[bytes], layout: Layout) -> dict[bytes, Any]:
+    def _compute(self, batch: Batch) -> tuple[Any, float]:
+        """Return the model's result for `batch`, and the seconds that it took."""
         self._watch_draws()
         started = time.perf_counter()
-        result = self._run_trimmed(part.join())
+        result = self._run_trimmed(batch.join())
         compute_s = _elapsed_s(started, self._device)
         self._compute_s += compute_s
-        self._state.timeout.record(self._size * len(digests) // len(self._digests), compute_s)
         self._check_purity()
+        return result, compute_s
+
+    def _compute_part(self, part: Batch, digests: list[bytes], layout: Layout) -> dict[bytes, Any]:
+        result, compute_s = self._compute(part)
+        self._state.timeout.record(self._size * len(digests) // len(self._digests), compute_s)
+        self._state.break_even.record_compute(self._size, compute_s * len(self._digests) / len(digests))
         results = dict(zip(digests, split_result(result, layout, part), strict=True))
         self._store(results, compute_s / len(results))
         return results
@@ -232,6 +301,10 @@ class ModuleCall:
     def _check_purity(self) -> None:
         try:
             self._draws.check()
+            self._state.random_calls.clear()
+        except Unhashable:
+            self._state.random_calls.append(self._model.version)
+            raise
         finally:
             self._state.shared_generators = self._draws.changed.union(self._state.shared_generators or ())
         if _checksum(self._arguments) != self._input_checksum:
@@ -295,7 +368,13 @@ class ModuleCall:
             )  # fmt: skip
 
     def _store(self, results: Mapping[bytes, object], compute_s: float) -> None:
-        self._state.cache.store(results, self._state.encoder, self._model.version, compute_s, self._device)
+        state = self._state
+        if self._is_training and state.budget.is_spent:
+            state.cache.statistics.record_bypass(NEVER_REPEATS)
+            return
+        size_bytes = state.cache.store(results, state.encoder, self._model.version, compute_s, self._device)
+        if self._is_training:
+            state.budget.record_store(size_bytes)
 
 
 def _elapsed_s(started: float, device: torch.device) -> float:

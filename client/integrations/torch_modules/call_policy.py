@@ -41,6 +41,13 @@ class CallPolicy:
         return result
 
 
+class TowerPolicy(CallPolicy):
+    """Ignores the count that Trainer passes down to a tower. It varies between batches, and only scales the loss."""
+
+    def normalize(self, arguments: Arguments) -> Arguments:
+        return {name: value for name, value in arguments.items() if name != "num_items_in_batch"}
+
+
 class ImageTokenPolicy(CallPolicy):
     """Caches only the image tokens of a vision-language model. The tower's hidden states are many times larger."""
 

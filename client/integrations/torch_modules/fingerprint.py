@@ -15,10 +15,14 @@ from ..hashing import Unhashable, hash_value
 from .guards import Guards
 from .object_graph import ObjectGraph
 from .torch_internals import count_writes, has_dispatch_mode, has_forward_gradients, has_function_mode
+from .training import KEEPS_CHANGING, WeightChurn
 from .versions import format_version, hash_environment
 from .weights import checksum_arrays, hash_arrays
 
-NEEDS_GRADIENTS = "gradients are enabled; use torch.no_grad() or torch.inference_mode()"
+NEEDS_GRADIENTS = (
+    "gradients are enabled; use torch.no_grad() or torch.inference_mode(), "
+    "or freeze the vision tower with requires_grad_(False) and pass it to cached()"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +33,7 @@ class Fingerprint:
     """A hash of the module's structure, code and weights, which is the same in every process."""
     device: torch.device | None
     """The device of the module's weights."""
-    structure: _Structure
+    structure: Structure
     write_counts: list[int]
     scope: object = None
     """For a version that the user declared, what tells the model's cached methods apart."""
@@ -44,7 +48,7 @@ class Declaration(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Structure:
+class Structure:
     """The outcome of a traversal, which remains valid while its guards hold."""
 
     guards: Guards
@@ -53,38 +57,64 @@ class _Structure:
     tensors: list[Tensor]
     failure: str | None = None
     environment: str = ""
+    is_training: bool = False
+    has_gradient_hook: bool = False
+    """Whether gradient checkpointing makes the results require gradients, even if every weight is frozen."""
 
 
 class Fingerprinter:
     """Tracks one method of a module that may be trained, patched, quantized or moved between any two calls."""
 
-    def __init__(self, module: nn.Module, method: str, replaced: object = None, *, is_legacy: bool = False) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        method: str,
+        replaced: object = None,
+        *,
+        is_legacy: bool = False,
+        allows_training: bool = False,
+    ) -> None:
         self._is_legacy = is_legacy
+        self._allows_training = allows_training
         self._legacy_versions = "", ""  # A current version, and the one that earlier releases gave the same state.
         self._module, self._method, self._replaced = module, method, replaced
-        self._structure: _Structure | None = None
+        self._structure: Structure | None = None
         self._weights: tuple[object, bytes] = None, b""
         self._stateless_version: str | None = None
 
-    def fingerprint(self) -> Fingerprint:
-        """Return the module's current fingerprint. Raises `Unhashable` if its results must not be cached."""
-        structure = self._structure
-        if structure is None or not structure.guards.hold():
-            structure = self._structure = self._traverse()
-        if structure.failure:
-            raise Unhashable(structure.failure)
+    def fingerprint(self, churn: WeightChurn | None = None) -> Fingerprint:
+        """Return the module's current fingerprint. Raises `Unhashable` if its results must not be cached.
+
+        Pass `churn` once per call of the module, to reject weights that keep changing before they are hashed.
+        """
+        structure = self._refresh_structure()
         tensors = structure.tensors
         if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
             raise Unhashable(NEEDS_GRADIENTS)
+        if structure.failure:
+            raise Unhashable(structure.failure)
         write_counts, weights = _count_writes(tensors), self._weights
-        if (checksum := checksum_arrays(structure.arrays)) != weights[0]:
+        checksum = checksum_arrays(structure.arrays)
+        if churn is not None:
+            churn.record_call(checksum)
+            if churn.keeps_changing:
+                raise Unhashable(KEEPS_CHANGING)
+        if checksum != weights[0]:
             weights = self._weights = checksum, hash_arrays(structure.arrays)
         device = next((tensor.device for tensor in tensors if isinstance(tensor, nn.Parameter)), None)
         if self._is_legacy:
             return Fingerprint(hash_value([structure.digest, weights[1]]).hex(), device, structure, write_counts)
-        return Fingerprint(
-            format_version(structure.digest, weights[1], structure.environment), device, structure, write_counts
-        )
+        version = format_version(structure.digest, weights[1], structure.environment, is_training=structure.is_training)
+        return Fingerprint(version, device, structure, write_counts)
+
+    def inspect_frozen(self) -> Structure | None:
+        """Return the structure if the module may be cached in training and none of its tensors requires gradients."""
+        if not self._allows_training:
+            return None
+        structure = self._refresh_structure()
+        if structure.failure or any(tensor.requires_grad for tensor in structure.tensors):
+            return None
+        return structure
 
     def find_legacy_version(self, current: Fingerprint) -> str:
         """Return the version under which earlier releases stored the results of the module's `current` state."""
@@ -99,25 +129,38 @@ class Fingerprinter:
         """Raise `Unhashable` if the module has changed during a call.
 
         Once a version has survived one call unchanged, its weights are read again only if torch has counted a write.
+        In training mode they always are, because a layer may then update itself for some inputs only.
         """
         is_untouched = before.structure.guards.hold() and _count_writes(before.structure.tensors) == before.write_counts
-        if not is_untouched or before.version != self._stateless_version:
+        if not is_untouched or before.structure.is_training or before.version != self._stateless_version:
             if self.fingerprint().version != before.version:
                 raise Unhashable("the model changed its own state during the call")
             self._stateless_version = before.version
 
-    def _traverse(self) -> _Structure:
+    def _refresh_structure(self) -> Structure:
+        structure = self._structure
+        if structure is None or not structure.guards.hold():
+            structure = self._structure = self._traverse()
+        return structure
+
+    def _traverse(self) -> Structure:
         guards = Guards()
-        graph = ObjectGraph(self._module, self._method, guards, is_legacy=self._is_legacy)
+        graph = ObjectGraph(
+            self._module, self._method, guards, is_legacy=self._is_legacy, allows_training=self._allows_training
+        )
         for layer in graph.layers:
             _finish_quantization(layer)
         try:
             digest = hash_value(graph.describe(self._replaced))
         except Unhashable as error:
-            return _Structure(guards, b"", [], [], str(error))
+            weights: list[Tensor] = [weight for layer in graph.layers for weight in layer.parameters(recurse=False)]
+            return Structure(guards, b"", [], weights, str(error))
         tensors = [array for array in graph.arrays if isinstance(array, Tensor)]
         environment = hash_environment(graph.libraries, sys.implementation.cache_tag if graph.has_user_code else "")
-        return _Structure(guards, digest, graph.arrays, tensors, environment=environment)
+        is_training = any(layer.training for layer in graph.layers)
+        return Structure(
+            guards, digest, graph.arrays, tensors, None, environment, is_training, graph.has_gradient_hook
+        )
 
 
 class DeclaredFingerprinter(Fingerprinter):
@@ -127,7 +170,7 @@ class DeclaredFingerprinter(Fingerprinter):
         super().__init__(module, method)
         self._declaration = declaration
 
-    def fingerprint(self) -> Fingerprint:
+    def fingerprint(self, churn: WeightChurn | None = None) -> Fingerprint:
         graph = ObjectGraph(self._module, self._method, guards := Guards())
         graph.check_layers()
         layers = (layer for layer in self._module.modules() if layer in graph.layers)
@@ -137,7 +180,7 @@ class DeclaredFingerprinter(Fingerprinter):
         dtypes = sorted({str(weight.dtype) for weight in weights})
         scope = self._declaration.path, type(self._module).__name__, self._method, dtypes
         device = next((weight.device for weight in weights if not weight.is_meta), None)
-        return Fingerprint(self._declaration.version, device, _Structure(guards, b"", [], []), [], scope)
+        return Fingerprint(self._declaration.version, device, Structure(guards, b"", [], []), [], scope)
 
     def verify(self, before: Fingerprint) -> None:
         pass

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from .inputs import Arguments, Batch, strip_padding
-from .outputs import Layout, infer_layout, is_close, split_result
+from .outputs import Layout, LayoutMismatch, infer_layout, is_close, split_result
 
 # Large enough to dominate any batch statistic, and small enough to keep pixels within the range of float16.
 _CONTRAST: Final = 256
@@ -16,7 +17,9 @@ _CONTRAST: Final = 256
 _log = logging.getLogger(__name__)
 
 
-def find_layout(run: Callable[[Arguments], Any], batch: Batch, result: Any, *, stress: bool) -> Layout | None:
+def find_layout(
+    run: Callable[[Arguments], Any], batch: Batch, result: Any, *, stress: bool, last: Any = None
+) -> Layout | None:
     """Return the layout of the samples in `result`, or None unless they appear to be independent.
 
     Args:
@@ -24,9 +27,10 @@ def find_layout(run: Callable[[Arguments], Any], batch: Batch, result: Any, *, s
         batch: The samples that produced `result`.
         result: The model's result for the whole batch.
         stress: Also test with synthetic samples, which costs three more inferences.
+        last: The cached result of the last sample alone, if there is one. It saves an inference.
     """
     try:
-        layout = infer_layout(result, run(batch.samples[-1]), batch)
+        layout = _locate_last_sample(run, batch, result, last)
         if "padded" in batch.traits:
             for sample, expected in zip(batch.samples, split_result(result, layout, batch), strict=True):
                 if (stripped := strip_padding(sample)) is not sample:
@@ -35,6 +39,14 @@ def find_layout(run: Callable[[Arguments], Any], batch: Batch, result: Any, *, s
     except Exception:  # A wrong guess about the arguments can make the model raise anything.
         _log.debug("The samples of a batch could not be separated", exc_info=True)
         return None
+
+
+def _locate_last_sample(run: Callable[[Arguments], Any], batch: Batch, result: Any, last: Any) -> Layout:
+    if last is not None:
+        # A mismatch proves nothing, because the entry may be quantized or come from a device that rounds differently.
+        with suppress(LayoutMismatch):
+            return infer_layout(result, last, batch)
+    return infer_layout(result, run(batch.samples[-1]), batch)
 
 
 def _ignores_neighbor(run: Callable[[Arguments], Any], batch: Batch, layout: Layout) -> bool:

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import torch
 from torch import nn
 
 from ..bytecode import package_of
+from ..hashing import Unhashable
 from ..model_cache import ModelCache
 from .cached_method import CachedMethod, find_cached_methods
+from .call_scope import UncachedCallHook
 from .fingerprint import Declaration
+from .torch_internals import check_internals, get_hooks
 
 # The entry points of plain modules, timm and OpenCLIP.
 _METHODS: Final = ("forward", "forward_features", "encode_image")
 _COMPILED_CHILD: Final = "_orig_mod"  # Where the result of `torch.compile` keeps the model.
+
+before_caching: Final[list[Callable[[nn.Module], None]]] = []
+"""Called with each model that is about to be cached, so that `edgecache run` can give way to the program's settings."""
 
 
 def cache_module(
@@ -26,11 +33,18 @@ def cache_module(
 
     `identity` is a name and a version to use in place of fingerprints.
     """
+    for callback in before_caching:
+        callback(model)
     targets, paths = _find_targets(model), {layer: path for path, layer in model.named_modules()}
+    methods = dict.fromkeys(_find_parts(model) if targets else [], True)  # Whether each is only a part.
     # No part of the model may keep using an earlier client or version.
-    for module, name in [*((method.module, method.name) for method in find_cached_methods(model)), *targets]:
+    methods |= {(method.module, method.name): method.is_part for method in find_cached_methods(model)}
+    methods |= dict.fromkeys(targets, False)
+    for (module, name), is_part in methods.items():
         declaration = None if identity is None else Declaration(*identity, paths.get(module, ""))
-        vars(module)[name] = CachedMethod(module, name, cache, declaration, runtime)
+        vars(module)[name] = CachedMethod(module, name, cache, declaration, runtime, is_part=is_part, model=model)
+        with suppress(Unhashable):  # Every call will report that torch has changed.
+            _watch_first_layer(module, cache)
     vars(model)["_edgecache"] = cache
     if not targets:
         cache.statistics.record_bypass(
@@ -61,6 +75,36 @@ def _find_pretrained_targets(model: nn.Module) -> list[tuple[nn.Module, str]]:
     return [] if hasattr(model, "generate") else [(model, "forward")]
 
 
+def _find_parts(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    """Return the image encoders at any depth. A policy may call one directly, and a trainer may change the rest."""
+    parts = []
+    for layer in filter(_is_pretrained, model.modules()):
+        if _is_vision_language_model(layer):
+            parts += _find_pretrained_targets(layer)
+        elif _encodes_images(layer):
+            parts.append((layer, "forward"))
+    return parts
+
+
+def _watch_first_layer(module: nn.Module, cache: ModelCache) -> None:
+    """Count a bypass whenever the layer of `module` that reads the pixels runs outside every cached method."""
+    check_internals()
+    layers = list(module.modules())[1:]
+    candidates: list[nn.Module] = [
+        layer for layer in layers if isinstance(layer, nn.Conv2d | nn.Conv3d) and layer.in_channels == 3
+    ]
+    if _is_pretrained(module) and _encodes_images(module):
+        candidates += [layer for layer in layers if isinstance(layer, nn.Conv2d | nn.Linear)]
+    if not candidates:
+        return
+    pre_hooks, _ = get_hooks(candidates[0])
+    for hook in pre_hooks.values():
+        if isinstance(hook, UncachedCallHook):
+            hook.cache = cache
+            return
+    candidates[0].register_forward_pre_hook(UncachedCallHook(cache))
+
+
 def _find_outermost(model: nn.Module, matches: Callable[[nn.Module], bool]) -> list[nn.Module]:
     return [
         found
@@ -82,6 +126,12 @@ def _is_vision_language_model(module: nn.Module) -> bool:
 def _is_vision_tower(module: nn.Module) -> bool:
     first = next(iter(inspect.signature(module.forward).parameters), None)
     return first in ("pixel_values", "flattened_patches") and not _takes_text(module)
+
+
+def _encodes_images(module: nn.Module) -> bool:
+    """Return whether a transformers model is a tower. Those like Qwen-VL's take patches and their grid."""
+    takes_patches = "grid_thw" in inspect.signature(module.forward).parameters
+    return (takes_patches or _is_vision_tower(module)) and not hasattr(module, "generate")
 
 
 def _takes_text(module: nn.Module) -> bool:

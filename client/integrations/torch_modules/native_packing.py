@@ -16,6 +16,7 @@ from ....encoder.native.checkpoint import BlockCheckpoint, parse_shape
 from ....encoder.native.layers import Floats
 from ....encoder.native.recipes import LOSSLESS, SMOLVLM
 from ....protocol.errors import InvalidValue
+from .call_scope import enter_scope
 from .native_towers import Tower, is_lora
 
 # Per image. The four images then cost less than half of one SmolVLM tile.
@@ -53,6 +54,7 @@ class _JoinedTensor:
 
 
 @torch.no_grad()
+@enter_scope()  # The test images are not a call that avoided the cache.
 def pack_tower(tower: Tower) -> list[PackedBlock]:
     """Return the packed blocks. Raises `InvalidValue` unless they reproduce the results of torch for test images."""
     from ....encoder.models.agreement import LOSSLESS_COSINE, compute_worst_cosine  # This needs Pillow.

@@ -34,6 +34,7 @@ from .native_packing import ARITHMETIC, pack_tower
 from .native_towers import Tower, check_code, find_towers
 from .object_graph import MethodWrapper
 from .torch_internals import check_internals, list_tensors
+from .training import WeightChurn
 
 # Models pass these options on to their blocks, which ignore them.
 _IGNORED_OPTIONS: Final = frozenset({
@@ -77,8 +78,8 @@ class _Pack:
 class NativeRuntime:
     """Serves one cached method. It packs the weights on the first miss, and again whenever the module has changed."""
 
-    def __init__(self, module: nn.Module, method: str, fingerprinter: Fingerprinter) -> None:
-        self._module = module
+    def __init__(self, module: nn.Module, method: str, fingerprinter: Fingerprinter, churn: WeightChurn) -> None:
+        self._module, self._churn = module, churn
         self._key_fingerprinter = self._pack_fingerprinter = fingerprinter
         if isinstance(fingerprinter, DeclaredFingerprinter):  # It would not notice new weights.
             self._pack_fingerprinter = Fingerprinter(module, method)
@@ -126,7 +127,7 @@ class NativeRuntime:
             torch_settings(torch.device("cpu"))
             if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in list_tensors((args, kwargs))):
                 raise Unhashable(NEEDS_GRADIENTS)
-            return self._key_fingerprinter.fingerprint()
+            return self._key_fingerprinter.fingerprint(self._churn)
         except Unhashable as error:  # The call also bypasses the cache, and that warning gives the reason.
             raise _NeedsTorch from error
 

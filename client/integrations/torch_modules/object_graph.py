@@ -10,10 +10,8 @@ from __future__ import annotations
 import copyreg
 import functools
 import inspect
-import logging
 import re
 import sys
-import threading
 import types
 import weakref
 from collections import defaultdict, deque
@@ -28,19 +26,22 @@ from torch import nn
 
 from ....compat import code_name
 from ..bytecode import describe_code, find_references, is_library, package_of, package_version
-from ..hashing import Unhashable, hash_value
+from ..hashing import Unhashable, hash_value, is_inert
+from .call_scope import UncachedCallHook
 from .guards import MISSING, Guards
 from .poolers import has_separate_pooler
 from .torch_internals import CALL_METHOD, LAYER_STATE, OPERATOR_MODULE, get_global_hooks, get_hooks
 
 OBJECTS_MAX: Final = 200_000
 
+_NEEDS_EVALUATION_MODE: Final = (
+    'the model is in training mode; call model.eval(), or train with cached(model) without name= or runtime="native"'
+)
 _SCALARS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _NATIVE_FUNCTIONS: Final = (
     types.BuiltinFunctionType, types.MethodDescriptorType, types.WrapperDescriptorType, types.MethodWrapperType,
     types.ClassMethodDescriptorType, types.GetSetDescriptorType, types.MemberDescriptorType, np.ufunc,
 )  # fmt: skip
-_INERT_TYPES: Final = (logging.Logger, type(threading.Lock()), type(threading.RLock()), inspect.Signature)
 # Built-in types that only hold other objects, and the attributes that do so.
 _HOLDERS: Final[Mapping[type, tuple[str, ...]]] = {
     types.MethodType: ("__func__", "__self__"),
@@ -58,6 +59,8 @@ _IMPURE_MODULES: Final = frozenset(
 )
 _IMPURE_BUILTINS: Final = frozenset({"__import__", "eval", "exec", "globals", "input", "open"})
 _REFLECTION: Final = frozenset({"__dict__", "__getattribute__", "attrgetter", "getattr", "methodcaller", "vars"})
+# Gradient checkpointing installs this hook, which makes the output of an embedding require gradients.
+_GRADIENT_HOOK: Final = "transformers.modeling_utils.PreTrainedModel.enable_input_require_grads."
 _ANY_NAME: Final = "*"
 _LAYER_BOOKKEEPING: Final = frozenset(vars(nn.Module())) - LAYER_STATE
 _CLASS_BOOKKEEPING: Final = frozenset({
@@ -95,12 +98,19 @@ class MethodWrapper:
 class ObjectGraph:
     """One breadth-first traversal. Objects refer to each other by number, which captures sharing and cycles."""
 
-    def __init__(self, root: nn.Module, method: str, guards: Guards, *, is_legacy: bool = False) -> None:
-        """With `is_legacy`, describe the module as earlier releases did, to find their entries."""
+    def __init__(
+        self, root: nn.Module, method: str, guards: Guards, *, is_legacy: bool = False, allows_training: bool = False
+    ) -> None:
+        """With `is_legacy`, describe the module as earlier releases did, to find their entries.
+
+        Pass `allows_training` only if each call is checked for random draws and changes to the module.
+        """
         self.libraries: dict[str, object] = {}
         """The version of each library that was reached."""
         self.has_user_code = False
+        self.has_gradient_hook = False
         self._is_legacy = is_legacy
+        self._allows_training = allows_training
         self.arrays: list[Any] = []
         """The tensors and arrays that were reached. Their contents are not part of the description."""
         self._root, self._method, self._guards = root, method, guards
@@ -177,7 +187,7 @@ class ObjectGraph:
             return "weak reference", self._refer(value())
         if cls in _HOLDERS:
             return cls.__name__, [self._refer(getattr(value, name)) for name in _HOLDERS[cls]]
-        if isinstance(value, _INERT_TYPES) or cls.__name__ == "_tuplegetter":
+        if is_inert(value) or isinstance(value, inspect.Signature) or cls.__name__ == "_tuplegetter":
             return "inert"
         if isinstance(value, PurePath | types.GenericAlias | types.UnionType) or cls.__module__ in (
             "typing",
@@ -244,7 +254,13 @@ class ObjectGraph:
 
     def _describe_layer(self, layer: nn.Module) -> object:
         if layer.training and layer in self.layers:
-            raise Unhashable("the model is in training mode; call model.eval()")
+            if not self._allows_training:
+                raise Unhashable(_NEEDS_EVALUATION_MODE)
+            if getattr(layer, "track_running_stats", False):
+                raise Unhashable(
+                    f"a {type(layer).__name__} updates its running statistics in training mode; "
+                    "call eval() on the frozen layers"
+                )
         if layer is self._root and (self._method == "forward" or "forward" in self._unused):
             return None  # Its hooks run outside the cached method.
         return self._check_hooks(*get_hooks(layer))
@@ -253,9 +269,13 @@ class ObjectGraph:
         """Describe the hooks with which torch prunes and normalizes weights, and reject the user's hooks."""
         described = []
         for hook in (hook for table in tables for hook in self._guards.read_items(table).values()):
+            if isinstance(hook, UncachedCallHook):
+                continue
             origin = hook.__globals__.get("__name__", "") if inspect.isfunction(hook) else type(hook).__module__
             if origin.startswith("torch.nn.utils."):
                 described.append(self._refer(hook))
+            elif self._allows_training and f"{origin}.{getattr(hook, '__qualname__', '')}".startswith(_GRADIENT_HOOK):
+                self.has_gradient_hook = True
             elif not origin.startswith("transformers.utils."):  # These collect outputs, and are installed lazily.
                 raise Unhashable("the model has a forward hook, which a hit would not call")
         return described

@@ -90,6 +90,16 @@ def join_results(results: Sequence[Any], layout: Layout, batch: Batch) -> Any:
     raise LayoutMismatch
 
 
+def require_gradients(result: Any) -> Any:
+    """Return a copy of `result` whose floating-point tensors require gradients, and may still be modified in place."""
+    if isinstance(result, Tensor) and result.is_floating_point():
+        return result.detach().requires_grad_().clone()
+    if (parts := take_apart(result)) is None:
+        return result
+    container, children = parts
+    return container.build([require_gradients(child) for child in children])
+
+
 def is_close(a: Any, b: Any) -> bool:
     """Return whether two results differ by no more than the rounding that a different batch size causes."""
     if isinstance(a, Tensor) and isinstance(b, Tensor):

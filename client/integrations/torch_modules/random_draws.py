@@ -21,6 +21,8 @@ import torch
 from ..hashing import Unhashable, hash_value
 from .torch_internals import bind_arguments, create_dispatch_mode, describe_change, run_probe
 
+DRAWS_RANDOM_NUMBERS: Final = "random numbers were drawn during the call"
+
 _PYTHON, _NUMPY, _TORCH = "Python", "NumPy", "torch"
 # Tracing these cannot affect a result, so a model's first call does it without waiting for a change.
 TRACED_AT_FIRST: Final = frozenset({_PYTHON, _NUMPY})
@@ -67,7 +69,7 @@ class RandomDraws:
         if self._is_tracer_broken and _TORCH in self.changed:
             raise Unhashable(describe_change("__torch_dispatch__ or _schema"))
         if not self.changed <= self._traced - self._used:
-            raise Unhashable("random numbers were drawn during the call")
+            raise Unhashable(DRAWS_RANDOM_NUMBERS)
 
     def _observe(self, frame: FrameType, event: str, argument: Any) -> None:
         if event == "c_call":

@@ -22,9 +22,13 @@ def hash_environment(libraries: Mapping[str, object], python: str) -> str:
     return "".join(_spell(hash_value(part), 3) for part in parts)
 
 
-def format_version(structure: bytes, weights: bytes, environment: str) -> str:
-    """Return a version with 138 bits of each digest."""
-    return f"m{_spell(structure, 23)}.{_spell(weights, 23)}.{environment}"
+def format_version(structure: bytes, weights: bytes, environment: str, *, is_training: bool = False) -> str:
+    """Return a version with 138 bits of each digest.
+
+    Training mode has its own prefix, so that `describe_difference` does not blame the mode on another device's code.
+    """
+    prefix = "t" if is_training else "m"
+    return f"{prefix}{_spell(structure, 23)}.{_spell(weights, 23)}.{environment}"
 
 
 def is_legacy_version(version: str) -> bool:

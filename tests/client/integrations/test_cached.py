@@ -186,8 +186,7 @@ def test_without_a_node_the_model_works_as_before(caplog) -> None:
     client = FakeClient()
     client.fails_after = 0
     model = ObservedModel(edgecache.cached(tiny("internvl"), client=client))
-    prompt = model_inputs(model.model, [CAT])
-    model.runs = 0
+    prompt = model_inputs(tiny("internvl"), [CAT])
     assert torch.equal(model.generate_logits(prompt), model.generate_logits(prompt))
     assert (model.runs, client.stored) == (2, {})
     [record] = caplog.records
@@ -217,9 +216,7 @@ def test_a_tower_in_training_gets_its_gradients() -> None:
     prompt = model_inputs(model, [CAT])
     model(**prompt).logits.sum().backward()
     assert model.model.multi_modal_projector.linear_1.weight.grad.abs().sum() > 0
-    model.train()
-    with torch.no_grad():
-        model(**prompt)
+    model.train()(**prompt)
     settled()
     assert not client.stored
 

@@ -16,6 +16,7 @@ import torch
 from edgecache.client.integrations import statistics
 from edgecache.client.integrations.hashing import Unhashable
 from edgecache.client.integrations.torch_modules import object_graph, weights
+from edgecache.client.integrations.torch_modules.call_scope import enter_scope
 from edgecache.client.integrations.torch_modules.fingerprint import Fingerprinter
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -134,7 +135,8 @@ def check_mutations(names):
         for name in names:
             if hasattr(undo := MUTATIONS[name](net), "__enter__"):
                 stack.enter_context(undo)
-            outputs.append(Net.forward(net, PIXELS))
+            with enter_scope():  # Otherwise this reference would count as a bypass.
+                outputs.append(Net.forward(net, PIXELS))
             for _ in range(2):
                 assert torch.equal(net.forward(PIXELS), outputs[-1])
     settled()

@@ -130,7 +130,8 @@ class Accumulator(nn.Module):
         (lambda: Net(lambda x: x + torch.rand(1)), "random numbers"),
         (lambda: Net(lambda x: x.mul_(2)), "modifies its arguments"),
         (lambda: Net(Accumulator()), "changed its own state"),
-        (lambda: Net().train(), "training mode"),
+        (lambda: Net(nn.BatchNorm2d(3)).train(), "running statistics"),
+        (lambda: Net(nn.Dropout()).train(), "random numbers"),
     ],
 )
 def test_impure_call_runs_once_and_is_not_stored(caplog, build, reason):

@@ -1,0 +1,181 @@
+"""A frozen tower is cached while the rest of its model trains, with the same gradients and without wasted entries."""
+
+import copy
+
+import edgecache
+import pytest
+import torch
+import transformers as t
+from edgecache.client.integrations import statistics
+from edgecache.client.integrations.torch_modules import training
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from tests.client.integrations.fake_client import FakeClient, settled
+from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, SyntheticImage, model_inputs, tiny
+from tests.client.integrations.torch_modules.layer_calls import layer_calls
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*gradient_checkpointing_enable")
+
+PIXELS = SyntheticImage(1).pixels(12, 3, SIDE, SIDE)
+TWO_EPOCHS = [0, 1], [2, 3], [3, 0], [1, 2]
+
+
+@pytest.fixture(autouse=True)
+def deterministic(monkeypatch):
+    monkeypatch.setattr(statistics, "WINDOW", 1000)  # Tiny models may be faster than a lookup.
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+
+
+def probe(**options):
+    model = t.ViTForImageClassification(t.ViTConfig(**VISION_CONFIG, **options))
+    model.vit.requires_grad_(False)
+    return model
+
+
+def train(model, run, batches):
+    """Return the loss and the gradients of each step. Like Trainer, call `train()` at every step."""
+    torch.manual_seed(1)
+    weights, steps = [weight for weight in model.parameters() if weight.requires_grad], []
+    for batch in batches:
+        loss = run(model.train(), batch).square().mean()
+        loss.backward()
+        steps.append([loss.detach(), *(weight.grad for weight in weights)])
+        for weight in weights:
+            weight.data -= 0.01 * weight.grad
+        model.zero_grad()
+    return steps
+
+
+def train_with_cache(model, run, batches=TWO_EPOCHS, client=None, **options):
+    """Check that the cache changes no loss or gradient, and return its hits, misses and bypasses."""
+    expected = train(copy.deepcopy(model), run, batches)
+    edgecache.cached(model, client=client or FakeClient(), **options)
+    torch.testing.assert_close(train(model, run, batches), expected)
+    info = edgecache.cache_info(model)
+    return info.hits, info.misses, info.bypasses
+
+
+def classify(model, batch):
+    return model(PIXELS[batch], num_items_in_batch=torch.tensor(sum(batch))).logits
+
+
+def test_second_epoch_and_second_validation_hit(caplog):
+    model = probe()
+    assert train_with_cache(model, classify) == (4, 4, {})
+    for expected in ([1], []):  # The mode is part of the key, and the head is not.
+        with torch.no_grad(), layer_calls(model.vit.embeddings) as calls:
+            model.eval()(PIXELS[:1])
+        assert calls == expected
+        train(model, classify, TWO_EPOCHS[:1])
+    assert not caplog.messages
+
+
+def test_model_that_is_only_evaluated_is_cached_as_a_whole():
+    client = FakeClient()
+    with torch.no_grad():
+        edgecache.cached(probe().eval(), client=client)(PIXELS[:1])
+    settled()
+    assert [encoder for _, encoder, _ in client.stored] == ["torch:ViTForImageClassification"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "trained", "is_reentrant"),
+    [("llava", "projector", True), ("smolvlm", "text_model", False), ("qwen2_vl", "language_model", True)],
+)
+def test_vision_language_model_trains_with_checkpointing(kind, trained, is_reentrant):
+    model = tiny(kind, dtype=torch.float32)
+    inputs = model_inputs(model, [SyntheticImage(1, crops=1)])
+    for name, weight in model.named_parameters():
+        weight.requires_grad_(trained in name)
+    model.gradient_checkpointing_enable({"use_reentrant": is_reentrant})
+    assert train_with_cache(model, lambda each, _: each(**inputs).logits, range(2)) == (1, 1, {})
+
+
+@pytest.mark.parametrize("case", ["reentrant head", "whole model", "dropout", "node fails"])
+def test_checkpoints_around_a_tower_get_their_gradients(case):
+    model, client = probe(hidden_dropout_prob=0.5 * (case == "dropout")), FakeClient()
+    model.gradient_checkpointing_enable({"use_reentrant": False})
+    if case != "whole model":
+        model.enable_input_require_grads()  # transformers does this for every model that takes text.
+
+    def run(each, batch):
+        if case == "reentrant head":
+            return checkpoint(each.classifier, each.vit(PIXELS[batch])[0].mul_(2), use_reentrant=True)
+        logits = checkpoint(classify, each, batch, use_reentrant=False)
+        if case == "node fails" and each is model:
+            client.fails_after = 0
+        return logits
+
+    hits, _, bypasses = train_with_cache(model, run, client=client)
+    assert bypasses if case in ("dropout", "node fails") else hits >= 4
+
+
+def test_trainable_pooler_gets_its_gradients():
+    model = t.ViTModel(t.ViTConfig(**VISION_CONFIG)).requires_grad_(False)
+    model.pooler.requires_grad_()
+    model.enable_input_require_grads()
+    assert train_with_cache(model, lambda each, batch: each(PIXELS[batch]).pooler_output)[:2] == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("build", "options", "reason"),
+    [
+        (lambda: probe().requires_grad_(), {}, "gradients"),
+        (lambda: probe(hidden_dropout_prob=0.5), {}, "random numbers"),
+        (probe, {"name": "probe", "version": 1}, "training mode"),
+        (probe, {"runtime": "native"}, "training mode"),
+    ],
+)
+def test_tower_that_training_may_affect_is_one_bypass_per_call(build, options, reason):
+    hits, misses, bypasses = train_with_cache(build(), classify, **options)
+    [(message, count)] = bypasses.items()
+    assert (hits, misses, count, reason in message) == (0, 0, 4, True)
+
+
+@pytest.mark.parametrize("calls_per_update", [1, 2])
+def test_moving_average_teacher_is_bypassed_until_it_stops_changing(calls_per_update):
+    client = FakeClient()
+    teacher = edgecache.cached(nn.Conv2d(3, 2, 7).requires_grad_(False).eval(), client=client)
+    for index, image in enumerate(PIXELS.split(1)):
+        if index % calls_per_update == 0:
+            teacher.weight.data.mul_(0.99)
+        assert torch.equal(teacher(image), nn.Conv2d.forward(teacher, image))
+    settled()
+    assert len(client.stored) == 3 * calls_per_update
+    assert edgecache.cache_info(teacher).bypasses == {training.KEEPS_CHANGING: 12 - len(client.stored)}
+    for _ in range(calls_per_update + 2):
+        teacher(PIXELS[:1])
+    assert edgecache.cache_info(teacher).hits == 1
+
+
+@pytest.mark.parametrize("has_hits", [False, True])
+def test_weights_that_last_or_hit_may_change_often(has_hits):
+    churn = training.WeightChurn()
+    for version in range(6):
+        for _ in range(1 if has_hits else training.STEADY_CALLS):
+            churn.record_call(version)
+            assert not churn.keeps_changing
+        if has_hits:
+            churn.record_hit()
+
+
+@pytest.mark.parametrize("is_tower_training", [True, False])
+def test_storing_stops_without_hits_and_resumes_at_the_next(monkeypatch, caplog, is_tower_training):
+    monkeypatch.setattr(training, "UNREAD_BYTES_MAX", 1)
+    client = FakeClient()
+    model = edgecache.cached(probe(), client=client)
+
+    def count_entries(*indices, is_training=True):
+        model.train(is_training).vit.train(is_training and is_tower_training)
+        for index in indices:
+            classify(model, [index])
+        settled()
+        return len(client.stored)
+
+    assert count_entries(0, 1, 2) == 1
+    assert count_entries(8, 9, 8, is_training=False) == 3  # Validation has no limit, and does not lift it.
+    assert count_entries(3) == 3
+    assert count_entries(0, 4, 5) == 4
+    assert [training.NEVER_REPEATS in message for message in caplog.messages] == [True]
