@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -18,6 +21,7 @@ from ....encoder.native.recipes import LOSSLESS, SMOLVLM
 from ....protocol.errors import InvalidValue
 from .call_scope import enter_scope
 from .native_towers import Tower, is_lora
+from .object_graph import MethodWrapper
 
 # Per image. The four images then cost less than half of one SmolVLM tile.
 _CALIBRATION_TOKENS: Final = 96
@@ -42,15 +46,22 @@ _OTHER_NAMES: Final = _ATTENTION_NAMES | {
 }
 
 
+class _LazyTensor(NamedTuple):
+    """A tensor that exists in float32 only while it is being packed. A whole tower of them might not fit in memory."""
+
+    shape: tuple[int, ...]
+    read: Callable[[], Tensor]
+
+
 class _JoinedTensor:
     """One tensor of a checkpoint, which transformers may have split along its first axis."""
 
-    def __init__(self, parts: list[Tensor]) -> None:
+    def __init__(self, parts: list[_LazyTensor]) -> None:
         self._parts = parts
-        self.shape = (sum(map(len, parts)), *parts[0].shape[1:])
+        self.shape = (sum(part.shape[0] for part in parts), *parts[0].shape[1:])
 
     def read(self) -> Floats:
-        return np.ascontiguousarray(np.concatenate([part.detach().numpy() for part in self._parts]))
+        return np.ascontiguousarray(np.concatenate([part.read().detach().numpy() for part in self._parts]))
 
 
 @torch.no_grad()
@@ -65,10 +76,23 @@ def pack_tower(tower: Tower) -> list[PackedBlock]:
     packed, features = pack_blocks(checkpoint, tower.recipe, tokens.numpy(), torch.get_num_threads())
     for block in tower.blocks:
         takes_mask = "attention_mask" in inspect.signature(type(block).forward).parameters
-        tokens = block(tokens, attention_mask=None) if takes_mask else block(tokens)
+        options = {"attention_mask": None} if takes_mask else {}
+        tokens = _to_float32(block)(tokens, **options)
     if (cosine := compute_worst_cosine(features, tokens.numpy())) < LOSSLESS_COSINE:
         raise InvalidValue(f"on test images, a token's cosine with torch is {cosine:.5f}, below {LOSSLESS_COSINE}")
     return packed
+
+
+def _to_float32(layer: nn.Module) -> nn.Module:
+    """Return `layer`, or a float32 copy of it. The rounding of half precision would hide a real difference."""
+    if all(weight.dtype == torch.float32 for weight in layer.parameters()):
+        return layer
+    duplicate = copy.deepcopy(layer)
+    for each in duplicate.modules():
+        forward = vars(each).get("forward")
+        if isinstance(forward, MethodWrapper) and forward.replaced is None:
+            del each.forward  # This reference cycle would keep the copy until the next garbage collection.
+    return duplicate.float()
 
 
 def _embed_test_images(tower: Tower, side: int, grid_side: int) -> Tensor:
@@ -76,13 +100,13 @@ def _embed_test_images(tower: Tower, side: int, grid_side: int) -> Tensor:
     drawn = min(side, _DRAWN_SIDE_MAX)
     images = np.pad(draw_images(drawn, drawn), [(0, 0), (0, 0), (0, side - drawn), (0, side - drawn)], "symmetric")
     pixels = torch.from_numpy(images) * tower.recipe.pixel_range
-    embeddings = tower.module.embeddings
+    embeddings = _to_float32(tower.module.embeddings)
     if "patch_attention_mask" in inspect.signature(embeddings.forward).parameters:
         tokens: Tensor = embeddings(pixels, pixels.new_ones((len(pixels), grid_side, grid_side), dtype=torch.bool))
     else:
         tokens = embeddings(pixels)
     if tower.family == "clip":
-        tokens = tower.module.pre_layrnorm(tokens)
+        tokens = _to_float32(tower.module.pre_layrnorm)(tokens)
     count = min(tokens.shape[1], _CALIBRATION_TOKENS)
     return tokens[:, np.arange(count) * tokens.shape[1] // count]
 
@@ -90,29 +114,34 @@ def _embed_test_images(tower: Tower, side: int, grid_side: int) -> Tensor:
 def _index_blocks(tower: Tower) -> dict[str, _JoinedTensor]:
     """Return the tensors of all blocks under their names in a checkpoint."""
     renamed = _VIT_NAMES if tower.family in ("vit", "deit") else _OTHER_NAMES
-    parts: dict[str, list[Tensor]] = {}
+    parts: dict[str, list[_LazyTensor]] = {}
     for index, block in enumerate(tower.blocks):
-        for name, tensor in _read_tensors(block).items():
+        for name, tensor in _index_layer(block).items():
             layer, _, kind = name.rpartition(".")
             parts.setdefault(f"encoder.layers.{index}.{renamed.get(layer, layer)}.{kind}", []).append(tensor)
     return {name: _JoinedTensor(tensors) for name, tensors in parts.items()}
 
 
-def _read_tensors(layer: nn.Module) -> dict[str, Tensor]:
+def _index_layer(layer: nn.Module) -> dict[str, _LazyTensor]:
     if is_lora(layer):
-        return _merge_adapters(layer)
-    tensors = dict([*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)])
+        return _index_lora_layer(layer)
+    own = [*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)]
+    tensors = {name: _LazyTensor(tensor.shape, tensor.float) for name, tensor in own}
     for prefix, child in layer.named_children():
-        for name, tensor in _read_tensors(child).items():
+        for name, tensor in _index_layer(child).items():
             tensors[f"{prefix}.{name}"] = tensor
     return tensors
 
 
-def _merge_adapters(layer: Any) -> dict[str, Tensor]:
+def _index_lora_layer(layer: Any) -> dict[str, _LazyTensor]:
     """Measure the affine map of a layer, which accounts for whichever adapters are active, scaled or already merged."""
-    identity = torch.eye(layer.in_features, dtype=torch.float32, device="cpu")
-    bias = layer(torch.zeros_like(identity[:1]))[0]
-    tensors = {"weight": (layer(identity) - bias).T}
+    bias = _to_float32(layer)(torch.zeros(1, layer.in_features, dtype=torch.float32, device="cpu"))[0]
+    tensors = {"weight": _LazyTensor((len(bias), layer.in_features), partial(_measure_weight, layer, bias))}
     if layer.bias is not None or bias.any():
-        tensors["bias"] = bias
+        tensors["bias"] = _LazyTensor(bias.shape, bias.float)
     return tensors
+
+
+def _measure_weight(layer: Any, bias: Tensor) -> Tensor:
+    outputs: Tensor = _to_float32(layer)(torch.eye(layer.in_features, dtype=torch.float32, device="cpu"))
+    return (outputs - bias).T

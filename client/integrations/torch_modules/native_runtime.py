@@ -139,9 +139,10 @@ class NativeRuntime:
             raise InvalidValue(pack.failure)
 
         def run_block(index: int, hidden_states: Tensor, attention_mask: Any = None, **options: Any) -> Tensor:
-            _check_block_inputs(hidden_states, attention_mask, options)
+            tokens = hidden_states.float()
+            _check_block_inputs(tokens, attention_mask, options)
             block = self._load_blocks(pack, towers)[index]
-            return torch.from_numpy(block(hidden_states.numpy(), torch.get_num_threads()))
+            return torch.from_numpy(block(tokens.numpy(), torch.get_num_threads())).to(hidden_states.dtype)
 
         routes: dict[nn.Module, Callable[..., Tensor]] = {}
         for index, block in enumerate(block for tower in towers for block in tower.blocks):

@@ -66,7 +66,7 @@ def _check_tower(tower: Tower) -> None:
     for weight in tower.module.parameters():
         if not weight.is_cpu:
             raise InvalidValue(f"its vision tower is on the {weight.device.type} device, not on the CPU")
-        if weight.dtype != torch.float32:
+        if weight.dtype not in (torch.float32, torch.bfloat16, torch.float16):
             raise InvalidValue(f'its vision tower has {weight.dtype} weights; load it with dtype="float32"')
         if type(weight) is not nn.Parameter:
             raise InvalidValue(f"its vision tower has weights of type {type(weight).__name__}")

@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from unittest import mock
@@ -149,6 +150,40 @@ def test_active_lora_adapters_are_packed():
     assert_native(model(ONE)[0], expected)
 
 
+@pytest.mark.parametrize("has_adapters", [False, True])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_half_precision_tower_keeps_its_dtype_and_accuracy(dtype, has_adapters, caplog):
+    model = tower().to(dtype)
+    if has_adapters:
+        peft = pytest.importorskip("peft")
+        config = peft.LoraConfig(target_modules=["q_proj", "fc2"], init_lora_weights=False)
+        model = peft.get_peft_model(model, config).eval()
+    weights = copy.deepcopy(model.state_dict())
+    exact, in_torch = copy.deepcopy(model).float()(PIXELS)[0], model(PIXELS)[0]
+    with torch.inference_mode():
+        actual = native(model)(PIXELS)[0]
+        assert torch.equal(model(ONE)[0], actual[:1])
+    info = edgecache.cache_info(model)
+    assert (actual.dtype, info.native_misses, info.hits, caplog.messages) == (dtype, 3, 1, [])
+    assert torch.dist(actual, exact) < torch.dist(in_torch, exact)
+    torch.testing.assert_close(model.state_dict(), weights, rtol=0, atol=0)
+
+
+def test_only_one_block_is_in_float32_at_a_time(monkeypatch):
+    model, copies, counts = tower().bfloat16(), weakref.WeakSet(), []
+
+    def convert(block):
+        copies.add(block)
+        counts.append(len(copies))
+        return nn.Module.float(block)
+
+    block_type = type(part(model, "layers.0"))
+    native(model)(ONE)  # This adds the wrappers, which refer back to their blocks.
+    monkeypatch.setattr(block_type, "float", convert)
+    native_packing.pack_tower(*native_runtime.find_towers(model))
+    assert counts == [1, 1]
+
+
 def test_bits_do_not_depend_on_batch_threads_or_node(packs):
     client = FakeClient()
     client.fails_after = 0
@@ -178,7 +213,7 @@ class Clamp(nn.Module):
 
 
 CHANGES = {
-    'dtype="float32"': lambda model: model.bfloat16(),
+    'dtype="float32"': lambda model: model.double(),
     "Clamp runs code": lambda model: setattr(part(model, "mlp"), "activation_fn", Clamp()),
     "cosine with torch": lambda model: setattr(part(model, "mlp"), "activation_fn", nn.Tanh()),
     "does not account for": lambda model: part(model, "mlp").register_buffer("gate", torch.ones(1)),
@@ -214,7 +249,8 @@ def test_padded_tile_takes_its_whole_call_to_torch(caplog):
         assert torch.equal(model(**padded).logits, expected[1])
         settled()
     assert ["padded" in message for message in caplog.messages] == [True]
-    assert edgecache.cache_info(model).hits == 6
+    info = edgecache.cache_info(model)
+    assert (info.hits, info.misses, info.native_misses) == (6, 6, 3)
 
 
 def test_unsupported_calls_run_in_torch(monkeypatch, packs, caplog):
