@@ -5,4 +5,5 @@
 - `engines` caches the vision towers of vLLM, llama.cpp and mlx-vlm.
 
 All three build keys with `hashing.py`, serialize results with `packing.py` and store them with `model_cache.py`.
+`programs` applies them to an unmodified program, for `edgecache run`.
 """

@@ -89,11 +89,19 @@ class BreakEven:
     among inputs whose sizes, in any consistent unit, are within a factor of two.
     """
 
+    _sampled_until = 0.0
+
     def __init__(self, name: str = "this model") -> None:
         self._name = name
         self._computes_s: defaultdict[int, deque[float]] = defaultdict(_new_window)
         self._lookups_s: defaultdict[int, deque[float]] = defaultdict(_new_window)
         self._has_warned = False
+
+    def sample_lookup(self, size: int, started: float, seconds: float) -> None:
+        """Record a lookup unless it overlaps the previous one. Otherwise one stall of many calls fills the window."""
+        if started >= self._sampled_until:
+            self._sampled_until = started + seconds
+            self.record_lookup(size, seconds)
 
     def record_lookup(self, size: int, seconds: float) -> None:
         self._lookups_s[size.bit_length()].append(seconds)

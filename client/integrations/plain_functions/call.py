@@ -135,7 +135,7 @@ class Call:
         lookup_s = time.perf_counter() - started
         if not self._lookups:
             return False
-        owner.break_even.record_lookup(count, lookup_s)
+        owner.break_even.sample_lookup(count, started, lookup_s)
         self._saved_s -= lookup_s
         return True
 

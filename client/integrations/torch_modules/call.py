@@ -187,7 +187,7 @@ class ModuleCall:
             self._explain_miss()
             self._watch_draws()
         lookup_s = time.perf_counter() - self._started - self._compute_s
-        self._state.break_even.record_lookup(self._size, lookup_s)
+        self._state.break_even.sample_lookup(self._size, self._started, lookup_s)
         self._state.cache.statistics.record_hits(len(hits), sum(hit.compute_s for hit in hits) - lookup_s)
         return result
 

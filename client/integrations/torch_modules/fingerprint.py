@@ -158,9 +158,7 @@ class Fingerprinter:
         tensors = [array for array in graph.arrays if isinstance(array, Tensor)]
         environment = hash_environment(graph.libraries, sys.implementation.cache_tag if graph.has_user_code else "")
         is_training = any(layer.training for layer in graph.layers)
-        return Structure(
-            guards, digest, graph.arrays, tensors, None, environment, is_training, graph.has_gradient_hook
-        )
+        return Structure(guards, digest, graph.arrays, tensors, None, environment, is_training, graph.has_gradient_hook)
 
 
 class DeclaredFingerprinter(Fingerprinter):

@@ -32,6 +32,17 @@ def test_consistently_slow_lookups_warn_once(caplog):
     assert "my-model costs this device more than it saves: a lookup takes 2000.00 ms and a call 1000.00 ms" in warning
 
 
+def test_simultaneous_lookups_count_as_one():
+    break_even = BreakEven()
+    break_even.record_compute(1, 1.0)
+    for call in range(2 * WINDOW):
+        break_even.sample_lookup(1, 0.01 * call, 2.0)
+    assert break_even.find_loss(1) is None
+    for call in range(1, WINDOW):
+        break_even.sample_lookup(1, 3.0 * call, 2.0)
+    assert break_even.find_loss(1) == (2.0, 1.0)
+
+
 @pytest.mark.parametrize("bound", ["PENDING_BYTES_MAX", "PENDING_MAX"])
 def test_full_queue_applies_backpressure(monkeypatch, bound):
     monkeypatch.setattr(write_behind, bound, 0)
