@@ -34,6 +34,15 @@ _FILE_ID: Final = re.compile(rb"[0-9a-f]{64}")
 _EXECUTION_OPTIONS: Final = {"use_gpu", "print_timings", "n_threads", "warmup", "batch_max_tokens"}
 # Callbacks and device handles, whose addresses differ between processes.
 _POINTER_TYPES: Final = (ctypes.c_void_p, ctypes._Pointer, ctypes.CFUNCTYPE(None).__mro__[1])  # noqa: SLF001
+# The number of arguments of the functions that the proxy replaces, or calls in their place. Releases change them.
+_ARGUMENT_COUNTS: Final = {
+    "mtmd_init_from_file": 3,
+    "mtmd_tokenize": 5,
+    "mtmd_helper_eval_chunk_single": 8,
+    "mtmd_encode_chunk": 2,
+    "mtmd_get_output_embd": 1,
+    "mtmd_helper_decode_image_chunk": 10,
+}
 
 
 def patch_handler(handler: Any, cache: ModelCache) -> None:
@@ -47,7 +56,7 @@ def patch_handler(handler: Any, cache: ModelCache) -> None:
         raise InvalidValue(f"{type(handler).__name__}: expected {expected}")
     if isinstance(library, MtmdProxy):
         library = library.library
-    if not hasattr(library, "mtmd_helper_post_decode_callback"):
+    if not _is_supported(library):
         cache.statistics.record_bypass(
             f"{type(handler).__name__} encodes every image: "
             "this llama-cpp-python cannot accept cached features; use 0.3.38"
@@ -57,6 +66,14 @@ def patch_handler(handler: Any, cache: ModelCache) -> None:
     else:
         handler._mtmd_cpp = MtmdProxy(library, cache)  # noqa: SLF001
     vars(handler)["_edgecache"] = cache
+
+
+def _is_supported(library: Any) -> bool:
+    for name, count in _ARGUMENT_COUNTS.items():
+        function = getattr(library, name, None)
+        if function is None or (hasattr(function, "argtypes") and len(function.argtypes) != count):
+            return False
+    return hasattr(library, "mtmd_helper_post_decode_callback")
 
 
 class MtmdProxy:
@@ -69,6 +86,7 @@ class MtmdProxy:
         self._digests: dict[int, bytes] = {}  # The current prompt's tiles, by chunk address.
         self._features: dict[bytes, NDArray[np.float32]] = {}  # The features of those tiles, by digest.
         self._timeout = AdaptiveTimeout()  # Size is measured in tokens.
+        self._break_even = cache.create_break_even()  # It compares the times per tile.
 
     def __getattr__(self, name: str) -> Any:
         """Forward all other attributes to the wrapped module."""
@@ -100,13 +118,16 @@ class MtmdProxy:
         if status == 0 and count and self._version and self._cache.probe_node():
             self._digests, tokens = self._hash_tiles(chunks, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
             digests = list(dict.fromkeys(self._digests.values()))
+            if not digests:
+                self._cache.statistics.record_bypass("llama.cpp does not identify this prompt's media as image files")
+                return status
             started = time.perf_counter()
             found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
             self._features = {digest: features.array for digest, features in found.items()}
-            if found:
-                compute_s = sum(read_compute_s(features.note) or 0.0 for features in found.values())
-                saved_s = compute_s - (time.perf_counter() - started)
-                self._cache.statistics.record_hits(len(found), saved_s)
+            lookup_s = time.perf_counter() - started
+            compute_s = sum(read_compute_s(features.note) or 0.0 for features in found.values())
+            self._cache.statistics.record_hits(len(found), compute_s - lookup_s)
+            self._break_even.record_lookup(1, lookup_s / len(digests))
         return status
 
     def _hash_tiles(self, chunks: Any, occurrences: Counter[bytes | None]) -> tuple[dict[int, bytes], int]:
@@ -152,6 +173,7 @@ class MtmdProxy:
                 return status
             compute_s = time.perf_counter() - started
             self._timeout.record(shape[0], compute_s)
+            self._break_even.record_compute(1, compute_s)
             self._cache.statistics.record_misses(1)
             values = np.ctypeslib.as_array(self.library.mtmd_get_output_embd(context), shape).copy()
             self._features[digest] = values

@@ -183,6 +183,21 @@ def test_node_failure_loses_no_image(tower: Path) -> None:
     assert handler.library.encodes == 2
 
 
+def test_release_with_other_signatures_runs_uncached(tower: Path) -> None:
+    handler = Handler(tower)
+    handler.library.mtmd_tokenize = ctypes.CFUNCTYPE(ctypes.c_int, *[ctypes.c_void_p] * 6)()
+    edgecache.cached(handler, client=FakeClient())
+    assert handler._mtmd_cpp is handler.library
+    assert "cannot accept cached features" in str(edgecache.cache_info(handler).bypasses)
+
+
+def test_media_without_file_ids_are_counted_as_a_bypass(tower: Path) -> None:
+    handler = edgecache.cached(Handler(tower), client=FakeClient())
+    handler.library.mtmd_bitmap_get_id = lambda bitmap: b"frame 1"
+    assert handler.chat(CAT) == Handler(tower).chat(CAT)
+    assert list(edgecache.cache_info(handler).bypasses.values()) == [1]
+
+
 def test_unsupported_handlers_are_reported(tower: Path, caplog: pytest.LogCaptureFixture) -> None:
     handler = Handler(tower)
     handler.chat(CAT)

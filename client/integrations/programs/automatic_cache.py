@@ -1,0 +1,99 @@
+"""The cache of a model that the program did not ask to cache. It reports to the command, and can step aside."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from typing import Any
+
+from ..model_cache import ModelCache
+from ..statistics import BreakEven, CacheStatistics
+from .tally import Tally, record
+
+_log = logging.getLogger(__name__)
+
+
+class AutomaticCache(ModelCache):
+    """Caches one model of the class `name`, and records its counts in `directory`."""
+
+    is_automatic = True
+
+    def __init__(self, name: str, directory: str) -> None:
+        super().__init__(None, exact=True)
+        self.name = name
+        self.statistics = _RecordedStatistics(directory)
+        self._directory = directory
+        self._is_stopped = False
+        record(directory, Tally(models=1))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as None, so that whatever holds this cache loads without edgecache."""
+        return type(None), ()
+
+    def probe_node(self) -> bool:
+        return not self._is_stopped and super().probe_node()
+
+    def create_break_even(self) -> BreakEven:
+        return _StoppingBreakEven(self)
+
+    def stop(self, reason: str | None = None) -> None:
+        """Leave all further calls uncached, and give `reason` in the summary."""
+        self._is_stopped = True
+        if reason is not None:
+            record(self._directory, Tally(notes=[reason]))
+
+
+class _RecordedStatistics(CacheStatistics):
+    def __init__(self, directory: str) -> None:
+        super().__init__()
+        self._directory = directory
+
+    def record_hits(self, count: int, saved_s: float) -> None:
+        super().record_hits(count, saved_s)
+        record(self._directory, Tally(hits=count, saved_s=saved_s))
+
+    def record_misses(self, count: int, *, is_native: bool = False) -> None:
+        super().record_misses(count, is_native=is_native)
+        record(self._directory, Tally(misses=count, native_misses=count if is_native else 0))
+
+    def record_bypass(self, reason: str, *, warn: bool = True) -> None:
+        super().record_bypass(reason, warn=warn)
+        record(self._directory, Tally(bypasses={reason: 1}))
+
+
+class _StoppingBreakEven(BreakEven):
+    """Stops the cache where `cached` only warns, because this user has no call of `cached` to remove.
+
+    The largest inputs decide, so that a few small ones do not cost a model its cache. Only this process's inferences
+    count: the time that is stored with a hit may come from a much faster device.
+    """
+
+    def __init__(self, cache: AutomaticCache) -> None:
+        super().__init__()
+        self._cache = cache
+        self._largest_size = 0
+        self._last_lookup_ended = -math.inf
+        self._has_stopped = False
+
+    def record_lookup(self, size: int, seconds: float) -> None:
+        now = time.perf_counter()
+        if now - seconds < self._last_lookup_ended:
+            return  # Concurrent calls share one delay, such as the first fingerprint, which must count only once.
+        self._last_lookup_ended = now
+        super().record_lookup(size, seconds)
+        self.check(size)
+
+    def check(self, size: int) -> None:
+        self._largest_size = max(self._largest_size, size)
+        loss = self.find_loss(self._largest_size)
+        if loss is None or self._has_stopped:
+            return
+        self._has_stopped = True
+        lookup_s, compute_s = loss
+        name = self._cache.name
+        _log.warning(
+            "edgecache stopped caching %s: a lookup takes %.2f ms and a call only %.2f ms.",
+            name, 1000 * lookup_s, 1000 * compute_s,
+        )  # fmt: skip
+        self._cache.stop(f"stopped caching {name}, which is faster than a lookup")

@@ -1,0 +1,178 @@
+"""Notices when a program loads a vision model. Under `edgecache run`, every Python process imports this at startup.
+
+The interpreter may lack edgecache and be as old as Python 3.7, so this module stands alone. It imports edgecache only
+when there is a model to cache.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import importlib
+import os
+import sys
+from contextlib import suppress
+
+TYPE_CHECKING = False  # Importing typing would slow down the start of every process.
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+    from typing import Any
+
+# The command imports these names. The underscore keeps the variables out of the warning about unknown settings.
+DIRECTORY_VARIABLE, RUNTIME_VARIABLE = "_EDGECACHE_RUN_DIRECTORY", "_EDGECACHE_RUN_RUNTIME"
+STARTED_FILE, NOTE_SUFFIX = "started", ".note"
+
+_PACKAGE = "edgecache.client.integrations.programs"
+_IMAGE_PARAMETERS = ("pixel_values", "flattened_patches")
+
+
+class _Hook:
+    """An import finder that patches transformers and llama-cpp-python once the program has imported them."""
+
+    def __init__(self, directory: str, runtime: str) -> None:
+        self._directory, self._runtime = directory, runtime
+        self._patches = {
+            "transformers.modeling_utils": self._patch_transformers,
+            "llama_cpp.llama_chat_format": self._patch_llama_cpp,
+        }
+        self._finding: set[str] = set()  # Another finder may delegate to this one in turn.
+        self._has_cached_model = False
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in self._patches or name in self._finding:
+            return None
+        self._finding.add(name)
+        try:
+            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._finding.discard(name)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            loader: Any = _PatchingLoader(spec.loader, functools.partial(self._attempt, self._patches[name]))
+            spec.loader = loader
+        return spec
+
+    def _patch_transformers(self, module: ModuleType) -> None:
+        load = module.PreTrainedModel.from_pretrained.__func__
+
+        @functools.wraps(load)
+        def from_pretrained(*args: Any, **kwargs: Any) -> Any:
+            if self._has_cached_model:
+                gc.collect()  # A cached model is in a reference cycle, and a deleted one must make room for this one.
+            loaded = load(*args, **kwargs)
+            # With `output_loading_info`, the model is the first of a pair.
+            self._attempt(self._cache_model, loaded[0] if isinstance(loaded, tuple) else loaded)
+            return loaded
+
+        module.PreTrainedModel.from_pretrained = classmethod(from_pretrained)
+
+    def _patch_llama_cpp(self, module: ModuleType) -> None:
+        for cls in list(vars(module).values()):
+            if isinstance(cls, type) and "load_image" in vars(cls):
+                self._patch_handler_class(cls)
+
+    def _patch_handler_class(self, cls: Any) -> None:
+        initialize = cls.__init__
+
+        @functools.wraps(initialize)
+        def initialize_and_cache(handler: Any, *args: Any, **kwargs: Any) -> None:
+            initialize(handler, *args, **kwargs)
+            self._attempt(self._cache_handler, handler)
+
+        cls.__init__ = initialize_and_cache
+
+    def _cache_model(self, model: Any) -> None:
+        if _takes_images(model) and not _is_loading_for_node():
+            importlib.import_module(f"{_PACKAGE}.torch_models").cache_model(model, self._directory, self._runtime)
+            self._has_cached_model = True
+
+    def _cache_handler(self, handler: Any) -> None:
+        importlib.import_module(f"{_PACKAGE}.chat_handlers").cache_handler(handler, self._directory, self._runtime)
+
+    def _attempt(self, action: Callable[[Any], None], subject: object) -> None:
+        """Call `action`. Whatever goes wrong, the program continues uncached."""
+        try:
+            action(subject)
+        except Exception as error:
+            if isinstance(error, ModuleNotFoundError) and f"{_PACKAGE}.".startswith(f"{error.name}."):
+                state = "not installed" if error.name == "edgecache" else "missing or too old"
+                self._warn_once(f"edgecache is {state} for {sys.executable!a}")
+            else:
+                self._warn_once(f"{error!a:.200}")
+
+    def _warn_once(self, reason: str) -> None:
+        """Print `reason` and leave it for the summary, unless a process of this program has done so."""
+        import binascii
+
+        path = os.path.join(self._directory, f"{binascii.crc32(reason.encode())}{NOTE_SUFFIX}")
+        try:
+            with open(path, "x", encoding="ascii") as note:
+                note.write(reason)
+        except FileExistsError:
+            return
+        except OSError:  # This process has outlived the command, or belongs to another user.
+            pass
+        with suppress(AttributeError, OSError, ValueError):  # Standard error may be absent or closed.
+            sys.stderr.write(f"edgecache: running uncached: {reason}\n")
+
+
+class _PatchingLoader:
+    """Loads a module with its own loader, and then passes it to `patch`."""
+
+    def __init__(self, loader: Any, patch: Callable[[ModuleType], None]) -> None:
+        self._loader, self._patch = loader, patch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._patch(module)
+
+
+def _takes_images(model: Any) -> bool:
+    """Return whether a layer takes pixels. `input_modalities` omits RegNet and includes the text-only Gemma 3."""
+    import inspect
+
+    for cls in {type(layer) for layer in model.modules()}:
+        with suppress(AttributeError, TypeError, ValueError):  # TorchScript and native layers have no signature.
+            if any(name.startswith(_IMAGE_PARAMETERS) for name in inspect.signature(cls.forward).parameters):
+                return True
+    return False
+
+
+def _is_loading_for_node() -> bool:
+    """Return whether the caller is the encoder of a node that the program started, which has its own cache and keys."""
+    import traceback
+
+    names = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+    return any(name.startswith("edgecache.encoder.") for name in names)
+
+
+def _install() -> None:
+    directory = os.environ.get(DIRECTORY_VARIABLE)
+    if directory:
+        sys.meta_path.insert(0, _Hook(directory, os.environ.get(RUNTIME_VARIABLE, "torch")))
+        with suppress(OSError):
+            open(os.path.join(directory, STARTED_FILE), "ab").close()
+
+
+def _import_shadowed_module() -> None:
+    """Leave the import path, and let the program's own `sitecustomize` take this module's name."""
+    sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(__file__)]
+    this = sys.modules.pop(__name__)
+    try:
+        importlib.import_module(__name__)
+    except ModuleNotFoundError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    _install()
+    _import_shadowed_module()

@@ -1,0 +1,128 @@
+"""Caches the transformers models that a program loads, and keeps the cache out of their copies.
+
+A cached method is an instance attribute that is bound to its module. In a shallow copy or a `DataParallel` replica it
+would run the original's weights, and in a pickle it would need edgecache. The program cannot know this, so the two
+methods through which torch copies a module's attributes are patched to leave ours out.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+from collections import OrderedDict
+from typing import Any, Final
+
+from torch import nn
+
+from ..torch_modules.cached_method import CachedMethod, find_cached_methods
+from ..torch_modules.call_scope import UncachedCallHook
+from ..torch_modules.methods import before_caching, cache_module
+from ..torch_modules.object_graph import MethodWrapper
+from .automatic_cache import AutomaticCache
+
+_REPLICATE: Final = "_replicate_for_data_parallel"
+_PRE_HOOKS: Final = "_forward_pre_hooks"
+
+# The modules with a cached method. A program may keep one of them and discard the rest of its model.
+_cached_modules: weakref.WeakKeyDictionary[nn.Module, AutomaticCache] = weakref.WeakKeyDictionary()
+_lock = threading.RLock()
+
+
+def cache_model(model: nn.Module, directory: str, runtime: str) -> None:
+    """Cache `model`, unless the program has already cached a part of it."""
+    name = type(model).__name__
+    cache = AutomaticCache(name, directory)
+    with _lock:
+        _install()
+        for earlier in _release(model):  # Its constructor has loaded a part with `from_pretrained`.
+            earlier.stop()
+        if find_cached_methods(model):
+            _stop_for_program(cache)
+            return
+        cache_module(model, cache, None, runtime)
+        for method in find_cached_methods(model):
+            _cached_modules[method.module] = cache
+
+
+@functools.cache
+def _install() -> None:
+    get_state: Any = nn.Module.__getstate__
+    replicate = getattr(nn.Module, _REPLICATE)
+
+    @functools.wraps(get_state)
+    def get_uncached_state(module: nn.Module) -> dict[str, Any]:
+        state = dict(get_state(module))
+        _remove_wrappers(state)
+        return state
+
+    @functools.wraps(replicate)
+    def replicate_uncached(module: nn.Module) -> Any:
+        replica = replicate(module)
+        _remove_wrappers(vars(replica))
+        return replica
+
+    methods = {
+        "__getstate__": get_uncached_state,
+        _REPLICATE: replicate_uncached,
+        "__prepare_scriptable__": _yield_to_torchscript,
+    }
+    for name, method in methods.items():
+        setattr(nn.Module, name, method)
+    before_caching.append(_yield_to_program)
+
+
+def _yield_to_torchscript(module: nn.Module) -> nn.Module:
+    """Step aside before `torch.jit.script`, which would try to compile our methods and hooks."""
+    with _lock:
+        for cache in _release(module):
+            cache.stop(f"stopped caching {cache.name}, which the program passed to torch.jit.script")
+    return module
+
+
+def _yield_to_program(model: nn.Module) -> None:
+    """Step aside when the program calls `cached`. Its private or lossy results must stay out of our entries."""
+    with _lock:
+        for cache in _release(model):
+            _stop_for_program(cache)
+
+
+def _stop_for_program(cache: AutomaticCache) -> None:
+    cache.stop(f"the program caches {cache.name} itself, which is not counted here")
+
+
+def _release(model: nn.Module) -> set[AutomaticCache]:
+    """Restore the methods of every model that shares a layer with `model`, and return the caches of those models."""
+    layers = set(model.modules())
+    entries = list(_cached_modules.items())
+    caches = {cache for module, cache in entries if not layers.isdisjoint(module.modules())}
+    for module, cache in entries:
+        if cache in caches:
+            del _cached_modules[module]
+            for layer in module.modules():
+                hooks = vars(layer)[_PRE_HOOKS]  # The handles of the program's own hooks refer to this very table.
+                for key in [key for key, hook in hooks.items() if _is_automatic_hook(hook)]:
+                    del hooks[key]
+                _remove_wrappers(vars(layer))
+    return caches
+
+
+def _remove_wrappers(attributes: dict[str, Any]) -> None:
+    """Undo `cache_model` in the attributes of one module. The program's own call of `cached` stays in effect."""
+    for name, value in list(attributes.items()):
+        if isinstance(value, AutomaticCache):
+            del attributes[name]
+        elif name == _PRE_HOOKS and any(map(_is_automatic_hook, value.values())):
+            attributes[name] = OrderedDict(item for item in value.items() if not _is_automatic_hook(item[1]))
+        elif isinstance(value, MethodWrapper) and value.name == name:
+            if isinstance(value, CachedMethod) and not value.cache.is_automatic:
+                continue
+            # The other wrappers belong to the native runtime, which adds them again when it needs them.
+            if value.replaced is None:
+                del attributes[name]
+            else:
+                attributes[name] = value.replaced
+
+
+def _is_automatic_hook(hook: object) -> bool:
+    return isinstance(hook, UncachedCallHook) and hook.cache.is_automatic

@@ -1,0 +1,146 @@
+"""`edgecache run` and its hook, in real processes."""
+
+import json
+import os
+import subprocess
+import sys
+import venv
+
+import edgecache
+import pytest
+from edgecache.client.cli.run import format_summary
+from edgecache.client.integrations.programs.tally import Tally
+
+from tests import forks
+from tests.system.nodes import CLIENT, Nodes
+
+# The forked child is terminated, as the model process of `transformers serve` is.
+SERVER = """
+import os, random, signal, sys, numpy, torch, transformers
+torch.set_num_threads(1)
+torch.set_grad_enabled(False)
+os.chdir("/")
+def describe_process():
+    generators = random.getstate(), torch.get_rng_state().tolist(), numpy.random.get_state()[1].tolist()
+    return generators, list(map(signal.getsignal, signal.valid_signals()))
+transformers.BertModel.from_pretrained(sys.argv[1] + "/text")
+assert "edgecache" not in sys.modules
+cls = transformers.ViTModel
+before = describe_process()
+model, _ = cls.from_pretrained(sys.argv[1] + "/vision", output_loading_info=True)
+model(torch.zeros(1, 3, 16, 16))
+assert describe_process() == before
+if not os.fork():
+    print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist(), flush=True)
+    signal.raise_signal(signal.SIGTERM)
+os.wait()
+sys.exit(7)
+"""
+CHAT_FORMAT = """
+import types
+class Handler:
+    def __init__(self):
+        self._mtmd_cpp, self.mtmd_ctx = types.SimpleNamespace(), None
+    def load_image(self, url): ...
+class Derived(Handler): ...
+"""
+CHAT = "from llama_cpp.llama_chat_format import Derived; Derived(); Derived(); print('answered')"
+
+
+@pytest.fixture
+def run(tmp_path):
+    (tmp_path / "llama_cpp").mkdir()
+    (tmp_path / "llama_cpp" / "__init__.py").touch()
+    (tmp_path / "llama_cpp" / "llama_chat_format.py").write_text(CHAT_FORMAT)
+
+    def run(*arguments, **variables):
+        command = [forks.EDGECACHE.python, "-c", CLIENT, "run", *map(str, arguments)]
+        return subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=os.environ | variables)
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    nodes = Nodes(tmp_path_factory.mktemp("nodes"), is_forked=True)
+    yield nodes.start("--no-encoder", "--no-mdns").url
+    nodes.kill_all()
+
+
+def test_program_shares_entries_with_cached_and_a_terminated_child_is_counted(run, url, tmp_path):
+    import torch
+    import transformers
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    transformers.BertModel(transformers.BertConfig(**sizes)).save_pretrained(tmp_path / "text")
+    transformers.ViTModel(transformers.ViTConfig(**sizes, image_size=16)).save_pretrained(tmp_path / "vision")
+    secret = "a-secret-that-is-long-enough"
+    (tmp_path / "secret").write_text(secret)
+    with edgecache.SyncClient(url, namespace=secret) as client, torch.no_grad():
+        model = edgecache.cached(transformers.ViTModel.from_pretrained(tmp_path / "vision"), client=client)
+        expected = model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist()
+    done = run("--url", url, "--namespace", "secret", sys.executable, "-c", SERVER, tmp_path)
+    assert done.returncode == 7, done.stderr
+    assert json.loads(done.stdout) == expected
+    assert done.stderr.splitlines()[-1].startswith("edgecache: 1 hit, 1 miss, ")
+
+
+def test_program_keeps_its_arguments_import_path_and_sitecustomize(run, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("owner = 'the program'")
+    program = "import sys; print(sys.modules['sitecustomize'].owner, 'edgecache' in sys.modules, sys.argv, sys.path)"
+    command = [sys.executable, "-c", program, "--url", "x", "x", "--", "-h", "--json", ""]
+    done = run("--", *command, PYTHONPATH=str(tmp_path))
+    assert done.stdout == subprocess.check_output(command, text=True, env=os.environ | {"PYTHONPATH": str(tmp_path)})
+    assert done.stderr.startswith("edgecache: nothing was cached: no vision model was loaded")
+
+
+def test_chat_handlers_reach_the_cache(run, url):
+    done = run("--json", "--runtime", "native", "--url", url, sys.executable, "-c", CHAT)
+    summary = json.loads(done.stderr.splitlines()[-1])
+    assert (done.stdout, summary["models"]) == ("answered\n", 2)
+    assert "Derived encodes every image" in str(summary["bypasses"])
+    assert summary["notes"] == ["--runtime native does not apply to llama.cpp"]
+
+
+def test_environment_without_edgecache_says_so_once_and_runs(run, tmp_path):
+    venv.create(tmp_path / "bare", symlinks=True)
+    python = tmp_path / "bare" / "bin" / "python"
+    done = run("sh", "-c", '"$0" -c "$1" && "$0" -c "$1"', python, CHAT)
+    assert (done.returncode, done.stdout) == (0, "answered\n" * 2)
+    reason = f"edgecache is not installed for '{python}'"
+    assert done.stderr == f"edgecache: running uncached: {reason}\nedgecache: nothing was cached: {reason}\n"
+
+
+def test_failure_to_cache_does_not_fail_the_program(run, url):
+    done = run("--url", url, "env", "EDGECACHE_NAMESPACE=gone", sys.executable, "-c", CHAT)
+    assert (done.returncode, done.stdout) == (0, "answered\n")
+    assert "EDGECACHE_NAMESPACE 'gone'" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        ([], 2, "required: PROGRAM"),
+        (["no-such-program"], 127, "cannot run 'no-such-program'"),
+        (["llama_cpp/__init__.py"], 126, "edgecache run python llama_cpp/__init__.py"),
+        (["--namespace", "gone", "echo"], 2, "gone"),
+        (["--namespace", "llama_cpp", "echo"], 2, "expected a regular file"),
+        (["--cluster-key", "gone", "echo"], 2, "gone"),
+        (["--url", "ftp://", "echo"], 2, "ftp://"),
+        (["--timeout", "1", "echo"], 2, "--timeout does not apply"),
+        (["false"], 1, "started no Python"),
+    ],
+)
+def test_mistakes_are_explained_in_one_line(run, arguments, status, message):
+    done = run(*arguments)
+    assert (done.returncode, done.stdout) == (status, "")
+    [line] = done.stderr.splitlines()
+    assert message in line
+
+
+def test_summary_admits_losses_and_bypasses():
+    total = Tally(misses=1200, native_misses=2, saved_s=-1.5, bypasses={"a hook": 1, "gradients": 2}, notes=["a note"])
+    assert format_summary(total, "native") == (
+        "0 hits, 1,200 misses (2 on the native runtime), 1.5 s lost to lookups; "
+        "3 calls bypassed the cache (most often gradients); a note"
+    )
