@@ -30,7 +30,7 @@ from .chat import MODEL, NEW_TOKENS, PHOTOS
 from .report import Table, provenance, write
 
 COMMAND = "python -m benchmarks.serve"
-PAGE = Path(__file__).parents[1] / "docs" / "servers.md"
+PAGE = Path(__file__).with_name("README.md")
 BIN = Path(sys.executable).parent
 TIMEOUT_S = 600
 # Each turn's heading, its photograph, if any, and its question.
@@ -167,7 +167,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3, help="chats with and without the cache (default: %(default)s)")
     parser.add_argument("--edge", type=int, help="tile images at this size; the model's own is 2048 (default: off)")
-    parser.add_argument("--write", action="store_true", help="update docs/servers.md")
+    parser.add_argument("--write", action="store_true", help="update benchmarks/README.md")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds {options.rounds}: expected at least 1")
