@@ -24,7 +24,7 @@ _IMAGE_HELP = "an image file, a directory of images, or - for standard input"
 _DIGEST_HELP = "SHA-256 digest, a file, a directory, name:NAME, or - to read a list from standard input"
 _NEW_HELP = "accept an unknown encoder name that resembles a known one"
 _COMMAND_GROUPS = {
-    "cache and search images": ("put", "similar", "get", "has", "ls", "encode", "watch"),
+    "cache and search images": ("put", "similar", "get", "has", "ls", "encode", "watch", "run"),
     "check the cluster": ("status", "peers", "top", "doctor", "bench"),
     "back up and delete": ("export", "import", "rm", "clear", "invalidate"),
     "set up and maintain": ("key", "retire", "stop", "completion"),
@@ -63,6 +63,7 @@ def build_parser() -> OneLineParser:
         _add_entries,
         _add_deletion,
         _add_watch,
+        _add_run,
         _add_monitoring,
         _add_keys,
     ):
@@ -290,6 +291,21 @@ def _add_watch(commands: Commands) -> None:
     add("--out", metavar="FILE", help="append one JSON line per frame to FILE, or - for standard output")
     add("--plot", metavar="FILE.png", help="plot the reused, encoded and fetched frames on exit")
     _add_encoder_options(watch)
+
+
+def _add_run(commands: Commands) -> None:
+    summary = "run an unmodified Python program with its vision models cached"
+    run = _add_command(commands, "run", "run.run", summary, "transformers serve", "--runtime native python evaluate.py")
+    run.add_argument(
+        "program", nargs=argparse.PARSER, metavar="PROGRAM", help="the program; everything after it is passed on to it"
+    )
+    run.add_argument(
+        "--runtime",
+        choices=("torch", "native"),
+        default="torch",
+        help="what runs a vision tower on a miss; native is faster on a CPU, but differs slightly (default: torch)",
+    )
+    run.set_defaults(is_local=True)
 
 
 def _add_monitoring(commands: Commands) -> None:

@@ -22,6 +22,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -71,6 +72,23 @@ SETTLE_S = 0.25
 _MDNS_ERRORS = (OSError, ZeroconfError, *aio.TIMEOUT_ERRORS)
 
 _log = logging.getLogger(__name__)
+
+
+def _isolate_random_delays() -> None:
+    """Give zeroconf a generator of its own, for which it has no option.
+
+    It draws its delays from Python's global one, so a search for a node would change how a seeded program shuffles.
+    """
+    generator = random.SystemRandom()
+    replacements = ("random", random, generator), ("randint", random.randint, generator.randint)
+    for module_name, module in sys.modules.copy().items():
+        if module_name.startswith("zeroconf."):
+            for name, shared, private in replacements:
+                if getattr(module, name, None) is shared:
+                    setattr(module, name, private)
+
+
+_isolate_random_delays()
 
 
 class MdnsDiscovery:

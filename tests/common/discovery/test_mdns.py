@@ -260,3 +260,10 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
 
 async def test_browse_without_interfaces_finds_nothing() -> None:
     assert await browse_nodes(0.01, available=[]) == []
+
+
+async def test_search_leaves_the_programs_random_numbers_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(discovery, "list_interface_addresses", lambda: [LO])
+    before = random.getstate()
+    await find_nodes(0.2)
+    assert random.getstate() == before
