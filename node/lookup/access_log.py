@@ -1,4 +1,4 @@
-"""A CSV log of each request's time, image, encoder and entry size, for `edgecache-sim` to replay.
+"""A CSV log of each request's time, device, image, encoder and entry size, for `edgecache-sim` to replay.
 
 Requests only append a row in memory. A background thread writes the rows, so a slow or full disk loses rows but never
 delays a request.
@@ -29,15 +29,15 @@ from ..tiers.memory import arena
 from .bookkeeping import is_bookkeeping
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
-"""About 500,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
+"""About 400,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
 ROWS_MAX = 65_536
 MISSED_MAX = 4096
 WRITE_INTERVAL_S = 1.0
 SIZE_WAIT_S = 5.0
 """The size of a missed entry is known only after inference. Its row waits this long, and is then written without."""
 CLOSE_TIMEOUT_S = 2.0
-_CSV_HEADER = b"time,device,digest,encoder,entry_bytes\n"
-_OLD_CSV_HEADERS = b"time,device,digest\n", b"time,device,digest,encoder\n"
+_CSV_HEADER = b"time,device,digest,encoder,entry_bytes,node_id\n"
+_OLD_CSV_HEADERS = b"time,device,digest\n", b"time,device,digest,encoder\n", b"time,device,digest,encoder,entry_bytes\n"
 _COPY_BYTES = 256 * 1024
 # Clock corrections cause small backward steps. After a larger jump, the log is rotated to keep each file in order.
 _JITTER_S = 60.0
@@ -124,9 +124,11 @@ class AccessRecorder:
 class AccessLog:
     """Buffers one device's accesses and appends them to a file between `start` and `close`."""
 
-    def __init__(self, path: Path, device: str, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, path: Path, device: str, clock: Callable[[], float] = time.time, *, node_id: str = "") -> None:
+        """`device` is the node's name, which other devices may share, so each row also has the `node_id`."""
         self._path = path
         self._device = csv_cell(device)
+        self._node_id = node_id
         self._clock = clock
         self._rows: deque[_Row] = deque(maxlen=ROWS_MAX)  # Drops the oldest rows if the disk stalls.
         self._last: float | None = None  # The timestamp of the file's last row, once known.
@@ -187,7 +189,7 @@ class AccessLog:
                 self._rotate()
             self._last = max(now, self._last)
             name = csv_cell(_format_encoder(encoder))
-            writer.writerow((f"{self._last:.3f}", self._device, digest.hex(), name, size.nbytes or ""))
+            writer.writerow((f"{self._last:.3f}", self._device, digest.hex(), name, size.nbytes or "", self._node_id))
         self._flush(text)
 
     def _flush(self, text: io.StringIO) -> None:

@@ -10,9 +10,11 @@ from tests.system.nodes import MODELLED, photo
 
 
 def stop_and_read(node, path):
+    node_id = node.get("/v1/cluster").json()["node"]["id"]
     assert node.terminate() == 0
     with path.open(newline="") as file:
         rows = list(csv.DictReader(file))
+    assert {row["node_id"] for row in rows} == {node_id}
     assert all(bool(row["entry_bytes"]) == (row["encoder"] != "new@1") for row in rows)  # Nothing is stored for new@1.
     return [(row["digest"], row["encoder"]) for row in rows]
 

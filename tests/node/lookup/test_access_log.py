@@ -180,9 +180,9 @@ def test_older_log_gains_the_encoder_column(tmp_path, clock, monkeypatch):
     for _ in range(2):
         append_after_restart(link, clock)
     assert path.read_text().splitlines() == [
-        "time,device,digest,encoder,entry_bytes",
-        f"1797584399.000,cam,{A.hex()},,",
-        *[f"1797584400.000,cam,{A.hex()},model@1,"] * 2,
+        "time,device,digest,encoder,entry_bytes,node_id",
+        f"1797584399.000,cam,{A.hex()},,,",
+        *[f"1797584400.000,cam,{A.hex()},model@1,,"] * 2,
     ]
     assert (path.stat().st_mode & 0o777, sorted(tmp_path.iterdir())) == (0o640, [path, link])
 
@@ -208,6 +208,16 @@ def test_log_of_the_previous_release_gains_the_size_column(tmp_path, clock):
     log.write()
     assert column(path, "entry_bytes") == ["", "1728"]
     assert read_log(path).entry_sizes.tolist() == [1728, 1728]
+
+
+def test_log_without_node_ids_gains_them_and_remains_one_device(tmp_path, clock):
+    path = tmp_path / "access.csv"
+    path.write_text(f"time,device,digest,encoder,entry_bytes\n1797584399.000,cam,{A.hex()},model@1,9\n")
+    log = AccessLog(path, "cam", clock, node_id="ab12")
+    record(log).record_requests([B], MODEL)
+    log.write()
+    assert column(path, "node_id") == ["", "ab12"]
+    assert read_log(path).device_names == ["cam"]
 
 
 def test_miss_waits_for_its_size_but_not_forever(tmp_path, clock):
