@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from ..common import command_line
 from ..common.columns import wrap_for
@@ -24,17 +24,18 @@ from ..common.variables import warn_about_unknown_variables
 from ..protocol.errors import EdgeCacheError, InvalidValue
 from . import outputs, processes, soak
 from .consistency.checker import check_history
+from .fleet_flags import collect_overrides, format_command, load_fleet
 from .parser import PLAN_HOURS
 from .parser import build_parser as _build_parser
 from .policies import policies, policies_report, traces
 from .promises.checker import check_promises
 from .promises.findings import Promise
-from .replay import fit_to_log, load_requests
-from .results import comparison, plan, plots, report, sweep, sweep_plots
+from .replay import load_requests
+from .results import comparison, options, plan, plots, report, sweep, sweep_plots
 from .results.assumptions import describe_assumptions
 from .results.conclusion import describe_short_log
 from .results.measure import best_hit_rates, describe_scenario
-from .scenario import SEED_MAX, Scenario, apply_overrides, load_scenario
+from .scenario import SEED_MAX, Scenario
 from .world import InvariantViolation
 
 EXIT_OK, EXIT_FAILURE, EXIT_INTERRUPTED = 0, 1, 130
@@ -144,35 +145,22 @@ def _find_lru_sizes(
 def run_cluster(arguments: argparse.Namespace) -> int:
     """Simulate one scenario, print a report and write the requested files."""
     _check_output_files(arguments)
-    overrides = _collect_overrides(arguments, "memory", "helper", "no_encoder")
-    if arguments.scenario is not None:
-        scenario = load_scenario(arguments.scenario, overrides)
-    elif arguments.workload is not None:
-        scenario = apply_overrides(Scenario(name=Path(arguments.workload).name), overrides)
-    else:
+    if arguments.scenario is None and arguments.workload is None:
         raise InvalidValue("expected --scenario NAME, or --workload FILE for a request log")
-    scenario = fit_to_log(scenario)
-    _announce(scenario, "The simulation", arguments.jobs, quiet=arguments.quiet)
+    scenario = load_fleet(arguments, Scenario(name=Path(arguments.workload or "").name))
+    work = "Each of the simulations with and without the helper" if scenario.has_optional_helper else "The simulation"
+    _announce(scenario, work, arguments.jobs, quiet=arguments.quiet)
     with outputs.progress_bar("simulating", quiet=arguments.quiet) as progress:
         records = comparison.run_setups(scenario, progress.update, arguments.jobs)
-    result = comparison.summarize(scenario, records)
+    with outputs.progress_bar("trying options", quiet=arguments.quiet) as progress:
+        runs = options.run_options(records, progress.update, arguments.jobs)
+    result = comparison.summarize(scenario, records) | options.advise(records, runs, format_command(arguments))
     if arguments.json is not None:
         outputs.write_json(result, arguments.json)
     if arguments.plot is not None:
         plots.plot(records, result, arguments.plot)
     echo(report.format_report(result, for_terminal=sys.stdout.isatty()))
     return EXIT_OK
-
-
-def _collect_overrides(arguments: argparse.Namespace, *extra: str) -> dict[str, Any]:
-    """Return the scenario settings that were given as flags: those that `cluster` and `plan` share, and `extra`."""
-    names: tuple[str, ...] = ("workload", "device", "devices", "model", "link", "hours", "seed", "policy", "disk")
-    names += ("sites", "library", "cloud_ms", *extra)
-    overrides = {name: value for name in names if (value := getattr(arguments, name)) is not None}
-    if arguments.encode_ms is not None:
-        kind = {} if arguments.device is None else {"kind": arguments.device}
-        overrides["device"] = {**kind, "encode_ms": arguments.encode_ms}
-    return overrides
 
 
 def _announce(scenario: Scenario, work: str, jobs: int | None, *, quiet: bool) -> None:
@@ -193,12 +181,15 @@ def _announce(scenario: Scenario, work: str, jobs: int | None, *, quiet: bool) -
 def _list_assumptions(scenarios: Sequence[Scenario]) -> list[str]:
     """Return the assumptions, distinct device figures and log warnings of a sweep."""
     lines = [describe_assumptions([*map(describe_scenario, scenarios)])]
-    lines += [
-        report.format_figures(profile.name, profile.describe(scenario.timed_model), has_disk=bool(scenario.disk_bytes))
-        for scenario in scenarios
-        for profile in (scenario.profile, scenario.profile_of(scenario.nodes - 1))
-    ]
-    replays = {(each.workload, each.devices, each.hours, each.library): each for each in scenarios if each.is_log}
+    for scenario in scenarios:
+        figures = scenario.profile.describe(scenario.timed_model)
+        lines.append(report.format_figures(scenario.device, figures, has_disk=bool(scenario.disk_bytes)))
+        if scenario.helper:
+            figures = scenario.profile_of(scenario.devices).describe(scenario.timed_model)
+            lines.append(report.format_figures(f"helper {scenario.helper}", figures, has_disk=False))
+    replays = {
+        (each.workload, each.site, each.devices, each.hours, each.library): each for each in scenarios if each.is_log
+    }
     for scenario in replays.values():
         lines += [f"Warning: {scenario.workload}: {warning}" for warning in load_requests(scenario).warnings]
     return [escape_controls(line) for line in dict.fromkeys(lines)]
@@ -216,7 +207,7 @@ def run_sweep(arguments: argparse.Namespace) -> int:
     """Simulate every combination in a parameter grid and write the results to one file."""
     sweep.check_output_path(arguments.out)
     _check_output_files(arguments)
-    scenarios = sweep.load_grid(arguments.grid)
+    scenarios = sweep.load_grid(arguments.grid, arguments.scenario, collect_overrides(arguments))
     echo(wrap_for(sys.stdout, "\n".join(_list_assumptions(scenarios))), end="\n\n", flush=True)
     with outputs.progress_bar("sweeping", quiet=arguments.quiet) as progress:
         rows = dict(sweep.run(scenarios, arguments.out, arguments.jobs, arguments.dask, progress.update))
@@ -234,7 +225,7 @@ def run_plan(arguments: argparse.Namespace) -> int:
         raise InvalidValue(f"--p95-ms {arguments.p95_ms:g}: expected more than 0 and a finite value")
     if not 1 <= arguments.seeds <= PLAN_SEEDS_MAX:
         raise InvalidValue(f"--seeds {arguments.seeds}: expected 1 to {PLAN_SEEDS_MAX}")
-    scenario = fit_to_log(apply_overrides(Scenario(name="plan", hours=PLAN_HOURS), _collect_overrides(arguments)))
+    scenario = load_fleet(arguments, Scenario(name="plan", hours=PLAN_HOURS))
     if (last_seed := scenario.seed + arguments.seeds - 1) > SEED_MAX:
         raise InvalidValue(f"the last seed would be {last_seed}; the limit is {SEED_MAX}. Lower --seed or --seeds.")
     _announce(scenario, "Each configuration that the search tries", 1, quiet=arguments.quiet)
@@ -243,7 +234,15 @@ def run_plan(arguments: argparse.Namespace) -> int:
     with outputs.progress_bar("comparing", quiet=arguments.quiet) as progress:
         summary = plan.compare_setups(result, scenario, arguments.p95_ms, progress.update)
     if arguments.json is not None:
-        shared = ("scenario", "warnings", "device_figures", "best_hit_rate", "comparison", "conclusion")
+        shared = (
+            "scenario",
+            "warnings",
+            "device_figures",
+            "helper_figures",
+            "best_hit_rate",
+            "comparison",
+            "conclusion",
+        )
         outputs.write_json(plan.as_json(result) | {name: summary[name] for name in shared}, arguments.json)
     if sys.stdout.isatty() and (too_short := describe_short_log(scenario.workload, result.requests)):
         echo(too_short, end="\n\n")

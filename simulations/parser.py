@@ -7,7 +7,7 @@ import os
 import textwrap
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ..common.command_line import OneLineParser, add_command, suggest_closest
 from .machines.devices import DEVICES, MODELS
@@ -49,17 +49,16 @@ def _add_command(commands: Commands, name: str, summary: str, *examples: str) ->
     return parser
 
 
-def _add_scenario_options(parser: argparse.ArgumentParser, *, devices: str, hours: str) -> tuple[Any, Any]:
-    """Add the options that `cluster` and `plan` share, and return the workload and device groups."""
-    workload = parser.add_argument_group("workload")
-    add = workload.add_argument
+def _add_fleet_options(parser: argparse.ArgumentParser, *, hours: str = "the scenario's") -> None:
+    """Add the options that describe a fleet, which `fleet_flags.py` reads."""
+    add = parser.add_argument_group("workload").add_argument
+    add("--scenario", metavar="NAME|FILE.toml", help="a file, or a built-in scenario from `cluster --help`")
     add("--workload", metavar="FILE|NAME", help=f"a log of time, device and image, or one of {', '.join(WORKLOADS)}")
-    add("--devices", type=int, metavar="N", help=f"number of devices (default: those in the log, or {devices})")
+    add("--devices", type=int, metavar="N", help="number of devices (default: as in the log or scenario, or 8)")
     add("--hours", type=float, metavar="H", help=f"hours to simulate (default: the whole log, or {hours})")
     add("--seed", type=int, metavar="S", help="random seed; the same seed reproduces a run (default: 1)")
-    hardware = parser.add_argument_group("devices")
-    add = hardware.add_argument
-    add("--profile", dest="device", metavar="NAME", help=f"hardware: {', '.join(DEVICES)} (default: rpi5)")
+    add = parser.add_argument_group("devices").add_argument
+    add("--profile", metavar="NAME", help=f"hardware: {', '.join(DEVICES)} (default: rpi5)")
     add(
         "--model",
         metavar="NAME|SIZE",
@@ -69,12 +68,18 @@ def _add_scenario_options(parser: argparse.ArgumentParser, *, devices: str, hour
     add("--encode-ms", type=float, metavar="MS", help="inference time on your device, from `edgecache-encoder bench`")
     add("--link", metavar="NAME", help=f"network between devices: {', '.join(LINKS)} (default: wifi)")
     add("--policy", metavar="NAME", help="eviction policy (default: same as edgecache-node)")
-    add("--disk", metavar="SIZE", help="cache disk per device, or 0 (default: 4GiB for a log, otherwise none)")
+    add("--memory", metavar="SIZE", help="cache memory per device, such as 128MiB (default: a quarter of its RAM)")
+    add("--disk", metavar="SIZE", help="cache disk per device, or 0 (default: 4GiB)")
+    add = parser.add_argument_group("helper").add_argument
+    add("--helper", metavar="PROFILE|none", help="add a device that encodes for the others")
+    add("--helper-encode-ms", type=float, metavar="MS", help="its inference time (default: scaled from --encode-ms)")
+    add("--no-encoder", action="store_true", default=None, help="run the encoder only on the helper")
     add = parser.add_argument_group("cloud").add_argument
+    add("--uplink", metavar="NAME", help="the site's connection to the cloud, named as for --link (default: wan)")
+    add("--site", metavar="NAME", help="the site of a log to simulate (default: the busiest)")
     add("--sites", type=int, metavar="N", help="sites that share the bucket (default: those in the log, or 1)")
     add("--library", metavar="P%|FILE", help="prefill the bucket with a share of the catalog or a list of images")
     add("--cloud-ms", type=float, metavar="MS", help="latency of a small request to the bucket (default: 170 over wan)")
-    return workload, hardware
 
 
 def _add_output_options(parser: argparse.ArgumentParser, *, plot: bool = True) -> None:
@@ -89,7 +94,7 @@ def _add_cluster(commands: Commands) -> None:
     parser = _add_command(
         commands,
         "cluster",
-        "compare no cache, a local cache per device, a cluster, and a cluster with a cloud tier",
+        "compare local caches, a cluster and a cloud tier, explain the misses and say what to buy",
         "--workload access.csv --encode-ms 120",
         "--scenario retail --sites 20 --hours 1 --plot retail.png",
     )
@@ -99,12 +104,7 @@ def _add_cluster(commands: Commands) -> None:
         + "\n".join(map(_describe_workload, WORKLOADS))
     )
     parser.add_argument("--jobs", type=_parse_jobs, metavar="N", help="processes (default: up to 3)")
-    workload, hardware = _add_scenario_options(parser, devices="the scenario's", hours="the scenario's")
-    workload.add_argument("--scenario", metavar="NAME|FILE.toml", help="a built-in scenario (see below) or a file")
-    add = hardware.add_argument
-    add("--memory", metavar="SIZE", help="cache memory per device, such as 128MiB (default: a quarter of its RAM)")
-    add("--helper", metavar="PROFILE|none", help="add a device that encodes for the others")
-    add("--no-encoder", action="store_true", default=None, help="run the encoder only on the helper")
+    _add_fleet_options(parser)
     _add_output_options(parser)
 
 
@@ -119,11 +119,12 @@ def _add_plan(commands: Commands) -> None:
         "plan",
         "find the least memory, fewest replicas and slowest uplink that meet a latency target",
         "--workload access.log --p95-ms 80",
+        "--scenario shops.toml --p95-ms 250",
     )
     add = parser.add_argument_group("target").add_argument
     add("--p95-ms", type=float, required=True, metavar="MS", help="95th percentile of latency after warmup")
     add("--seeds", type=int, default=DEFAULT_SEEDS, metavar="N", help="seeds that must meet it (default: %(default)s)")
-    _add_scenario_options(parser, devices="8", hours=f"{PLAN_HOURS:g}")
+    _add_fleet_options(parser, hours=f"the scenario's, or {PLAN_HOURS:g}")
     _add_output_options(parser, plot=False)
 
 
@@ -135,6 +136,7 @@ def _add_sweep(commands: Commands) -> None:
         "grid.toml --out results.csv --plot results.png",
     )
     parser.add_argument("grid", type=Path, metavar="GRID.toml", help="a scenario with lists of values under [grid]")
+    _add_fleet_options(parser)
     add = parser.add_argument_group("parallelism").add_argument
     add("--jobs", type=_parse_jobs, default=os.cpu_count() or 1, metavar="N", help="processes (default: one per core)")
     add("--dask", metavar="tcp://HOST:PORT", help="run on the workers of a Dask cluster instead")

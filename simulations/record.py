@@ -26,6 +26,16 @@ class Outcome(IntEnum):
     """The request was not sent, because the device and its client were powered off."""
 
 
+class Presence(IntEnum):
+    """Whether the site had an entry at the moment of a request."""
+
+    ABSENT = 0
+    EVICTED = 1
+    """Its last copy had been evicted."""
+    AT_SITE = 2
+    """A running device stored it, or was already working on it."""
+
+
 @dataclass(frozen=True, slots=True)
 class Meter:
     """Cumulative resource usage since the first request."""
@@ -71,3 +81,5 @@ class RunRecord:
     """The number of entries that the devices have prefetched since they last started."""
     prefetch_hits: int = 0
     """How many of the prefetched entries were later requested."""
+    presence: NDArray[np.int8] = field(default_factory=lambda: np.zeros(0, np.int8))
+    """The `Presence` of each request's entry."""

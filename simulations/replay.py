@@ -10,13 +10,12 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ..node.daemon.user_settings.config import DEFAULT_DISK_BYTES_MAX
 from ..protocol.errors import InvalidValue
 from .entry_sizes import round_to_classes
 from .library import add_library
 from .machines import models
 from .scenario import DEVICES_MAX, HOURS_MAX, SCENARIOS, SITES_MAX, Scenario
-from .sites import generate_sites, select_first_site
+from .sites import find_site, generate_sites, select_site
 from .workloads.catalog import create_workload
 from .workloads.log import read_log
 from .workloads.requests import HOUR_S, Requests
@@ -28,7 +27,7 @@ MANY_DEVICES = 100
 def fit_to_log(scenario: Scenario) -> Scenario:
     """Return `scenario` with the defaults that follow from its log, if it has one. Explicit settings win.
 
-    These are the sites, devices, duration and model of the log, and a real node's disk. A shared bucket turns on the
+    These are the log's sites, and the devices, duration and model of the busiest. A shared bucket turns on the
     cloud tier. Raises `InvalidValue` if the log is unreadable or exceeds a limit.
     """
     if scenario.is_log:
@@ -40,10 +39,10 @@ def fit_to_log(scenario: Scenario) -> Scenario:
 
 def _adopt_log(scenario: Scenario) -> Scenario:
     path = Path(scenario.workload)
-    scenario = replace(scenario, sites=_choose_sites(scenario, _load_log(path)))
-    if "disk" not in scenario.explicit:
-        scenario = replace(scenario, disk_bytes=scenario.disk_bytes or DEFAULT_DISK_BYTES_MAX)
-    log = select_first_site(_load_log(path), scenario.sites)
+    log = _load_log(path)
+    site = log.site_names[find_site(log, scenario.site)]
+    scenario = replace(scenario, site=site, sites=_choose_sites(scenario, log))
+    log = select_site(log, scenario.site, scenario.sites)
     devices = scenario.devices if "devices" in scenario.explicit else len(log.device_names)
     hours = (math.floor(log.times[-1]) + 1) / HOUR_S
     if "hours" in scenario.explicit:
@@ -115,6 +114,9 @@ def load_requests(scenario: Scenario) -> Requests:
     else:
         workload = create_workload(scenario.workload, scenario.parameters)
         requests = generate_sites(workload, scenario.sites, scenario.devices, scenario.hours, scenario.seed)
+    if "encode_ms" in scenario.helper_numbers and "encode_ms" not in scenario.device_numbers:
+        warning = "the helper's inference time is measured, but that of the devices is not; pass --encode-ms"
+        requests = replace(requests, warnings=[*requests.warnings, warning])
     if not scenario.library:
         return requests
     catalog = np.unique(requests.ids) if scenario.is_log else workload.catalog_ids()
@@ -122,7 +124,7 @@ def load_requests(scenario: Scenario) -> Requests:
 
 
 def _read_requests(scenario: Scenario) -> Requests:
-    log = select_first_site(_load_log(Path(scenario.workload)), scenario.sites)
+    log = select_site(_load_log(Path(scenario.workload)), scenario.site, scenario.sites)
     names, devices, warnings = log.device_names, scenario.devices, list(log.warnings)
     kept = int(np.searchsorted(log.times, scenario.hours * HOUR_S))
     if kept < len(log):

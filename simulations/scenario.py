@@ -11,13 +11,14 @@ from typing import Any
 
 from ..common.command_line import suggest_closest
 from ..common.text_files import read_toml
+from ..node.daemon.user_settings.config import DEFAULT_DISK_BYTES_MAX
 from ..node.daemon.user_settings.parsers import parse_size
 from ..node.discovery.membership import MEMBERS_MAX
 from ..node.eviction.policies import DEFAULT_POLICY, POLICIES
 from ..protocol.errors import InvalidValue
 from .faults import FAULTS
 from .library import parse_share
-from .machines.devices import DEVICES, DeviceProfile, apply_measurements, get_device_profile
+from .machines.devices import DEVICES, DeviceProfile, apply_measurements, get_device_profile, scale_inference
 from .machines.links import get_link
 from .machines.modeled import ENTRY_OVERHEAD_BYTES
 from .machines.models import DEFAULT_MODEL, get_model
@@ -32,7 +33,6 @@ REPLICAS_MAX = 16
 SITES_MAX = 10_000
 CLOUD_MS_MAX = 60_000
 HOURS_MAX = 24.0 * 366
-_MIB = 1024**2
 
 
 @dataclass(frozen=True)
@@ -64,9 +64,9 @@ class Scenario:
     cloud: bool = False
     """Whether the nodes have a cloud tier. Reports compare both, and break down the one chosen here."""
     memory_bytes: int = 0
-    """The memory tier's capacity per device. 0 selects the profile's default."""
-    disk_bytes: int = 0
-    """The disk tier's capacity per device. 0 disables the tier, but a log needs an explicit 0 for that."""
+    """The memory tier's capacity per device. 0 selects what a real node takes on each device."""
+    disk_bytes: int = DEFAULT_DISK_BYTES_MAX
+    """The disk tier's capacity per device. 0 disables the tier."""
     policy: str = DEFAULT_POLICY
     replicas: int = 2
     image_bytes: int = 120_000
@@ -82,12 +82,20 @@ class Scenario:
     """What the bucket holds at the start: a share of the catalog such as "30%", or the path of a list of images."""
     cloud_ms: float | None = None
     """The mean latency of a small request from the site to the bucket. None selects Amazon S3 behind the uplink."""
+    site: str = ""
+    """The site of a log to simulate. Empty selects the busiest."""
+    helper_numbers: Mapping[str, float] = field(default_factory=dict)
+    """Measurements that override those in the helper's profile."""
 
     def validate(self) -> Scenario:
         """Validate the scenario and return it. Raises `InvalidValue` for the first invalid setting."""
         apply_measurements(get_device_profile(self.device), self.timed_model, self.device_numbers)
         if self.helper:
-            get_device_profile(self.helper)
+            self.profile_of(self.devices)
+        elif self.helper_numbers:
+            raise InvalidValue(
+                f"the helper has a measurement but no profile; set --helper or its kind to one of {', '.join(DEVICES)}"
+            )
         elif self.no_encoder:
             raise InvalidValue(f"no_encoder requires a helper; choose from {', '.join(DEVICES)}")
         get_link(self.link)
@@ -119,6 +127,8 @@ class Scenario:
 
     def _check_cloud(self) -> None:
         _check_range("sites", self.sites, 1, SITES_MAX)
+        if self.site and not self.is_log:
+            raise InvalidValue(f"site = {self.site!r}: only a log's sites have names. For their number, use --sites N.")
         if self.cloud_ms is not None and not 0 < self.cloud_ms <= CLOUD_MS_MAX:
             raise InvalidValue(f"cloud_ms = {self.cloud_ms:g}: expected more than 0 and at most {CLOUD_MS_MAX}")
         if self.library and parse_share(self.library) is None and not self.is_log:
@@ -167,7 +177,21 @@ class Scenario:
 
     def profile_of(self, index: int) -> DeviceProfile:
         """Return the hardware profile of device `index`. The helper has the last index."""
-        return self.profile if index < self.devices else get_device_profile(self.helper)
+        if index < self.devices:
+            return self.profile
+        helper = get_device_profile(self.helper)
+        if "encode_ms" in self.device_numbers:
+            helper = scale_inference(helper, self.timed_model, self.profile)
+        return apply_measurements(helper, self.timed_model, self.helper_numbers)
+
+    def memory_of(self, index: int) -> int:
+        """Return the capacity of the memory tier of device `index`, which may be the helper."""
+        return self.memory_bytes or self.profile_of(index).memory_bytes
+
+    @property
+    def has_optional_helper(self) -> bool:
+        """Whether there is a helper that the devices could do without."""
+        return bool(self.helper) and not self.no_encoder
 
     @property
     def profile(self) -> DeviceProfile:
@@ -181,42 +205,40 @@ def entry_bytes(model: str) -> int:
     return get_model(model).payload_bytes + ENTRY_OVERHEAD_BYTES
 
 
-_SMALL_MEMORY_BYTES = 64 * _MIB
 SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
     {
         scenario.name: scenario
         for scenario in (
             Scenario("retail", "a shop floor of Raspberry Pis: product photographs and recurring scenes", "retail",
-                     cloud=True, memory_bytes=_SMALL_MEMORY_BYTES),
+                     cloud=True),
             Scenario("warehouse", "robots on the same routes", "warehouse", devices=12, hours=8,
-                     device="jetson-orin-nano", memory_bytes=_SMALL_MEMORY_BYTES),
+                     device="jetson-orin-nano"),
             Scenario("street", "cameras along a street track vehicles", "street", devices=10, hours=12, link="lan",
-                     uplink="4g", memory_bytes=_SMALL_MEMORY_BYTES),
+                     uplink="4g"),
             Scenario("kiosks", "a fleet of kiosks shows images from a catalog", "kiosks", devices=16, hours=12,
-                     device="x86-mini-pc", link="lan", cloud=True, memory_bytes=128 * _MIB),
+                     device="x86-mini-pc", link="lan", cloud=True),
             Scenario("drones", "drones survey adjacent strips of ground", "drones", devices=6, hours=4,
-                     device="jetson-orin-nano", link="5g", uplink="5g", memory_bytes=512 * _MIB),
+                     device="jetson-orin-nano", link="5g", uplink="5g"),
             Scenario("video", "cameras that reuse the features of similar frames, down to a cosine of 0.8", "video",
-                     {"frames_per_s": 5.0, "promise": 0.8}, devices=8, hours=0.5, model="dinov2-small",
-                     memory_bytes=_SMALL_MEMORY_BYTES),
+                     {"frames_per_s": 5.0, "promise": 0.8}, devices=8, hours=0.5, model="dinov2-small"),
             Scenario("cameras", "a site's cameras, whose scenes recur by the hour", "cameras", devices=6, hours=12,
-                     device="x86-mini-pc", link="lan", memory_bytes=128 * _MIB),
+                     device="x86-mini-pc", link="lan"),
             Scenario("chat", "users chat about images with a vision-language model", "chat", devices=6, hours=8,
-                     device="x86-mini-pc", model="smolvlm-256m", memory_bytes=128 * _MIB),
+                     device="x86-mini-pc", model="smolvlm-256m"),
             Scenario("flash-crowd", "a mid-run traffic spike for the same five images", "flash-crowd",
-                     devices=16, hours=4, device="rpi5", cloud=True, memory_bytes=_SMALL_MEMORY_BYTES),
+                     devices=16, hours=4, device="rpi5", cloud=True),
             Scenario("jetson", "one Jetson encodes for eight slow cameras", "cameras", devices=8,
-                     hours=4, helper="jetson-orin-nano", memory_bytes=_SMALL_MEMORY_BYTES),
+                     hours=4, helper="jetson-orin-nano"),
             Scenario("churn", "a device crashes and restarts every few minutes", "kiosks", devices=10, hours=4,
-                     device="rpi5", memory_bytes=_SMALL_MEMORY_BYTES, faults=("churn",)),
+                     device="rpi5", faults=("churn",)),
             Scenario("partition", "the network splits in half twice", "kiosks", devices=10, hours=2,
-                     device="rpi5", memory_bytes=_SMALL_MEMORY_BYTES, faults=("partition",)),
+                     device="rpi5", faults=("partition",)),
             Scenario("slow-device", "one device has 300 ms of extra latency", "kiosks", devices=10, hours=2,
-                     device="rpi5", memory_bytes=_SMALL_MEMORY_BYTES, faults=("slow-device",)),
+                     device="rpi5", faults=("slow-device",)),
             Scenario("cloud-outage", "the cloud is unreachable for a third of the run", "retail", devices=8, hours=6,
-                     cloud=True, memory_bytes=_SMALL_MEMORY_BYTES, faults=("cloud-outage",)),
+                     cloud=True, faults=("cloud-outage",)),
             Scenario("rolling-upgrade", "devices upgrade their encoder one at a time", "retail",
-                     devices=8, hours=6, memory_bytes=_SMALL_MEMORY_BYTES, faults=("rolling-upgrade",)),
+                     devices=8, hours=6, faults=("rolling-upgrade",)),
         )
     }
 )  # fmt: skip
@@ -263,8 +285,12 @@ def apply_overrides(scenario: Scenario, overrides: Mapping[str, Any]) -> Scenari
             table = value if isinstance(value, Mapping) else {"kind": value}
             parsed["device"] = _parse_name(key, table.get("kind", scenario.device))
             inherited = {} if "kind" in table else scenario.device_numbers
-            numbers = {name: _parse_float(name, setting) for name, setting in table.items() if name != "kind"}
-            parsed["device_numbers"] = {**inherited, **numbers}
+            parsed["device_numbers"] = {**inherited, **_parse_measurements(table)}
+        elif key == "helper":
+            table = value if isinstance(value, Mapping) else {"kind": value}
+            parsed["helper"] = _parse_optional_name(key, table.get("kind", scenario.helper or "none"))
+            inherited = scenario.helper_numbers if parsed["helper"] == scenario.helper else {}
+            parsed["helper_numbers"] = {**inherited, **_parse_measurements(table)}
         elif key in ("overlap", *_workload_parameter_names(parsed.get("workload", scenario.workload))):
             parameters[key] = value
         elif key in _PARSERS:
@@ -279,6 +305,7 @@ def apply_overrides(scenario: Scenario, overrides: Mapping[str, Any]) -> Scenari
 
 def _load_scenario_file(path: Path) -> Scenario:
     table = read_toml(path)
+    table.pop("grid", None)  # Only a sweep varies the fleet.
     try:
         base = get_preset(table.pop("scenario")) if "scenario" in table else Scenario()
         return apply_overrides(replace(base, name=path.stem), table)
@@ -311,6 +338,10 @@ def _parse_workload(key: str, value: object) -> str:
 def _parse_optional_name(key: str, value: object) -> str:
     """Parse a name, mapping "none" to an empty string."""
     return "" if value == "none" else _parse_name(key, value)
+
+
+def _parse_measurements(table: Mapping[str, object]) -> dict[str, float]:
+    return {name: _parse_float(name, value) for name, value in table.items() if name != "kind"}
 
 
 def _parse_library(key: str, value: object) -> str:
@@ -369,13 +400,13 @@ _PARSERS = {
     "devices": ("devices", _parse_int),
     "hours": ("hours", _parse_float),
     "seed": ("seed", _parse_int),
-    "helper": ("helper", _parse_optional_name),
     "no_encoder": ("no_encoder", _parse_bool),
     "model": ("model", _parse_name),
     "link": ("link", _parse_name),
     "uplink": ("uplink", _parse_name),
     "cloud": ("cloud", _parse_bool),
     "cloud_ms": ("cloud_ms", _parse_float),
+    "site": ("site", _parse_name),
     "sites": ("sites", _parse_int),
     "library": ("library", _parse_library),
     "memory": ("memory_bytes", _parse_memory_size),
@@ -385,4 +416,4 @@ _PARSERS = {
     "image_bytes": ("image_bytes", _parse_int),
     "faults": ("faults", _parse_names),
 }
-_SETTINGS = ("device", "workload", *_PARSERS)
+_SETTINGS = ("device", "helper", "workload", *_PARSERS)

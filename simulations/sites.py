@@ -9,6 +9,8 @@ import numpy as np
 from ..protocol.errors import InvalidValue
 from .workloads.requests import REQUESTS_MAX, SHARED_IDS_END, Requests, Workload
 
+LISTED_SITES_MAX = 10
+
 
 def generate_sites(workload: Workload, sites: int, devices: int, hours: float, seed: int) -> Requests:
     """Return the first site's requests, and when any other site first requests each of their images.
@@ -30,19 +32,40 @@ def generate_sites(workload: Workload, sites: int, devices: int, hours: float, s
     return replace(own, shared_at=shared_at)
 
 
-def select_first_site(log: Requests, sites: int) -> Requests:
-    """Return the requests of the log's first site, and when the next `sites` - 1 first request each image."""
+def normalize_site(name: str) -> str:
+    """Return the form in which site names are compared. People type them, so case and spaces vary."""
+    return "".join(name.casefold().split())
+
+
+def find_site(log: Requests, name: str) -> int:
+    """Return the number of the site `name`, or of the busiest if that is empty. Raises `InvalidValue` if unknown."""
+    if not name:
+        return 0 if log.sites is None else int(np.bincount(log.sites).argmax())
+    if not any(log.site_names):
+        raise InvalidValue(f"site = {name!r}: the log names no sites. Add a site column to it.")
+    for number, logged in enumerate(log.site_names):
+        if normalize_site(logged) == normalize_site(name):
+            return number
+    listed = ", ".join(repr(logged[:40]) for logged in log.site_names[:LISTED_SITES_MAX])
+    more = ", …" if len(log.site_names) > LISTED_SITES_MAX else ""
+    raise InvalidValue(f"unknown site {name!r}; choose from {listed}{more}")
+
+
+def select_site(log: Requests, name: str, sites: int) -> Requests:
+    """Return the requests of one site (see `find_site`), and when the first `sites` - 1 others request each image."""
+    own = find_site(log, name)
     if log.sites is None:
         return log
-    is_own = log.sites == 0
-    is_other = ~is_own & (log.sites < sites)
+    others = [site for site in range(len(log.site_names)) if site != own]
+    is_own = log.sites == own
+    is_other = np.isin(log.sites, others[: sites - 1])
     times = log.times - log.times[is_own][0]
     shared_at = np.full(len(log.ids), np.inf)
     np.minimum.at(shared_at, log.images[is_other], times[is_other])
     used, devices = np.unique(log.devices[is_own], return_inverse=True)
     warning = (
-        f"the log has {len(log.site_names):,} sites, and the results are for {log.site_names[0][:40]!r}; "
-        "for another site, put one of its rows first"
+        f"the log has {len(log.site_names):,} sites, and the results are for {log.site_names[own][:40]!r}; "
+        "for another site, pass --site NAME"
     )
     return replace(
         log,

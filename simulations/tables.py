@@ -39,9 +39,10 @@ _COLUMN_ALIASES = {
     "version": ("encoderversion", "modelversion"),
     "entry_bytes": ("entrybytes", "entrysize"),
     "site": ("siteid", "sitename"),
+    "node_id": ("nodeid",),
 }
 _COLUMN_ALIASES |= {"key": ("digest", *_COLUMN_ALIASES["digest"]), "size": ("bytes", *_COLUMN_ALIASES["bytes"])}
-_NODE_LOG_COLUMNS = ("time", "device", "digest", "encoder", "entry_bytes")
+_NODE_LOG_COLUMNS = ("time", "device", "digest", "encoder", "entry_bytes", "node_id")
 _WORD_SEPARATORS = re.compile(r"[\s_-]+")
 _GZIP, _WORKBOOK = b"\x1f\x8b", b"PK\x03\x04"
 
@@ -73,6 +74,8 @@ class TableReader:
         self.times = TimeParser(self.numbers)
         self.first_line = 0
         """The line number of the first data row, once it has been read."""
+        self.part = 0
+        """Which of several concatenated files the latest row came from. Each repeated header starts one."""
         self._skipped: Counter[str] = Counter()
         self._required = len(required)
         self._positional = len(required) + len(optional)
@@ -254,9 +257,11 @@ class TableReader:
             names_time = time_name in row or (len(row) != width and normalized in map(_normalize_column_name, row))
             if names_time and -1 not in (matched := self._match_columns(row))[: self._required]:
                 header, width, indices, pick = row, len(row), matched, itemgetter(*matched)
+                self.part += 1
                 continue
-            if not header and len(row) == len(_NODE_LOG_COLUMNS) and "@" in row[3]:  # A node's log after tail or grep.
-                header, width, indices = list(_NODE_LOG_COLUMNS), len(row), self._match_columns(_NODE_LOG_COLUMNS)
+            if len(row) > width and _is_node_row(row, header):
+                header = list(_NODE_LOG_COLUMNS)
+                width, indices = len(header), self._match_columns(header)
                 pick = itemgetter(*indices)
             if len(row) != width or not row[indices[0]] or row[indices[0]].isspace():
                 if not _has_text(row):
@@ -295,6 +300,12 @@ class TableReader:
                     yield line, cells
         except ValueError as error:  # Raised by pyarrow for a corrupt or non-Parquet file.
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}: {error}") from None
+
+
+def _is_node_row(row: Sequence[str], header: Sequence[str]) -> bool:
+    """Return whether a node wrote `row`. After tail or grep, its `header` is missing or that of an earlier release."""
+    has_encoder = 3 < len(row) <= len(_NODE_LOG_COLUMNS) and "@" in row[3]
+    return has_encoder and tuple(header) == _NODE_LOG_COLUMNS[: len(header)]
 
 
 def _has_text(row: Sequence[str]) -> bool:

@@ -38,6 +38,7 @@ from .machines.modeled import (
 from .machines.models import get_model
 from .machines.network import Host
 from .machines.process_memory import freeze_heap, reduce_gc_frequency, use_mmap_for_buffers
+from .presence import PresenceTracker
 from .record import Meter, Outcome, RunRecord
 from .replay import load_requests
 from .scenario import Scenario
@@ -123,12 +124,14 @@ class World:
         self._requests = requests
         self._progress = progress
         self._device = device or scenario.profile
-        self._deadline_s = DEADLINE_S + (WAITING_IMAGES_MAX + 1) * self._device.encode_s[scenario.timed_model]
+        profiles = [self._device_profile(index) for index in range(self.devices)]
+        slowest_s = max(profile.encode_s[scenario.timed_model] for profile in profiles)
+        self._deadline_s = DEADLINE_S + (WAITING_IMAGES_MAX + 1) * slowest_s
         self._bodies = BodyPool()
         self._models: dict[str, FeatureModel] = {}
         self._versions = ["1"] * self.devices
         self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed, scenario.cloud_ms)
-        self._disks = [ModeledDisk(scenario.disk_bytes, self._device, self._bodies) for _ in range(self.devices)]
+        self._disks = [ModeledDisk(scenario.disk_bytes, profile, self._bodies) for profile in profiles]
         self.cluster = Cluster(
             self.devices,
             ids=ids,
@@ -137,7 +140,7 @@ class World:
             encoder=lambda index: self._create_encoder(index),
             link=lambda index: LINKS[scenario.link],
             memory=lambda index: CompactMemoryStore(
-                scenario.memory, POLICIES[scenario.policy](scenario.memory), self._bodies
+                scenario.memory_of(index), POLICIES[scenario.policy](scenario.memory_of(index)), self._bodies
             ),
             disk=lambda index: self._disks[index] if scenario.disk_bytes else None,
             cloud=lambda index: self._create_cloud_tier(index) if scenario.cloud else None,
@@ -149,6 +152,8 @@ class World:
         self._image_padding = b"" if scenario.standalone else bytes(max(0, scenario.image_bytes - DIGEST_BYTES))
         count = len(requests)
         self.record = RunRecord(scenario, requests, np.full(count, -1, np.int8), np.zeros(count))
+        self.record.presence = np.zeros(count, np.int8)
+        self._presence = PresenceTracker(self.cluster)
         self._keys: dict[tuple[int, str], FeatureKey] = {}
         self._violation: InvariantViolation | None = None
         self._started_at = 0.0
@@ -213,6 +218,7 @@ class World:
         sent_at = loop.time()
         outcome = Outcome.FAILED
         found, failure = None, None
+        self.record.presence[index] = self._presence.start_request(key.packed)
         try:
             found = await node.lookup.get(key, key.digest + self._image_padding, stream=CLIENT_STREAM)
         except EncoderUnavailable:
@@ -220,7 +226,9 @@ class World:
         except Exception as error:  # Report every error together with the seed.
             failure = error
         elapsed_s = loop.time() - sent_at
-        if self.cluster.nodes[device] is not node or not self.cluster.is_running(device):
+        is_down = self.cluster.nodes[device] is not node or not self.cluster.is_running(device)
+        self._presence.finish_request(key.packed, is_served=found is not None and not is_down)
+        if is_down:
             self.record.outcomes[index] = Outcome.DOWN
             return
         if failure is not None:
@@ -361,7 +369,7 @@ class World:
             SiteRemote(self.site),
             now=asyncio.get_running_loop().time,
             rng=random.Random(f"{self._scenario.seed}:{index}:cloud"),
-            queue=WriteQueue(puts_bytes_max(self._scenario.memory)),
+            queue=WriteQueue(puts_bytes_max(self._scenario.memory_of(index))),
         )
 
     # -- invariants ---------------------------------------------------------------------------------------------

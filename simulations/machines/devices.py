@@ -30,9 +30,9 @@ _PRESETS = "dinov2-small", "siglip-base", "siglip2-base"
 
 
 class Source(NamedTuple):
-    """Where a figure comes from. A figure that was scaled from other hardware or another model is an estimate."""
+    """Where a figure comes from. A "scaled" one follows from the user's measurement on other hardware."""
 
-    kind: Literal["measured", "published", "estimated"]
+    kind: Literal["measured", "scaled", "published", "estimated"]
     note: str
 
 
@@ -280,4 +280,14 @@ def apply_measurements(device: DeviceProfile, model: str, measurements: Mapping[
         encode_watts=measurements.get("encode_watts", device.encode_watts),
         answer_s=measurements.get("answer_ms", device.answer_s * 1000) / 1000,
         message_s=measurements.get("message_ms", device.message_s * 1000) / 1000,
+    )
+
+
+def scale_inference(device: DeviceProfile, model: str, measured: DeviceProfile) -> DeviceProfile:
+    """Return `device` running the model that was timed on `measured`, at the two profiles' ratio of speeds."""
+    measured_s = measured.encode_s[model]
+    ratio = device.encode_s[model] / DEVICES[measured.name].encode_s[model]
+    source = Source("scaled", f"scaled from the {1000 * measured_s:g} ms measured on {measured.name}")
+    return replace(
+        device, encode_s={**device.encode_s, model: ratio * measured_s}, sources={**device.sources, model: source}
     )

@@ -13,7 +13,7 @@ from ..machines.links import LINKS
 
 def describe_assumptions(runs: Sequence[Mapping[str, Any]]) -> str:
     """Return one line for the settings of one or more runs, which are in the form that `describe_scenario` gives."""
-    memory = _list_choices(_format_capacity(run["memory_bytes"]) for run in runs)
+    memory = _list_choices(format_capacity(run["memory_bytes"]) for run in runs)
     disk = _list_choices(_describe_disk(run["disk_bytes"]) for run in runs)
     cloud = _list_choices(map(_describe_distance, runs))
     sites = _list_choices(f"{run['sites'] - 1:,}" for run in runs)
@@ -34,10 +34,12 @@ def _describe_distance(run: Mapping[str, Any]) -> str:
 
 
 def _describe_disk(size: int) -> str:
-    return f"{_format_capacity(size)} of disk" if size else "no disk"
+    return f"{format_capacity(size)} of disk" if size else "no disk"
 
 
-def _format_capacity(size: int) -> str:
+def format_capacity(size: int) -> str:
+    if size < 2**20:
+        return f"{size / 2**10:g} KiB"
     return f"{size / 2**30:g} GiB" if size >= 2**30 else f"{size / 2**20:g} MiB"
 
 

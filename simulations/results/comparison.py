@@ -16,10 +16,11 @@ from ..machines.modeled import WAITING_IMAGES_MAX, sample_encode_times
 from ..record import Meter, Outcome, RunRecord
 from ..replay import load_requests
 from ..scenario import Scenario
-from ..workloads.requests import HOUR_S
+from ..workloads.requests import HOUR_S, Requests
 from ..world import estimate_cpu_s, simulate
 from . import measure
-from .conclusion import SETUPS, Score, conclude, describe_short_log
+from .conclusion import SETUPS, Score, conclude, withhold_verdict
+from .misses import count_misses
 
 SERIAL_CPU_S_MAX = 6.0  # Shorter runs do not repay the startup of worker processes.
 PARALLEL_NODES_MAX = 300  # A run of this size takes about 1 GiB, so larger ones take turns.
@@ -27,7 +28,7 @@ CLUSTER_RUNS = 2.4  # The cost of all setups, in runs of a cluster. Standalone n
 STARTUP_S_PER_PAIR = 5e-4  # 100 nodes take 5 s to meet.
 
 Records = Mapping[str, RunRecord]
-"""The run of each of the `SETUPS`."""
+"""The run of each of the `SETUPS`, or of each option."""
 
 
 def run_setups(
@@ -40,16 +41,27 @@ def run_setups(
     variants = {
         "cluster_cloud": replace(scenario, cloud=True),
         "cluster": replace(scenario, cloud=False),
-        # Standalone nodes have the same tiers and eviction policy, so any difference is due to sharing alone.
-        "local": replace(scenario, cloud=False, no_encoder=False, standalone=True),
+        "local": with_local_caches(scenario),
     }
-    requests = load_requests(scenario)
-    if jobs is None:
-        jobs = _choose_jobs(scenario, len(requests))
-    runs = dict(processes.map_with_progress(partial(simulate, requests=requests), [*variants.values()], jobs, progress))
-    records = {setup: runs[index] for index, setup in enumerate(variants)}
+    records = run_variants(variants, load_requests(scenario), progress, jobs)
     records["no_cache"] = _replay_without_cache(records["local"])
     return {setup: records[setup] for setup in SETUPS}
+
+
+def with_local_caches(scenario: Scenario) -> Scenario:
+    """Return `scenario` with standalone nodes. They keep their tiers and policy, so only the sharing differs."""
+    return replace(scenario, cloud=False, no_encoder=False, standalone=True)
+
+
+def run_variants(
+    variants: Mapping[str, Scenario], requests: Requests, progress: processes.Progress, jobs: int | None
+) -> dict[str, RunRecord]:
+    """Simulate variants of one fleet on the same `requests`, and return their runs under the same keys."""
+    scenarios = list(variants.values())
+    if jobs is None:
+        jobs = _choose_jobs(scenarios[0], len(requests))
+    runs = dict(processes.map_with_progress(partial(simulate, requests=requests), scenarios, jobs, progress))
+    return {name: runs[index] for index, name in enumerate(variants)}
 
 
 def _estimate_run_s(scenario: Scenario, requests: int) -> float:
@@ -81,15 +93,13 @@ def configured_setup(has_cloud: bool) -> str:
 def summarize(scenario: Scenario, records: Records) -> dict[str, Any]:
     """Return the statistics of the configured setup, the totals of every setup and the conclusion."""
     totals = {setup: measure.summarize_totals(record) for setup, record in records.items()}
-    scores = {
-        setup: Score(total["latency_ms"]["mean"], total["failed"] / max(1, total["requests"]))
-        for setup, total in totals.items()
-    }
-    too_short = describe_short_log(scenario.workload, len(records["local"].requests))
+    scores = {setup: Score.from_totals(total) for setup, total in totals.items()}
+    requests = records["cluster"].requests
     return {
         **measure.summarize(records[configured_setup(scenario.cloud)]),
         "comparison": totals,
-        "conclusion": too_short
+        "misses": count_misses(records["cluster"]),
+        "conclusion": withhold_verdict(scenario.workload, len(requests), requests.active_devices)
         or conclude(scores, has_helper=bool(scenario.helper), cloud_usd=added_monthly_usd(totals)),
     }
 

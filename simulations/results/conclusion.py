@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
+from typing import Any
 
 from ..tables import is_path
 
@@ -27,6 +28,13 @@ class Score:
     mean_ms: float | None
     failure_rate: float = 0.0
 
+    @classmethod
+    def from_totals(cls, totals: Mapping[str, Any]) -> Score:
+        return cls(totals["latency_ms"]["mean"], totals["failed"] / max(1, totals["requests"]))
+
+    def beats_all(self, others: Iterable[Score]) -> bool:
+        return all(map(self.beats, others))
+
     def beats(self, other: Score) -> bool:
         """Return whether this score is clearly better than `other`."""
         if abs(self.failure_rate - other.failure_rate) > FAILURE_RATE_MARGIN:
@@ -39,9 +47,13 @@ class Score:
 
 
 def worthwhile_clusters(scores: Mapping[str, Score]) -> list[str]:
-    """Return the cluster setups that clearly beat both a local cache per device and no cache."""
-    baselines = scores["local"], scores["no_cache"]
-    return [setup for setup in ("cluster", "cluster_cloud") if all(map(scores[setup].beats, baselines))]
+    """Return the cluster setups that clearly beat every simpler setup."""
+    worthwhile, simpler = [], [scores["no_cache"], scores["local"]]
+    for setup in ("cluster", "cluster_cloud"):
+        if scores[setup].beats_all(simpler):
+            worthwhile.append(setup)
+        simpler.append(scores[setup])
+    return worthwhile
 
 
 def describe_short_log(workload: str, requests: int) -> str:
@@ -51,12 +63,23 @@ def describe_short_log(workload: str, requests: int) -> str:
     return f"The log is too short for a verdict: it gave {requests:,} of the {LOG_REQUESTS_MIN:,} requests needed."
 
 
-def is_cloud_worthwhile(scores: Mapping[str, Score]) -> bool:
-    """Return whether the cloud tier clearly improves a worthwhile cluster, or is what makes a cluster worthwhile."""
-    worthwhile = worthwhile_clusters(scores)
-    return "cluster_cloud" in worthwhile and (
-        "cluster" not in worthwhile or scores["cluster_cloud"].beats(scores["cluster"])
+def describe_lone_device(workload: str, active_devices: int) -> str:
+    """Return what replaces the verdict on a cluster if `workload` is a log that one device replays, or else ""."""
+    if not is_path(workload) or active_devices > 1:
+        return ""
+    return (
+        "There is no verdict on a cluster, because all replayed requests come from one device. "
+        "Concatenate the logs of several devices, which need different names unless the logs have a node_id column."
     )
+
+
+def withhold_verdict(workload: str, requests: int, active_devices: int) -> str:
+    """Return the reasons why a run says nothing about a cluster, or "" if there are none."""
+    return f"{describe_short_log(workload, requests)} {describe_lone_device(workload, active_devices)}".strip()
+
+
+def is_cloud_worthwhile(scores: Mapping[str, Score]) -> bool:
+    return "cluster_cloud" in worthwhile_clusters(scores)
 
 
 def conclude(scores: Mapping[str, Score], *, has_helper: bool = False, cloud_usd: float | None = None) -> str:
@@ -64,12 +87,13 @@ def conclude(scores: Mapping[str, Score], *, has_helper: bool = False, cloud_usd
     verdict = "worth it" if is_cloud_worthwhile(scores) else "not worth it"
     price = "" if cloud_usd is None else f", for {max(0.0, cloud_usd):,.2f} USD per site and month"
     cloud = f"The cloud tier is {verdict}: mean latency is {scores['cluster_cloud']} with it{price}."
-    return f"{_conclude_on_cluster(scores, has_helper)} {cloud}"
-
-
-def _conclude_on_cluster(scores: Mapping[str, Score], has_helper: bool) -> str:
-    no_cache, local, cluster = scores["no_cache"], scores["local"], scores["cluster"]
     subject = "A cluster with a helper" if has_helper else "A cluster"
+    return f"{conclude_on_cluster(scores, subject)} {cloud}"
+
+
+def conclude_on_cluster(scores: Mapping[str, Score], subject: str) -> str:
+    """Say whether the cluster, which the sentence calls `subject`, is worth it."""
+    no_cache, local, cluster = scores["no_cache"], scores["local"], scores["cluster"]
     baseline = f"against {local} with a local cache per device"
     if not (worthwhile := worthwhile_clusters(scores)):
         if local.beats(no_cache):

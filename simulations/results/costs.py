@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from ..machines.cloud import CloudService
@@ -41,6 +42,13 @@ def estimate_month(scenario: Scenario, meter: Meter, library_bytes: float) -> di
     stored_bytes = runs * meter.stored_bytes + (library_bytes / scenario.sites if scenario.cloud else 0)
     usage = {name: runs * price for name, price in prices.items() if name != "all"}
     return _with_total(**usage, storage=stored_bytes * CLOUD.price_per_byte_month)
+
+
+def split_month(month: Mapping[str, float]) -> dict[str, float]:
+    """Divide a result of `estimate_month` into traffic and storage. "metered" is the carrier's part of the traffic."""
+    metered = month["lan"] + month["uplink"]
+    split = _with_total(traffic=metered + month["store"], storage=month["storage"])
+    return {**split, "metered": round_significant(metered)}
 
 
 def _encoding_joules(scenario: Scenario, meter: Meter) -> float:

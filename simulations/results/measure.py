@@ -42,6 +42,7 @@ def summarize(record: RunRecord) -> dict[str, Any]:
         if scenario.helper
         else None,
         **totals,
+        "active_devices": record.requests.active_devices,
         "not_asked": int((~sent).sum()),
         "unique_images": len(np.unique(record.requests.images[sent])),
         **best_hit_rates(record.requests, sent),
@@ -140,6 +141,8 @@ def describe_scenario(scenario: Scenario) -> dict[str, Any]:
         "sites": scenario.sites,
         "library": scenario.library or "none",
         "cloud_ms": scenario.cloud_ms,
+        "site": scenario.site or None,
+        "helper_numbers": dict(sorted(scenario.helper_numbers.items())),
     }
 
 

@@ -7,16 +7,16 @@ import math
 from dataclasses import dataclass, replace
 from typing import Any
 
-import numpy as np
-
 from ...common.columns import format_columns
 from ...common.escaping import escape_controls
+from ..machines.links import LINKS
 from ..processes import Progress, ignore_progress, scale_progress
 from ..replay import load_requests
 from ..scenario import Scenario, entry_bytes
 from ..world import simulate
 from . import comparison
-from .conclusion import describe_short_log
+from .assumptions import format_capacity
+from .conclusion import withhold_verdict
 from .measure import best_hit_rates, summarize_totals
 from .report import format_duration, format_model
 
@@ -62,9 +62,10 @@ class Candidate:
         return all(run.meets_target for run in self.runs)
 
     @property
-    def cost(self) -> tuple[int, int, int]:
+    def cost(self) -> tuple[int, int, float]:
         """A sort key that orders configurations from cheapest to most expensive."""
-        return self.memory_bytes, self.replicas, UPLINKS.index(self.uplink)
+        uplink_speed = 0.0 if self.uplink == "none" else LINKS[self.uplink].up_bytes_per_s
+        return self.memory_bytes, self.replicas, uplink_speed
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +87,22 @@ def candidate_memory_sizes(scenario: Scenario) -> list[int]:
     while size < 8 * entry_bytes(scenario.model):
         size *= 2
     sizes = []
-    while size < scenario.profile.memory_bytes:
+    while size < _memory_bytes_max(scenario):
         sizes.append(size)
         size *= 2
-    return [*sizes, scenario.profile.memory_bytes]
+    return [*sizes, _memory_bytes_max(scenario)]
+
+
+def _memory_bytes_max(scenario: Scenario) -> int:
+    return max(scenario.memory, scenario.profile.memory_bytes)
+
+
+def _list_combinations(scenario: Scenario) -> list[tuple[int, str]]:
+    """Return the replica counts and uplinks to try, cheapest first. A fleet that states either one keeps it."""
+    replicas = (scenario.replicas,) if "replicas" in scenario.explicit else REPLICAS
+    has_uplink = "uplink" in scenario.explicit or scenario.uplink != Scenario.uplink
+    uplinks = ("none", scenario.uplink) if has_uplink else UPLINKS
+    return list(itertools.product(replicas, uplinks))
 
 
 def plan(
@@ -106,7 +119,7 @@ def plan(
     """
     sizes = candidate_memory_sizes(scenario)
     candidates: list[Candidate] = []
-    combinations = list(itertools.product(REPLICAS, UPLINKS))
+    combinations = _list_combinations(scenario)
     bisection_runs = math.ceil(math.log2(len(sizes))) * seeds
 
     def try_candidate(memory: int, replicas: int, uplink: str) -> bool:
@@ -133,7 +146,7 @@ def plan(
     best = min((run for run in candidates if run.meets_target), key=lambda run: run.cost, default=None)
     requests = load_requests(scenario)
     miss_rate = 1 - (best_hit_rates(requests)["best_hit_rate_warm"] or 0.0)
-    return Plan(best, candidates, miss_rate, len(requests), len(np.unique(requests.devices)))
+    return Plan(best, candidates, miss_rate, len(requests), requests.active_devices)
 
 
 def compare_setups(result: Plan, scenario: Scenario, p95_ms: float, progress: Progress) -> dict[str, Any]:
@@ -141,10 +154,10 @@ def compare_setups(result: Plan, scenario: Scenario, p95_ms: float, progress: Pr
     chosen = result.best or result.candidates[0]
     variant = _configure(scenario, chosen.memory_bytes, chosen.replicas, chosen.uplink)
     summary = comparison.summarize(variant, comparison.run_setups(variant, progress, jobs=None))
-    if describe_short_log(scenario.workload, result.requests):
+    if withhold_verdict(scenario.workload, result.requests, result.active_devices):
         return summary  # Its conclusion says so.
     if result.best is not None:
-        local = replace(variant, cloud=False, standalone=True)
+        local = comparison.with_local_caches(variant)
         # Hold local caches to the same standard as the cluster: every seed must meet the target.
         others = (_run(replace(local, seed=local.seed + n), p95_ms, progress) for n in range(1, len(chosen.runs)))
         if _judge(summary["comparison"]["local"], p95_ms).meets_target and all(run.meets_target for run in others):
@@ -193,12 +206,13 @@ def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = 
     """Format the recommendation, followed by a table of the evaluated candidates."""
     lines = []
     if result.best is None:
-        lines.append(f"nothing up to {scenario.profile.memory_bytes / _MIB:g} MiB each keeps p95 below {p95_ms:g} ms")
-        encode_ms = scenario.profile.encode_s[scenario.timed_model] * 1000
+        lines.append(f"nothing up to {_memory_bytes_max(scenario) / _MIB:g} MiB each keeps p95 below {p95_ms:g} ms")
+        encoding = range(scenario.devices if scenario.no_encoder else 0, scenario.nodes)
+        encode_ms = 1000 * min(scenario.profile_of(index).encode_s[scenario.timed_model] for index in encoding)
         if result.compulsory_miss_rate > 0.05 and encode_ms > p95_ms:
             lines.append(
                 f"{result.compulsory_miss_rate:.1%} of the requests are for images never seen before, and encoding one "
-                f"takes {encode_ms:g} ms: more memory will not help; use a faster device or model"
+                f"takes {encode_ms:g} ms: more memory will not help; use a faster device or model, or a faster --helper"
             )
     else:
         best = result.best
@@ -209,6 +223,8 @@ def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = 
             f"hit rate {best.worst.hit_rate:.1%} "
             "after warmup"
         )
+        if scenario.disk_bytes:
+            lines.append(f"This assumes {format_capacity(scenario.disk_bytes)} of disk each; without, pass --disk 0.")
     lines += [
         "",
         f"{result.requests:,} requests from {result.active_devices} devices, "
@@ -218,7 +234,7 @@ def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = 
         f"{_format_seeds(scenario.seed, seeds)}; the first quarter is warmup",
     ]
     rows = [["MiB each", "replicas", "uplink", "hit rate", "p50 ms", "p95 ms", "seeds", f"p95 ≤ {p95_ms:g} ms"]]
-    for run in sorted(result.candidates, key=lambda run: (run.replicas, UPLINKS.index(run.uplink), run.memory_bytes)):
+    for run in sorted(result.candidates, key=lambda run: (run.cost[1:], run.memory_bytes)):
         rows.append(
             [
                 f"{run.memory_bytes / _MIB:g}",

@@ -10,8 +10,16 @@ from ...common.escaping import escape_controls
 from ..machines.models import get_model, is_size
 from .assumptions import describe_assumptions
 from .comparison import configured_setup
-from .conclusion import SETUPS, conclude, describe_short_log, is_cloud_worthwhile, worthwhile_clusters
+from .conclusion import (
+    SETUPS,
+    conclude,
+    describe_lone_device,
+    describe_short_log,
+    is_cloud_worthwhile,
+    worthwhile_clusters,
+)
 from .measure import TIERS
+from .misses import CAUSES
 from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, scores, uplink_bytes_per_request
 
 _FIGURES = {
@@ -29,7 +37,7 @@ _DISK_FIGURES = {
 
 
 def format_report(result: dict[str, Any], *, for_terminal: bool = False) -> str:
-    """Format a run: the configured setup by tier, device and hour, all setups side by side, and the verdict.
+    """Format a run: the configured setup in detail, all setups side by side, the advice and the verdict.
 
     On a terminal, the order is reversed, so that the answer comes first.
     """
@@ -51,9 +59,49 @@ def format_report(result: dict[str, Any], *, for_terminal: bool = False) -> str:
             tables[-1] = _omit_columns(tables[-1], (*TIERS, "p99 ms"))
     for rows in tables:
         breakdown += [*format_columns(_truncate_rows(rows), numeric=True), ""]
+    misses, options = _explain_misses(result), _list_options(result["options"])
     if for_terminal:
-        return "\n".join(wrap_lines([result["conclusion"], "", *heading, *_compare(result), "", *breakdown[:-1]]))
-    return "\n".join([*heading, *breakdown, format_comparison(result)])
+        details = ["", *heading, *options, "", *misses, "", *_compare(result), "", *breakdown[:-1]]
+        return "\n".join([*_wrap_verdict(result), *wrap_lines(details)])
+    return "\n".join([*heading, *breakdown, *_compare(result), "", *misses, "", *options, "", result["conclusion"]])
+
+
+def _wrap_verdict(result: dict[str, Any]) -> list[str]:
+    """Fit the verdict to the terminal, but keep a command at its end on one line, so that it can be pasted."""
+    verdict, command = result["conclusion"], result["options"]["helper"].get("command")
+    if command and verdict.endswith(command):
+        return [*wrap_lines([verdict.removesuffix(command).rstrip()]), f"  {command}"]
+    return wrap_lines([verdict])
+
+
+def _explain_misses(result: dict[str, Any]) -> list[str]:
+    misses = result["misses"]
+    total = max(1, sum(misses.values()))
+    rows = [["Why the cluster missed, without a cloud", "misses", "share"]]
+    for cause, label in CAUSES.items():
+        rows.append([f"  {label}", f"{misses[cause]:,}", _format_percent(misses[cause] / total)])
+    lines = format_columns(rows, numeric=True)
+    if failed := result["comparison"]["cluster"]["failed"]:
+        lines.append(f"Besides these, {failed:,} of the requests failed, because no encoder could take them.")
+    return lines
+
+
+def _list_options(options: dict[str, dict[str, Any]]) -> list[str]:
+    """Format a row for each option that was simulated, and a sentence for each that was not."""
+    rows = [["What to buy", "mean ms", "p95 ms", "failed", "USD per month", "traffic", "storage"]]
+    notes = []
+    for option in options.values():
+        if "reason" in option:
+            notes.append(f"{option['label'].capitalize()} {option['reason']}.")
+            continue
+        latencies = [_format_ms(option["latency_ms"][name]) for name in ("mean", "p95")]
+        prices = [f"{option['monthly_usd'][name]:,.2f}" for name in ("all", "traffic", "storage")]
+        rows.append([f"  {option['label']}", *latencies, f"{option['failed']:,}", *prices])
+    if not any(option.get("failed") for option in options.values()):
+        rows = _omit_columns(rows, ["failed"])
+    if metered_usd := options["bucket"]["monthly_usd"]["metered"]:
+        notes.append(f"With a bucket, {metered_usd:,.2f} USD of the traffic is mobile data.")
+    return [*format_columns(rows, numeric=True), *notes, "Costs are per site, and exclude hardware and power."]
 
 
 def _omit_columns(rows: list[list[str]], headings: Sequence[str]) -> list[list[str]]:
@@ -97,7 +145,7 @@ def _compare(result: dict[str, Any]) -> list[str]:
         format_figures(scenario["device"], result["device_figures"], has_disk=bool(scenario["disk_bytes"])),
     ]
     if result["helper_figures"]:
-        lines.append(format_figures(scenario["helper"], result["helper_figures"], has_disk=False))
+        lines.append(format_figures(f"helper {scenario['helper']}", result["helper_figures"], has_disk=False))
     return [*lines, *(f"Warning: {warning}" for warning in result["warnings"])]
 
 
@@ -112,10 +160,12 @@ def format_preview(bounds: dict[str, float], elapsed_s: float, work: str) -> str
 
 
 def format_figures(device: str, figures: dict[str, dict[str, Any]], *, has_disk: bool) -> str:
-    """List a device's figures, grouped into measured, published and estimated ones."""
+    """List a device's figures, grouped by their origin."""
     by_kind: dict[str, list[str]] = {}
     for name, template in (_FIGURES | _DISK_FIGURES if has_disk else _FIGURES).items():
-        by_kind.setdefault(figures[name]["kind"], []).append(template.format(figures[name]["value"]))
+        figure = figures[name]
+        origin = figure["note"] if figure["kind"] == "scaled" else figure["kind"]
+        by_kind.setdefault(origin, []).append(template.format(figure["value"]))
     return f"{device}, " + "; ".join(f"{kind}: {', '.join(values)}" for kind, values in by_kind.items())
 
 
@@ -235,6 +285,12 @@ def conclude_sweep(averages: Sequence[Row]) -> str:
     for row in averages:
         if too_short := describe_short_log(row["workload"], round(row["requests"])):
             return too_short
+    lone = [describe_lone_device(row["workload"], row["active_devices"]) for row in averages]
+    if all(lone):
+        return lone[0]
+    if any(lone):
+        others = [row for row, reason in zip(averages, lone, strict=True) if not reason]
+        return f"{conclude_sweep(others)} That leaves out {len(averages) - len(others)} with only one device."
     if len(averages) == 1:
         (row,) = averages
         return conclude(scores(row), has_helper=row["helper"] != "none", cloud_usd=row["cloud_monthly_usd"])

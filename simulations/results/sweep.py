@@ -16,8 +16,8 @@ from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
 from .. import processes
 from ..outputs import check_writable
-from ..replay import fit_to_log
-from ..scenario import Scenario, apply_overrides, get_preset
+from ..replay import fit_to_log, load_requests
+from ..scenario import Scenario, apply_overrides, load_scenario
 from ..world import InvariantViolation
 from .comparison import added_monthly_usd, run_setups, summarize
 from .conclusion import SETUPS, Score
@@ -30,11 +30,13 @@ SUFFIXES = (".csv", ".parquet")
 Row = dict[str, Any]
 
 
-def load_grid(path: Path) -> list[Scenario]:
+def load_grid(path: Path, scenario: str | None = None, overrides: Mapping[str, Any] | None = None) -> list[Scenario]:
     """Return a scenario for every combination of the values under `[grid]` in a TOML file.
 
-    The file's other settings apply to all of them. Raises `InvalidValue` if the file is invalid.
+    The file's other settings apply to all of them. `scenario` and `overrides` come from flags, and replace those of
+    the file. Raises `InvalidValue` if the file is invalid.
     """
+    overrides = overrides or {}
     table = read_toml(path)
     grid = table.pop("grid", None)
     if not isinstance(grid, dict) or not grid:
@@ -42,13 +44,16 @@ def load_grid(path: Path) -> list[Scenario]:
     for name, values in grid.items():
         if not isinstance(values, list) or not values:
             raise InvalidValue(f"{path}: grid.{name} = {values!r}: expected a list of values")
+        if name in overrides:
+            raise InvalidValue(f"{path}: both a flag and [grid] set {name}; remove one of them")
     runs = 1
     for values in grid.values():
         runs *= len(values)
     if runs > RUNS_MAX:
         raise InvalidValue(f"{path}: {runs:,} combinations; the limit is {RUNS_MAX:,}")
     try:
-        base = apply_overrides(get_preset(table.pop("scenario", "retail")), table)
+        named = str(table.pop("scenario", "retail"))
+        base = apply_overrides(load_scenario(scenario or named, table), overrides)
         return [
             fit_to_log(apply_overrides(base, dict(zip(grid, values, strict=True))))
             for values in itertools.product(*grid.values())
@@ -86,6 +91,7 @@ def run_scenario(scenario: Scenario, progress: processes.Progress = processes.ig
         row[f"hit_rate_warm_{setup}"] = totals["hit_rate_warm"]
         row[f"mean_ms_{setup}"] = totals["latency_ms"]["mean"]
         row[f"failed_{setup}"] = totals["failed"]
+    row["active_devices"] = result["active_devices"]
     return row
 
 
@@ -98,7 +104,7 @@ def flatten_settings(scenario: Scenario) -> Row:
     """Return the settings that identify a run, flattened into table columns."""
     settings = describe_scenario(scenario)
     settings["faults"] = " ".join(settings["faults"]) or "none"
-    for table in ("parameters", "device_numbers"):
+    for table in ("parameters", "device_numbers", "helper_numbers"):
         settings[table] = json.dumps(settings[table], sort_keys=True)
     return settings
 
@@ -125,8 +131,8 @@ def run(
     run_keys = [_run_key(flatten_settings(scenario)) for scenario in scenarios]
     rows: list[Row | None] = [None] * len(scenarios)
     for index, key in enumerate(run_keys):
-        if saved.get(key, {}).get("cloud_monthly_usd") is not None:  # Rows from earlier releases lack some results.
-            rows[index] = row = saved[key] | flatten_settings(scenarios[index])  # Undo the CSV escaping.
+        if key in saved and (row := _reuse(saved[key], scenarios[index])) is not None:
+            rows[index] = row
             yield index, row
     missing = [index for index, row in enumerate(rows) if row is None]
     work = [scenarios[index] for index in missing]
@@ -144,6 +150,19 @@ def run(
     others = saved.keys() - run_keys
     write([row for row in rows if row is not None] + [row for key, row in saved.items() if key in others], out)
     checkpoint.unlink(missing_ok=True)
+
+
+def _reuse(saved: Row, scenario: Scenario) -> Row | None:
+    """Return a saved row of `scenario`, or None if an earlier release left it incomplete or computed it differently."""
+    if saved.get("cloud_monthly_usd") is None:
+        return None
+    row = saved | flatten_settings(scenario)  # Undo the CSV escaping.
+    if row.get("active_devices") is None:  # The releases without this column ignored node IDs and the helper's model.
+        requests = load_requests(scenario)
+        if scenario.helper or requests.has_node_ids:
+            return None
+        row["active_devices"] = requests.active_devices
+    return row
 
 
 def _run_on_dask(work: Sequence[Scenario], address: str, progress: processes.Progress) -> Iterator[tuple[int, Row]]:
@@ -207,7 +226,9 @@ def _read_results(out: Path) -> list[Row]:
             rows: list[Row] = _import_pyarrow(out)[1].read_table(out).to_pylist()
         else:
             with out.open(newline="") as file:
-                rows = [{name: _parse_cell(text or "") for name, text in row.items()} for row in csv.DictReader(file)]
+                rows = [
+                    {name: _parse_cell(name, text or "") for name, text in row.items()} for row in csv.DictReader(file)
+                ]
     except (OSError, ValueError, TypeError, csv.Error) as error:
         raise InvalidValue(f"{out}: not a sweep result file: {getattr(error, 'strerror', None) or error}") from None
     rows = [{**_LEGACY_DEFAULTS, **row} for row in rows]
@@ -226,14 +247,16 @@ def _read_checkpoint(checkpoint: Path) -> list[Row]:
     rows = []
     for line in checkpoint.read_text().splitlines() if checkpoint.exists() else []:
         try:
-            rows.append(json.loads(line))
+            rows.append(_LEGACY_DEFAULTS | json.loads(line))
         except ValueError:
             continue
     return rows
 
 
-def _parse_cell(text: str) -> Any:
+def _parse_cell(column: str, text: str) -> Any:
     """Convert a CSV cell to a bool, int or float if possible. An empty cell becomes None."""
+    if column in ("name", "site"):  # A shop may be called 007.
+        return text or None
     if text in ("True", "False"):
         return text == "True"
     for kind in (int, float):
@@ -246,7 +269,15 @@ def _parse_cell(text: str) -> Any:
 
 SETTINGS = tuple(flatten_settings(Scenario()))
 # The values of settings that result files from earlier releases do not have.
-_LEGACY_DEFAULTS: Row = {"helper": "none", "no_encoder": False, "sites": 1, "library": "none", "cloud_ms": None}
+_LEGACY_DEFAULTS: Row = {
+    "helper": "none",
+    "no_encoder": False,
+    "sites": 1,
+    "library": "none",
+    "cloud_ms": None,
+    "site": None,
+    "helper_numbers": "{}",
+}
 
 
 def _run_key(row: Mapping[str, Any]) -> str:

@@ -15,7 +15,9 @@ from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import PAYLOAD_BYTES_MAX
 from ..cells import AmbiguousValue
 from ..entry_sizes import fill_from_encoder
+from ..log_devices import LogDevices
 from ..log_encoders import ENCODER_COLUMNS, LogEncoders
+from ..sites import normalize_site
 from ..tables import TableReader
 from .requests import REQUESTS_MAX, Requests
 
@@ -37,24 +39,24 @@ def read_log(path: Path) -> Requests:
     Raises:
         InvalidValue: If the log is unreadable, empty or malformed. The message includes the offending line.
     """
-    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site"))
-    encoders = LogEncoders()
-    times, device_ids, image_ids = array("d"), array("q"), array("q")
+    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site", "node_id"))
+    encoders, writers = LogEncoders(), LogDevices()
+    times, writer_ids, image_ids = array("d"), array("q"), array("q")
     site_ids, ids = array("q"), array("q")
     sites: dict[str, int] = {}
-    devices: dict[tuple[int, str], int] = {}
+    site_names: list[str] = []
     images: dict[bytes, int] = {}
     sizes: list[int] = []
     entry_sizes, image_encoders = array("q"), array("q")
-    for line, (timestamp, device, digest, size, encoder, version, entry_size, site_name) in table.rows():
+    for line, (timestamp, device, digest, size, encoder, version, entry_size, site_name, node_id) in table.rows():
         if not encoder and "@" in size:  # A node's log without its header, as `tail` or `grep` leaves it.
             encoder, size = size, ""
         try:
             time = table.times.parse(timestamp)
-            if not (name := device.strip()):
-                raise ValueError("missing device")
-            site = sites.setdefault(site_name.strip(), len(sites))
-            number = devices.setdefault((site, name), len(devices))
+            site = sites.setdefault(normalize_site(site_name), len(sites))
+            if site == len(site_names):
+                site_names.append(site_name.strip())
+            writer = writers.record(site, device.strip(), node_id.strip(), time, table.part)
             key = content = parse_digest(digest, table.header_names[2])
             if encoder_number := encoders.record(encoder, version):
                 key = sha256(b"%s%d" % (key, encoder_number)).digest()
@@ -77,7 +79,7 @@ def read_log(path: Path) -> Requests:
             raise InvalidValue(f"{path}, line {line}: more than {REQUESTS_MAX:,} requests")
         times.append(time)
         site_ids.append(site)
-        device_ids.append(number)
+        writer_ids.append(writer)
         image_ids.append(image)
     if not times:
         raise InvalidValue(f"{path}: the file contains no requests")
@@ -87,19 +89,21 @@ def read_log(path: Path) -> Requests:
         times_s = table.times.to_seconds(np.array(times, np.float64)[order])
     except AmbiguousValue as error:
         raise InvalidValue(f"{path}, from line {table.first_line}: {error}") from None
+    devices = writers.resolve()
     return Requests(
         times_s - times_s[0],
-        np.array(device_ids, np.int64)[order],
+        np.array(devices.by_writer, np.int64)[np.array(writer_ids)[order]],
         np.array(image_ids, np.int64)[order],
         list(images),
         np.array(sizes, np.int64) if any(sizes) else None,
-        [name for _, name in devices],
-        table.warnings() + encoders.warnings(has_sizes=any(entry_sizes)),
+        devices.names,
+        table.warnings() + devices.warnings + encoders.warnings(has_sizes=any(entry_sizes)),
         fill_from_encoder(np.array(entry_sizes), np.array(image_encoders)) if any(entry_sizes) else None,
         encoders.most_requested,
         ids=np.array(ids, np.int64),
         sites=np.array(site_ids, np.int64)[order] if len(sites) > 1 else None,
-        site_names=list(sites),
+        site_names=site_names,
+        has_node_ids=writers.has_ids,
     )
 
 

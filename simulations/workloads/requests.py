@@ -50,9 +50,15 @@ class Requests:
     """Whether the library has each image, or None if there is no library."""
     library_images: int = 0
     """The size of the library, including images that nobody requests."""
+    has_node_ids: bool = False
 
     def __len__(self) -> int:
         return len(self.times)
+
+    @property
+    def active_devices(self) -> int:
+        """The number of devices that send requests."""
+        return len(np.unique(self.devices))
 
     def device_name(self, device: int) -> str:
         """Return the device's name in the log, or a generated one."""

@@ -46,6 +46,20 @@ def test_cloud_serves_what_another_site_encoded_earlier():
     assert replay("--sites", "1")["best_hit_rate"] == 0.2
 
 
+def test_busiest_site_is_simulated_unless_one_is_named():
+    rows = "0,east,till,a 1,south,till,b 2,south,till,c 10,North_1,till,a 20,NORTH1,till,b 30,_north__1,till,c"
+    Path("log.csv").write_text("time,site,device,image\n" + rows.replace(" ", "\n").replace("_", " "))
+    for flags, expected in (
+        ((), ("North 1", 3, 3, 3)),
+        (("--sites", "1"), ("North 1", 1, 3, 0)),
+        (("--sites", "2"), ("North 1", 2, 3, 1)),
+        (("--site", "SOUTH"), ("south", 3, 2, 0)),
+    ):
+        result = replay(*flags)
+        scenario = result["scenario"]
+        assert (scenario["site"], scenario["sites"], result["requests"], result["misses"]["elsewhere"]) == expected
+
+
 def test_listed_library_is_served_and_not_uploaded():
     Path("list.txt").write_text(f"late\r\n\n{sha256(b'own').hexdigest()}  photos/own.jpg\nunused\n")
     result = replay("--library", "list.txt", "--cloud-ms", "20")
@@ -101,6 +115,8 @@ def test_sites_and_libraries_share_only_the_catalog():
     ("flags", "reason"),
     [
         ("--workload log.csv --sites 3", "sites = 3: log.csv has only 2"),
+        ("--workload log.csv --site moon", "unknown site 'moon'; choose from 'here', 'there'"),
+        ("--scenario retail --site 5", "only a log's sites have names"),
         ("--workload log.csv --library missing", "library missing: No such file"),
         ("--scenario retail --sites 0", "sites = 0: expected 1 to 10000"),
         ("--scenario retail --sites 10000", "at most 20,000,000: reduce sites or hours"),

@@ -75,6 +75,7 @@ def test_progress_advances_through_a_gap_in_the_log(tmp_path: Path) -> None:
     [
         ((400, 100, 91, 91), "is not worth it: mean latency is 91.0 ms, against 100.0 ms with a local cache"),
         ((400, 100, 89, 85), "The cloud tier is not worth it: mean latency is 85.0 ms"),
+        ((400, 100, 92, 89), "The cloud tier is not worth it"),
         ((400, 100, 80, 60), "The cloud tier is worth it: mean latency is 60.0 ms"),
         ((400, 100, 99, 70), "is worth it only with a cloud tier: mean latency is 99.0 ms without one"),
         ((5, 7, 6, 6), "and 5.0 ms with no cache at all"),

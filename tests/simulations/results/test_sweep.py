@@ -99,6 +99,22 @@ def test_sweep_resumes_from_first_release_file(grid: Path, tmp_path: Path) -> No
     assert sweep._read_results(out) == [results[0]]
 
 
+@pytest.mark.parametrize(
+    ("column", "helper", "is_reused"),
+    [("note", "none", True), ("note", "rpi5", False), ("node_id", "none", False), ("site", "none", False)],
+)
+def test_earlier_rows_are_recomputed_only_if_affected(grid, tmp_path, column, helper, is_reused):
+    log, out = tmp_path / "log.csv", tmp_path / "out.csv"
+    log.write_text(f"time,device,image,{column}\n0,till,a,007\n1,till,a,008\n")
+    grid.write_text(f"workload = '{log}'\nmodel = '2KiB'\ngrid.helper = ['{helper}']")
+    scenarios = sweep.load_grid(grid)
+    marked = sweep.run_scenario(scenarios[0]) | {"mean_ms": -1}
+    sweep.write([marked], out)
+    assert dict(sweep.run(scenarios, out, 1, None)) == {0: marked}
+    sweep.write([{name: marked[name] for name in marked.keys() - {"site", "helper_numbers", "active_devices"}}], out)
+    assert (dict(sweep.run(scenarios, out, 1, None)) == {0: marked}) == is_reused
+
+
 def test_names_do_not_become_formulas_and_still_resume(
     grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,92 @@
+"""The report says what to buy, for fleets in which only one thing helps, or nothing does."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+from edgecache.simulations import cli
+from edgecache.simulations.results import conclusion
+
+# Each row has a site, a device and an image.
+NEW_IMAGES = [("a", n % 2, n) for n in range(24)]
+LOOP = [("a", n % 2, n % 7) for n in range(28)]
+SEEN_ELSEWHERE = [("b", 0, n) for n in range(20)] + NEW_IMAGES
+FASTEST = "--profile jetson-orin-nano"
+
+
+@pytest.fixture
+def report(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(conclusion, "LOG_REQUESTS_MIN", 24)
+
+    def run(rows, flags=""):
+        lines = ["{},{},{},{}\n".format(2 * n, *row) for n, row in enumerate(rows)]
+        Path("my log.csv").write_text("time,site,device,image\n" + "".join(lines))
+        fleet = f"--workload 'my log.csv' --model 2KiB --encode-ms 900 --policy lru {flags}"
+        assert cli.main(["cluster", *shlex.split(fleet), "--quiet", "--json", "out.json"]) == 0
+        return json.loads(Path("out.json").read_text()), capsys.readouterr().out
+
+    return run
+
+
+def helpful(result):
+    means = {name: row["latency_ms"]["mean"] for name, row in result["options"].items() if "latency_ms" in row}
+    return {name for name, mean in means.items() if mean < 0.9 * means["nothing"]}
+
+
+def test_only_memory_helps(report):
+    result, text = report(LOOP, f"{FASTEST} --memory 8KiB --disk 0 --cloud-ms 9000")
+    assert helpful(result) == {result["best_option"]} == {"capacity"}
+    assert result["options"]["capacity"]["hit_rate"] == result["best_hit_rate"]
+    assert "The best option is more memory (32 KiB each)" in text.splitlines()[-1]
+
+
+def test_only_a_bucket_helps(report):
+    result, text = report(SEEN_ELSEWHERE, f"{FASTEST} --uplink 4g")
+    assert helpful(result) == {result["best_option"]} == {"bucket"}
+    usd, month = result["options"]["bucket"]["monthly_usd"], result["monthly_usd"]
+    assert usd["traffic"] + usd["storage"] == pytest.approx(month["all"], rel=1e-4)
+    assert f"{month['uplink']:.2f} USD of the traffic is mobile data" in text
+    assert "More memory or disk cannot help, because nothing was evicted" in text
+    assert "The best option is a bucket" in text.splitlines()[-1]
+
+
+def test_only_a_helper_helps_and_the_suggested_command_tries_it(report, capsys):
+    untried, text = report(NEW_IMAGES)
+    assert (helpful(untried), untried["best_option"]) == (set(), None)
+    assert "Nothing needs buying" not in text
+    command = text.splitlines()[-1].partition("A helper is untried and could help. Try one with: ")[2]
+    assert cli.main([*shlex.split(command)[1:], "--json", "out.json"]) == 0
+    assert "The best option is a helper (jetson-orin-nano)" in capsys.readouterr().out.splitlines()[-1]
+    tried = json.loads(Path("out.json").read_text())
+    assert helpful(tried) == {"helper", "helper_bucket"}
+    assert all(tried["options"][name] == untried["options"][name] for name in ("nothing", "bucket"))
+
+
+@pytest.mark.parametrize("flags", [FASTEST, f"{FASTEST} --helper jetson-orin-nano"])
+def test_nothing_helps(report, flags):
+    result, text = report(LOOP, flags)
+    assert (helpful(result), result["best_option"]) == (set(), "nothing")
+    assert "Nothing needs buying" in text.splitlines()[-1]
+
+
+def test_capacity_is_tried_even_if_the_library_explains_the_misses(report):
+    result, _ = report(LOOP, "--memory 8KiB --disk 0 --library 100%")
+    assert result["misses"]["evicted"] == 0
+    assert "capacity" in helpful(result)
+
+
+def test_capacity_is_not_tried_if_the_disk_catches_the_evictions(report):
+    assert "cannot help, because no eviction caused a miss" in report(LOOP, "--memory 8KiB")[1]
+
+
+def test_one_device_gets_no_verdict_on_a_cluster_and_a_terminal_keeps_the_command_whole(report, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    result, text = report([("a", 0, n) for n in range(24)], "--devices 2")
+    assert text.startswith("There is no verdict on a cluster, because all replayed requests come from one device.")
+    assert "worth it" not in text
+    assert [line.strip() for line in text.splitlines() if len(line) > 100] == [result["options"]["helper"]["command"]]
