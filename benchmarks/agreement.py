@@ -1,6 +1,6 @@
 """Measures the simulator's error by sending the same requests to real nodes and to simulated ones.
 
-    python -m benchmarks.agreement [--seconds S] [--preset NAME] [--only tokens|pooled|function|sites]
+    python -m benchmarks.agreement [--seconds S] [--preset NAME] [--only tokens|pooled|function|sites|helper]
 
 Five node processes run an encoder preset on photographs, and a client calls them over HTTP. Five simulated nodes with
 the same IDs, and therefore the same ring, then replay the requests. Their device profile is calibrated beforehand on
@@ -9,7 +9,7 @@ other images. The tests replace the preset with an encoder that sleeps.
 Two clusters of three nodes store small entries in a small memory: pooled vectors, and the results of a cached
 function, which vary in size. Their access logs are replayed as a user would, without a model or the nodes' IDs.
 
-Finally, two sites share a bucket (`agreement_sites.py`).
+Finally, two sites share a bucket (`agreement_sites.py`), and slow devices use a faster helper (`agreement_helper.py`).
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from edgecache.simulations.scenario import Scenario, apply_overrides
 from edgecache.simulations.world import World, simulate
 from PIL import Image
 
+from benchmarks.agreement_helper import compare_helper
 from benchmarks.agreement_sites import compare_sites
 from benchmarks.images import BUNDLED
 from tests.system.nodes import MODELLED, Nodes, RunningNode
@@ -58,6 +59,7 @@ SMALL_MEMORY, SMALL_NODES = "1MiB", 3
 SMALL_KINDS = ("pooled", "function")
 FUNCTION_S = 0.05
 POINTS_MAX = 3.0
+LATENCY_ERROR_MAX = 0.2
 _PAYLOAD = "application/vnd.edgecache.payload"
 Send = Callable[[RunningNode, bytes], Awaitable[tuple[str, float]]]
 _OUTCOMES = {"memory": Outcome.MEMORY, "peer": Outcome.PEER, "encoder": Outcome.ENCODER}
@@ -77,7 +79,7 @@ class Side:
 def scenario(seconds: float, seed: int, model: str) -> Scenario:
     """Return the scenario that both clusters run."""
     settings = {"workload": WORKLOAD, "devices": NODES, "hours": seconds / 3600, "memory": MEMORY, "policy": "lru",
-                "link": "loopback", "device": "x86-mini-pc", "seed": seed, "model": model}  # fmt: skip
+                "link": "loopback", "device": "x86-mini-pc", "seed": seed, "model": model, "disk": 0}  # fmt: skip
     return apply_overrides(Scenario(name="agreement"), settings)
 
 
@@ -247,12 +249,12 @@ def _create_function_call(client: edgecache.SyncClient) -> Callable[[bytes], boo
 
 
 def main() -> None:
-    """Print the real and the simulated figures side by side. Fail if a replayed log's hit rate is too far off."""
+    """Print the real and the simulated figures side by side. Fail if the replay of a log is too far off."""
     parser = argparse.ArgumentParser(description="The same requests through real processes and the simulation.")
     parser.add_argument("--seconds", type=float, default=90.0)
     parser.add_argument("--preset", choices=PRESETS, default="dinov2-small")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", choices=("tokens", *SMALL_KINDS, "sites"))
+    parser.add_argument("--only", choices=("tokens", *SMALL_KINDS, "sites", "helper"))
     options = parser.parse_args()
     print("| | Real nodes | Simulation | Error |\n|---|--:|--:|--:|")
     if options.only in (None, "tokens"):
@@ -270,6 +272,11 @@ def main() -> None:
         for site, (measured, predicted) in sites.items():
             errors.append(print_share(f"Hit rate, site {site}", measured.total, predicted.total))
             errors.append(print_share(f"Served by the cloud, site {site}", measured.cloud, predicted.cloud))
+    if options.only in (None, "helper"):
+        with tempfile.TemporaryDirectory() as directory:
+            actual, estimate = compare_helper(options.seconds, options.seed, Path(directory))
+        if abs(print_latency("Mean latency with a helper", actual, estimate)) > LATENCY_ERROR_MAX:
+            raise SystemExit(f"the predicted latency with a helper is off by more than {LATENCY_ERROR_MAX:.0%}")
     if max(map(abs, errors)) > POINTS_MAX:
         raise SystemExit(f"a predicted hit rate is off by more than {POINTS_MAX:g} points")
 
@@ -281,18 +288,20 @@ def print_share(label: str, actual: float, estimate: float) -> float:
     return error
 
 
+def print_latency(label: str, actual_ms: float, estimate_ms: float) -> float:
+    """Print the row for a latency, and return the relative error."""
+    error = estimate_ms / actual_ms - 1
+    print(f"| {label} | {actual_ms:.1f} ms | {estimate_ms:.1f} ms | {error:+.0%} |")
+    return error
+
+
 def print_sides(measured: Side, simulation: Side) -> None:
     for tier in _OUTCOMES:
         print_share(f"Served by {tier}", measured.shares[tier], simulation.shares[tier])
     for name in ("mean_ms", "p50_ms", "p95_ms"):
-        estimate, actual = getattr(simulation, name), getattr(measured, name)
-        print(
-            f"| Latency, {name.removesuffix('_ms')} | {actual:.1f} ms | "
-            f"{estimate:.1f} ms | {estimate / actual - 1:+.0%} |"
-        )
+        print_latency(f"Latency, {name.removesuffix('_ms')}", getattr(measured, name), getattr(simulation, name))
     for tier in _OUTCOMES:
-        estimate, actual = simulation.by_tier_ms[tier], measured.by_tier_ms[tier]
-        print(f"| Median from {tier} | {actual:.1f} ms | {estimate:.1f} ms | {estimate / actual - 1:+.0%} |")
+        print_latency(f"Median from {tier}", measured.by_tier_ms[tier], simulation.by_tier_ms[tier])
 
 
 if __name__ == "__main__":

@@ -40,6 +40,12 @@ class Hits(NamedTuple):
     cloud: float
 
 
+class Response(NamedTuple):
+    device: int
+    source: str
+    elapsed_s: float
+
+
 def compare_sites(seconds: float, seed: int, directory: Path) -> dict[str, tuple[Hits, Hits]]:
     """Return the real and the predicted hits of each site."""
     actual = asyncio.run(_run_sites(seconds, seed, directory))
@@ -59,9 +65,12 @@ async def _run_sites(seconds: float, seed: int, directory: Path) -> dict[str, Hi
         }
         for site in SITES:  # Blocking calls run in threads, because the relay needs this loop.
             await asyncio.to_thread(_start_site, nodes, site, environment)
-        sources = await _send_requests(nodes.running, seconds, seed)
+        responses = await send_requests(nodes.running, seconds, seed)
         for node in nodes.running:
             await asyncio.to_thread(node.terminate)  # A node writes its last rows when it stops.
+    sources: list[Counter[str]] = [Counter() for _ in SITES]
+    for response in responses:
+        sources[response.device // DEVICES][response.source] += 1
     return {
         site: Hits(1 - counts["encoder"] / counts.total(), counts["cloud"] / counts.total())
         for site, counts in zip(SITES, sources, strict=True)
@@ -81,22 +90,23 @@ def _start_site(nodes: Nodes, site: str, environment: dict[str, str]) -> None:
         node.until_loaded()
 
 
-async def _send_requests(running: Sequence[RunningNode], seconds: float, seed: int) -> list[Counter[str]]:
-    """Send both sites their requests at once, and count the sources of each site's responses."""
+async def send_requests(running: Sequence[RunningNode], seconds: float, seed: int) -> list[Response]:
+    """Send each node its requests on schedule, without waiting for earlier responses."""
     requests = WORKLOAD.requests(len(running), seconds / 3600, np.random.default_rng(seed))
-    sources: list[Counter[str]] = [Counter() for _ in SITES]
     started = time.perf_counter()
     async with aiohttp.ClientSession() as session:
 
-        async def send(at: float, device: int, image: int) -> None:
+        async def send(at: float, device: int, image: int) -> Response:
             await asyncio.sleep(started + at - time.perf_counter())
+            sent_at = time.perf_counter()
             async with session.post(f"{running[device].url}/v1/features", data=b"image %d" % image) as response:
                 await response.read()
                 assert response.status == 200, await response.text()
-                sources[device // DEVICES][response.headers["EdgeCache-Source"]] += 1
+                return Response(device, response.headers["EdgeCache-Source"], time.perf_counter() - sent_at)
 
-        await asyncio.gather(*map(send, requests.times.tolist(), requests.devices.tolist(), requests.images.tolist()))
-    return sources
+        return await asyncio.gather(
+            *map(send, requests.times.tolist(), requests.devices.tolist(), requests.images.tolist())
+        )
 
 
 async def _start_relay(port: int | None) -> asyncio.Server:
@@ -117,15 +127,16 @@ async def _start_relay(port: int | None) -> asyncio.Server:
 
 
 def _predict(site: str, directory: Path) -> Hits:
-    """Replay all logs as a user would: with a site column, and the rows of `site` first."""
+    """Replay all logs as a user would, with a site column."""
     rows = []
-    for name in sorted(SITES, key=lambda name: name != site):
+    for name in SITES:
         for log in sorted(directory.glob(f"{name}-*.csv")):
             header, *lines = log.read_text().splitlines()
             rows += [f"site,{header}\n", *(f"{name},{line}\n" for line in lines)]
     (joined := directory / "chain.csv").write_text("".join(rows))
     settings = {
         "workload": str(joined),
+        "site": site,
         "device": {"kind": "x86-mini-pc", "encode_ms": 1000 * ENCODE_S},
         "link": "loopback",
         "uplink": "lan",  # The relay does not limit the bandwidth.
