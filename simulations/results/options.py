@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ...protocol.function_encoders import CACHED_PREFIXES
 from ..machines.links import LINKS
 from ..machines.modeled import ENTRY_OVERHEAD_BYTES
 from ..processes import Progress, ignore_progress, scale_progress
@@ -60,7 +61,10 @@ def advise(setups: Records, runs: Records, command: str) -> dict[str, Any]:
         "capacity": _describe_capacity(baseline, runs.get("capacity")),
         "bucket": _describe_run("a bucket", runs["bucket"]),
     }
-    if "helper" in runs:
+    if baseline.requests.encoder.startswith(CACHED_PREFIXES):
+        reason = "cannot help, because the log's busiest model runs in your own program and not in a node"
+        options["helper"] = {"label": "a helper", "reason": reason}
+    elif "helper" in runs:
         options["helper"] = _describe_run(f"a helper ({runs['helper'].scenario.helper})", runs["helper"])
         options["helper_bucket"] = _describe_run("a helper and a bucket", runs["helper_bucket"])
     else:

@@ -125,5 +125,5 @@ def test_terminal_shows_the_verdict_first_within_100_columns(replay, capsys, mon
     assert cli.main(["cluster", "--workload", scenario.workload, "--jobs", "1", "--quiet"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "The log is too short for a verdict: it gave 2 of the 1,000 requests needed."
-    assert "1.73 KB per entry" in lines[2]
+    assert "1.73 KB per entry" in lines[lines.index("") + 1]
     assert max(map(len, lines)) <= 100

@@ -23,9 +23,9 @@ def report(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(conclusion, "LOG_REQUESTS_MIN", 24)
 
-    def run(rows, flags=""):
-        lines = ["{},{},{},{}\n".format(2 * n, *row) for n, row in enumerate(rows)]
-        Path("my log.csv").write_text("time,site,device,image\n" + "".join(lines))
+    def run(rows, flags="", encoder="m@1"):
+        lines = ["{},{},{},{},{}\n".format(2 * n, *row, encoder) for n, row in enumerate(rows)]
+        Path("my log.csv").write_text("time,site,device,image,encoder\n" + "".join(lines))
         fleet = f"--workload 'my log.csv' --model 2KiB --encode-ms 900 --policy lru {flags}"
         assert cli.main(["cluster", *shlex.split(fleet), "--quiet", "--json", "out.json"]) == 0
         return json.loads(Path("out.json").read_text()), capsys.readouterr().out
@@ -72,6 +72,12 @@ def test_nothing_helps(report, flags):
     result, text = report(LOOP, flags)
     assert (helpful(result), result["best_option"]) == (set(), "nothing")
     assert "Nothing needs buying" in text.splitlines()[-1]
+
+
+def test_no_helper_is_suggested_for_a_cached_function(report):
+    result, text = report(NEW_IMAGES, encoder="function:detect@1+image")
+    assert result["best_option"] == "nothing"
+    assert "A helper cannot help, because the log's busiest model runs in your own program" in text
 
 
 def test_capacity_is_tried_even_if_the_library_explains_the_misses(report):
