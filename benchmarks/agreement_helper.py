@@ -13,13 +13,16 @@ from pathlib import Path
 from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 from edgecache.simulations.replay import fit_to_log
 from edgecache.simulations.scenario import Scenario, apply_overrides
+from edgecache.simulations.workloads.kiosks import Kiosks
 from edgecache.simulations.world import simulate
 
 from benchmarks.agreement_sites import MODEL, send_requests
 from tests.system.nodes import MODELLED, Nodes
 
 DEVICES = 3
-DEVICE_S, HELPER_S = 0.8, 0.15
+# Long sleeps keep the nodes' competition for this machine's cores, which the simulator omits, out of the result.
+DEVICE_S, HELPER_S = 3.0, 0.6
+WORKLOAD = Kiosks(per_hour=1200, catalogue=200, exponent=0.8, overlap=0.9)
 PROFILE = "jetson-orin-nano"  # Like a model that sleeps, it encodes one image at a time.
 
 
@@ -36,7 +39,7 @@ def compare_helper(seconds: float, seed: int, directory: Path) -> tuple[float, f
         for node in nodes.running:
             node.until_members(DEVICES + 1)
             node.until_loaded()
-        responses = asyncio.run(send_requests(nodes.running[1:], seconds, seed))
+        responses = asyncio.run(send_requests(WORKLOAD, nodes.running[1:], seconds, seed))
         for node in nodes.running:
             node.terminate()  # A node writes its last rows when it stops.
     finally:

@@ -65,7 +65,7 @@ async def _run_sites(seconds: float, seed: int, directory: Path) -> dict[str, Hi
         }
         for site in SITES:  # Blocking calls run in threads, because the relay needs this loop.
             await asyncio.to_thread(_start_site, nodes, site, environment)
-        responses = await send_requests(nodes.running, seconds, seed)
+        responses = await send_requests(WORKLOAD, nodes.running, seconds, seed)
         for node in nodes.running:
             await asyncio.to_thread(node.terminate)  # A node writes its last rows when it stops.
     sources: list[Counter[str]] = [Counter() for _ in SITES]
@@ -90,9 +90,9 @@ def _start_site(nodes: Nodes, site: str, environment: dict[str, str]) -> None:
         node.until_loaded()
 
 
-async def send_requests(running: Sequence[RunningNode], seconds: float, seed: int) -> list[Response]:
+async def send_requests(workload: Kiosks, running: Sequence[RunningNode], seconds: float, seed: int) -> list[Response]:
     """Send each node its requests on schedule, without waiting for earlier responses."""
-    requests = WORKLOAD.requests(len(running), seconds / 3600, np.random.default_rng(seed))
+    requests = workload.requests(len(running), seconds / 3600, np.random.default_rng(seed))
     started = time.perf_counter()
     async with aiohttp.ClientSession() as session:
 
