@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from ..protocol.errors import InvalidValue
+from .workloads.log import normalize_site
 from .workloads.requests import REQUESTS_MAX, SHARED_IDS_END, Requests, Workload
 
 LISTED_SITES_MAX = 10
@@ -30,11 +31,6 @@ def generate_sites(workload: Workload, sites: int, devices: int, hours: float, s
         shared_at[ours] = np.minimum(shared_at[ours], first_times[theirs])
     shared_at[own.ids >= SHARED_IDS_END] = np.inf  # Sites number their own images alike, but these are different.
     return replace(own, shared_at=shared_at)
-
-
-def normalize_site(name: str) -> str:
-    """Return the form in which site names are compared. People type them, so case and spaces vary."""
-    return "".join(name.casefold().split())
 
 
 def find_site(log: Requests, name: str) -> int:

@@ -17,7 +17,6 @@ from ..cells import AmbiguousValue
 from ..entry_sizes import fill_from_encoder
 from ..log_devices import LogDevices
 from ..log_encoders import ENCODER_COLUMNS, LogEncoders
-from ..sites import normalize_site
 from ..tables import TableReader
 from .requests import REQUESTS_MAX, Requests
 
@@ -105,6 +104,11 @@ def read_log(path: Path) -> Requests:
         site_names=site_names,
         has_node_ids=writers.has_ids,
     )
+
+
+def normalize_site(name: str) -> str:
+    """Return the form in which site names are compared. People type them, so case and spaces vary."""
+    return "".join(name.casefold().split())
 
 
 def image_id(digest: bytes) -> int:
