@@ -207,7 +207,9 @@ def test_fixed_route_is_prefetched(tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     rounds = [number % 20 for number in range(160)]  # its memory holds 14
     log.write_text("".join(f"{second},robot,{image:064x}\n" for second, image in enumerate(rounds)))
-    record = simulate(apply_overrides(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0, "memory": "2MiB"}))
+    record = simulate(
+        apply_overrides(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0, "memory": "2MiB", "disk": 0})
+    )
     ahead = measure.summarize(record)["fetched_ahead"]
     assert ahead["all"] >= ahead["in_time"] > 20
     assert measure.summarize(record)["answers"]["memory"] > 100
