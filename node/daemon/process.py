@@ -211,7 +211,7 @@ def _start_access_log(config: Config, identity: Identity) -> AccessLog | None:
         return None
     from ..lookup.access_log import AccessLog
 
-    access_log = AccessLog(config.access_log, _node_name(config, identity))
+    access_log = AccessLog(config.access_log, _node_name(config, identity), node_id=identity.id)
     access_log.start()
     return access_log
 
