@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING, Any
 from ..protocol.errors import InvalidValue
 from ..protocol.features import Features
 from ..protocol.http import TIMEOUT_HEADER
+from ..protocol.keys import parse_encoder
 from ..protocol.labels import Time, create_label, create_label_pattern, parse_label_query, parse_time
 from ..protocol.pooling import Pooling
+from ..protocol.short_digests import NO_MATCH
 from ..protocol.texts import wrap_text
 from . import label_requests, responses, text_models
 from .arguments import (
@@ -44,6 +46,8 @@ from .images.snapshot import ImageLike, hash_image
 from .listing import Listing, check_status
 from .models import BatchResult, FeatureLocation, to_timeout_ms
 from .puts import FILL_HEADERS
+from .references import DigestOrPath, expand_short_digest, identify, identify_for_read, means_short_digest
+from .related_digests import find_related_digests
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, build_query, format_label_query, rank_candidates, wait_for_indexes, warn_if_partial
 from .transports.urls import list_members
@@ -72,7 +76,7 @@ class Client:
             fails, the client fails over to other members, and returns when it has recovered.
         encode: Your own encoder. The client calls it on a miss, and treats an unreachable cluster as a miss instead of
             raising. Its output is looked up and cached only if you name it with `encoder` and `version`.
-        encoder: The name of the encoder whose features you want. The default is the node's own encoder.
+        encoder: The encoder whose features you want, as NAME or NAME@VERSION. The default is the node's own encoder.
         version: The version of that encoder.
         timeout_s: The timeout for each request; `encode` may make two. It includes time queued in this client, which
             allows up to 32 encodes and 32 other requests in flight.
@@ -99,7 +103,7 @@ class Client:
     ) -> None:
         self._core = ClientCore(url, encode, encoder, version, timeout_s, cluster_key, token, namespace)
         self.timeout_s = self._core.http.timeout_s
-        self.encoder = encoder
+        self.encoder = self._core.options.encoder
         self._streams: dict[tuple[str, float, bool, bool], Stream] = {}
 
     async def __aenter__(self) -> Self:
@@ -167,7 +171,7 @@ class Client:
 
     async def get(
         self,
-        digest: Digest,
+        digest: DigestOrPath,
         *,
         encoder: str | None = None,
         version: str | int | None = None,
@@ -178,6 +182,9 @@ class Client:
     ) -> Features | None:
         """Return the cached features of the image with `digest`, or None on a miss.
 
+        `digest` may also be the `Path` of the image's file or, outside a namespace, the first 8 to 32 digits of its
+        digest. Such a short digest makes every member scan its keys, so use whole ones in a loop.
+
         `min_fidelity`, from 0 to 1, is how closely the stored features must match the encoder's output, and `exact`
         requires them to be bit-identical. `reuse` also accepts the features of an earlier image if a `link` promises at
         least that cosine similarity.
@@ -186,11 +193,21 @@ class Client:
         `rows` and `kept` take microseconds. The features are copied if a view is not possible.
 
         Raises:
+            InvalidValue: If several images have the short digest.
+            OSError: If the file cannot be read.
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, or if a node that may hold the features is unresponsive.
         """
         options = self._core.options.for_read(encoder, version, min_fidelity, exact, reuse)
-        return await self._core.pipeline.run(GetRequest(digest, options, copy))
+        try:  # Inspecting the argument first would slow down every hit.
+            request = GetRequest(digest, options, copy)  # type: ignore[arg-type]
+        except InvalidValue:
+            request = None
+        if request is None:
+            if (whole := await identify_for_read(self._core, digest, ON_LOOP)) is None:
+                return None
+            request = GetRequest(whole, options, copy)
+        return await self._core.pipeline.run(request)
 
     async def get_many(
         self,
@@ -299,15 +316,19 @@ class Client:
         check_fraction("promise", promise)
         return await self._core.put_link(self._core.options.resolve(encoder, version), promise, {}, digest, earlier)
 
-    async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """Return whether any node holds the features, without transferring them. Raises the same errors as `get`."""
+    async def has(self, digest: DigestOrPath, *, encoder: str | None = None, version: str | int | None = None) -> bool:
+        """Return whether any node holds the features, without transferring them. See `get`."""
         return await self.held(digest, encoder=encoder, version=version) is not None
 
     async def held(
-        self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
+        self, digest: DigestOrPath, *, encoder: str | None = None, version: str | int | None = None
     ) -> FeatureLocation | None:
-        """Return the node, tier and encoder of the features, or None on a miss. Raises the same errors as `get`."""
-        return await self._core.pipeline.run(LocateRequest(digest, self._core.options.for_read(encoder, version)))
+        """Return the node, tier and encoder of the features, or None on a miss. See `get`."""
+        options = self._core.options.for_read(encoder, version)
+        whole = digest if is_digest_or_name(digest) else await identify_for_read(self._core, digest, ON_LOOP)
+        if whole is None:
+            return None
+        return await self._core.pipeline.run(LocateRequest(whole, options))
 
     async def similar(
         self,
@@ -325,9 +346,9 @@ class Client:
     ) -> Similar:
         """Return the `k` cached images in the cluster that are most similar to `image`.
 
-        `image` is a digest, a name, or anything that `encode` accepts, which is encoded first on a miss but does not
-        become a search result. Pass `text` instead to search by description, with the default encoder or else the only
-        running one that can read text.
+        `image` is a whole or short digest, a name, or anything that `encode` accepts, which is encoded first on a miss
+        but does not become a search result. Pass `text` instead to search by description, with the default encoder or
+        else the only running one that can read text.
 
         `camera`, `since` and `until` select images by their labels. A time is an age (`"1h"` or a `timedelta`), an
         ISO 8601 string, a `datetime` or Unix seconds.
@@ -354,6 +375,10 @@ class Client:
             raise InvalidValue("similar: pass either an image or text=, but not both")
         elif is_digest_or_name(image):
             subject = image
+        elif means_short_digest(image):
+            if (whole := await expand_short_digest(self._core, image)) is None:
+                raise Refused(404, f"{image}: {NO_MATCH}")
+            subject = whole
         else:
             subject = await self._encode_query(image, encoder, version)
         if among is not None:
@@ -494,17 +519,28 @@ class Client:
             query["added_since"] = f"{parse_time('added_since', added_since, unix_time()):.3f}"
         return Listing(self._core.http, query, options.headers())
 
-    async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
+    async def forget(
+        self, digest: DigestOrPath, *, encoder: str | None = None, version: str | int | None = None
+    ) -> bool:
         """Delete an image's features from every node, and return whether any reachable node had them.
 
         Features from all encoders are deleted unless you pass `encoder`. The client's defaults do not apply.
         Whatever the result, a member that is away applies the delete when it returns.
 
+        `digest` is a whole digest, a name, or the `Path` of the image's file. Like `edgecache rm FILE`, a path also
+        deletes the results of cached functions that received the file's decoded pixels.
+
         Raises:
+            OSError: If the file cannot be read.
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, even if the client has an `encode` function, since nothing was deleted.
         """
-        return bool(await self._core.delete(digest, encoder, version))
+        digests = [await identify(digest, ON_LOOP)]
+        if isinstance(digest, os.PathLike):
+            encoders = (await self.cluster()).get("encoders", ())
+            digests += await ON_LOOP.block(find_related_digests, os.fsdecode(digest), encoders)
+        outcomes = [await self._core.delete(each, encoder, version) for each in digests]
+        return any(outcomes)
 
     # -- frames -------------------------------------------------------------------------------------------------
 
@@ -626,9 +662,10 @@ class Client:
         Raises:
             Refused: If this client has a namespace, or if the node runs an older release.
         """
-        fields: dict[str, Any] = {"encoder": encoder, "clear": True, "known": known}
+        name, version = parse_encoder(encoder, normalize_version(version))
+        fields: dict[str, Any] = {"encoder": name, "clear": True, "known": known}
         if version is not None:
-            fields["version"] = normalize_version(version)
+            fields["version"] = version
         headers = JSON_HEADERS | self._core.options.resolve(encoder, version).headers()
         try:
             result = await self._core.write(

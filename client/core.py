@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..common.variables import warn_about_unknown_variables
 from ..common.window import SlidingWindow
 from ..protocol.features import Features, to_input_tensor
-from ..protocol.keys import FeatureKey, check_names
+from ..protocol.keys import FeatureKey, parse_encoder
 from ..protocol.namespaces import Namespace
 from . import bulk, environment, label_requests, responses, tensors
 from .arguments import Digest, Encode, check_callable, digest_bytes, get_encoder_arguments, normalize_version
@@ -53,8 +53,7 @@ class ClientCore:
         token: str | None,
         namespace: str | None,
     ) -> None:
-        version = normalize_version(version)
-        check_names(encoder, version)
+        encoder, version = parse_encoder(encoder, normalize_version(version))
         check_callable(encode)
         warn_about_unknown_variables()
         url = environment.get_variable(environment.URL) if url is None else url
@@ -163,7 +162,8 @@ class ClientCore:
 
     async def delete(self, digest: Digest, encoder: str | None, version: str | int | None) -> bool | None:
         """Do what `Client.forget` does, but return None if only unreachable storage may have the features."""
-        options = RequestOptions(encoder, normalize_version(version), None, self.options.namespace)
+        encoder, version = parse_encoder(encoder, normalize_version(version))
+        options = RequestOptions(encoder, version, None, self.options.namespace)
         path = features_path(digest_bytes(digest))
         return await self.write(
             "DELETE", path, responses.parse_deleted, query=options.query(), headers=options.headers()

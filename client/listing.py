@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..protocol import payload as payloads
+from ..protocol.coverage import describe_unanswered
 from ..protocol.errors import CorruptPayload
 from ..protocol.listing import Entry, EntryPage, ListingMediaType, split_frames
 from .errors import Refused
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
 
 ENTRIES_PATH = "/v1/entries"
 _RESPONSE_BYTES_MAX = 2 * payloads.PAYLOAD_BYTES_MAX
-_NAMES_SHOWN_MAX = 5
 
 _decoder = msgspec.json.Decoder(EntryPage)
 
@@ -41,12 +41,7 @@ class Listing:
     @property
     def warning(self) -> str:
         """Why entries may be missing, or an empty string."""
-        if not (names := sorted(self.unanswered)):
-            return ""
-        more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
-        shown = ", ".join(names[:_NAMES_SHOWN_MAX])
-        warning = f"entries may be missing, because the storage of these members cannot be reached: {shown}{more}"
-        return f"{warning}. {self._remedy}" if self._remedy else warning
+        return describe_unanswered(self.unanswered, self._remedy)
 
     async def __aiter__(self) -> AsyncIterator[Entry]:
         while (page := await self.fetch_page()) is not None:

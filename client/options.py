@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from ..protocol.keys import UNNAMED, check_names
+from ..protocol.keys import UNNAMED, parse_encoder
 from .arguments import check_fraction, normalize_version
 from .models import RequestOptions
 
@@ -89,7 +89,7 @@ class OptionResolver:
     ) -> RequestOptions:
         if exact:
             min_fidelity = 1.0
-        check_names(encoder, version)
+        encoder, version = parse_encoder(encoder, version)
         check_fraction("min_fidelity", min_fidelity)
         check_fraction("reuse", reuse)
         return RequestOptions(encoder, version, min_fidelity, self.namespace, reuse)

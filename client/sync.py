@@ -11,14 +11,16 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..protocol.errors import InvalidValue
 from ..protocol.labels import Time
 from ..protocol.pooling import Pooling
-from .arguments import Digest, DigestT, Encode
+from .arguments import Digest, DigestT, Encode, is_digest_or_name
 from .bulk import Progress
 from .client import DEFAULT_TIMEOUT_S, Client
 from .defaults import PROMISE
 from .execution import InlineExecutor, run_inline
 from .models import BatchResult, FeatureLocation
+from .references import DigestOrPath, identify_for_read
 from .requests import GetManyRequest, GetRequest, LocateRequest
 from .runner import ClientRunner
 from .similarity import Similar
@@ -123,7 +125,7 @@ class SyncClient:
 
     def get(
         self,
-        digest: Digest,
+        digest: DigestOrPath,
         *,
         encoder: str | None = None,
         version: str | int | None = None,
@@ -135,7 +137,18 @@ class SyncClient:
         """Return the cached features of the image with `digest`, or None on a miss. See `Client.get`."""
         core = self._runner.get_core()
         options = core.options.for_read(encoder, version, min_fidelity, exact, reuse)
-        return core.pipeline.run_blocking(GetRequest(digest, options, copy), self._runner.run_on_loop)
+        try:  # Inspecting the argument first would slow down every hit.
+            request = GetRequest(digest, options, copy)  # type: ignore[arg-type]
+        except InvalidValue:
+            request = None
+        if request is None:
+            if (whole := self._identify(digest)) is None:
+                return None
+            request = GetRequest(whole, options, copy)
+        return core.pipeline.run_blocking(request, self._runner.run_on_loop)
+
+    def _identify(self, image: DigestOrPath) -> bytes | None:
+        return run_inline(identify_for_read(self._runner.get_core(), image, InlineExecutor(self._runner.run_on_loop)))
 
     def get_many(
         self,
@@ -214,14 +227,17 @@ class SyncClient:
         return self._runner.run_on_loop(link(digest, earlier, promise=promise, encoder=encoder, version=version))
 
     def held(
-        self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
+        self, digest: DigestOrPath, *, encoder: str | None = None, version: str | int | None = None
     ) -> FeatureLocation | None:
         """Return the node, tier and encoder of the features, or None on a miss. See `Client.held`."""
         core = self._runner.get_core()
-        request = LocateRequest(digest, core.options.for_read(encoder, version))
-        return core.pipeline.run_blocking(request, self._runner.run_on_loop)
+        options = core.options.for_read(encoder, version)
+        whole = digest if is_digest_or_name(digest) else self._identify(digest)
+        if whole is None:
+            return None
+        return core.pipeline.run_blocking(LocateRequest(whole, options), self._runner.run_on_loop)
 
-    def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
+    def has(self, digest: DigestOrPath, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Return whether any node holds the features. See `Client.has`."""
         return self.held(digest, encoder=encoder, version=version) is not None
 
@@ -306,7 +322,7 @@ class SyncClient:
         )
         return SyncListing(listing, self._runner.run_on_loop)
 
-    def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
+    def forget(self, digest: DigestOrPath, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Delete an image's features everywhere, and return whether a reachable node had any. See `Client.forget`."""
         return self._runner.run_on_loop(self._runner.get_client().forget(digest, encoder=encoder, version=version))
 

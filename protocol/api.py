@@ -17,6 +17,7 @@ from .keys import (
     ENCODER_NAME_CHARS_MAX,
     ENCODER_NAME_PATTERN,
     ENCODER_VERSION_CHARS_MAX,
+    ENCODER_VERSION_PATTERN,
     FINGERPRINT_DIGITS_MIN,
     VERSION_TEXT_CHARS_MAX,
 )
@@ -60,6 +61,15 @@ DigestOrName = Annotated[str, documented(anyOf=[msgspec.json.schema(Digest), msg
 DigestList = Annotated[list[DigestOrName], Meta(min_length=1, max_length=DIGESTS_MAX)]
 EncoderName = Annotated[
     str, documented(minLength=1, maxLength=ENCODER_NAME_CHARS_MAX, pattern=f"^{ENCODER_NAME_PATTERN}$")
+]
+EncoderSelection = Annotated[
+    str,
+    documented(
+        minLength=1,
+        maxLength=ENCODER_NAME_CHARS_MAX + 1 + VERSION_TEXT_CHARS_MAX,
+        pattern=f"^{ENCODER_NAME_PATTERN}(@{ENCODER_VERSION_PATTERN})?$",
+        description="NAME or NAME@VERSION",
+    ),
 ]
 EncoderVersion = Annotated[
     str,
@@ -324,7 +334,7 @@ class Invalidation(Struct, forbid_unknown_fields=True):
     `version` defaults to the current version. A numeric version is treated as a string of its digits.
     """
 
-    encoder: EncoderName | None = None
+    encoder: EncoderSelection | None = None
     version: EncoderVersion | int | None = None
     digests: DigestList | None = None
     now: Annotated[bool, Meta(description="Make the version current even if no node runs it yet")] = False

@@ -18,6 +18,7 @@ from .names import digest_of_name, is_name
 
 DIGEST_BYTES = 32
 PACKED_KEY_BYTES = 2 * DIGEST_BYTES
+PRINTED_DIGITS = 12  # Of a digest on a terminal.
 ENCODER_NAME_CHARS_MAX = 200
 ENCODER_VERSION_CHARS_MAX = 64
 
@@ -143,6 +144,37 @@ def check_names(encoder: str | None, version: str | None) -> None:
 def _check_names(encoder: str | None, version: str | None) -> None:
     version = "any" if version is None else without_fingerprint(version)
     EncoderIdentity.declared("any" if encoder is None else encoder, version)
+
+
+def parse_encoder(encoder: str | None, version: str | None) -> tuple[str | None, str | None]:
+    """Return the name and the version that a request selects. `encoder` is NAME or, as it is printed, NAME@VERSION.
+
+    Raises `InvalidValue` if either is malformed, or if the two arguments have different versions.
+    """
+    if not isinstance(encoder, str) or "@" not in encoder:
+        check_names(encoder, version)
+        return encoder, version
+    name, _, suffix = encoder.partition("@")
+    if not name or not suffix:
+        raise InvalidValue(f"encoder {_safe_repr(encoder)}: expected NAME or NAME@VERSION")
+    check_names(name, suffix)
+    if version is None or version in (suffix, without_fingerprint(suffix)):
+        return name, suffix
+    if without_fingerprint(version) == suffix:
+        return name, version
+    raise InvalidValue(f"encoder {_safe_repr(encoder)} conflicts with version {_safe_repr(version)}; pass one version")
+
+
+def parse_invalidation(encoder: str, version: str | None) -> tuple[str, str | None]:
+    """Do what `parse_encoder` does, but refuse NAME@VERSION alone, which reads like the version to delete."""
+    name, kept = parse_encoder(encoder, version)
+    assert name is not None
+    if version is None and kept is not None:
+        raise InvalidValue(
+            f"encoder {_safe_repr(encoder)}: invalidate keeps one version and deletes the others, so pass the name "
+            'alone and the version to keep as --version (in Python and HTTP, "version"). To delete one, use clear'
+        )
+    return name, kept
 
 
 class FeatureKey:

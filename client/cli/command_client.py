@@ -14,13 +14,12 @@ from ...protocol.features import Source
 from ..client import Client, get_core
 from ..errors import ModelGone, Refused
 from ..execution import ON_LOOP
-from ..listing import Listing
 from ..member_models import has_absent_members, has_unidentified_models, list_running_models
 from ..similarity import Similar, wait_for_indexes
 from ..transports.default_encoder import EncoderName
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable
 
     from ...protocol.features import Features
     from ..arguments import Encode
@@ -92,10 +91,6 @@ class CommandClient(Client):
                 return await wait_for_indexes(search, None, report)
             finally:
                 notice.cancel()
-
-    def all_entries(self, prefixes: Sequence[str] = ()) -> Listing:
-        """Return a listing of every encoder, even if the command selects one. Any `prefixes` select its digests."""
-        return Listing(self._http, {"prefix": ",".join(prefixes)} if prefixes else {}, {})
 
     async def _find_successor(self, kept: EncoderName) -> str | None:
         """Return the default model that has replaced `kept`, or None if a member runs `kept` or may return with it."""

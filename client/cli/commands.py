@@ -19,7 +19,6 @@ from ...common.escaping import echo, escape_controls
 from ...common.network.cluster_key import create_key_file, read_keys, retire, rotate
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ...protocol.keys import check_names
 from ..environment import load_credentials
 from ..errors import NoNodeAnswers, Refused
 from ..transports.urls import normalize_url
@@ -72,7 +71,6 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
 async def clear(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache clear`: delete the features of an encoder or one of its versions, after confirmation."""
     name, version = arguments.encoder, arguments.version
-    check_names(name, version)
     label = name if version is None else f"{name}@{version}"
     if is_in_cloud := await has_cloud(cache):
         say(f"Clearing the cloud affects every site. {LOCAL_COPIES}", sys.stderr)

@@ -17,14 +17,15 @@ from ...common.escaping import escape_controls
 from ...common.skipped_files import SkippedFiles
 from ...common.window import SlidingWindow
 from ...protocol.errors import InvalidValue
-from ...protocol.function_encoders import FUNCTION_PREFIX, MODULE_PREFIX, is_legacy_function
+from ...protocol.function_encoders import MODULE_PREFIX
 from ...protocol.keys import DIGEST_EXPECTED, is_digest, parse_digest
 from ...protocol.names import EXPECTED, is_name
+from ...protocol.short_digests import NO_MATCH, is_short_digest
 from ..client import get_core
 from ..images.files import STANDARD_INPUT, find_images, has_image_extension, is_file
-from ..integrations.plain_functions.image_arguments import hash_decoded_file
-from ..integrations.plain_functions.legacy_keys import hash_legacy_calls_of_file
 from ..models import BatchResult
+from ..references import expand_short_digests
+from ..related_digests import find_related_digests
 from .absent_members import name_absent_members, warn_of_absent_members
 from .concurrency import RetryPolicy
 from .digest_lists import find_digests, parse_digest_list
@@ -34,7 +35,7 @@ from .other_models import OtherModels, describe_other_models
 from .other_sites import LOCAL_COPIES, explain_pending_deletes, has_cloud
 from .outputs import STANDARD_OUTPUT, open_safetensors, write_npy, write_safetensors
 from .reporter import Reporter
-from .short_digests import NO_MATCH, describe_refused_delete, describe_unusable, expand_short_digests, is_short_digest
+from .short_digests import describe_refused_delete, describe_unusable
 from .terminal import Row, features_to_row, say
 
 if TYPE_CHECKING:
@@ -119,7 +120,7 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
     targets = await _resolve_targets(arguments.digests)
     problems = {name: describe_refused_delete(name) for name in _select_short_digests(arguments, targets)}
     cluster = await RetryPolicy(cache).run(cache.cluster) if any(targets.values()) else {}
-    encoders = [name.split("@", 1) for name in cluster.get("encoders", ())]
+    encoders = cluster.get("encoders", ())
     files = {digest: name for name, digest in targets.items() if digest is not None and is_file(name)}
     forget = partial(get_core(cache).delete, encoder=arguments.encoder, version=arguments.version)
     absent = name_absent_members(cluster) or "storage that cannot be reached"
@@ -127,7 +128,7 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
 
     async def delete(digest: str) -> set[bool | None]:
         outcome = await forget(digest)
-        related = await asyncio.to_thread(_find_related_digests, files[digest], encoders) if digest in files else ()
+        related = await asyncio.to_thread(find_related_digests, files[digest], encoders) if digest in files else ()
         return {outcome, *[await forget(each) for each in related]}
 
     with Reporter(as_json=arguments.json, names=map(_shown_name, targets)) as reporter:
@@ -146,21 +147,11 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
     if reporter.done and await has_cloud(cache):
         say(LOCAL_COPIES, sys.stderr)
         await explain_pending_deletes(cache)
-    modules = sorted({name for name, _ in encoders if name.startswith(MODULE_PREFIX)})
+    modules = sorted({name.partition("@")[0] for name in encoders if name.startswith(MODULE_PREFIX)})
     if modules and arguments.encoder in (None, *modules):
         note = f"Cached torch modules see only tensors, so rm cannot reach the results of {', '.join(modules)}."
         say(escape_controls(f"{note} Delete them with edgecache clear --encoder NAME."), sys.stderr)
     return _exit_status(targets, reporter.failed)
-
-
-def _find_related_digests(path: str, encoders: list[list[str]]) -> list[bytes]:
-    """Return the other digests under which the cluster's cached functions may have stored results of a file."""
-    has_functions = any(name.startswith(FUNCTION_PREFIX) for name, _ in encoders)
-    has_legacy = any(is_legacy_function(name, version) for name, version in encoders)
-    return [
-        *(hash_decoded_file(path) if has_functions else ()),
-        *(hash_legacy_calls_of_file(path) if has_legacy else ()),
-    ]
 
 
 async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:
@@ -210,9 +201,7 @@ async def _expand_targets(
     """Give the short digests among `targets` their whole ones, and return the problem with each that has none."""
     if not (shorts := _select_short_digests(arguments, targets)):
         return {}
-    if arguments.namespace is not None:
-        return dict.fromkeys(shorts, "a namespace cannot be listed, so pass the whole digest or the file")
-    expansions = await RetryPolicy(cache).run(lambda: expand_short_digests(cache, shorts))
+    expansions = await RetryPolicy(cache).run(lambda: expand_short_digests(get_core(cache), shorts))
     targets.update({name: expansion.digest for name, expansion in expansions.items()})
     return {name: expansion.problem for name, expansion in expansions.items() if expansion.problem}
 

@@ -133,9 +133,8 @@ async def import_(cache: Client, arguments: argparse.Namespace) -> int:
 
 def _list(cache: Client, arguments: argparse.Namespace, encoder: str | None = None) -> Listing:
     """Return the listing that the options select, restricted to `encoder`, a NAME@VERSION, if it is given."""
-    name, version = (None, None) if encoder is None else encoder.split("@", 1)
     filters = {flag: getattr(arguments, flag) for flag in ("camera", "since", "until", "added_since")}
-    return cache.entries(encoder=name, version=version, **filters)
+    return cache.entries(encoder=encoder, **filters)
 
 
 async def _check_one_encoder(cache: Client, arguments: argparse.Namespace) -> None:
@@ -173,7 +172,9 @@ def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
             continue
         more = f" and {len(entry.labels) - 1} more" if len(entry.labels) > 1 else ""
         labeled.append((describe_label(entry.labels[0], shows_file_time=shows_file_times) + more, *cells))
-    return format_table([("FILE", "DIGEST", "SIZE", "ENCODER"), *sorted(labeled), *unlabeled], right_aligned=[2])
+    return format_table(
+        [("FILE", "DIGEST", "SIZE", "ENCODER"), *sorted(labeled), *unlabeled], right_aligned=[2], whole=[1, 3]
+    )
 
 
 def _report_unlisted(listing: Listing, verb: str) -> None:

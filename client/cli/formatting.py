@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ...common.columns import format_columns, line_width, shorten
+from ...common.columns import format_columns, line_width
 from ...common.escaping import escape_controls
 from ...protocol.keys import format_digest
 from .terminal import format_table, hide_internal_names, is_terminal, say
@@ -21,7 +21,6 @@ _MARKS = {True: "ok", False: "FAIL", None: "--"}
 
 LISTED_MEMBERS_MAX = 8
 STALE_COUNT_S = 2
-VERSION_COLUMNS_MAX = 28
 
 # Exit statuses.
 SUCCESS, NOT_FOUND, USAGE_ERROR, NO_NODE = range(4)
@@ -131,12 +130,6 @@ def count_features(stats: Mapping[str, Any], tier: str, items: int) -> int:
     return items if stats.get("counted_s_ago") is None else sum(row[tier] for row in stats["by_encoder"])
 
 
-def _abbreviate_encoder(encoder: str) -> str:
-    """Shorten only the version of `NAME@VERSION`, because users copy the name from tables into commands."""
-    name, separator, version = hide_internal_names(encoder).partition("@")
-    return name + separator + shorten(version, VERSION_COLUMNS_MAX)
-
-
 def format_encoder_table(figures: Mapping[str, Any], title: str) -> list[str]:
     """Return a blank line and the figures by encoder of GET /v1/stats or /v1/fleet, or nothing if there are none."""
     if not (encoders := figures.get("by_encoder")):
@@ -146,7 +139,7 @@ def format_encoder_table(figures: Mapping[str, Any], title: str) -> list[str]:
         about = "~" if row.get("is_estimate") else ""
         held = ("-", "-") if row["entries"] is None else (f"{row['entries']:,}", format_size(row["bytes"]))
         saved = "-" if row["saved_seconds"] is None else f"{row['saved_seconds']:,.1f} s"
-        name = _abbreviate_encoder(row["encoder"]) if is_terminal() else row["encoder"]
+        name = hide_internal_names(row["encoder"]) if is_terminal() else row["encoder"]
         rows.append((escape_controls(name), about + held[0], about + held[1], f"{row['hits']:,}", saved))
     notes = []
     if any(row.get("is_estimate") for row in encoders):
@@ -159,7 +152,11 @@ def format_encoder_table(figures: Mapping[str, Any], title: str) -> list[str]:
         notes.append("The node is still counting its entries.")
     if (figures["counted_s_ago"] or 0) >= STALE_COUNT_S:
         notes.append(f"The entries were counted {figures['counted_s_ago']:,} s ago.")
-    table = format_table(rows, right_aligned=range(1, 5)) if is_terminal() else format_columns(rows, numeric=True)
+    table = (
+        format_table(rows, right_aligned=range(1, 5), whole=[0])
+        if is_terminal()
+        else format_columns(rows, numeric=True)
+    )
     return ["", *table, *map(escape_controls, notes)]
 
 

@@ -7,7 +7,6 @@ responds. The `key` and `completion` subcommands do not need a node.
 from __future__ import annotations
 
 import argparse
-import shlex
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -16,6 +15,7 @@ from importlib import import_module
 from ...common.command_line import discard_stdout, flush_or_discard_stdout
 from ...common.variables import warn_about_unknown_variables
 from ...protocol.errors import EdgeCacheError, InvalidValue
+from ...protocol.keys import parse_encoder, parse_invalidation
 from .. import environment
 from ..errors import NoNodeAnswers
 from ..images.files import Unreadable, are_all_missing
@@ -78,10 +78,9 @@ async def _run(arguments: argparse.Namespace) -> int:
         raise InvalidValue(f"timeout {arguments.timeout}: expected a positive number of seconds")
     namespace = None if arguments.namespace is None else environment.read_secret(arguments.namespace)
     encoder, version = getattr(arguments, "encoder", None), getattr(arguments, "version", None)
-    name, _, suffix = (encoder or "").partition("@")
-    if name and suffix:  # Commands print encoders in this form.
-        flags = shlex.join(["--encoder", name, "--version", suffix])
-        raise InvalidValue(f"encoder name {encoder!a:.80}: expected no '@'; pass {flags}")
+    if encoder is not None:
+        parse = parse_invalidation if arguments.invalidates else parse_encoder
+        arguments.encoder, arguments.version = encoder, version = parse(encoder, version)
 
     def create_client(url: str, kind: type[Client] = Client) -> Client:
         return kind(

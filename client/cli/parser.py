@@ -55,6 +55,7 @@ def build_parser() -> OneLineParser:
         timeout=DEFAULT_TIMEOUT_S,
         is_local=False,
         deletes=False,
+        invalidates=False,
     )
     for add in (
         _add_encoding,
@@ -113,7 +114,7 @@ def _add_encoder_options(
 ) -> argparse._ArgumentGroup:
     group = command.add_argument_group("encoder")
     add = group.add_argument
-    add("--encoder", metavar="NAME", help=f"encoder name (default: {default})")
+    add("--encoder", metavar="NAME", help=f"encoder name, or NAME@VERSION (default: {default})")
     add("--version", metavar="V", help=f"encoder version (default: {default_version})")
     if exact:
         add("--exact", action="store_true", help="use lossless features instead of 8-bit quantization")
@@ -184,7 +185,7 @@ def _add_similar(commands: Commands) -> None:
     by_text = '--text "a cat" --camera door --since 1h'
     similar = _add_command(commands, "similar", "similar.similar", summary, "photo.jpg --sheet results.png", by_text)
     add = similar.add_argument_group("query").add_argument
-    add("image", nargs="?", metavar="IMAGE", help="a file, a DIGEST or name:NAME, or - for standard input")
+    add("image", nargs="?", metavar="IMAGE", help="a file, a whole or short digest, name:NAME, or - for standard input")
     add("--text", nargs="+", metavar="TEXT", help="search by description instead of by IMAGE")
     add = similar.add_argument_group("results").add_argument
     add("-k", dest="count", type=int, default=10, metavar="N", help="number of results (default: 10)")
@@ -238,6 +239,7 @@ def _add_deletion(commands: Commands) -> None:
 
     summary = "accept only one version of an encoder from now on, and delete the others"
     invalidate = _add_command(commands, "invalidate", "commands.invalidate", summary, "--encoder my-model --version 2")
+    invalidate.set_defaults(invalidates=True)
     add = invalidate.add_argument_group("encoder").add_argument
     add("--encoder", required=True, metavar="NAME", help="encoder name")
     add("--version", metavar="V", help="version to make current (default: the current version)")
@@ -248,7 +250,7 @@ def _add_deletion(commands: Commands) -> None:
     clear = _add_command(commands, "clear", "commands.clear", summary, "--encoder my-model --version 1")
     clear.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     add = clear.add_argument_group("encoder").add_argument
-    add("--encoder", required=True, metavar="NAME", help="encoder name")
+    add("--encoder", required=True, metavar="NAME", help="encoder name, or NAME@VERSION")
     add("--version", metavar="V", help="version to delete; the others are unaffected (default: all versions)")
     add("--new", action="store_true", help=_NEW_HELP)
     for command in (rm, invalidate, clear):

@@ -16,13 +16,15 @@ import msgspec
 
 from ...common.escaping import echo, escape_controls
 from ...common.extras import install_command
-from ...protocol.errors import InvalidValue
+from ...protocol.errors import EdgeCacheError, InvalidValue
 from ...protocol.keys import digest_of, is_digest
 from ...protocol.labels import parse_label_query
 from ...protocol.names import is_name
 from .. import similarity
 from ..arguments import digest_bytes
+from ..client import get_core
 from ..images.files import Unreadable, are_all_missing, find_images, is_file
+from ..references import expand_short_digests, means_short_digest
 from ..transports.default_encoder import EncoderName
 from .absent_members import report_incomplete
 from .concurrency import RetryPolicy
@@ -49,7 +51,7 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     _check_arguments(arguments)
     image: str | None = arguments.image
     text = None if arguments.text is None else " ".join(arguments.text)  # Quotes are optional.
-    query = None if image is None else await _read_query(image)
+    query = None if image is None else await _read_query(cache, image)
     among = None
     if arguments.names and arguments.namespace is not None:
         among = await _find_paths(arguments.names)  # Nodes cannot list a namespace, so the client names the candidates.
@@ -210,7 +212,7 @@ def _print_table(results: similarity.Similar, names: dict[str, list[str]], *, sh
         rows.append((first, f"{result.cosine:.3f}", short_digest(result.digest)))
         rows += [(f"  also {other}", "", "") for other in others]
     if results:
-        echo("\n".join(format_table(rows, right_aligned=[1])), flush=True)
+        echo("\n".join(format_table(rows, right_aligned=[1], whole=[2])), flush=True)
 
 
 def _check_sheet(arguments: argparse.Namespace) -> None:
@@ -230,13 +232,18 @@ def _exclude_file(paths: Sequence[str], file: str) -> list[str]:
     return [path for path in paths if os.path.realpath(path) != os.path.realpath(file)]
 
 
-async def _read_query(path: str) -> str | memoryview:
+async def _read_query(cache: Client, path: str) -> str | memoryview:
     """Return the contents of the image at `path`, or only its digest if it is too large to send.
 
     Digests and names pass through. Unlike bytes, a memoryview is never taken for a digest, whatever its length.
     """
     if is_digest(path) or is_name(path):
         return path
+    if means_short_digest(path):
+        expansion = (await RetryPolicy(cache).run(partial(expand_short_digests, get_core(cache), [path])))[path]
+        if expansion.digest is None:
+            raise EdgeCacheError(f"{path}: {expansion.problem}")
+        return expansion.digest
     data = await read_file(path)
     if isinstance(data, OversizedFile):
         return data.digest.hex()

@@ -14,15 +14,15 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 from ...common.columns import line_width, pad, shorten, text_width, wrap_lines
 from ...common.escaping import echo, escape_controls
 from ...protocol.function_encoders import CACHED_PREFIXES, FUNCTION_PREFIX
-from ...protocol.keys import UNNAMED, VERSION_USUAL, format_digest
+from ...protocol.keys import PRINTED_DIGITS, UNNAMED, VERSION_USUAL, format_digest
 
 if TYPE_CHECKING:
     from ...protocol.features import Features
 
-SHORT_DIGITS = 12
 NO_ENCODER = "(no encoder)"
 _NAME_COLUMNS_MIN = 24
 _FILE_NAME_COLUMNS = 40  # What most files add to the name of its directory.
+_SHORTENED_COLUMNS_MIN = 16
 _GAP = "  "
 
 # The version of a function selects its results without this suffix, too.
@@ -35,8 +35,8 @@ def is_terminal() -> bool:
 
 
 def short_digest(digest: str) -> str:
-    """Return the first digits of a hexadecimal digest, which `get` and `has` accept in its place."""
-    return digest.removeprefix("sha256:")[:SHORT_DIGITS].lower()
+    """Return the first digits of a hexadecimal digest, which reads accept in its place."""
+    return digest.removeprefix("sha256:")[:PRINTED_DIGITS].lower()
 
 
 def hide_internal_names(text: str) -> str:
@@ -112,12 +112,22 @@ def format_footer(encoder: str) -> str:
     return "" if encoder in ("", NO_ENCODER) else f"encoder: {encoder}"
 
 
-def format_table(rows: Sequence[Sequence[str]], right_aligned: Sequence[int] = ()) -> list[str]:
-    """Return the lines of a table that fits the terminal, for which the widest columns are shortened."""
+def format_table(
+    rows: Sequence[Sequence[str]], right_aligned: Sequence[int] = (), whole: Sequence[int] = ()
+) -> list[str]:
+    """Return the lines of a table that fits the terminal, for which the widest columns are shortened.
+
+    Numbers and the `whole` columns, which users paste into commands, are never shortened, even if the lines then wrap.
+    """
     cells = [[escape_controls(cell) for cell in row] for row in rows]
     widths = [max(map(text_width, column)) for column in zip(*cells, strict=True)]
+    flexible = [index for index in range(len(widths)) if index not in (*whole, *right_aligned)]
+    width_min = _SHORTENED_COLUMNS_MIN if whole else 0
     for _ in range(sum(widths) + len(_GAP) * (len(widths) - 1) - line_width()):
-        widths[widths.index(max(widths))] -= 1
+        widest = max(flexible, key=widths.__getitem__, default=None)
+        if widest is None or widths[widest] <= width_min:
+            break
+        widths[widest] -= 1
     lines = []
     for row in cells:
         parts = []

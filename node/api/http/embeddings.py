@@ -27,11 +27,13 @@ from ....protocol import api
 from ....protocol.errors import ImageError, InvalidValue
 from ....protocol.features import Source
 from ....protocol.http import PRIORITY_HEADER
-from ....protocol.keys import EncoderIdentity, check_names, digest_of, parse_digest
+from ....protocol.keys import EncoderIdentity, digest_of, parse_digest, parse_encoder
 from ....protocol.pooling import normalize, pool_payload, resolve_pooling
+from ....protocol.short_digests import is_short_digest
 from ....protocol.texts import NO_TRUNCATION, TRUNCATE_TO_FIT, TRUNCATION_TOKENS_MAX, wrap_text
 from ...lookup.query import FeatureQuery, deadline
 from .bodies import check_json, defer_continue, parse_json
+from .listings import expand_short_digest
 from .problems import Problem
 from .query import parse_query
 
@@ -48,7 +50,7 @@ BYTES_MAX = 64 * 1024 * 1024
 _DATA_URL = re.compile(r"\s{0,99}data:(?! )([^,]{0,200}),", re.IGNORECASE)
 # Unquoting allocates an object per escape, so it is done in chunks that never split one.
 _PERCENT_CHUNK = re.compile(r".{1,65536}[^%]*", re.DOTALL)
-# A digest or custom name. A truncated digest matches too, so that it gets an error.
+# A digest or custom name. A truncated digest matches too, so that it is never embedded as a text.
 _DIGEST_OR_NAME = re.compile(r"[0-9a-fA-F]{64}|(?i:sha256):\S*|name:\S.*")
 # A URL, a path or a media file's name. Its embedding as a text would say nothing about the image.
 _URL_OR_PATH = re.compile(
@@ -75,7 +77,8 @@ class _CachedImage(NamedTuple):
     """An input that refers to cached features. `text` is the digest or name as the client wrote it."""
 
     text: str
-    digest: bytes
+    digest: bytes | None
+    """None for a short digest."""
 
 
 _Input = bytes | _CachedImage  # The bytes are an image file or a wrapped text.
@@ -123,10 +126,9 @@ class EmbeddingsApi:
             options, inputs = await offload_if_large(len(body), _parse_request, body)
             body_bytes = len(body)
             del body
-            name, _, version = (options.model or "").partition("@")
-            check_names(name or None, version or None)
+            name, version = parse_encoder((options.model or "").removesuffix("@") or None, None)
             is_bulk = query.is_bulk if PRIORITY_HEADER in request.headers else len(inputs) > 1
-            query = replace(query, encoder=name or None, version=version or None, is_bulk=is_bulk)
+            query = replace(query, encoder=name, version=version, is_bulk=is_bulk)
             with self._features.image_bodies.select(query.encoder).attribute(body_bytes):
                 vectors, encoders = await self._embed_all(request, query, options, inputs)
         if len(encoders) > 1:  # Their vectors would not be comparable.
@@ -175,7 +177,8 @@ class EmbeddingsApi:
     ) -> FoundFeatures:
         """Return the features of `item`, encoding a file on a miss. Raises `Problem` (404) if a digest misses."""
         if isinstance(item, _CachedImage):
-            result = await self._features.get_cached(request, item.digest, query)
+            digest = item.digest or await expand_short_digest(self._node, item.text, query)
+            result = await self._features.get_cached(request, digest, query)
             if result.found is None:
                 encoder = self._node.versions.registry.display_name(result.encoder)
                 detail = f"no node holds features of {item.text!a} by {encoder}. Send the image as a data URL."
@@ -214,7 +217,11 @@ def _parse_request(body: bytes) -> tuple[api.Inputs, list[_Input]]:
         raise InvalidValue(f"input: a list of {len(inputs)}, expected 1 to {api.EMBEDDING_INPUTS_MAX}")
     if isinstance(inputs[0], int):
         raise InvalidValue(f"input: {_TOKEN_IDS_ERROR}")
-    return options, [_parse_input(f"input {index}", item, truncation) for index, item in enumerate(inputs)]
+    parsed = [_parse_input(f"input {index}", item, truncation) for index, item in enumerate(inputs)]
+    for index, item in enumerate(parsed):
+        if len(parsed) > 1 and isinstance(item, _CachedImage) and item.digest is None:
+            raise InvalidValue(f"input {index}: digest {item.text!a}: expected 64 hexadecimal digits in a batch")
+    return options, parsed
 
 
 def _parse_options(body: bytes) -> api.Inputs:
@@ -291,6 +298,8 @@ def _matches(pattern: re.Pattern[str], text: str) -> bool:
 
 def _parse_image(location: str, text: str) -> _Input:
     """Parse a data URL, digest or custom name. Raises `InvalidValue`, naming the input as `location`, otherwise."""
+    if is_short_digest(text):
+        return _CachedImage(text, None)
     if not _matches(_DIGEST_OR_NAME, text):
         return _decode_data_url(location, text)
     try:

@@ -16,7 +16,6 @@ from ....protocol.fences import parse_stamp
 from ....protocol.function_encoders import belongs_to_version, function_encoder
 from ....protocol.keys import format_digest
 from ....protocol.labels import parse_label_query, parse_time
-from ....protocol.links import is_pseudo_encoder
 from ....protocol.listing import (
     PAGE_BYTES_MAX,
     PAGE_ENTRIES_MAX,
@@ -31,6 +30,7 @@ from ....protocol.listing import (
 from ...lookup.query import FeatureQuery, deadline
 from ...validity.versions.errors import UnknownEncoder
 from .bodies import GENERIC_TYPES, content_type, defer_continue, transfer_timeout_s
+from .listings import find_listable_encoders, find_unanswered
 from .problems import Problem
 from .query import parse_bool, parse_positive_int, parse_query
 from .responses import json_response, negotiate_media_type
@@ -86,12 +86,11 @@ class EntriesApi:
 
     async def _select_encoders(self, query: FeatureQuery, *, is_first_page: bool) -> list[EncoderIdentity]:
         """Return the current encoders that match `query`. On the first page, raise if it names none that is known."""
-        selector, versions = self._node.encoder_selector, self._node.versions
+        selector = self._node.encoder_selector
         await selector.wait_for_initial_sync()
 
         def select() -> list[EncoderIdentity]:
-            known = filter(versions.table.is_current, versions.registry.known())
-            return [each for each in known if not is_pseudo_encoder(each) and _matches(each, query)]
+            return [each for each in find_listable_encoders(self._node) if _matches(each, query)]
 
         if query.encoder is not None and is_first_page and not select():
             await selector.resolve(query)  # This waits for an encoder that is loading, or explains the name.
@@ -112,17 +111,12 @@ class EntriesApi:
             )
             for entry in page.entries
         ]
-        unanswered = sorted(page.unanswered.values())
-        if not unanswered and (cause := node.reachability.miss_error()) is not None:
-            unanswered = [f"the rest of the cluster ({cause})"]
         cursor, progress = None, 1.0
         if page.cursor is not None:
             done = sum(each.digest < page.cursor.encoder for each in encoders) + page.cursor.start / POSITION_END
             cursor, progress = page.cursor.format(), done / len(encoders)
         names = list(map(registry.display_name, encoders))
-        remedy = node.reachability.advise() if unanswered else ""
-        if page.unanswered and not remedy:  # Only the member itself knows what is wrong with its disk.
-            remedy = "If that persists, run: edgecache status"
+        unanswered, remedy = find_unanswered(node, page)
         return EntryPage(entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy)
 
     async def import_entries(self, request: web.Request) -> web.StreamResponse:

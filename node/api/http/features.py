@@ -40,13 +40,13 @@ from ...validity.versions.errors import AmbiguousEncoder, UnknownEncoder
 from .bodies import BodyReader, content_type, defer_continue, transfer_timeout_s
 from .image_budgets import ImageBudgets
 from .image_checks import check_image_body, check_image_type
+from .listings import resolve_path_digest
 from .problems import Problem
 from .query import (
     GET_PARAMETERS,
     WRITE_PARAMETERS,
     describe_image,
     elapsed_ms,
-    parse_path_digest,
     parse_query,
     stream_name,
 )
@@ -108,9 +108,10 @@ class FeaturesApi:
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Respond with the features of the image whose digest is in the path."""
-        digest, query = parse_path_digest(request), parse_query(request, GET_PARAMETERS)
+        query = parse_query(request, GET_PARAMETERS)
         media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
+        digest = await resolve_path_digest(self._node, request, query)
         result = await self._node.reads.get(digest, query, stream_name(request, query))
         found, headers = self.require(result, request, digest, query), self.encoder_header(result.encoder)
         if result.reused_from is not None:
@@ -123,9 +124,10 @@ class FeaturesApi:
         The ETag, size, codec and fidelity depend on the payload, so those headers are present only if this node holds
         it (RFC 9110, 9.3.2).
         """
-        digest, query = parse_path_digest(request), parse_query(request)
+        query = parse_query(request)
         media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
+        digest = await resolve_path_digest(self._node, request, query)
         found: FoundFeatures | tuple[Source, str]
         if query.min_fidelity >= 0:  # Checking the fidelity requires the payload.
             fetched = await self._node.reads.fetch(digest, query)

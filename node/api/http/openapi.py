@@ -31,6 +31,7 @@ from ....protocol.keys import UNNAMED
 from ....protocol.listing import PAGE_ENTRIES_MAX, EntryPage, ImportResult, ListingMediaType
 from ....protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from ....protocol.payload import STAMP_MAX
+from ....protocol.short_digests import SHORT_DIGEST_PATTERN
 from .bodies import OCTET_STREAM
 from .entries import IMPORT_PARAMETERS, LIST_PARAMETERS
 from .image_checks import IMAGE_TYPES
@@ -231,6 +232,12 @@ def document() -> _Json:
 _TEXT: _Json = {"schema": {"type": "string"}}
 _OBJECT: _Json = {"type": "object"}
 _DIGEST_OR_NAME = msgspec.json.schema(api.DigestOrName)
+_SHORT_DIGEST: _Json = {
+    "type": "string",
+    "pattern": f"^{SHORT_DIGEST_PATTERN}$",
+    "description": "The start of a digest, only for GET and HEAD outside a namespace",
+}
+_PATH_DIGEST: _Json = _DIGEST_OR_NAME | {"anyOf": [*_DIGEST_OR_NAME["anyOf"], _SHORT_DIGEST]}
 
 _TOKEN: _Json = {
     "type": "http",
@@ -239,7 +246,7 @@ _TOKEN: _Json = {
 }
 
 _PARAMETERS: _Json = {
-    "digest": {"name": "digest", "in": "path", "required": True, "schema": _DIGEST_OR_NAME},
+    "digest": {"name": "digest", "in": "path", "required": True, "schema": _PATH_DIGEST},
     "fill": {
         "name": "EdgeCache-Fill",
         "in": "header",
@@ -293,7 +300,7 @@ _PARAMETERS: _Json = {
         "in": "query",
         "description": "The encoder of the features (default: the node's own). Features put without an encoder "
         f"are stored as {UNNAMED!r}, and match only requests without an encoder",
-        "schema": msgspec.json.schema(api.EncoderName),
+        "schema": msgspec.json.schema(api.EncoderSelection),
     },
     "version": {"name": "version", "in": "query", "schema": msgspec.json.schema(api.EncoderVersion)},
     "source": {

@@ -23,7 +23,7 @@ from ....protocol.http import (
     TIMEOUT_HEADER,
     TIMEOUT_MS_MAX,
 )
-from ....protocol.keys import check_names, format_digest, parse_digest
+from ....protocol.keys import format_digest, parse_digest, parse_encoder
 from ....protocol.names import is_name
 from ....protocol.namespaces import Namespace
 from ...lookup.query import TIMEOUT_S, FeatureQuery
@@ -53,8 +53,7 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
             raise InvalidValue(f"query {_quote(name)}: expected {', '.join(allowed)}")
         if len(query.getall(name)) > 1:
             raise InvalidValue(f"query {name}: given {len(query.getall(name))} times, expected once")
-    encoder, version = query.get("encoder"), query.get("version")
-    check_names(encoder, version)
+    encoder, version = parse_encoder(query.get("encoder"), query.get("version"))
     exact = parse_bool("exact", query.get("exact", "false"))
     timeout_s = (
         parse_positive_int("timeout_ms", query["timeout_ms"], TIMEOUT_MS_MAX) / 1000 if "timeout_ms" in query else None

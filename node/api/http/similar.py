@@ -22,6 +22,7 @@ from ...lookup.query import FeatureQuery, deadline
 from ...lookup.similarity.index import INDEXING_WAIT_S
 from .bodies import content_type, defer_continue
 from .image_checks import check_image_body, check_image_type
+from .listings import resolve_path_digest
 from .problems import Problem
 from .query import PARAMETERS, parse_path_digest, parse_positive_int, parse_query
 from .responses import json_response
@@ -68,8 +69,9 @@ class SimilarApi:
 
     async def search_by_digest(self, request: web.Request) -> web.StreamResponse:
         """Respond with the `k` images that are most similar to the one in the path."""
-        digest, search = parse_path_digest(request), _parse_search(request, SIMILAR_PARAMETERS)
+        search = _parse_search(request, SIMILAR_PARAMETERS)
         async with deadline(search.query):
+            digest = await resolve_path_digest(self._node, request, search.query)
             return await self._search(request, await self._fetch(request, digest, search.query), search)
 
     async def search_by_image(self, request: web.Request) -> web.StreamResponse:

@@ -17,7 +17,7 @@ from ....protocol.errors import InvalidValue, RemoteProtocolError
 from ....protocol.frames import HEAD_BYTES_MAX
 from ....protocol.function_encoders import belongs_to_version
 from ....protocol.http import BATCH_HEAD_LENGTH, FILL_HEADER, NAMESPACE_HEADER, UNBOUND, UNBOUND_BATCH, MediaType
-from ....protocol.keys import FeatureKey, check_names, format_digest, parse_digest
+from ....protocol.keys import FeatureKey, format_digest, parse_digest, parse_encoder, parse_invalidation
 from ....protocol.names import is_name
 from ....protocol.tensor_files import NPY_MAGIC, is_safetensors
 from ...encoders.selector import EncoderCandidates
@@ -177,7 +177,9 @@ class WritesApi:
                 return json_response(api.InvalidationResult(digests=len(body.digests), forgotten=deleted))
             if body.encoder is None or body.digests is not None:
                 raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
-            version = None if body.version is None else str(body.version)
+            body.encoder, version = parse_invalidation(
+                body.encoder, None if body.version is None else str(body.version)
+            )
             if version is None:
                 version = (await self._node.encoder_selector.resolve(FeatureQuery(encoder=body.encoder))).version
             await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
@@ -197,12 +199,11 @@ class WritesApi:
 
     async def _clear(self, request: web.Request, query: FeatureQuery, body: api.Invalidation) -> web.StreamResponse:
         """Delete the features of one version of `body.encoder`, or of all its versions, across the cluster."""
+        body.encoder, version = parse_encoder(body.encoder, None if body.version is None else str(body.version))
         if body.encoder is None or body.digests is not None:
             raise InvalidValue('body: expected {"encoder": NAME, "clear": true}, with an optional "version"')
-        version = None if body.version is None else str(body.version)
         if query.namespace is not None:
             raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
-        check_names(body.encoder, version)
         await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
         if body.known and not self._node.versions.registry.has_name(body.encoder):
             await self._reject_misspelled(body.encoder)

@@ -1,0 +1,73 @@
+"""The steps of a listing that GET /v1/entries shares with the reads that take a short digest."""
+
+from __future__ import annotations
+
+import math
+import secrets
+from typing import TYPE_CHECKING
+
+from ....protocol.coverage import describe_unanswered
+from ....protocol.links import is_pseudo_encoder
+from ....protocol.listing import PAGE_ENTRIES_MAX, Cursor
+from ....protocol.short_digests import IN_NAMESPACE, Expansion, Outcome, ShortDigestMatcher, is_short_digest
+from ...lookup.query import FeatureQuery, deadline
+from ...peers.inconclusive import RETRY_S
+from .problems import Problem
+from .query import parse_path_digest
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from ....protocol.keys import EncoderIdentity
+    from ...lookup.listing.cluster_lister import Page
+    from .backend import Backend
+
+
+def find_listable_encoders(node: Backend) -> list[EncoderIdentity]:
+    current = filter(node.versions.table.is_current, node.versions.registry.known())
+    return [encoder for encoder in current if not is_pseudo_encoder(encoder)]
+
+
+def find_unanswered(node: Backend, page: Page) -> tuple[list[str], str]:
+    """Return the names of the members whose entries `page` lacks, and what to do about them."""
+    unanswered = sorted(page.unanswered.values())
+    if not unanswered and (cause := node.reachability.miss_error()) is not None:
+        unanswered = [f"the rest of the cluster ({cause})"]
+    remedy = node.reachability.advise() if unanswered else ""
+    if page.unanswered and not remedy:  # Only the member itself knows what is wrong with its disk.
+        remedy = "If that persists, run: edgecache status"
+    return unanswered, remedy
+
+
+async def resolve_path_digest(node: Backend, request: web.Request, query: FeatureQuery) -> bytes:
+    """Do what `parse_path_digest` does, but also accept a short digest."""
+    text = request.match_info["digest"]
+    if is_short_digest(text):
+        return await expand_short_digest(node, text, query)
+    return parse_path_digest(request)
+
+
+async def expand_short_digest(node: Backend, short: str, query: FeatureQuery) -> bytes:
+    """Return the only digest that starts with `short`. Raises `Problem` (400, 404 or 504) otherwise."""
+    async with deadline(query):
+        expansion = await _search_listing(node, short) if query.namespace is None else IN_NAMESPACE
+    if expansion.digest is not None:
+        return bytes.fromhex(expansion.digest)
+    detail = f"{short}: {expansion.problem}"
+    if expansion.outcome is Outcome.INCONCLUSIVE:
+        raise Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
+    raise Problem(404 if expansion.outcome is Outcome.MISSING else 400, detail)
+
+
+async def _search_listing(node: Backend, short: str) -> Expansion:
+    await node.encoder_selector.wait_for_initial_sync()
+    matcher, warning = ShortDigestMatcher([short]), ""
+    prefixes = tuple(map(bytes.fromhex, matcher.prefixes))
+    cursor: Cursor | None = Cursor(secrets.randbits(63))
+    while cursor is not None:
+        page = await node.lister.list_page(find_listable_encoders(node), cursor, PAGE_ENTRIES_MAX, prefixes=prefixes)
+        for entry in page.entries:
+            matcher.add(entry.key.digest.hex())
+        warning = warning or describe_unanswered(*find_unanswered(node, page))
+        cursor = page.cursor
+    return matcher.expand(short, warning)
