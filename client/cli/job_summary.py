@@ -58,8 +58,9 @@ class JobSummary:
         idle = []
         for member in members:
             has_reported = member.get("state") == "alive" and member.get("requests") is not None
-            has_model = self._encoder in [each.name for each in list_models(member)]
-            if has_reported and member["name"] not in self._encoded and not (has_model and has_key):
+            models = list_models(member)  # A member without any may have --no-encoder, because it is too small.
+            has_model = self._encoder in [each.name for each in models]
+            if has_reported and models and member["name"] not in self._encoded and not (has_model and has_key):
                 idle.append(member["name"])
         if idle:
             names = ", ".join(sorted(idle)[:LISTED_MEMBERS_MAX])

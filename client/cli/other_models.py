@@ -69,8 +69,15 @@ def format_flags(model: EncoderName) -> str:
 
 
 def describe_other_models(models: list[EncoderName]) -> str:
-    """Return a hint such as `cached by products@1; add --encoder products --version 1`."""
+    """Return a hint such as `cached by products@1; use --encoder products --version 1`."""
+    return f"cached by {suggest_models(models)}"
+
+
+def suggest_models(models: list[EncoderName]) -> str:
+    """Name `models`, and recommend one only if it is alone, since a guess would give another model's features."""
     models = sorted(models, key=lambda model: model.name == UNNAMED)
     names = ", ".join(f"{name}@{version}" for name, version in models[:LISTED_MODELS_MAX])
     more = f" and {len(models) - LISTED_MODELS_MAX} more" if len(models) > LISTED_MODELS_MAX else ""
-    return f"cached by {names}{more}; use {format_flags(models[0])}"
+    if len(models) == 1:
+        return f"{names}; use {format_flags(models[0])}"
+    return f"{names}{more}; choose one with --encoder NAME@VERSION"

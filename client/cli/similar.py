@@ -32,7 +32,7 @@ from .encode import attribute_errors_to
 from .formatting import NOT_FOUND, SUCCESS, fail
 from .inputs import OversizedFile, hash_file, read_file
 from .label_text import NO_LABEL, describe_label, format_label
-from .other_models import OtherModels, format_flags
+from .other_models import OtherModels, suggest_models
 from .terminal import format_footer, format_table, is_terminal, say, short_digest
 
 if TYPE_CHECKING:
@@ -154,9 +154,9 @@ async def _explain_no_results(cache: Client, arguments: argparse.Namespace, enco
     message = f"found no other images for {encoder or 'this encoder'}"
     if flags := [f"--{flag} {value}" for flag, value in _get_filters(arguments).items() if value is not None]:
         message += f" with {' '.join(flags)}"
-    for model in await OtherModels(cache).list_all():
-        if _is_other(model, encoder):
-            return f"{message}; the cluster also has {model}, which you can search with {format_flags(model)}"
+    others = [model for model in await OtherModels(cache).list_all() if _is_other(model, encoder)]
+    if others:
+        message += f"; the cluster also has {suggest_models(others)}"
     return message
 
 

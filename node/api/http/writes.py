@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 import msgspec
 from aiohttp import hdrs, web
 
-from ....common.command_line import suggest_closest
 from ....protocol import api, links, messages
 from ....protocol import payload as payloads
 from ....protocol.errors import InvalidValue, RemoteProtocolError
@@ -184,15 +183,16 @@ class WritesApi:
                 version = (await self._node.encoder_selector.resolve(FeatureQuery(encoder=body.encoder))).version
             await self._node.encoder_selector.wait_for_own_encoder(body.encoder)
             known_names = {known.name for known in self._node.versions.registry.public()}
+            similar_names = self._node.versions.resolver.suggest_names(body.encoder)
             if body.known and body.encoder not in known_names:
-                await self._reject_misspelled(body.encoder)
+                await self._reject_misspelled(body.encoder, ' If it is new, use --new (over HTTP, omit "known")')
             outcome = await self._node.invalidator.invalidate(
                 body.encoder, version, immediately=body.now, by=self._describe_client(request), fence=query.fence
             )
         result = api.InvalidationResult(encoder=body.encoder, version=version, forgotten=outcome.dropped)
         if not outcome.is_current:
             result.current, result.detail = False, _explain_pending_version(body.encoder, outcome)
-        elif body.encoder not in known_names and (suggestion := suggest_closest(body.encoder, sorted(known_names))):
+        elif body.encoder not in known_names and (suggestion := _suggest(similar_names)):
             warning = f"version {version} of {body.encoder} is current, but this node knows no encoder of that name"
             result.detail = warning + suggestion
         return json_response(result)
@@ -225,23 +225,26 @@ class WritesApi:
         names = dict.fromkeys(filter(None, map(self._node.versions.registry.public_name, known)))
         return f"{name}@{version}: no features to delete; the cluster knows {format_names(list(names))}"
 
-    async def _reject_misspelled(self, name: str) -> None:
+    async def _reject_misspelled(self, name: str, remedy: str = "") -> None:
         """Raise `UnknownEncoder` if `name` is unknown to the cluster and the cloud but resembles a known name."""
         try:
             await self._node.encoder_selector.resolve(FeatureQuery(encoder=name))
         except UnknownEncoder:
-            if similar_names := self._node.versions.resolver.suggest_names(name):
-                suggestion = " or ".join(similar_names)
-                raise UnknownEncoder(
-                    f"{name}: no node knows this encoder; did you mean {suggestion}? If it is new, use --new (over "
-                    'HTTP, omit "known")'
-                ) from None
+            if suggestion := _suggest(self._node.versions.resolver.suggest_names(name)):
+                raise UnknownEncoder(f"{name}: no node knows this encoder{suggestion}{remedy}") from None
         except (InconclusiveMiss, AmbiguousEncoder):  # The encoder exists, or an unresponsive node may know it.
             pass
 
     def _describe_client(self, request: web.Request) -> str:
         """Return the text that identifies the client in the logs of all nodes."""
         return f"{request.remote} at {self._node.name}"
+
+
+def _suggest(similar_names: list[str]) -> str:
+    """Return the end of a sentence about a mistyped name. It proposes a name only if there is no other."""
+    if len(similar_names) == 1:
+        return f"; did you mean {similar_names[0]}?"
+    return f"; similar names are {format_names(similar_names)}." if similar_names else ""
 
 
 def _explain_pending_version(name: str, outcome: InvalidationResult) -> str:
