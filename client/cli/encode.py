@@ -33,6 +33,7 @@ from .image_files import ImageFile
 from .inputs import OversizedFile, read_file
 from .job_summary import JobSummary
 from .outputs import STANDARD_OUTPUT, DirectoryWriter, FileWriter, write_npy
+from .raw_files import RawFileFilter
 from .remedies import describe_error
 from .reporter import Reporter
 from .terminal import Row, RowFormatter, features_to_row, is_terminal, say
@@ -140,7 +141,7 @@ class _ImageBatch:
         self._exclude = arguments.exclude
         self._prints_summary = not arguments.json and any(map(os.path.isdir, self._paths))
         self._reporter = reporter
-        self._encode = encode
+        self._filter = RawFileFilter(encode, self._paths)
         self._files = files
         self._on_unreadable = on_unreadable
         self._cache = cache
@@ -178,23 +179,35 @@ class _ImageBatch:
         find = partial(find_images, self._paths, exclude=self._exclude)
         count_task = asyncio.ensure_future(_count_images(find(), self._reporter))
         try:
-            async with aclosing(self._window.map(self._encode_one, find(skipped=self._skipped), _size_of)) as outcomes:
+            images = find(skipped=self._skipped)
+            async with aclosing(self._window.map(self._encode_one, images, self._size_of)) as outcomes:
                 async for image, result, ms in outcomes:
-                    if (features := _report_result(self._reporter, image, result, ms, self._files)) is not None:
+                    if result is None:
+                        self._skipped.add(image)
+                    elif (features := _report_result(self._reporter, image, result, ms, self._files)) is not None:
                         self._summary.record(features)
         finally:
             count_task.cancel()
 
-    async def _encode_one(self, image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
-        """Return the path of `image`, its features or error, and the milliseconds that it took."""
+    def _size_of(self, image: str | Unreadable) -> int:
+        """Return the bytes that may be sent for a file, or 0 if that is unknown. Reading it reports any error."""
+        if isinstance(image, Unreadable) or self._filter.skips(image):
+            return 0
+        try:
+            return os.path.getsize(image)
+        except (OSError, ValueError):
+            return 0
+
+    async def _encode_one(self, image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused | None, float]:
+        """Return the path of `image`, its features or error (None if it is skipped), and the milliseconds that it took."""
         if isinstance(image, Unreadable):
             if self._on_unreadable is not None:
                 self._on_unreadable(image.path)
             return image.path, image, 0.0
         started = time.perf_counter()
-        result: Features | Unreadable | Refused
+        result: Features | Unreadable | Refused | None
         try:
-            result = await self._encode(image)
+            result = await self._filter.encode(image)
         except (Unreadable, Refused) as error:
             result = error
         self._reporter.advance()
@@ -207,14 +220,6 @@ def _check_labelable(arguments: argparse.Namespace) -> None:
         raise InvalidValue("--label: features in a namespace are not searchable, so they take no labels")
     if STANDARD_INPUT in arguments.images:
         raise InvalidValue("--label stores file names, and standard input has none")
-
-
-def _size_of(image: str | Unreadable) -> int:
-    """Return the size of a file, or 0 if that is unknown. Reading it reports any error."""
-    try:
-        return os.path.getsize(image) if isinstance(image, str) else 0
-    except (OSError, ValueError):
-        return 0
 
 
 @contextmanager

@@ -13,12 +13,13 @@ from ...protocol.errors import EdgeCacheError
 
 STANDARD_INPUT = "-"
 
+RAW_SUFFIXES = (".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".rw2", ".raf", ".pef", ".srw")
 # Formats that cameras, phones, scanners and applications write. A node reports an error for any that it cannot decode,
 # so the user sees which images were not cached.
 _SUFFIXES = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".webp", ".bmp", ".dib", ".gif", ".tif", ".tiff"),
     *(".heic", ".heif", ".hif", ".avif", ".jxl", ".jp2", *NETPBM_SUFFIXES),
-    *(".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".rw2", ".raf", ".pef", ".srw"),
+    *RAW_SUFFIXES,
 )
 # Magic numbers identify images that lack a known extension, such as files named by their digest.
 _MAGIC_NUMBERS = (b"\xff\xd8\xff", b"\x89PNG\r\n\x1a\n", b"GIF87a", b"GIF89a", b"II*\0", b"MM\0*")
