@@ -21,25 +21,38 @@ if TYPE_CHECKING:
 
 
 async def add_label(write: Write, digest: bytes, label: ImageLabel, options: RequestOptions) -> None:
-    """Add `label` to an image. An older node stores it without its URI."""
+    """Add `label` to an image. An older node stores it without its device, or also without its URI."""
     fields = {"name": label.name, "camera": label.camera, "time": label.time}
-    body = json.dumps(fields | {"uri": label.uri} if label.uri else fields).encode()
+    optional = {name: value for name, value in (("uri", label.uri), ("device", label.device)) if value}
+    body = json.dumps(fields | optional).encode()
     path, headers = f"{features_path(digest)}/labels", JSON_HEADERS | options.headers()
     try:
         await write("POST", path, responses.parse_labeled, query=options.query(), headers=headers, body=body)
     except Refused as error:
-        if not label.uri or error.status != 400 or "`uri`" not in error.detail:
+        unknown = [name for name in optional if f"unknown field `{name}`" in error.detail]
+        if error.status != 400 or not unknown:
             raise
-        await add_label(write, digest, replace(label, uri=""), options)
+        await add_label(write, digest, replace(label, **dict.fromkeys([*unknown, "device"], "")), options)
 
 
-async def remove_labels(write: Write, digest: bytes, pattern: ImageLabel, options: RequestOptions) -> None:
-    """Remove the labels of an image that match `pattern`."""
-    fields = {"name": pattern.name, "camera": pattern.camera, "uri": pattern.uri}
+async def remove_labels(
+    write: Write, digest: bytes, pattern: ImageLabel, options: RequestOptions, *, prune: bool = False
+) -> bool:
+    """Remove the labels of an image that match `pattern`. With `prune`, losing the last one hides the image.
+
+    Returns False if an older node has removed them without regard to `prune` and the pattern's device.
+    """
+    fields = {"name": pattern.name, "camera": pattern.camera, "uri": pattern.uri, "device": pattern.device}
     path, query = f"{features_path(digest)}/labels", options.query() | {k: v for k, v in fields.items() if v}
+    if prune:
+        query["prune"] = "true"
     try:
         await write("DELETE", path, responses.parse_labeled, query=query, headers=options.headers())
     except Refused as error:
         if error.status == 400 and "/labels" in error.detail:  # Older releases take that for part of the digest.
             raise Refused(400, "the node runs an older release that cannot remove labels; upgrade it") from error
-        raise
+        if not (prune or pattern.device) or not error.detail.startswith(("query 'device'", "query 'prune'")):
+            raise
+        await remove_labels(write, digest, replace(pattern, device=""), options)
+        return False
+    return True

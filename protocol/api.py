@@ -21,7 +21,7 @@ from .keys import (
     FINGERPRINT_DIGITS_MIN,
     VERSION_TEXT_CHARS_MAX,
 )
-from .labels import TEXT_CHARS_MAX, URI_CHARS_MAX, ImageLabel
+from .labels import DEVICE_CHARS_MAX, TEXT_CHARS_MAX, URI_CHARS_MAX, ImageLabel
 from .monitoring import STANDBY, Issue, ReplicaStatus
 from .names import NAME_CHARS_MAX, PREFIX
 
@@ -311,6 +311,7 @@ class NewLabel(Struct, forbid_unknown_fields=True):
         None
     )
     uri: Annotated[str, documented(maxLength=URI_CHARS_MAX)] = ""
+    device: Annotated[str, documented(maxLength=DEVICE_CHARS_MAX)] = ""
 
 
 class Similar(Struct, kw_only=True):

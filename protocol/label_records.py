@@ -34,6 +34,8 @@ class LabelRecord(msgspec.Struct, frozen=True, array_like=True):
     features_stamp: int
     mean: bytes = b""
     first_token: bytes = b""
+    is_pruned: bool = False
+    """Whether the image's last file is gone, so that searches omit it. Any release clears this by adding a label."""
 
     def get_embedding(self, pooling: Pooling, dim: int) -> NDArray[np.float16] | None:
         """Return the embedding (dim,), or None if the record has no valid one of that dimension."""
@@ -50,17 +52,26 @@ def record_key(features: FeatureKey) -> FeatureKey:
 
 def pack_record(features: Payload, labels: list[ImageLabel]) -> Payload:
     """Return the entry that stores `labels` for `features`."""
-    poolings: tuple[Pooling, ...] = ()
+    mean = first_token = b""
     if _has_time(labels):
-        poolings = ("mean",) if features.tokens == 1 else ("mean", "model")
-    embeddings = (normalize(pool_payload(features, pooling)).astype("<f2").tobytes() for pooling in poolings)
-    return _pack(features.key, LabelRecord(labels, features.stamp, *embeddings))
+        mean = _embed(features, "mean")
+        first_token = b"" if features.tokens == 1 else _embed(features, "model")
+    return _pack(features.key, LabelRecord(labels, features.stamp, mean, first_token))
+
+
+def _embed(features: Payload, pooling: Pooling) -> bytes:
+    return normalize(pool_payload(features, pooling)).astype("<f2").tobytes()
 
 
 def repack_record(features: FeatureKey, record: LabelRecord, labels: list[ImageLabel]) -> Payload:
     """Return the entry that stores `record` with only `labels`. This works after the features have been evicted."""
     embeddings = (record.mean, record.first_token) if _has_time(labels) else ()
     return _pack(features, LabelRecord(labels, record.features_stamp, *embeddings))
+
+
+def pack_pruned_record(features: FeatureKey, features_stamp: int) -> Payload:
+    """Return the entry that marks an image as pruned."""
+    return _pack(features, LabelRecord([], features_stamp, is_pruned=True))
 
 
 def _has_time(labels: list[ImageLabel]) -> bool:

@@ -18,6 +18,7 @@ from .errors import InvalidValue
 LABELS_MAX = 16  # Per image. The oldest are dropped.
 TEXT_CHARS_MAX = 1024
 URI_CHARS_MAX = 4096  # Percent-encoding turns a Chinese character into nine.
+DEVICE_CHARS_MAX = 64
 TIME_S_MAX = 2**32
 # A stream reports a reused key frame again after the first interval. Reports within the second form one label.
 REPORT_INTERVAL_S, MERGE_GAP_S = 10.0, 30.0
@@ -42,6 +43,8 @@ class ImageLabel(Struct, frozen=True):
     last_time: _Seconds | None = None
     uri: Annotated[str, Meta(max_length=URI_CHARS_MAX)] = ""
     """Identifies the file, as in `file://host/photos/cat.jpg`. A relative name could be in any directory."""
+    device: Annotated[str, Meta(max_length=DEVICE_CHARS_MAX)] = ""
+    """The ID of the device that has the file, if known. Unlike its host name, that is unique and never changes."""
 
     @property
     def span(self) -> tuple[float, float]:
@@ -49,7 +52,12 @@ class ImageLabel(Struct, frozen=True):
         return self.time or 0.0, self.last_time or self.time or 0.0
 
     def matches(self, pattern: ImageLabel) -> bool:
-        """Return whether this label has the name, camera and URI of `pattern`, ignoring those that are empty."""
+        """Return whether this label has the name, camera and URI of `pattern`, ignoring those that are empty.
+
+        A pattern with a device never matches the label of another device.
+        """
+        if pattern.device and self.device not in ("", pattern.device):
+            return False
         return pattern.name in ("", self.name) and pattern.camera in ("", self.camera) and pattern.uri in ("", self.uri)
 
 
@@ -66,24 +74,30 @@ class LabelQuery(Struct, frozen=True, array_like=True):
         return is_in_period and self.camera in ("", label.camera)
 
 
-def create_label(name: str, camera: str, time: Time | None, now_s: float, uri: str = "") -> ImageLabel:
+def create_label(
+    name: str, camera: str, time: Time | None, now_s: float, uri: str = "", device: str = ""
+) -> ImageLabel:
     """Return a validated label. A camera's time defaults to `now_s`. Raises `InvalidValue`."""
     name, camera = _parse_text("name", name), _parse_text("camera", camera)
     uri = _parse_text("uri", uri, URI_CHARS_MAX)
+    device = _parse_text("device", device, DEVICE_CHARS_MAX)
     if not name and not camera:
         raise InvalidValue("A label needs a name or a camera.")
     if time is None and not camera:
-        return ImageLabel(name, uri=uri)
+        return ImageLabel(name, uri=uri, device=device)
     time_s = parse_time("time", now_s if time is None else time, now_s)
-    return ImageLabel(name, camera, time_s, time_s, uri)
+    return ImageLabel(name, camera, time_s, time_s, uri, device)
 
 
-def create_label_pattern(name: str, camera: str, uri: str) -> ImageLabel:
+def create_label_pattern(name: str, camera: str, uri: str, device: str = "") -> ImageLabel:
     """Return a validated pattern for `ImageLabel.matches`. Raises `InvalidValue`."""
     if not name and not camera and not uri:
         raise InvalidValue("Pass the name, camera or uri of the labels to remove.")
     return ImageLabel(
-        _parse_text("name", name), _parse_text("camera", camera), uri=_parse_text("uri", uri, URI_CHARS_MAX)
+        _parse_text("name", name),
+        _parse_text("camera", camera),
+        uri=_parse_text("uri", uri, URI_CHARS_MAX),
+        device=_parse_text("device", device, DEVICE_CHARS_MAX),
     )
 
 
@@ -116,7 +130,7 @@ def merge_labels(labels: Iterable[ImageLabel], new: ImageLabel) -> list[ImageLab
         is_adjacent = first - MERGE_GAP_S <= new_last and new_first <= last + MERGE_GAP_S
         if _is_same_file(label, new):
             dated = label if new.time is None else new
-            new = replace(dated, name=new.name, uri=new.uri or label.uri)
+            new = replace(dated, name=new.name, uri=new.uri or label.uri, device=new.device or label.device)
         elif new.camera and is_adjacent and (label.name, label.camera, label.uri) == (new.name, new.camera, new.uri):
             new = replace(new, time=min(first, new_first), last_time=max(last, new_last))
         else:
@@ -127,7 +141,21 @@ def merge_labels(labels: Iterable[ImageLabel], new: ImageLabel) -> list[ImageLab
 def _is_same_file(one: ImageLabel, other: ImageLabel) -> bool:
     if one.camera or other.camera:
         return False
-    return one.uri == other.uri if one.uri and other.uri else one.name == other.name
+    if one.device and other.device and one.device != other.device:
+        return False
+    if not one.uri or not other.uri:
+        return one.name == other.name
+    if one.device and other.device and (path := split_file_uri(one.uri)[1]):
+        return path == split_file_uri(other.uri)[1]  # The device may have been renamed.
+    return one.uri == other.uri
+
+
+def split_file_uri(uri: str) -> tuple[str, str]:
+    """Return the percent-encoded host and absolute path of a `file://` URI, or empty strings for any other."""
+    if not uri.startswith("file://"):
+        return "", ""
+    host, _, path = uri.removeprefix("file://").partition("/")
+    return host, f"/{path}"
 
 
 def parse_time(argument: str, value: Time, now_s: float) -> float:

@@ -59,6 +59,8 @@ class Entry(Struct, frozen=True):
     labels: list[ImageLabel] = []
     is_query: Annotated[bool, Meta(description="The image was only searched with, so it is not a result.")] = False
     """Whether the image was only searched with, so that it is not a search result."""
+    is_pruned: Annotated[bool, Meta(description="The image's last file is gone, so it is not a result.")] = False
+    """Whether `edgecache put --prune` removed the image's last label, so that it is not a search result."""
 
 
 class EntryPage(Struct):
@@ -110,6 +112,7 @@ class LabelRow(Struct, frozen=True, array_like=True):
     features_stamp: _Count
     labels: Annotated[list[ImageLabel], Meta(max_length=LABELS_MAX)]
     is_old: bool = False
+    is_pruned: bool = False
 
 
 class Rows(Struct, frozen=True, array_like=True):

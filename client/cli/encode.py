@@ -26,13 +26,14 @@ from ..errors import Refused
 from ..images.capture_time import find_capture_time
 from ..images.files import STANDARD_INPUT, Unreadable, are_all_missing, find_images
 from .concurrency import RetryPolicy
-from .file_labels import Labeler, Pruner
+from .file_labels import Labeler
 from .fit_check import FitCheck
 from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features
 from .image_files import ImageFile
 from .inputs import OversizedFile, read_file
 from .job_summary import JobSummary
 from .outputs import STANDARD_OUTPUT, DirectoryWriter, FileWriter, write_npy
+from .pruning import Pruner
 from .raw_files import RawFileFilter
 from .remedies import describe_error
 from .reporter import Reporter
@@ -53,6 +54,8 @@ async def put(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache put`: encode images and store their features, or store precomputed features."""
     if arguments.prune and (not arguments.label or arguments.features is not None or arguments.name is not None):
         raise InvalidValue("--prune updates the labels of a directory: use edgecache put --label --prune DIR")
+    if arguments.yes and not arguments.prune:
+        raise InvalidValue("--yes applies only to --prune")
     if arguments.label:
         _check_labelable(arguments)
     if arguments.features is not None:
@@ -83,22 +86,23 @@ async def encode(cache: CommandClient, arguments: argparse.Namespace) -> int:
 async def _put_images(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache put` for image files and directories, with `--label` and `--prune`."""
     retry, fit = RetryPolicy(cache), FitCheck()
-    pruner = Pruner(arguments.images, arguments.exclude) if arguments.prune else None
+    pruner = None
+    if arguments.prune:
+        pruner = Pruner(arguments.images, arguments.exclude, is_confirmed=arguments.yes)
+        arguments.images = pruner.paths_to_scan
     labeler = Labeler(cache, retry) if arguments.label else None
 
     async def put_one(image: str) -> Features:
-        features = await _put_file(cache, retry, image, labeler, exact=arguments.exact)
+        features = await _put_file(cache, retry, image, labeler, pruner, exact=arguments.exact)
         fit.record(features.key, features.shape[0])
-        if pruner is not None:
-            pruner.record_labeled(image, features.key.digest)
         return features
 
     is_brief = any(map(os.path.isdir, arguments.images)) and sys.stdout.isatty() and not arguments.verbose
     reporter = Reporter(as_json=arguments.json, is_brief=is_brief, names=arguments.images)
     batch = _ImageBatch(cache, arguments, reporter, put_one, on_unreadable=pruner.record_unreadable if pruner else None)
     with reporter:
-        status = await batch.run()
-        if not batch.is_complete:
+        status = await batch.run() if arguments.images else SUCCESS
+        if arguments.images and not batch.is_complete:
             return status
         if reporter.done > 1 and (warning := await fit.describe_evictions(cache)):
             fail(SUCCESS, warning)
@@ -199,7 +203,7 @@ class _ImageBatch:
             return 0
 
     async def _encode_one(self, image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused | None, float]:
-        """Return the path of `image`, its features or error (None if it is skipped), and the milliseconds that it took."""
+        """Return the path of `image`, its features or error (None if it is skipped), and the milliseconds taken."""
         if isinstance(image, Unreadable):
             if self._on_unreadable is not None:
                 self._on_unreadable(image.path)
@@ -233,12 +237,18 @@ def attribute_errors_to(image: str) -> Iterator[None]:
         raise
 
 
-async def _put_file(cache: Client, retry: RetryPolicy, image: str, labeler: Labeler | None, *, exact: bool) -> Features:
+async def _put_file(
+    cache: Client, retry: RetryPolicy, image: str, labeler: Labeler | None, pruner: Pruner | None = None, *, exact: bool
+) -> Features:
     """Return the features of the file `image`, and label them if there is a `labeler`. See `ImageFile.encode`."""
     file = ImageFile(image, like_rsync=True)
     features = await file.encode(cache, retry, exact=exact)
+    if pruner is not None:
+        pruner.record_scanned(features.key.digest)
     if labeler is not None:
         await labeler.label(features, image, file.captured)
+    if pruner is not None:
+        pruner.record_labeled(image, features.key.digest)
     return features
 
 

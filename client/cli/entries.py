@@ -158,7 +158,15 @@ async def _check_one_encoder(cache: Client, arguments: argparse.Namespace) -> No
 
 def _format_entry(entry: Entry) -> str:
     columns = entry.digest, f"{entry.encoder}@{entry.version}", f"{format_size(entry.size_bytes):>9}"
-    return escape_controls("  ".join([*columns, *(["(query)"] if entry.is_query else map(format_label, entry.labels))]))
+    mark = _mark_of(entry)
+    return escape_controls("  ".join([*columns, *([mark] if mark else map(format_label, entry.labels))]))
+
+
+def _mark_of(entry: Entry) -> str:
+    """Return why searches omit `entry`, or an empty string."""
+    if entry.is_query:
+        return "(query)"
+    return "(pruned)" if entry.is_pruned else ""
 
 
 def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
@@ -168,7 +176,7 @@ def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
         encoder = hide_internal_names(f"{entry.encoder}@{entry.version}")
         cells = short_digest(entry.digest), format_size(entry.size_bytes), encoder
         if entry.is_query or not entry.labels:
-            unlabeled.append(("(query)" if entry.is_query else NO_LABEL, *cells))
+            unlabeled.append((_mark_of(entry) or NO_LABEL, *cells))
             continue
         more = f" and {len(entry.labels) - 1} more" if len(entry.labels) > 1 else ""
         labeled.append((describe_label(entry.labels[0], shows_file_time=shows_file_times) + more, *cells))

@@ -8,6 +8,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
+from ...protocol.labels import split_file_uri
+from .device_id import find_device_id
+
 if TYPE_CHECKING:
     from ...protocol.labels import ImageLabel
 
@@ -49,7 +52,15 @@ def describe_period(label: ImageLabel) -> str:
 
 def locate_file(label: ImageLabel) -> tuple[str, str]:
     """Return the host and the absolute path of a label's file. The host is "" for this device, as is a missing path."""
-    if not label.uri.startswith("file://"):
-        return "", ""
-    host, _, path = unquote(label.uri.removeprefix("file://"), errors="surrogateescape").partition("/")
-    return "" if host == socket.gethostname() else host, f"/{path}"
+    host, path = (unquote(part, errors="surrogateescape") for part in split_file_uri(label.uri))
+    return "" if is_own(label, find_device_id()) else host, path
+
+
+def is_own(label: ImageLabel, device: str) -> bool:
+    """Return whether the file of `label` is on this device, whose ID is `device`.
+
+    A label without an ID must have the current host name, because a former one may now be that of a clone.
+    """
+    if label.device:
+        return label.device == device
+    return unquote(split_file_uri(label.uri)[0]) == socket.gethostname()

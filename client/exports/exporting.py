@@ -40,8 +40,8 @@ def holds_vectors(path: Path) -> bool:
 
 
 def has_vector(entry: Entry) -> bool:
-    """Return whether search could return `entry`. A query image, or a cached function's call, is no result."""
-    return not entry.is_query and not is_calls_version(entry.encoder, entry.version)
+    """Return whether search could return `entry`. A query, a pruned image or a cached function's call is no result."""
+    return not entry.is_query and not entry.is_pruned and not is_calls_version(entry.encoder, entry.version)
 
 
 async def export_entries(

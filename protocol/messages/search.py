@@ -11,6 +11,8 @@ from ..listing import PAGE_ENTRIES_MAX, PREFIXES_MAX, Position, Prefix
 from .base import TIME_S_MAX, Count, DurationMs, Message, Stamp, Trait
 
 SIMILAR_RESULTS_MAX: Final = 1000
+SIMILAR_DEPTH_MAX: Final = 16_000
+"""A search looks at no more than this many of the best images to replace those that are pruned."""
 
 
 class FindSimilar(Message, frozen=True, array_like=True):
@@ -24,6 +26,8 @@ class FindSimilar(Message, frozen=True, array_like=True):
     left_ms: DurationMs
     pooling: Literal["mean", "model"] = "mean"
     where: LabelQuery | None = None
+    offset: Annotated[int, Meta(ge=0, le=SIMILAR_DEPTH_MAX)] = 0
+    """Skips this many of the best images. Releases up to 0.3.0 skip nothing."""
 
 
 class SimilarResult(Message, frozen=True, array_like=True):

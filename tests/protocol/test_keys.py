@@ -15,6 +15,7 @@ from edgecache.protocol.keys import (
     digest_of,
     format_digest,
     parse_digest,
+    parse_encoder,
     without_fingerprint,
 )
 from hypothesis import given
@@ -145,3 +146,11 @@ def test_fingerprint_suffix_identifies_version(encoder: EncoderIdentity, digits:
 def test_invalid_name_or_version_is_rejected(name: str | None, version: str | None) -> None:
     with pytest.raises(InvalidValue, match="visible ASCII"):
         check_names(name, version)
+
+
+def test_encoder_is_split_at_the_first_at_sign():
+    assert parse_encoder("m@a@b", None) == parse_encoder("m@a@b", "a@b") == parse_encoder("m", "a@b") == ("m", "a@b")
+    assert parse_encoder("m@1", "1~0123abcd") == parse_encoder("m@1~0123abcd", "1") == ("m", "1~0123abcd")
+    for encoder, version in [("m@1", "2"), ("m@1~0123abcd", "1~ffffffff"), ("m@", None), ("@1", None), ("m@ ", None)]:
+        with pytest.raises(InvalidValue):
+            parse_encoder(encoder, version)

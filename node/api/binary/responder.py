@@ -375,11 +375,13 @@ class Responder:
         mean = np.frombuffer(blob, "<f4") if len(blob) % 4 == 0 else np.empty(0)
         if not 1 <= len(mean) <= DIM_MAX or not np.isfinite(mean).all():
             raise RemoteProtocolError(f"the similarity query ({len(blob)} bytes) is not a valid float32 vector")
+        depth = request.offset + request.count
         # Half of the time is reserved for the comparison and the response.
         found = await self._similarity.search(
-            request.key, mean.astype(np.float32), request.count, request.left_ms / 2000, request.pooling, request.where
+            request.key, mean.astype(np.float32), depth, request.left_ms / 2000, request.pooling, request.where
         )
-        digests, cosines = [digest for digest, _ in found.found], [cosine for _, cosine in found.found]
+        page = found.found[request.offset :]
+        digests, cosines = [digest for digest, _ in page], [cosine for _, cosine in page]
         is_partial = self._persistence.has_hidden_entries
         return PeerResponse(
             messages.SimilarResult(b"".join(digests), cosines, found.compared, found.unread, is_partial)

@@ -108,6 +108,7 @@ class EntriesApi:
                 entry.size_bytes,
                 entry.labels,
                 entry.is_query,
+                entry.is_pruned,
             )
             for entry in page.entries
         ]

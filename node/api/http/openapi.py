@@ -357,6 +357,7 @@ _PARAMETERS: _Json = {
             "text": "A description of the images to find",
             "name": "Remove only labels with this name",
             "uri": "Remove only labels with this URI",
+            "device": "Keep the labels that have another device ID than this",
             "camera": "Select only the frames, or remove only the labels, of this camera",
             "since": "Select only frames seen since this time: an age such as 1h, ISO 8601 or Unix seconds",
             "until": "Select only frames seen until this time, written like since",
@@ -388,6 +389,12 @@ _PARAMETERS: _Json = {
         "required": True,
         "description": "The stamp of the first page of the export",
         "schema": {"type": "integer", "minimum": 0, "maximum": STAMP_MAX},
+    },
+    "prune": {
+        "name": "prune",
+        "in": "query",
+        "description": "If this removes the image's last label, omit it from searches until it gets a new one",
+        "schema": {"type": "boolean", "default": False},
     },
     "overwrite": {
         "name": "overwrite",

@@ -24,7 +24,7 @@ from .bodies import content_type, defer_continue
 from .image_checks import check_image_body, check_image_type
 from .listings import resolve_path_digest
 from .problems import Problem
-from .query import PARAMETERS, parse_path_digest, parse_positive_int, parse_query
+from .query import PARAMETERS, parse_bool, parse_path_digest, parse_positive_int, parse_query
 from .responses import json_response
 from .tokens import is_read_only
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 COUNT_DEFAULT, COUNT_MAX = 10, 1000
 SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling", "camera", "since", "until")
 TEXT_SEARCH_PARAMETERS = (*SIMILAR_PARAMETERS, "text")
-UNLABEL_PARAMETERS = (*PARAMETERS, "name", "camera", "uri")
+UNLABEL_PARAMETERS = (*PARAMETERS, "name", "camera", "uri", "device", "prune")
 
 
 class _Search(NamedTuple):
@@ -138,7 +138,7 @@ class SimilarApi:
         digest, query = parse_path_digest(request), _parse_label_request(request, PARAMETERS)
         async with deadline(query):
             body = await self._features.bodies.read_json(request, api.NewLabel)
-            label = create_label(body.name, body.camera, body.time, time.time(), body.uri)
+            label = create_label(body.name, body.camera, body.time, time.time(), body.uri, body.device)
             found = await self._node.lookup.make_searchable(await self._fetch(request, digest, query), query.scope)
             await self._node.encoders.announce(label_encoder(found.payload.key.encoder.digest))
             if not await self._node.labels.add(found.payload, label, query.fence):
@@ -148,12 +148,13 @@ class SimilarApi:
     async def remove_labels(self, request: web.Request) -> web.StreamResponse:
         """Remove the labels that have the given name, camera and URI from the image in the path."""
         digest, query = parse_path_digest(request), _parse_label_request(request, UNLABEL_PARAMETERS)
-        pattern = create_label_pattern(*(request.query.get(field, "") for field in ("name", "camera", "uri")))
+        pattern = create_label_pattern(*(request.query.get(field, "") for field in ("name", "camera", "uri", "device")))
+        prune = parse_bool("prune", request.query.get("prune", "false"))
         async with deadline(query):
             located = await self._node.reads.locate(digest, query)  # Labels may outlast their features.
             if located.found is None and located.error is not None:
                 raise located.error
-            await self._node.labels.remove(FeatureKey(digest, located.encoder), pattern, query.fence)
+            await self._node.labels.remove(FeatureKey(digest, located.encoder), pattern, query.fence, prune=prune)
         return web.Response(status=204)
 
 

@@ -161,7 +161,7 @@ class ClusterLister:
         Entries that have disappeared are removed from `page`, and holders that do not respond are added to it.
         """
         holders = {entry.key.packed: entry.holders for entry in page.entries}
-        holders |= {record_key(entry.key).packed: entry.label_holders for entry in page.entries if entry.labels}
+        holders |= {record_key(entry.key).packed: entry.label_holders for entry in page.entries if entry.label_holders}
         found: dict[bytes, Payload] = {}
         failed: set[NodeId] = set()
 
@@ -184,7 +184,7 @@ class ClusterLister:
         for key in holders.keys() - found.keys():
             page.unanswered.update({node: self._name_of(node) for node in failed.intersection(holders[key])})
         page.entries = [entry for entry in page.entries if entry.key.packed in found]
-        records = (found.get(record_key(entry.key).packed) for entry in page.entries if entry.labels)
+        records = (found.get(record_key(entry.key).packed) for entry in page.entries if entry.label_holders)
         return [*(found[entry.key.packed] for entry in page.entries), *filter(None, records)]
 
 

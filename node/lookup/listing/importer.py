@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from ....protocol.fences import STAMPS_PER_S
 from ....protocol.keys import format_digest
-from ....protocol.label_records import pack_record, record_key, unpack_record
+from ....protocol.label_records import pack_pruned_record, pack_record, record_key, unpack_record
 from ....protocol.listing import ImportResult
 from ....protocol.messages import UNSAVED
 from ....protocol.payload import ORDERED_STAMP_MIN
@@ -119,7 +119,13 @@ class Importer:
             entry = by_key.get(record_key(payload.key).packed)
             if entry is None or (record := unpack_record(entry, 0)) is None:
                 continue
-            rebuilt, created_s = pack_record(payload, record.labels), self._creation_time(payload, exported)
+            if record.is_pruned:
+                rebuilt = pack_pruned_record(payload.key, payload.stamp)
+            elif record.labels:
+                rebuilt = pack_record(payload, record.labels)
+            else:
+                continue
+            created_s = self._creation_time(payload, exported)
             if overwrite:
                 new.append(PutEntry(rebuilt.key, rebuilt, created_s=created_s))
             elif not self._is_superseded(entry, discards) and self._is_verifiable(entry, exported, discards):

@@ -91,7 +91,15 @@ class LocalLister:
             features += rows.values()
             for entry in await self.read([digest + labels for digest in digests if has_labels]):
                 if (record := unpack_record(entry, 0)) is not None:
-                    records.append(LabelRow(entry.key.digest, entry.stamp, record.features_stamp, record.labels))
+                    records.append(
+                        LabelRow(
+                            entry.key.digest,
+                            entry.stamp,
+                            record.features_stamp,
+                            record.labels,
+                            is_pruned=record.is_pruned,
+                        )
+                    )
                     label_bytes += sum(len(label.name + label.camera + label.uri) for label in record.labels)
         return Rows(end, features, records)
 

@@ -33,6 +33,7 @@ class ListedEntry:
     label_holders: list[NodeId] = field(default_factory=list)
     has_old_features: bool = False
     has_old_labels: bool = True
+    is_pruned: bool = False
 
     @property
     def is_old(self) -> bool:
@@ -104,10 +105,24 @@ def _attach_labels(
             if (known := newest.get(row.digest)) is None or known.stamp < row.stamp:
                 if row.stamp >= stamp_of(record_key(entry.key)) and row.features_stamp >= stamp_of(entry.key):
                     newest[row.digest], entry.labels, entry.label_holders = row, row.labels, [node]
-                    entry.has_old_labels = row.is_old
-            elif replace(known, is_old=row.is_old) == row:
+                    entry.has_old_labels, entry.is_pruned = row.is_old, row.is_pruned
+            elif _is_same_record(known, row):
                 entry.label_holders.append(node)
                 entry.has_old_labels |= row.is_old
+                entry.is_pruned |= row.is_pruned
+                if any(label.device for label in row.labels):
+                    entry.labels = row.labels
+
+
+def _is_same_record(one: LabelRow, other: LabelRow) -> bool:
+    """Compare two rows by what every release reports. Those up to 0.3.0 omit devices and `is_pruned`."""
+    if (one.stamp, one.features_stamp) != (other.stamp, other.features_stamp):
+        return False
+    return one.labels == other.labels or _without_devices(one.labels) == _without_devices(other.labels)
+
+
+def _without_devices(labels: list[ImageLabel]) -> list[ImageLabel]:
+    return [replace(label, device="") for label in labels]
 
 
 def truncate(entries: list[ListedEntry], unlisted: set[int], end: int, limit: int, bytes_max: float) -> MergedRange:

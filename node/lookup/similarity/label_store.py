@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ....common.tasks import TaskSet, offload_if_large
 from ....protocol.errors import InvalidValue
 from ....protocol.keys import FeatureKey
-from ....protocol.label_records import pack_record, record_key, repack_record, unpack_record
+from ....protocol.label_records import pack_pruned_record, pack_record, record_key, repack_record, unpack_record
 from ....protocol.labels import ImageLabel, merge_labels
 from ....protocol.links import label_encoder
 from ...peers.inconclusive import InconclusiveMiss
@@ -63,7 +63,7 @@ class LabelStore:
                 if self._order.tombstones.get(key.packed):
                     raise
                 previous = None  # A camera must keep labeling its new frames while a member is down.
-            known = self._unpack(previous, features.key)
+            known = self._unpack(previous, features.key) or []
             labels, created_s = merge_labels(known, label), features.entry_version.created_s
             if previous is not None and labels == known and previous.entry_version.created_s == created_s:
                 return True
@@ -73,8 +73,10 @@ class LabelStore:
                 await self._coordinator.delete([key.packed])
             return stored.copies > 0
 
-    async def remove(self, features: FeatureKey, pattern: ImageLabel, fence: Fence | None = None) -> None:
-        """Remove the labels of `features` that match `pattern`.
+    async def remove(
+        self, features: FeatureKey, pattern: ImageLabel, fence: Fence | None = None, *, prune: bool = False
+    ) -> None:
+        """Remove the labels of `features` that match `pattern`. With `prune`, losing the last one hides the image.
 
         Raises `InconclusiveMiss` if a node that may hold the labels does not respond.
         """
@@ -85,15 +87,18 @@ class LabelStore:
                 return
             if (labels := [label for label in record.labels if not label.matches(pattern)]) == record.labels:
                 return
-            entry = repack_record(features, record, labels)
+            if prune and not labels:
+                entry = pack_pruned_record(features, record.features_stamp)
+            else:
+                entry = repack_record(features, record, labels)
             await self._coordinator.put(entry, created_s=previous.entry_version.created_s, fence=fence)
             if record.features_stamp < self._order.stamp_of(features):  # A delete overtook the remaining labels.
                 await self._coordinator.delete([key.packed])
 
     async def get_many(
         self, digests: Sequence[bytes], encoder: EncoderIdentity, scope: LookupScope, timeout_s: float
-    ) -> dict[bytes, list[ImageLabel]]:
-        """Return the labels of each image, omitting the images whose lookup failed or exceeded `timeout_s`."""
+    ) -> dict[bytes, list[ImageLabel] | None]:
+        """Return each image's labels, or None if it is pruned. Omit those whose lookup failed or timed out."""
         if not digests or not self._registry.has_name(label_encoder(encoder.digest).name):
             return {digest: [] for digest in digests}
         labels, keys = {}, (FeatureKey(digest, encoder) for digest in digests)
@@ -112,6 +117,8 @@ class LabelStore:
             task.result()
         return labels
 
-    def _unpack(self, entry: Payload | None, features: FeatureKey) -> list[ImageLabel]:
+    def _unpack(self, entry: Payload | None, features: FeatureKey) -> list[ImageLabel] | None:
         record = None if entry is None else unpack_record(entry, self._order.stamp_of(features))
-        return [] if record is None else record.labels
+        if record is None:
+            return []
+        return None if record.is_pruned else record.labels

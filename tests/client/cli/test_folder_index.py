@@ -8,9 +8,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from edgecache import Client, Refused
+from edgecache import Refused
 from edgecache.client.cli import file_labels, fit_check
 from edgecache.client.cli.file_labels import file_uri
+from edgecache.client.core import ClientCore
 from edgecache.client.listing import Listing
 from edgecache.protocol.keys import digest_of
 
@@ -93,6 +94,7 @@ async def test_prune_keeps_labels_of_other_directories_hosts_and_cameras(run, na
     await run("put", "--label", "photos-2")
     with monkeypatch.context() as patch:
         patch.setattr(socket, "gethostname", lambda: "another-host")
+        patch.setenv("XDG_DATA_HOME", str(Path.cwd() / "another-home"))
         await run("put", "--label", "photos/g.jpg")
         patch.undo()
         patch.chdir("other")
@@ -161,11 +163,11 @@ async def test_prune_reports_a_member_that_did_not_respond(run, names, node, clu
 @pytest.fixture
 def sent(monkeypatch):
     """The names of the labels that are sent. Files go one at a time, and the first fetches the listing."""
-    names, label = [], Client.label
+    names, label = [], ClientCore.send_label
     for limit in "IN_FLIGHT_MIN", "IN_FLIGHT_MAX":
         monkeypatch.setattr(f"edgecache.common.window.{limit}", 1)
     monkeypatch.setattr(file_labels, "LABELS_PER_PAGE", 1)
-    monkeypatch.setattr(Client, "label", lambda *args, **fields: names.append(fields["name"]) or label(*args, **fields))
+    monkeypatch.setattr(ClientCore, "send_label", lambda *args: names.append(args[2].name) or label(*args))
     return names
 
 

@@ -18,13 +18,13 @@ def member(name, **changes):
     ("others", "has_key", "advice"),
     [
         ([], True, None),
-        ([member("c")], True, "With the same --encoder, c could share the work."),
+        ([member("c")], True, None),
         ([member("c", encoder="other@1")], True, "With the same --encoder, c could share the work."),
         ([member("c", encoder="tiny@1")], True, None),
         ([member("c", encoder="tiny@1")], False, "With a cluster key and the same --encoder, c could share the work."),
         ([member("c", state="dead"), member("d", requests=None)], True, None),
         (
-            [member(f"c{number}") for number in range(LISTED_MEMBERS_MAX + 1)],
+            [member(f"c{number}", encoder="other@1") for number in range(LISTED_MEMBERS_MAX + 1)],
             True,
             "With the same --encoder, c0, c1, c2, c3, c4, c5, c6, c7 and 1 more could share the work.",
         ),

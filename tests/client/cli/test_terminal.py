@@ -1,7 +1,10 @@
 """What the commands print on a terminal, the short digests that they show, and their help."""
 
+import io
 import json
+import re
 import sys
+from itertools import cycle
 from unittest.mock import Mock
 
 import numpy as np
@@ -9,7 +12,7 @@ import pytest
 from edgecache import Client
 from edgecache.client.cli import digests
 from edgecache.client.cli.parser import build_parser
-from edgecache.client.cli.terminal import hide_internal_names
+from edgecache.client.cli.terminal import format_table, hide_internal_names
 from edgecache.client.video.frame_reuse.key_frames import KeyFrameStore
 from edgecache.common.columns import shorten, text_width, wrap_lines
 from edgecache.node.api.http import entries
@@ -85,7 +88,7 @@ async def test_internal_names_appear_only_in_a_pipe(terminal, run, node):
         piped, shown = "".join((await run(*command))[1:]), "".join((await terminal(*command))[1:])
         for name in ("+image", "unnamed@1"):
             assert (name in piped, name in shown) == (True, False)
-    assert "--encoder function:mine --version 1\n" in shown
+    assert "function:mine@1, " in shown
     assert (await run("has", CAT, "--encoder", "function:mine", "--version", "1"))[0] == 0
     assert hide_internal_names("my-unnamed@1, unnamed@1.5, c++image") == "my-unnamed@1, unnamed@1.5, c++image"
 
@@ -216,7 +219,7 @@ async def test_similar_explains_what_a_function_needs(terminal, node):
     await store(node, TWINS[0], 1, encoder="function:thumb", version="1+image")
     assert "call the function on it first" in (await terminal("similar", "cat.jpg", "--encoder", "thumb"))[2]
     status, _, errors = await terminal("similar", "cat.jpg", "--encoder", "function:thumb@1")
-    assert (status, "--encoder function:thumb --version 1" in errors) == (2, True)
+    assert (status, "call the function on it first" in errors) == (1, True)
 
 
 async def test_each_short_digest_gets_a_row_in_a_pipe(run, node):
@@ -255,3 +258,52 @@ async def test_record_of_a_stream_is_not_listed(run, node):
         await cache.put(CAT, np.zeros((1, 1), "f4"))
     assert len(node.store.memory) == 2
     assert (await run("ls", "-q", "--encoder", "unnamed"))[1:] == (f"sha256:{CAT}\n", "")
+
+
+async def test_every_printed_identifier_reads_through_each_interface(terminal, run, node, client, connect):
+    await run("put", "--label", "cat.jpg", LONG)
+    await store(node, CAT, 1, encoder="function:mine", version="1+image")
+    await store(node, CAT, 2, encoder="hf:a/b?c=d", version="v@" + "0123456789" * 4)
+    cache, pairs = await connect(node), set()
+    for command in ("put cat.jpg", "get cat.jpg", "has cat.jpg", "similar cat.jpg", "ls"):
+        for call in (terminal, run):
+            output = "".join((await call(*command.split()))[1:])
+            shown = re.findall(r"(?<!\S)(?:[0-9a-f]{12}|sha256:\w+)(?!\S)", output) or [CAT]
+            pairs.update(zip(shown, cycle(re.findall(r"\S+@\S+", output))))
+    pairs.update((CAT, encoder) for encoder in re.findall(r"(?m)^\S+@\S+", (await terminal("status"))[1]))
+    assert len({encoder for _, encoder in pairs}) == 4  # A pipe spells the function's version differently.
+    for digest, encoder in pairs:
+        features = await cache.get(digest, encoder=encoder)
+        assert str(features.key.encoder).startswith(encoder)
+        assert features.key.digest.hex().startswith(digest.removeprefix("sha256:"))
+        assert (await run("get", digest, "--encoder", encoder, "-o", "out.npy"))[0] == 0
+        response = await client.get(f"/v1/features/{digest}", params={"encoder": encoder})
+        for file in ("out.npy", io.BytesIO(await response.read())):
+            assert np.array_equal(np.load(file), features.array)
+    assert (await run("similar", CAT[:12]))[:2] == (await run("similar", CAT))[:2]
+
+
+def test_table_overflows_rather_than_shorten_an_identifier():
+    (line,) = format_table([(LONG, CAT[:12], "m@" + "1" * 129)], whole=[1, 2])
+    assert line.endswith(f"cat.jpg  {CAT[:12]}  m@{'1' * 129}")
+
+
+@pytest.mark.parametrize("command", [("rm", CAT), ("clear", "--yes")])
+async def test_delete_by_printed_name_spares_other_versions(run, node, command):
+    for version in "12":
+        await store(node, CAT, 1, encoder=f"mine@{version}")
+    assert (await run(*command, "--encoder", "mine@1", "--version", "2"))[0] == 2
+    assert (await run("invalidate", "--encoder", "mine@1"))[0] == 2
+    assert (await run(*command, "--encoder", "mine@1"))[0] == 0
+    assert [row["version"] for row in json.loads((await run("ls", "--json"))[1])] == ["2"]
+
+
+async def test_hints_recommend_an_encoder_only_if_it_is_alone(terminal, run, node):
+    await run("put", LONG)
+    for name, is_alone in (("products-a", True), ("products-b", False)):
+        await store(node, CAT, 1, encoder=name)
+        for command in (("has", CAT), ("similar", LONG)):
+            errors = (await run(*command))[2]
+            assert (name in errors, "--encoder products" in errors) == (True, is_alone)
+        status, _, errors = await run("clear", "--yes", "--encoder", "product")
+        assert (status, name in errors, "did you mean" in errors, "--new" in errors) == (1, True, is_alone, False)

@@ -1,0 +1,218 @@
+"""`edgecache put --prune`, which removes the labels of files that were edited, moved or deleted."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from ...common.columns import shorten
+from ...common.escaping import echo, escape_controls
+from ...common.window import SlidingWindow
+from ...protocol.errors import InvalidValue
+from ...protocol.keys import parse_digest
+from ...protocol.labels import ImageLabel, split_file_uri
+from ..client import get_core
+from ..images.files import is_excluded
+from ..label_requests import remove_labels
+from .concurrency import RetryPolicy
+from .device_id import claim_device_id
+from .file_labels import file_uri, quote_path
+from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, fail
+from .label_text import is_own
+
+if TYPE_CHECKING:
+    from ...protocol.listing import Entry
+    from ..client import Client
+
+NAMES_SHOWN_MAX = 3
+
+
+class _Removal(NamedTuple):
+    entry: Entry
+    label: ImageLabel
+    is_moved: bool
+
+
+class Pruner:
+    """Removes the labels of files that have changed or are gone. When in doubt, it keeps a label."""
+
+    def __init__(self, paths: Sequence[str], exclude: Sequence[str], *, is_confirmed: bool) -> None:
+        """Prune below the `paths` that are directories or do not exist. Raises `InvalidValue` if there is none.
+
+        A directory that does not exist may be on an unplugged drive, so its images keep their only labels unless the
+        loss `is_confirmed`.
+        """
+        self._folders = {_prefix_of(path): path for path in paths if os.path.isdir(path)}
+        self._missing = {_prefix_of(path): path for path in paths if _is_missing(path)}
+        if not self._folders and not self._missing:
+            raise InvalidValue(f"--prune: {paths[0]} is not a directory")
+        self.paths_to_scan = [path for path in paths if _prefix_of(path) not in self._missing]
+        self._exclude = exclude
+        self._is_confirmed = is_confirmed
+        self._device = claim_device_id()
+        self._scanned: set[bytes] = set()
+        self._digests: dict[str, bytes] = {}  # Of the labeled files, by quoted path.
+        self._is_unmounted: dict[str, bool] = {}  # By the nearest existing directory of a missing file.
+        self._unreadable: str | None = None
+        self._with_labels: set[str] = set()  # The missing directories in which this device has labels.
+        self._unconfirmed: list[str] = []  # The names of the labels that need confirmation.
+        self._uris = tuple(file_uri(path).rstrip("/") + "/" for path in paths)
+        self._namesakes = 0  # The labels that differ from this device's only by their ID.
+
+    def record_scanned(self, digest: bytes) -> None:
+        self._scanned.add(digest)
+
+    def record_labeled(self, path: str, digest: bytes) -> None:
+        self._digests[quote_path(path)] = digest
+
+    def record_unreadable(self, folder: str) -> None:
+        self._unreadable = folder
+
+    async def prune(self, cache: Client, *, prints_lines: bool) -> int:
+        """Remove the outdated labels, report them and return the exit status."""
+        if self._unreadable is not None:
+            return fail(NOT_FOUND, f"nothing was pruned, because {self._unreadable} cannot be read")
+        entries, removals = cache.entries(), []
+        async for entry in entries:
+            removals += self._select(entry)
+        status = await self._remove(cache, removals, prints_lines=prints_lines)
+        for folder in [folder for folder, is_unmounted in self._is_unmounted.items() if is_unmounted]:
+            fail(SUCCESS, f"{folder} is empty or unreadable and may be unmounted; remove it to prune its labels")
+        if self._namesakes:
+            fail(SUCCESS, f"kept {_count_labels(self._namesakes)} of another device or user with this host name")
+        if self._unconfirmed:
+            status = fail(NOT_FOUND, _describe_unconfirmed(self._unconfirmed))
+        if entries.warning:
+            return fail(NOT_FOUND, f"outdated labels may remain: {entries.warning}")
+        for folder in self._missing.values():
+            if folder not in self._with_labels:  # It is probably a typo.
+                status = NOT_FOUND if self.paths_to_scan or self._with_labels else USAGE_ERROR
+                fail(status, f"{folder}: no such directory, and this device has no labels in it for --prune")
+        return status
+
+    async def _remove(self, cache: Client, removals: list[_Removal], *, prints_lines: bool) -> int:
+        core, retry, still_visible = get_core(cache), RetryPolicy(cache), set[str]()
+
+        async def remove(removal: _Removal) -> str:
+            entry, label, is_moved = removal
+            digest, pattern = parse_digest(entry.digest), ImageLabel(uri=label.uri, device=self._device)
+            options, hides = core.options.for_read(entry.encoder, entry.version), digest not in self._scanned
+            request = partial(remove_labels, core.write_for_encoder, digest, pattern, options, prune=hides)
+            if not await retry.run(request) and not is_moved:
+                still_visible.add(entry.digest)
+            return _describe_pruned(entry.digest, label.name, is_moved=is_moved)
+
+        async with aclosing(SlidingWindow().map(remove, removals)) as lines:
+            async for line in lines:
+                if prints_lines:
+                    echo(escape_controls(line))
+        echo(f"{_count_labels(len(removals))} pruned", file=sys.stderr)
+        if still_visible:
+            problem = "the node runs an older release, so the pruned images remain search results"
+            return fail(NOT_FOUND, f"{problem}; upgrade it, and delete them with edgecache rm DIGEST")
+        return SUCCESS
+
+    def _select(self, entry: Entry) -> list[_Removal]:
+        """Return the labels of `entry` to remove, and note those that need confirmation."""
+        digest, outdated, missing = parse_digest(entry.digest), [], []
+        for label in entry.labels:
+            if label.camera:
+                continue
+            if not is_own(label, self._device):
+                self._namesakes += label.uri.startswith(self._uris)
+                continue
+            path = split_file_uri(label.uri)[1]
+            if folders := [folder for prefix, folder in self._missing.items() if path.startswith(prefix)]:
+                self._with_labels.update(folders)
+                if self._trace(path, self._missing):
+                    missing.append(label)
+            elif self._is_outdated(path, digest):
+                outdated.append(label)
+        has_other_label = len(outdated) + len(missing) < len(entry.labels)
+        is_scanned = digest in self._scanned
+        removals = [_Removal(entry, label, is_scanned) for label in outdated]
+        if has_other_label or self._is_confirmed:
+            removals += [_Removal(entry, label, is_scanned or has_other_label) for label in missing]
+        else:
+            self._unconfirmed += [label.name for label in missing]
+        return removals
+
+    def _is_outdated(self, quoted: str, digest: bytes) -> bool:
+        if not any(map(quoted.startswith, self._folders)):
+            return False
+        if quoted in self._digests:
+            return self._digests[quoted] != digest
+        return self._is_gone(self._trace(quoted, self._folders))
+
+    def _trace(self, quoted: str, folders: dict[str, str]) -> list[str]:
+        """Return the paths from one of `folders` down to its file `quoted`, or none if any of them is excluded."""
+        prefix = next(filter(quoted.startswith, folders))
+        names = os.fsdecode(unquote_to_bytes(quoted.removeprefix(prefix))).split("/")
+        paths = [os.path.join(folders[prefix], *names[:count]) for count in range(len(names) + 1)]
+        return [] if any(is_excluded(path, self._exclude) for path in paths) else paths
+
+    def _is_gone(self, paths: Sequence[str]) -> bool:
+        """Return whether the file to which `paths` lead has certainly been deleted or moved."""
+        for parent, path in pairwise(paths):
+            try:
+                os.lstat(path)
+            except FileNotFoundError:
+                if parent not in self._is_unmounted:
+                    self._is_unmounted[parent] = _may_be_unmounted(parent)
+                return not self._is_unmounted[parent]
+            except (OSError, ValueError):
+                return False
+        return False
+
+
+def _prefix_of(folder: str) -> str:
+    return quote_path(folder).rstrip("/") + "/"
+
+
+def _is_missing(path: str) -> bool:
+    """Return whether `path` does not exist, as opposed to being inaccessible."""
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        # The empty string of an unset shell variable, or `gone/..`, must not stand for the current directory.
+        return not os.path.exists(os.path.abspath(path))
+    except (OSError, ValueError):
+        pass
+    return False
+
+
+def _count_labels(count: int) -> str:
+    return f"{count:,} {'label' if count == 1 else 'labels'}"
+
+
+def _describe_unconfirmed(names: list[str]) -> str:
+    shown = ", ".join(sorted(names)[:NAMES_SHOWN_MAX])
+    if len(names) > NAMES_SHOWN_MAX:
+        shown += f" and {len(names) - NAMES_SHOWN_MAX:,} more"
+    return (
+        f"kept {_count_labels(len(names))} of images that have no other, because their drive may be unplugged: "
+        f"{shown}. If the files have moved, run put --label on their new directory first. If they are gone, add --yes"
+    )
+
+
+def _describe_pruned(digest: str, name: str, *, is_moved: bool) -> str:
+    """Return the line for a pruned label. A moved image is marked, so that the user does not delete it."""
+    if not sys.stdout.isatty():
+        return f"{digest}  {name}  pruned, moved" if is_moved else f"{digest}  {name}  pruned"
+    if is_moved:
+        return f"{shorten(name, 26)}  pruned, moved"
+    return f"{shorten(name, 26)}  pruned  {digest.removeprefix('sha256:')}"  # `edgecache rm` needs the whole digest.
+
+
+def _may_be_unmounted(folder: str) -> bool:
+    """Return whether `folder` looks like a mount point without its file system, or a broken link to one."""
+    try:
+        return all(name.startswith(".") for name in os.listdir(folder))
+    except OSError:
+        return True

@@ -1,0 +1,151 @@
+"""A search shows a library as it is now, after its files are edited or moved and its device is renamed."""
+
+import json
+import os
+import shutil
+import socket
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache.client.cli import device_id
+from edgecache.client.cli.file_labels import file_uri
+from edgecache.common.hardware import HardwareFingerprint
+from edgecache.node.api.http import similar
+from edgecache.protocol.keys import digest_of
+
+from tests.fakes import features_of
+
+SCAN = "put", "--label", "--prune"
+FILES = [f"old/{number} é.jpg" for number in range(4)]
+FIRST = digest_of(b"\0" + FILES[0].encode())
+MOVED = [path.replace("old", "new") for path in FILES]
+
+
+@pytest.fixture
+def become(monkeypatch):
+    def call(host, board="first"):
+        monkeypatch.setattr(socket, "gethostname", lambda: host)
+        monkeypatch.setattr(device_id, "read_hardware_fingerprint", lambda: HardwareFingerprint((board,)))
+
+    return call
+
+
+@pytest.fixture
+def search(run, node, become, tmp_path, monkeypatch):
+    """Write `FILES`, and provide `await search()`, which returns the names of each result of a text search."""
+    monkeypatch.chdir(tmp_path)
+    become("raspberrypi")
+    os.mkdir("old")
+    for path in FILES:
+        Path(path).write_bytes(b"\0" + path.encode())
+
+    async def ignore_tags(image):
+        return features_of(image.partition(b"#")[0])
+
+    async def call(*flags):
+        result = json.loads((await run("similar", "--text", "a cat", "--json", *flags))[1])
+        assert not result["warning"]
+        return sorted("+".join(label["name"] for label in match["labels"]) for match in result["similar"])
+
+    monkeypatch.setattr(node.encoder, "encode", ignore_tags)
+    return call
+
+
+async def test_tagged_moved_and_renamed_library_has_each_file_once(run, search, become, node, cluster, serve):
+    peers = [await cluster.add_peer(node, name, encoder=None) for name in ("kitchen", "hall")]
+    for tag in (b"", b"#rating", b"#keyword"):
+        for path in map(Path, FILES):
+            path.write_bytes(path.read_bytes() + tag)
+        assert (await run(*SCAN, "old"))[0] == 0
+    os.rename("old", "new")
+    become("attic")
+    assert ((await run(*SCAN, "new"))[0], (await run(*SCAN, "old"))[0]) == (0, 0)
+    await serve(peers[0])
+    for flags in (("-k", 4), ("-k", 100), ("--since", "1h"), ("-k", 4, "--url", peers[0].url)):
+        assert await search(*flags) == MOVED
+
+
+async def test_pruned_image_is_a_hit_and_returns_with_a_label(run, search, node, connect):
+    cache, digest = await connect(node), FIRST
+    await run(*SCAN, "old")
+    before = await cache.get(digest)
+    os.remove(FILES[0])
+    await run(*SCAN, "old")
+    assert (await search(), (await run("ls"))[1].count("(pruned)")) == (FILES[1:], 1)
+    assert np.array_equal((await cache.get(digest)).array, before.array)
+    await cache.label(digest, name="back")
+    assert await search() == ["back", *FILES[1:]]
+    await cache.unlabel(digest, name="back")
+    assert await search() == ["", *FILES[1:]]
+
+
+async def test_moved_image_stays_a_result_of_a_second_model(run, search, node, connect):
+    cache, digest = await connect(node, encoder="other@1"), FIRST
+    await cache.put(digest, [1.0, 2.0])
+    await cache.label(digest, name=FILES[0], uri=file_uri(FILES[0]))
+    os.rename(FILES[0], "old/renamed.jpg")
+    await run(*SCAN, "old")
+    assert [(entry.labels, entry.is_pruned) async for entry in cache.entries()] == [([], False)]
+
+
+async def test_backup_keeps_the_mark_and_vectors_omit_the_image(run, search, cluster, serve):
+    await run(*SCAN, "old")
+    os.remove(FILES[0])
+    await run(*SCAN, "old")
+    assert "exported 3 " in (await run("export", "vectors.npz"))[1]
+    assert "exported 4 " in (await run("export", "backup"))[1]
+    await serve(other := await cluster.start("other"))
+    await run("import", "backup", "--url", other.url)
+    assert await search("--url", other.url) == FILES[1:]
+
+
+async def test_missing_directory_keeps_last_labels_until_confirmed(run, search):
+    shutil.copy(FILES[0], "old/copy.jpg")  # A label in the same directory is not elsewhere.
+    await run(*SCAN, "old")
+    os.rename("old", "new")
+    for path in (MOVED[0], "new/copy.jpg"):
+        os.remove(path)
+    status, _, errors = await run(*SCAN, "new", "old")
+    assert (status, "kept 2 labels" in errors, FILES[0] in errors, "--yes" in errors) == (1, True, True, True)
+    assert (await run(*SCAN, "old", "--yes", "--exclude", "copy.jpg"))[0] == 0
+    assert await search() == [*MOVED[1:], "old/copy.jpg"]
+    assert (await run(*SCAN, "old", "--yes"))[0] == 0
+    for typo in ("ne", "", "old/.."):
+        assert (await run(*SCAN, typo, "--yes"))[0] == 2
+    assert await search() == MOVED[1:]
+
+
+async def test_renamed_device_owns_its_labels_and_a_clone_does_not(run, search, become):
+    await run(*SCAN, "old")
+    become("attic")
+    os.remove(FILES[0])
+    await run(*SCAN, "old")
+    assert await search() == FILES[1:]
+    become("attic", board="clone")
+    await run(*SCAN, "old")
+    assert await search() == [f"{path}+{path}" for path in FILES[1:]]
+    shutil.rmtree("old")
+    assert "kept 3 labels of another device" in (await run(*SCAN, "old", "--yes"))[2]
+    assert await search() == FILES[1:]
+
+
+async def test_label_without_an_id_is_ours_only_under_the_current_host_name(run, search, become, node, connect):
+    cache = await connect(node)
+    for path in FILES:
+        await cache.label(path, name=path, uri=file_uri(path))
+    os.remove(FILES[0])
+    await run("put", "--label", "old")
+    assert sorted([bool(label.device) async for each in cache.entries() for label in each.labels]) == [0, 1, 1, 1]
+    for host, expected in (("attic", FILES), ("raspberrypi", FILES[1:])):
+        become(host)
+        await run(*SCAN, "old")
+        assert await search() == expected
+
+
+async def test_older_node_removes_labels_but_hides_nothing(run, search, monkeypatch):
+    monkeypatch.setattr(similar, "UNLABEL_PARAMETERS", ("encoder", "version", "uri"))
+    await run(*SCAN, "old")
+    os.remove(FILES[0])
+    status, _, errors = await run(*SCAN, "old")
+    assert (status, "older release" in errors, await search()) == (1, True, ["", *FILES[1:]])
