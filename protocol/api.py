@@ -17,10 +17,11 @@ from .keys import (
     ENCODER_NAME_CHARS_MAX,
     ENCODER_NAME_PATTERN,
     ENCODER_VERSION_CHARS_MAX,
+    ENCODER_VERSION_PATTERN,
     FINGERPRINT_DIGITS_MIN,
     VERSION_TEXT_CHARS_MAX,
 )
-from .labels import TEXT_CHARS_MAX, URI_CHARS_MAX, ImageLabel
+from .labels import DEVICE_CHARS_MAX, TEXT_CHARS_MAX, URI_CHARS_MAX, ImageLabel
 from .monitoring import STANDBY, Issue, ReplicaStatus
 from .names import NAME_CHARS_MAX, PREFIX
 
@@ -60,6 +61,15 @@ DigestOrName = Annotated[str, documented(anyOf=[msgspec.json.schema(Digest), msg
 DigestList = Annotated[list[DigestOrName], Meta(min_length=1, max_length=DIGESTS_MAX)]
 EncoderName = Annotated[
     str, documented(minLength=1, maxLength=ENCODER_NAME_CHARS_MAX, pattern=f"^{ENCODER_NAME_PATTERN}$")
+]
+EncoderSelection = Annotated[
+    str,
+    documented(
+        minLength=1,
+        maxLength=ENCODER_NAME_CHARS_MAX + 1 + VERSION_TEXT_CHARS_MAX,
+        pattern=f"^{ENCODER_NAME_PATTERN}(@{ENCODER_VERSION_PATTERN})?$",
+        description="NAME or NAME@VERSION",
+    ),
 ]
 EncoderVersion = Annotated[
     str,
@@ -301,6 +311,7 @@ class NewLabel(Struct, forbid_unknown_fields=True):
         None
     )
     uri: Annotated[str, documented(maxLength=URI_CHARS_MAX)] = ""
+    device: Annotated[str, documented(maxLength=DEVICE_CHARS_MAX)] = ""
 
 
 class Similar(Struct, kw_only=True):
@@ -324,7 +335,7 @@ class Invalidation(Struct, forbid_unknown_fields=True):
     `version` defaults to the current version. A numeric version is treated as a string of its digits.
     """
 
-    encoder: EncoderName | None = None
+    encoder: EncoderSelection | None = None
     version: EncoderVersion | int | None = None
     digests: DigestList | None = None
     now: Annotated[bool, Meta(description="Make the version current even if no node runs it yet")] = False

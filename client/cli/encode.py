@@ -26,13 +26,15 @@ from ..errors import Refused
 from ..images.capture_time import find_capture_time
 from ..images.files import STANDARD_INPUT, Unreadable, are_all_missing, find_images
 from .concurrency import RetryPolicy
-from .file_labels import Labeler, Pruner
+from .file_labels import Labeler
 from .fit_check import FitCheck
 from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features
 from .image_files import ImageFile
 from .inputs import OversizedFile, read_file
 from .job_summary import JobSummary
 from .outputs import STANDARD_OUTPUT, DirectoryWriter, FileWriter, write_npy
+from .pruning import Pruner
+from .raw_files import RawFileFilter
 from .remedies import describe_error
 from .reporter import Reporter
 from .terminal import Row, RowFormatter, features_to_row, is_terminal, say
@@ -52,6 +54,8 @@ async def put(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache put`: encode images and store their features, or store precomputed features."""
     if arguments.prune and (not arguments.label or arguments.features is not None or arguments.name is not None):
         raise InvalidValue("--prune updates the labels of a directory: use edgecache put --label --prune DIR")
+    if arguments.yes and not arguments.prune:
+        raise InvalidValue("--yes applies only to --prune")
     if arguments.label:
         _check_labelable(arguments)
     if arguments.features is not None:
@@ -82,22 +86,23 @@ async def encode(cache: CommandClient, arguments: argparse.Namespace) -> int:
 async def _put_images(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache put` for image files and directories, with `--label` and `--prune`."""
     retry, fit = RetryPolicy(cache), FitCheck()
-    pruner = Pruner(arguments.images, arguments.exclude) if arguments.prune else None
+    pruner = None
+    if arguments.prune:
+        pruner = Pruner(arguments.images, arguments.exclude, is_confirmed=arguments.yes)
+        arguments.images = pruner.paths_to_scan
     labeler = Labeler(cache, retry) if arguments.label else None
 
     async def put_one(image: str) -> Features:
-        features = await _put_file(cache, retry, image, labeler, exact=arguments.exact)
+        features = await _put_file(cache, retry, image, labeler, pruner, exact=arguments.exact)
         fit.record(features.key, features.shape[0])
-        if pruner is not None:
-            pruner.record_labeled(image, features.key.digest)
         return features
 
     is_brief = any(map(os.path.isdir, arguments.images)) and sys.stdout.isatty() and not arguments.verbose
     reporter = Reporter(as_json=arguments.json, is_brief=is_brief, names=arguments.images)
     batch = _ImageBatch(cache, arguments, reporter, put_one, on_unreadable=pruner.record_unreadable if pruner else None)
     with reporter:
-        status = await batch.run()
-        if not batch.is_complete:
+        status = await batch.run() if arguments.images else SUCCESS
+        if arguments.images and not batch.is_complete:
             return status
         if reporter.done > 1 and (warning := await fit.describe_evictions(cache)):
             fail(SUCCESS, warning)
@@ -140,7 +145,7 @@ class _ImageBatch:
         self._exclude = arguments.exclude
         self._prints_summary = not arguments.json and any(map(os.path.isdir, self._paths))
         self._reporter = reporter
-        self._encode = encode
+        self._filter = RawFileFilter(encode, self._paths)
         self._files = files
         self._on_unreadable = on_unreadable
         self._cache = cache
@@ -178,23 +183,35 @@ class _ImageBatch:
         find = partial(find_images, self._paths, exclude=self._exclude)
         count_task = asyncio.ensure_future(_count_images(find(), self._reporter))
         try:
-            async with aclosing(self._window.map(self._encode_one, find(skipped=self._skipped), _size_of)) as outcomes:
+            images = find(skipped=self._skipped)
+            async with aclosing(self._window.map(self._encode_one, images, self._size_of)) as outcomes:
                 async for image, result, ms in outcomes:
-                    if (features := _report_result(self._reporter, image, result, ms, self._files)) is not None:
+                    if result is None:
+                        self._skipped.add(image)
+                    elif (features := _report_result(self._reporter, image, result, ms, self._files)) is not None:
                         self._summary.record(features)
         finally:
             count_task.cancel()
 
-    async def _encode_one(self, image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
-        """Return the path of `image`, its features or error, and the milliseconds that it took."""
+    def _size_of(self, image: str | Unreadable) -> int:
+        """Return the bytes that may be sent for a file, or 0 if that is unknown. Reading it reports any error."""
+        if isinstance(image, Unreadable) or self._filter.skips(image):
+            return 0
+        try:
+            return os.path.getsize(image)
+        except (OSError, ValueError):
+            return 0
+
+    async def _encode_one(self, image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused | None, float]:
+        """Return the path of `image`, its features or error (None if it is skipped), and the milliseconds taken."""
         if isinstance(image, Unreadable):
             if self._on_unreadable is not None:
                 self._on_unreadable(image.path)
             return image.path, image, 0.0
         started = time.perf_counter()
-        result: Features | Unreadable | Refused
+        result: Features | Unreadable | Refused | None
         try:
-            result = await self._encode(image)
+            result = await self._filter.encode(image)
         except (Unreadable, Refused) as error:
             result = error
         self._reporter.advance()
@@ -209,14 +226,6 @@ def _check_labelable(arguments: argparse.Namespace) -> None:
         raise InvalidValue("--label stores file names, and standard input has none")
 
 
-def _size_of(image: str | Unreadable) -> int:
-    """Return the size of a file, or 0 if that is unknown. Reading it reports any error."""
-    try:
-        return os.path.getsize(image) if isinstance(image, str) else 0
-    except (OSError, ValueError):
-        return 0
-
-
 @contextmanager
 def attribute_errors_to(image: str) -> Iterator[None]:
     """Convert a node's rejection of the file `image` into an `Unreadable` error that names the file."""
@@ -228,12 +237,18 @@ def attribute_errors_to(image: str) -> Iterator[None]:
         raise
 
 
-async def _put_file(cache: Client, retry: RetryPolicy, image: str, labeler: Labeler | None, *, exact: bool) -> Features:
+async def _put_file(
+    cache: Client, retry: RetryPolicy, image: str, labeler: Labeler | None, pruner: Pruner | None = None, *, exact: bool
+) -> Features:
     """Return the features of the file `image`, and label them if there is a `labeler`. See `ImageFile.encode`."""
     file = ImageFile(image, like_rsync=True)
     features = await file.encode(cache, retry, exact=exact)
+    if pruner is not None:
+        pruner.record_scanned(features.key.digest)
     if labeler is not None:
         await labeler.label(features, image, file.captured)
+    if pruner is not None:
+        pruner.record_labeled(image, features.key.digest)
     return features
 
 
