@@ -55,14 +55,14 @@ def test_failing_workers_lose_no_image(site, tmp_path, own_s):
     put_during(site, sender, second, lambda: second.stop_node(signal.SIGKILL))
 
 
-def test_summary_names_who_worked_and_who_could_have(site):
+def test_summary_names_who_worked(site):
     sender, _, _ = (add_worker(site, seconds) for seconds in (0.3, 0.3, None))
     battery = add_worker(site, 0.3, "--memory 64MiB --disk 64MiB --accept-bulk never")
     sender.wait_for_members(4)
     output = sender.succeed(f"script -qec 'edgecache put {add_folder(site, 30, PHOTOGRAPHS)}' /dev/null").stdout
     assert "camera-1 (" in output
     assert "camera-2 (" in output
-    assert "With the same --encoder, camera-3 could share the work" in output
+    assert "camera-3" not in output  # It has --no-encoder.
     assert count_encodes([battery]).sum() == 0
 
 
