@@ -102,7 +102,7 @@ class Linear:
     is_residual: bool = False
     """Whether the result is added to the output buffer instead of replacing it."""
     is_full_range: bool = False
-    """Whether INT8 weights use all eight bits. Accuracy improves, but x86 without VNNI multiplies them as INT16."""
+    """Whether INT8 weights use all eight bits. Accuracy improves, but x86 without VNNI multiplies them more slowly."""
 
     @property
     def packed_bytes(self) -> int:

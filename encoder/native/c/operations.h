@@ -1,5 +1,6 @@
 /* Instantiates the operations of `kernel.h` for the kernel that includes this file. The order matters. */
 
+#include "prefetch.h"
 #include "rows.h"
 
 #include "matmul.h"
