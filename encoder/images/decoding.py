@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from PIL import Image, PngImagePlugin
-from PIL.Image import Resampling
+from PIL.Image import Resampling, Transpose
 
 from ...common.jpeg import load_pixels
 from ...protocol.errors import ImageError, ImageTooLarge, UndecodableImage
@@ -20,9 +20,9 @@ from .draft import PIXELS_MAX, configure_draft, count_decoded_pixels
 from .formats import open_image
 from .metadata import strip_metadata
 from .netpbm import read_scaled_netpbm
-from .orientation import apply_orientation
+from .orientation import find_transpose, turn_upright
 
-__all__ = ["PIXELS_MAX", "decode_image"]
+__all__ = ["PIXELS_MAX", "decode_as_stored", "decode_image"]
 
 # Pillow's limit is higher than ours but is checked first, so its error would report the wrong limit.
 Image.MAX_IMAGE_PIXELS = None
@@ -39,6 +39,13 @@ def decode_image(data: bytes, side_min: int | None = None, reserve: Callable[[in
         UndecodableImage: If the file is corrupt.
         ImageTooLarge: If the image exceeds `PIXELS_MAX`. JPEGs have a higher limit and are reduced instead.
     """
+    return turn_upright(*decode_as_stored(data, side_min, reserve))
+
+
+def decode_as_stored(
+    data: bytes, side_min: int | None = None, reserve: Callable[[int], None] | None = None
+) -> tuple[Image.Image, Transpose | None]:
+    """Like `decode_image`, but return the operation that turns the image upright instead of applying it."""
     try:
         return _decode_once(data, side_min, reserve)
     except UndecodableImage:
@@ -48,7 +55,9 @@ def decode_image(data: bytes, side_min: int | None = None, reserve: Callable[[in
         raise
 
 
-def _decode_once(data: bytes, side_min: int | None, reserve: Callable[[int], None] | None) -> Image.Image:
+def _decode_once(
+    data: bytes, side_min: int | None, reserve: Callable[[int], None] | None
+) -> tuple[Image.Image, Transpose | None]:
     """Decode `data` without attempting to repair it, translating decoder exceptions to `ImageError`."""
     try:
         image = open_image(data, PIXELS_MAX)  # Reads only the header.
@@ -57,7 +66,7 @@ def _decode_once(data: bytes, side_min: int | None, reserve: Callable[[int], Non
         if reserve is not None:
             reserve(count_decoded_pixels(image, data, full_size))
         if (rgb := read_scaled_netpbm(image, data)) is not None:
-            return rgb
+            return rgb, None
         load_pixels(image)
         stretch_narrow_png(image, data)
         rgb = convert_to_rgb(image)
@@ -65,7 +74,7 @@ def _decode_once(data: bytes, side_min: int | None, reserve: Callable[[int], Non
             rgb = rgb.crop(crop)
         if exact_size is not None:
             rgb = rgb.resize((int(exact_size[0]), int(exact_size[1])), Resampling.BICUBIC, box=(0, 0, *exact_size))
-        return apply_orientation(image, rgb)
+        return rgb, find_transpose(image)
     except (ImageError, MemoryError):  # Running out of memory does not mean that the image is invalid.
         raise
     except Exception as error:  # Decoders raise anything from AssertionError to TypeError for a corrupt file.

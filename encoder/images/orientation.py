@@ -1,23 +1,50 @@
-"""Applies EXIF orientation, tolerating malformed metadata."""
+"""Reads EXIF orientation, tolerating malformed metadata."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import NamedTuple
+
+from PIL.Image import Image, Transpose
 
 from ...common.exif import AUTO_ORIENTED_FORMATS, ORIENTATION_TAG, TRANSPOSE_BY_ORIENTATION, read_orientation
 
-if TYPE_CHECKING:
-    from PIL.Image import Image
+
+class Orientation(NamedTuple):
+    """The steps that turn stored pixels upright, in order."""
+
+    swaps_axes: bool
+    flips_horizontally: bool
+    flips_vertically: bool
 
 
-def apply_orientation(image: Image, rgb: Image) -> Image:
-    """Return `rgb` rotated or flipped according to the EXIF orientation of its source, `image`."""
+ORIENTATIONS = {
+    None: Orientation(False, False, False),
+    Transpose.FLIP_LEFT_RIGHT: Orientation(False, True, False),
+    Transpose.FLIP_TOP_BOTTOM: Orientation(False, False, True),
+    Transpose.ROTATE_180: Orientation(False, True, True),
+    Transpose.TRANSPOSE: Orientation(True, False, False),
+    Transpose.ROTATE_270: Orientation(True, True, False),
+    Transpose.ROTATE_90: Orientation(True, False, True),
+    Transpose.TRANSVERSE: Orientation(True, True, True),
+}
+
+
+def turn_upright(image: Image, transpose: Transpose | None) -> Image:
+    return image if transpose is None else image.transpose(transpose)
+
+
+def get_upright_size(image: Image, transpose: Transpose | None) -> tuple[int, int]:
+    return (image.height, image.width) if ORIENTATIONS[transpose].swaps_axes else image.size
+
+
+def find_transpose(image: Image) -> Transpose | None:
+    """Return the operation that turns a decoded file upright, or None if it is upright."""
     if image.format in AUTO_ORIENTED_FORMATS:
-        return rgb
+        return None
     try:
         orientation = image.getexif().get(ORIENTATION_TAG)
     except Exception:  # An unrelated tag is malformed.
         orientation = None
     if orientation is None:
         orientation = read_orientation(image.info.get("exif"))
-    return rgb.transpose(TRANSPOSE_BY_ORIENTATION[orientation]) if orientation in TRANSPOSE_BY_ORIENTATION else rgb
+    return None if orientation is None else TRANSPOSE_BY_ORIENTATION.get(orientation)

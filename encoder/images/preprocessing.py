@@ -1,4 +1,4 @@
-"""Resizes, crops and normalizes upright RGB images to produce model inputs."""
+"""Resizes, crops and normalizes RGB images to produce model inputs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...protocol.errors import InvalidValue
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
-    from PIL.Image import Image
+    from PIL.Image import Image, Transpose
 
 _NORMALIZATION_KEYS = ("image_mean", "image_std")
 # Options of transformers image processors that `preprocess_image` does not implement.
@@ -160,14 +160,18 @@ def _make_size(height: int, width: int) -> dict[str, int]:
     return {"height": height, "width": width}
 
 
-def preprocess_image(image: Image, preprocessing: Preprocessing) -> NDArray[np.float32]:
-    """Resize, crop and normalize an RGB image, returning float32 (3, height, width)."""
-    from .resize import resize_image  # A node imports this module, but only its worker needs Pillow and the kernels.
+def preprocess_image(
+    image: Image, preprocessing: Preprocessing, transpose: Transpose | None = None
+) -> NDArray[np.float32]:
+    """Transpose, resize, crop and normalize an RGB image, returning float32 (3, height, width)."""
+    # A node imports this module, but only its worker needs Pillow and the kernels.
+    from .orientation import get_upright_size
+    from .resize import resize_image
 
     # Resize and crop in one step. Resizing a 1 × 64,000,000 image to a shorter side of 32 first would produce 65
     # billion pixels.
-    box = compute_crop_box(image.width, image.height, preprocessing)
-    scaled = resize_image(image, (preprocessing.width, preprocessing.height), preprocessing.resample, box)
+    box = compute_crop_box(*get_upright_size(image, transpose), preprocessing)
+    scaled = resize_image(image, (preprocessing.width, preprocessing.height), preprocessing.resample, box, transpose)
     # Transposing first gives numpy long rows instead of rows of three.
     pixels: NDArray[np.float32] = scaled.transpose(2, 0, 1).astype(np.float32, order="C")
     pixels *= np.float32(preprocessing.scale)

@@ -9,34 +9,47 @@ from __future__ import annotations
 from functools import cache
 
 import numpy as np
-from PIL.Image import Image
+from PIL.Image import Image, Transpose
 
 from ..native import kernels
 from ..native.layers import WIDTH_MAX, Bytes, Ints, Kernel
+from .orientation import ORIENTATIONS, get_upright_size, turn_upright
 from .pixel_reader import PixelReader
 from .resize_filters import RADII, AxisFilter, design_filter
 
 Box = tuple[float, float, float, float]
-"""Left, top, right and bottom, in source pixels."""
+"""Left, top, right and bottom, in pixels of the upright source."""
 
 # Pixels leave Pillow in strips, which stay in the CPU's cache and avoid a second copy of a large image.
 _STRIP_LINES = 32
 
 
-def resize_image(image: Image, size: tuple[int, int], resample: int, box: Box) -> Bytes:
-    """Resize the `box` of an RGB image to `size` (width, height) with a Pillow filter. Returns (height, width, 3)."""
+def resize_image(
+    image: Image, size: tuple[int, int], resample: int, box: Box, transpose: Transpose | None = None
+) -> Bytes:
+    """Resize the `box` of an RGB image to `size` (width, height) with a Pillow filter. Returns (height, width, 3).
+
+    The result is that of applying `transpose` first. The kernels reorient the filters instead of the pixels.
+    """
     width, height = size
     left, top, right, bottom = box
-    is_vertical_first = image.height - height > max(0, 2 * (image.width - width))
+    source_width, source_height = get_upright_size(image, transpose)
+    is_vertical_first = source_height - height > max(0, 2 * (source_width - width))
     kernel = _open_compiled_kernel()
     if kernel is not None and image.mode == "RGB" and resample in RADII and max(*image.size, *size) <= WIDTH_MAX:
-        across = design_filter(image.width, left, right, width, resample)
-        down = design_filter(image.height, top, bottom, height, resample)
-        if is_vertical_first:
-            pixels = _resize_vertically_first(kernel, PixelReader(image), across, down)
+        across = design_filter(source_width, left, right, width, resample)
+        down = design_filter(source_height, top, bottom, height, resample)
+        orientation, reader = ORIENTATIONS[transpose], PixelReader(image)
+        if orientation.flips_horizontally:
+            across = across.mirror(source_width)
+        if orientation.flips_vertically:
+            down = down.mirror(source_height)
+        if orientation.swaps_axes:
+            pixels = _run_passes(kernel, reader, down, across, is_vertical_first=not is_vertical_first).T
         else:
-            pixels = _resize_horizontally_first(kernel, PixelReader(image), across, down)
-        return pixels.view(np.uint8).reshape(height, width, 4)[..., :3]
+            pixels = _run_passes(kernel, reader, across, down, is_vertical_first=is_vertical_first)
+        return np.ascontiguousarray(pixels).view(np.uint8).reshape(height, width, 4)[..., :3]
+    image = turn_upright(image, transpose)
     if is_vertical_first:
         image = image.resize((image.width, height), resample, (0, top, image.width, bottom))
         return np.asarray(image.resize(size, resample, (left, 0, right, height)))
@@ -50,14 +63,15 @@ def _open_compiled_kernel() -> Kernel | None:
     return kernels.open_kernel() if len(kernels.NAMES) > 1 else None
 
 
-def _resize_horizontally_first(kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter) -> Ints:
+def _run_passes(
+    kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter, *, is_vertical_first: bool
+) -> Ints:
+    """Filter both axes of the image as it is stored."""
+    if is_vertical_first:
+        strips = [_filter_rows(kernel, down, reader.read(columns, down.span).T) for columns in _split(across.span)]
+        return _filter_rows(kernel, across, np.hstack(strips)).T
     strips = [_filter_rows(kernel, across, reader.read(across.span, rows)) for rows in _split(down.span)]
     return _filter_rows(kernel, down, np.hstack(strips))
-
-
-def _resize_vertically_first(kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter) -> Ints:
-    strips = [_filter_rows(kernel, down, reader.read(columns, down.span).T) for columns in _split(across.span)]
-    return np.ascontiguousarray(_filter_rows(kernel, across, np.hstack(strips)).T)
 
 
 def _split(span: range) -> list[range]:
@@ -67,5 +81,5 @@ def _split(span: range) -> list[range]:
 def _filter_rows(kernel: Kernel, axis: AxisFilter, pixels: Ints) -> Ints:
     """Resample each row of `pixels`, and return the transposed result (outputs, rows)."""
     out = np.empty((len(axis.starts), len(pixels)), np.int32)
-    kernel.resample(np.ascontiguousarray(pixels), axis.starts, axis.weights, out)
+    kernel.resample(pixels, axis.starts, axis.weights, out)
     return out

@@ -27,6 +27,12 @@ class AxisFilter(NamedTuple):
     weights: Ints
     """(outputs, taps)"""
 
+    def mirror(self, length: int) -> AxisFilter:
+        """Return the filter that computes the same outputs from the reversed axis, which has `length` pixels."""
+        span = range(length - self.span.stop, length - self.span.start)
+        taps = self.weights.shape[1]
+        return AxisFilter(span, len(span) - taps - self.starts, self.weights[:, ::-1].copy())
+
 
 @lru_cache(_CACHED_FILTERS_MAX)
 def design_filter(length: int, start: float, end: float, outputs: int, resample: int) -> AxisFilter:

@@ -15,7 +15,7 @@ from ...protocol.errors import ImageError, UnsupportedImage
 from ...protocol.texts import is_text
 from ..allotment import raise_if_canceled
 from ..description import Description
-from ..images.decoding import decode_image
+from ..images.decoding import decode_as_stored, decode_image
 from ..images.pixel_budget import PixelBudget
 from ..images.preprocessing import Preprocessing, preprocess_image
 
@@ -71,6 +71,14 @@ class ImageEncoder:
         """Return the tower's input (3, height, width) for an RGB image."""
         return preprocess_image(image, self.preprocessing)
 
+    def prepare_file(self, file: bytes, reserve: Callable[[int], None] | None = None) -> NDArray[np.float32]:
+        """Return the tower's input for an image file. `reserve` and the errors are those of `decode_image`."""
+        side_min = self.preprocessing.side_min
+        if type(self).prepare_pixels is not ImageEncoder.prepare_pixels:  # Any other resize needs upright pixels.
+            return self.prepare_pixels(decode_image(file, side_min, reserve))
+        image, transpose = decode_as_stored(file, side_min, reserve)
+        return preprocess_image(image, self.preprocessing, transpose)
+
     def run_tower(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the features (tokens, dim) of one image's pixels."""
         features: NDArray[np.float32] = self._tower(pixels[None])[0]
@@ -81,7 +89,7 @@ class ImageEncoder:
             with self._model_lock:
                 return self.encode_text(file)
         with self._pixel_budget.open_reservation() as reserve:
-            pixels = self.prepare_pixels(decode_image(file, self.preprocessing.side_min, reserve))
+            pixels = self.prepare_file(file, reserve)
         with self._model_lock:
             raise_if_canceled()
             return self.run_tower(pixels)

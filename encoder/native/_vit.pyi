@@ -39,6 +39,7 @@ def resample(
     width: int,
     outputs: int,
     taps: int,
+    is_column_major: bool,
     pixels: Ints,
     starts: Ints,
     weights: Ints,

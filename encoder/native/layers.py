@@ -136,6 +136,7 @@ class Kernel(Protocol):
         """Filter each row of RGBX `pixels` into a column of `out` (outputs, rows).
 
         An output applies its row of `weights` (outputs, taps) to consecutive pixels, beginning at its start.
+        `pixels` may be in row-major or column-major order.
         """
 
 

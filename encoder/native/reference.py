@@ -69,7 +69,7 @@ class NumpyKernel:
             out.reshape(len(qkv), heads, -1)[:, head] = project(shares, values.T) * (1 / sum_rows(shares))
 
     def resample(self, pixels: Ints, starts: Ints, weights: Ints, out: Ints) -> None:
-        colors = pixels.view(np.uint8).reshape(*pixels.shape, 4)[..., :3]
+        colors = np.ascontiguousarray(pixels).view(np.uint8).reshape(*pixels.shape, 4)[..., :3]
         out[:] = 0
         for start, taps, column in zip(starts, weights, out.view(np.uint8).reshape(*out.shape, 4), strict=True):
             sums = taps @ colors[:, start : start + len(taps)]  # (rows, 3)

@@ -46,15 +46,16 @@ def _run_operations(kernel: Kernel) -> Iterator[bytes]:
         out = _make_noise(_TOKENS, _HEAD_DIM)
         kernel.attend(precision, 1, 2 * _make_noise(_TOKENS, 3 * _HEAD_DIM), out)
         yield out.tobytes()
-    yield _resample_noise(kernel)
+    yield from _resample_noise(kernel)
 
 
-def _resample_noise(kernel: Kernel) -> bytes:
+def _resample_noise(kernel: Kernel) -> Iterator[bytes]:
     pixels = (127 * _make_noise(_TOKENS, 4 * _INPUTS)).astype(np.int8).view(np.int32)
     weights = (_make_noise(_OUTPUTS, _TAPS) * (1 << (WEIGHT_BITS - 1))).astype(np.int32)
-    out = np.zeros((_OUTPUTS, _TOKENS), np.int32)
-    kernel.resample(pixels, np.arange(_OUTPUTS, dtype=np.int32), weights, out)
-    return out.tobytes()
+    for ordered in (pixels, np.asfortranarray(pixels)):
+        out = np.zeros((_OUTPUTS, _TOKENS), np.int32)
+        kernel.resample(ordered, np.arange(_OUTPUTS, dtype=np.int32), weights, out)
+        yield out.tobytes()
 
 
 def _make_noise(*shape: int) -> Floats:

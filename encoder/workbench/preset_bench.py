@@ -67,7 +67,7 @@ def bench_preset(spec: str, images: Path | None, *, count: int, threads: int, mi
     times_ms = []
     for file in islice(cycle(files), count):
         started = time.perf_counter()
-        pixels = encoder.prepare_pixels(decode_image(file, encoder.preprocessing.side_min))
+        pixels = encoder.prepare_file(file)
         prepared = time.perf_counter()
         encoder.run_tower(pixels)
         ended = time.perf_counter()

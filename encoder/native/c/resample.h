@@ -14,6 +14,16 @@ INLINE void read_columns(const uint32_t *pixels, int rows, int width, Column *co
     }
 }
 
+/* The same for pixels in column-major order, whose columns are `stride` apart. Spare lanes are zero. */
+INLINE void load_columns(const uint32_t *pixels, int rows, int width, ptrdiff_t stride, Column *columns) {
+    for (int x = 0; x < width; x++, pixels += stride) {
+        Words packed = {0};
+        if (rows == LANES) packed = (Words)load(pixels);
+        else UNROLLED(r, LANES) if (r < rows) packed[r] = pixels[r];
+        UNROLLED(c, CHANNELS) columns[x][c] = packed >> 8 * c & 255;
+    }
+}
+
 /* Return the weighted sum of `taps` columns, rounded, clamped and packed into pixels. */
 INLINE Words blend_columns(Column *columns, const uint32_t *weights, int taps) {
     Column sums = {{0}};
@@ -33,7 +43,8 @@ FUNCTION int resample(Pool *pool, const Resampling *pass, uint32_t *out) {
     Column *columns = scratch;
     for (int row = 0; row < pass->rows; row += LANES) {
         int rows = smaller(LANES, pass->rows - row);
-        read_columns(pass->pixels + row * pass->width, rows, pass->width, columns);
+        if (pass->is_column_major) load_columns(pass->pixels + row, rows, pass->width, pass->rows, columns);
+        else read_columns(pass->pixels + row * pass->width, rows, pass->width, columns);
         for (int x = 0; x < pass->outputs; x++) {
             Words packed = blend_columns(columns + pass->starts[x], pass->weights + x * pass->taps, pass->taps);
             UNROLLED(r, LANES) if (r < rows) out[x * pass->rows + row + r] = packed[r];

@@ -5,6 +5,7 @@ import os
 import random
 import subprocess
 import sys
+from itertools import product
 
 import numpy as np
 import PIL
@@ -13,7 +14,7 @@ from edgecache.encoder.images import resize
 from edgecache.encoder.native import kernels
 from edgecache.encoder.native.layers import WIDTH_MAX
 from PIL import Image
-from PIL.Image import Resampling
+from PIL.Image import Resampling, Transpose
 
 from tests.encoder.images import pinned_pixels
 from tests.encoder.images.pinned_pixels import digest_inputs, make_noise
@@ -59,6 +60,20 @@ def test_random_sizes_and_boxes_match_pillow(count, side_max):
 def test_order_of_passes_changes_where_pillows_does():
     for size in (30, 40), (30, 41), (10, 19), (10, 20), (10, 21):
         assert_like_pillow(make_noise("RGB", size), (20, 20))
+
+
+@pytest.mark.usefixtures("_each_path")
+def test_every_orientation_gives_the_pixels_of_transposing_first():
+    for stored_size, transpose in product([(70, 53), (23, 131), (1, 40), (33, 1), (5, 6)], Transpose):
+        stored = make_noise("RGB", stored_size)
+        upright = stored.transpose(transpose)
+        box = (0.13 * upright.width, 0, 0.96 * upright.width, 0.7 * upright.height)
+        for resample in Resampling.BILINEAR, Resampling.BICUBIC, Resampling.LANCZOS:
+            actual = resize.resize_image(stored, (17, 12), resample, box, transpose)
+            assert np.array_equal(actual, resize.resize_image(upright, (17, 12), resample, box)), (
+                stored_size,
+                transpose,
+            )
 
 
 @pytest.mark.parametrize("size", [(2400, 1800), (WIDTH_MAX, 2), (WIDTH_MAX + 1, 2)])

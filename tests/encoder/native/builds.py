@@ -52,7 +52,8 @@ class RemoteKernel:
         self._call(2, (precision, len(qkv), heads, out.shape[1] // heads), qkv, out)
 
     def resample(self, pixels, starts, weights, out) -> None:
-        self._call(3, (*pixels.shape, *weights.shape), pixels, starts, weights, out)
+        is_column_major = not pixels.flags.c_contiguous
+        self._call(3, (*pixels.shape, *weights.shape, is_column_major), pixels.ravel("K"), starts, weights, out)
 
     def _call(self, operation, numbers, *buffers) -> None:
         self._process.stdin.write(struct.pack("<9i", operation, len(buffers), *numbers, *[0] * (7 - len(numbers))))

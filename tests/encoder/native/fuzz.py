@@ -116,6 +116,7 @@ def fuzz_resizing(rounds: int) -> Counter:
         _, array = image.__arrow_c_array__()
         kernel = kernels.open_kernel(name=generator.choice(kernels.NAMES[:-1]))
         pixels, weights, out = noise(0, height, width), noise(1, outputs, taps), noise(2, outputs, height)
+        pixels = np.asarray(pixels, order=generator.choice("CF"))
         fits_across, fits_down = 0 <= left <= width - taps, 0 <= top <= height - outputs
         rectangle = range(left, left + taps), range(top, top + outputs)
         for function, arguments, is_valid in [

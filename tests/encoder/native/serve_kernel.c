@@ -35,7 +35,7 @@ int main(int argc, char **argv) {
         } else if (call[0] == 2) {
             kernel->attend(pool, &(Attention){n[0], n[1], n[2], n[3], buffers[0]}, out);
         } else {
-            kernel->resample(pool, &(Resampling){n[0], n[1], n[2], n[3], buffers[0], buffers[1], buffers[2]}, out);
+            kernel->resample(pool, &(Resampling){n[0], n[1], n[2], n[3], n[4], buffers[0], buffers[1], buffers[2]}, out);
         }
         fwrite(out, size, 1, stdout);
         for (int i = 0; i < call[1]; i++) free(buffers[i]);

@@ -22,10 +22,15 @@ from tests.encoder.native.models import digest_model, noise, save_model
 
 # Raspberry Pi 4 and 5. Each has a kernel and the position that dispatch must give it.
 ARM = [("cortex-a72", 0, "neon"), ("cortex-a76", 0, "neon-dotprod"), ("cortex-a72", 1, "portable")]
-# Each VNNI kernel that this CPU cannot run, and the kernel that has its other instructions.
-VNNI = [
+# Each VNNI or AMD kernel that this CPU does not offer, and the kernel that has its other instructions.
+FOREIGN_X86 = [
     pytest.param(("trapped", base, name), marks=pytest.mark.soak, id=f"trapped-{name}")
-    for name, base in [("avx-vnni", "avx2"), ("avx512-vnni", "avx512"), ("avx512-vnni-amd", "avx512")]
+    for name, base in [
+        ("avx2-amd", "avx2"),
+        ("avx-vnni", "avx2"),
+        ("avx512-vnni", "avx512"),
+        ("avx512-vnni-amd", "avx512"),
+    ]
     if name not in kernels.NAMES
 ]
 LOCAL = [("local", threads, name) for name in kernels.NAMES for threads in ((1,) if name == "numpy" else (1, 2, 7))]
@@ -42,7 +47,7 @@ def arm_server(tmp_path_factory):
     )
 
 
-@pytest.fixture(scope="module", params=LOCAL + ARM + VNNI, ids=lambda case: "-".join(map(str, case)))
+@pytest.fixture(scope="module", params=LOCAL + ARM + FOREIGN_X86, ids=lambda case: "-".join(map(str, case)))
 def kernel(request, tmp_path_factory):
     cpu, detail, name = request.param
     if cpu == "local":
@@ -75,6 +80,7 @@ def test_resampling_matches_the_reference(kernel):
         for resample in RADII:
             _, starts, weights = design_filter(width, 0, width, outputs, resample)
             compare(kernel, "resample", pixels, starts, weights, shape=(outputs, rows))
+            compare(kernel, "resample", np.asfortranarray(pixels), starts, weights, shape=(outputs, rows))
 
 
 def test_packed_bytes_and_features_are_pinned(kernel, tmp_path):
@@ -88,7 +94,7 @@ def test_self_check_passes(kernel):
 
 @pytest.mark.parametrize(("precision", "is_full_range"), [*INTEGERS, (Precision.FLOAT32, False)])
 def test_linear_layers_match_the_reference(kernel, precision, is_full_range):
-    for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53), (7, 20, 100)]:
+    for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53), (7, 20, 100), (101, 9, 5)]:
         for index, transform in enumerate(TRANSFORMS):
             layer = Linear(inputs, outputs, precision, transform, index % 2 == 1, is_full_range)
             values = 9 * noise(index, rows, inputs * (2 if transform.kind is TransformKind.GATE else 1))
@@ -108,6 +114,19 @@ def test_largest_integer_sums_do_not_overflow(kernel, precision, is_full_range):
     layer = Linear(WIDTH_MAX, 6, precision, Transform(), is_full_range=is_full_range)
     actual = compare(kernel, "linear", layer, pack_layer(layer, values, np.zeros(6, np.float32)), values, shape=(6, 6))
     np.testing.assert_allclose(actual, values @ values.T, rtol=0.02)
+
+
+def test_full_range_weights_are_exact_around_the_limit_of_saturation(kernel):
+    pairs = [(127, 1), (127, 2), (2, 127), (127, 127), (127, -127), (64, 64), (64, 65)]
+    codes = np.tile(np.float32(pairs), 128)
+    codes[:, 0] = 127  # Gives every row the same scale.
+    values = rotate(np.concatenate([codes, -codes]))
+    layer = Linear(256, 50, Precision.INT8, Transform(), is_full_range=True)
+    packed = np.zeros(layer.packed_bytes, np.uint8)
+    arrays = layer.view_arrays(packed)
+    arrays.gain[:] = arrays.scale[:] = 1
+    arrays.weights[:] = np.random.default_rng(0).choice([-127, 127], arrays.weights.shape)
+    compare(kernel, "linear", layer, packed, values, shape=(len(values), 50))
 
 
 @pytest.mark.parametrize("precision", [Precision.INT16, Precision.FLOAT32])
