@@ -25,9 +25,9 @@ def enlarge(photo, size, noise_levels):
     return Image.fromarray((np.asarray(ImageOps.fit(photo, size)) + noise).clip(0, 255).astype(np.uint8))
 
 
-def make_exif():
+def make_exif(orientation=1):
     exif = Image.Exif()
-    exif.update({Base.Make: "Example", Base.Model: "Phone", Base.Orientation: 1})
+    exif.update({Base.Make: "Example", Base.Model: "Phone", Base.Orientation: orientation})
     exif[IFD.Exif] = {Base.DateTimeOriginal: "2024:06:01 12:00:00", Base.OffsetTimeOriginal: "+02:00"}
     return exif.tobytes()
 

@@ -1,6 +1,6 @@
 """Measures indexing with pooled `dinov2-small`, beside ONNX Runtime. Writes docs/benchmarks.md.
 
-    python -m benchmarks.jobs_indexing [--quick] [--print]
+    python -m benchmarks.jobs_indexing [--quick] [--print] [--rounds N]
 
 Run it on an idle machine. The first run generates the images and ONNX files, and keeps them in the virtual environment.
 The contenders take turns, and each figure is the median of the rounds. Every round has files that no node has seen.
@@ -31,12 +31,11 @@ from PIL import Image
 
 from tests.system.nodes import CLIENT, Nodes
 
-from . import report
+from . import cpu_tables, report
 from .indexing_inputs import KEPT, KINDS, fill_folder, read_originals
 
-DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 WRITER = "python -m benchmarks.jobs_indexing"
-PACKAGES = ("numpy", "Pillow", "pillow-heif", "onnxruntime")
+PACKAGES = ("Pillow", "pillow-heif", "onnxruntime")
 PRESET = PRESETS["dinov2-small"]
 SPEC = f"{PRESET.name}?output=pooled"
 LOOPBACK = ("--no-mdns", "--peer-listen", "127.0.0.1:0")
@@ -120,7 +119,7 @@ class Installation:
 
 def measure_cosines(scripts, photographs):
     """Return each contender's worst cosine to the float32 model on fully decoded photographs."""
-    reference = scripts["ONNX Runtime float32"]
+    reference = scripts["float32 script"]
     exact = np.concatenate([reference.embed(io.BytesIO(file), is_drafted=False) for file in photographs])
     outputs = {name: [script.embed(io.BytesIO(file)) for file in photographs] for name, script in scripts.items()}
     outputs["edgecache"] = load(SPEC).encode_batch(photographs)
@@ -149,11 +148,11 @@ def describe_speedup(ours_s, theirs_s):
     return f"{median(theirs_s) / median(ours_s):.2f}× ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
-def measure(count=None, rounds=ROUNDS) -> report.Table:
+def measure(count=None, rounds=ROUNDS) -> cpu_tables.Column:
     pillow_heif.register_heif_opener()
-    scripts = {f"ONNX Runtime {precision}": OnnxScript(model) for precision, model in export_model().items()}
+    scripts = {f"{precision} script": OnnxScript(model) for precision, model in export_model().items()}
     cosines = measure_cosines(scripts, read_originals(KINDS[0]))  # This also warms up the scripts and the preset.
-    rows = []
+    figures = {}
     with tempfile.TemporaryDirectory() as scratch:
         nodes = Nodes(Path(scratch))
         try:
@@ -161,27 +160,27 @@ def measure(count=None, rounds=ROUNDS) -> report.Table:
             for kind in KINDS:
                 files = count or kind.files
                 times_s = time_indexing(contenders, kind, files, rounds)
-                cells = [f"{1000 * median(values) / files:,.0f} ms" for values in times_s.values()]
-                speedups = [describe_speedup(times_s["edgecache"], times_s[name]) for name in scripts]
-                rows.append([kind.name, *cells, *speedups])
+                cells = {name: f"{1000 * median(values) / files:,.0f} ms" for name, values in times_s.items()}
+                figures[f"**{kind.name}**"] = cells["edgecache"]
+                for name in scripts:
+                    speedup = describe_speedup(times_s["edgecache"], times_s[name])
+                    figures[f"{kind.name}, {name}"] = f"{cells[name]}, {speedup}"
         finally:
             nodes.kill_all()
-    rows.append(["Worst cosine of the first row", *(f"{cosines[name]:.4f}" for name in contenders), "", ""])
-    headings = ("Files", *contenders, "Speedup over float32", "Over INT8")
-    title = f"Wall time per file, without startup (median of {rounds} rounds, with the range of their speedups)"
-    return report.Table(title, headings, rows)
+    worst = ", ".join(f"{cosines[name]:.4f}" for name in contenders)
+    return figures | {"Worst cosine of the first three rows": worst, "Rounds": str(rounds)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog=WRITER, description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="only check that it runs, and write nothing")
-    parser.add_argument("--print", action="store_true", help="write nothing")
+    report.add_output_options(parser)
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     options = parser.parse_args()
-    table = measure(count=2, rounds=1) if options.quick else measure()
-    sections = [report.provenance(WRITER, time.strftime("%Y-%m-%d", time.gmtime()), {}, PACKAGES), table.markdown()]
-    print(*sections, sep="\n")
-    if not (options.print or options.quick):
-        report.write(DOCUMENT, sections, WRITER)
+    if options.rounds < 1:
+        parser.error(f"--rounds is {options.rounds}, expected at least 1")
+    figures = measure(count=2, rounds=1) if options.quick else measure(rounds=options.rounds)
+    title = "Median wall time per file, without startup, and the range of the rounds' speedups"
+    cpu_tables.publish(WRITER, title, figures, PACKAGES, is_written=report.is_written(options))
 
 
 if __name__ == "__main__":

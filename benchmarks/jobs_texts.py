@@ -1,10 +1,13 @@
-"""The rows of `benchmarks.jobs` for embedding search texts with `siglip2-base`.
+"""Measures embedding search texts with `siglip2-base`. Writes docs/benchmarks.md.
+
+    python -m benchmarks.jobs_texts [--quick] [--print]
 
 A node and a loaded transformers model take turns, both with their default threads. The node's times include HTTP.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import tempfile
 import time
@@ -18,9 +21,10 @@ from edgecache.encoder.presets import PRESETS
 
 from tests.system.nodes import Nodes, photo
 
+from . import cpu_tables, report
 from .jobs_indexing import LOOPBACK
-from .report import JobRow, compare_times
 
+WRITER = "python -m benchmarks.jobs_texts"
 PRESET = PRESETS["siglip2-base"]
 SPEC = f"{PRESET.name}?output=pooled"
 TEXTS = (
@@ -69,7 +73,7 @@ def time_call(function, *arguments):
     return time.perf_counter() - started, result
 
 
-def measure(count=8, rounds=3) -> list[JobRow]:
+def measure(count=8, rounds=3) -> cpu_tables.Column:
     """Time the texts in each round on a newly started node."""
     fetch_sentencepiece(PRESET)
     load(SPEC)  # Leaves the packed weights on disk.
@@ -90,9 +94,23 @@ def measure(count=8, rounds=3) -> list[JobRow]:
                 node.terminate()
         finally:
             nodes.kill_all()
-    alternative = "transformers, loaded"
-    return [
-        compare_times("A new text", median(later_s), alternative, median(reference_s)),
-        compare_times("The first text after a start", median(first_s), alternative, median(reference_s)),
-        ("Worst cosine", f"{min(cosines):.4f}", alternative, "1", ""),
-    ]
+    return {
+        "**A new text**": report.seconds(median(later_s)),
+        "The first text after a start": report.seconds(median(first_s)),
+        "transformers, loaded": f"{report.seconds(median(reference_s))}, {median(reference_s) / median(later_s):.2f}×",
+        "Worst cosine": f"{min(cosines):.4f}",
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog=WRITER, description=__doc__)
+    report.add_output_options(parser)
+    options = parser.parse_args()
+    figures = measure(count=2, rounds=1) if options.quick else measure()
+    cpu_tables.publish(
+        WRITER, "Wall time per text", figures, ["torch", "transformers"], is_written=report.is_written(options)
+    )
+
+
+if __name__ == "__main__":
+    main()

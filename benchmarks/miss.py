@@ -30,6 +30,9 @@ from PIL import Image, ImageOps
 
 from tests.system.nodes import Nodes
 
+from .indexing_inputs import KEPT
+from .report import compute_speedup
+
 PHOTOS = Path(__file__).parents[1] / "docs/photos"
 TRANSFORMERS, ONNX = "transformers float32", "ONNX Runtime dynamic INT8"
 TORCH, HF = "Node, `hf:` forced onto torch", "Node, `hf:`"
@@ -51,7 +54,7 @@ def make_jpegs(directory, count):
         yield file.getvalue()
 
 
-def load_baselines(preset, scratch):
+def load_baselines(preset):
     """Return transformers' image processor, and the model's forward pass on each of the other runtimes."""
     import onnxruntime
     import torch
@@ -76,10 +79,14 @@ def load_baselines(preset, scratch):
     def preprocess(file):
         return processor(Image.open(io.BytesIO(file)).convert("RGB"), return_tensors="pt")["pixel_values"].numpy()
 
-    tower, exported, quantized = Tower().eval(), scratch / "float.onnx", scratch / "int8.onnx"
-    with warnings.catch_warnings(action="ignore"):
-        torch.onnx.export(tower, (torch.zeros(1, 3, 224, 224),), exported, input_names=["pixels"], dynamo=False)
-    quantize_dynamic(exported, quantized, op_types_to_quantize=["MatMul"], per_channel=True)
+    tower, folder = Tower().eval(), KEPT / f"{preset.name}-{preset.commit}-tokens-{onnxruntime.__version__}"
+    exported, quantized, unfinished = folder / "float.onnx", folder / "int8.onnx", folder / "unfinished.onnx"
+    if not quantized.exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        with warnings.catch_warnings(action="ignore"):
+            torch.onnx.export(tower, (torch.zeros(1, 3, 224, 224),), exported, input_names=["pixels"], dynamo=False)
+        quantize_dynamic(exported, unfinished, op_types_to_quantize=["MatMul"], per_channel=True)
+        unfinished.rename(quantized)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
 
@@ -114,7 +121,7 @@ def request_miss(node, file):
 def measure(preset, files, nodes):
     """Return each contender's latencies, CPU times and token cosines, and each node's RSS and startup time."""
     hf_spec = f"hf:{preset.repository}@{preset.commit}"
-    preprocess, towers = load_baselines(preset, nodes.directory)
+    preprocess, towers = load_baselines(preset)
     contenders = {name: lambda file, tower=tower: tower(preprocess(file)) for name, tower in towers.items()}
     for spec in (hf_spec, preset.name):
         load(spec)  # Leaves the packed weights on disk.
@@ -153,8 +160,7 @@ def read_cpu_s(processes):
 
 
 def compare(results, baseline, name):
-    """Return the median of each image's speedup. A machine's speed drifts less between neighboring runs."""
-    return np.median(np.divide(results[baseline]["ms"], results[name]["ms"]))
+    return compute_speedup(results[name]["ms"], results[baseline]["ms"])
 
 
 def print_report(preset, results):

@@ -1,14 +1,14 @@
 """Measures the native runtime's forward pass, alternating with the other runtimes on the same pixels.
 
-    python -m benchmarks.vit_runtime [--preset NAME] [--count N] [--photos DIRECTORY]
+    python -m benchmarks.vit_runtime [--preset NAME] [--quick] [--print] [--count N] [--photos DIRECTORY]
 
 Everything runs on one thread and is timed by CPU time. A speedup is the median of the images' ratios.
+With the default images, it writes docs/benchmarks.md. The exported models are kept in the virtual environment.
 """
 
 from __future__ import annotations
 
 import argparse
-import tempfile
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -21,50 +21,65 @@ from edgecache.encoder.native.load import load_tower
 from edgecache.encoder.native.tower import NativeTower
 from edgecache.encoder.presets import PRESETS
 
+from . import cpu_tables, report
+from .indexing_inputs import KEPT
 from .miss import PHOTOS, TRANSFORMERS, load_baselines, make_jpegs
-from .report import Table, processor
 
-HEADINGS = ("Median CPU time", "Speedup", "Mean token cosine", "Worst token", "Tokens below 0.99")
-
-
-def load_native_towers(preset, cache):
-    lossless, tower = (
-        load_tower(fetch_preset(preset), (224, 224), recipe, cache, preset.name)
-        for recipe in (recipes.LOSSLESS, preset.recipe)
-    )
-    towers = {f"Lossless: {lossless.runtime}": lossless}
-    # The last two kernels take many seconds per image on larger models.
-    for name in kernels.NAMES if preset.name == "dinov2-small" else kernels.NAMES[:-2]:
-        towers[f"Preset, {name} kernel"] = NativeTower(tower.plan, tower.sections, kernels.open_kernel(1, name))
-    return towers
+PRESET = "**edgecache preset**"
+PACKAGES = ("onnxruntime", "openvino", "torch")
+COUNT = 15
+FALLBACK_COUNT = 3  # The slower kernels would otherwise take most of the run.
 
 
-def measure(preset, files, cache):
-    preprocess, towers = load_baselines(preset, cache)
-    towers |= load_native_towers(preset, cache)
+def run_in_turns(towers, images):
+    """Return each tower's times and outputs."""
     times_ms, outputs = defaultdict(list), defaultdict(list)
-    for pixels in map(preprocess, files):
+    for pixels in images:
         for name, tower in towers.items():
             started = time.process_time()
             outputs[name].append(tower(pixels).squeeze())
             times_ms[name].append(1000 * (time.process_time() - started))
-    assert len({np.array(outputs[name]).tobytes() for name in towers if name.startswith("Preset")}) <= 1
+    return times_ms, outputs
+
+
+def measure_fallbacks(preset, tower, images, expected):
+    # The last two kernels take many seconds per image on larger models.
+    names = kernels.NAMES[1:] if preset.name == "dinov2-small" else kernels.NAMES[1:-2]
+    towers = {name: NativeTower(tower.plan, tower.sections, kernels.open_kernel(1, name)) for name in names}
+    times_ms, outputs = run_in_turns(towers, images)
+    assert all(np.array_equal(actual, expected) for actual in outputs.values())
+    return {f"The preset on the `{name}` kernel": f"{np.median(ms):,.0f} ms" for name, ms in times_ms.items()}
+
+
+def measure(preset, files):
+    preprocess, baselines = load_baselines(preset)
+    images, towers = list(map(preprocess, files)), {}
+    for name, recipe in (PRESET, preset.recipe), ("edgecache, lossless recipe", recipes.LOSSLESS):
+        towers[name] = load_tower(fetch_preset(preset), (224, 224), recipe, KEPT, preset.commit)
+    times_ms, outputs = run_in_turns(towers | baselines, images)
+    figures = {}
     for name, ms in times_ms.items():
         pair = torch.from_numpy(np.array([outputs[name], outputs[TRANSFORMERS]], np.float64))
         cosines = torch.cosine_similarity(*pair, dim=-1).numpy()
-        speed = f"{np.median(ms):.0f} ms", f"{np.median(np.divide(times_ms[TRANSFORMERS], ms)):.2f}×"
-        yield name, *speed, f"{cosines.mean():.4f}", f"{cosines.min():.6f}", f"{np.mean(cosines < 0.99):.2%}"
+        print(f"{name}: the worst token has {cosines.min():.6f}, and {np.mean(cosines < 0.99):.2%} are below 0.99")
+        speedup = f", {report.compute_speedup(times_ms[PRESET], ms):.2f}×" if name in baselines else ""
+        figures[name] = f"{np.median(ms):,.0f} ms{speedup} ({cosines.mean():.4f})"
+    return figures | measure_fallbacks(
+        preset, towers[PRESET], images[:FALLBACK_COUNT], outputs[PRESET][:FALLBACK_COUNT]
+    )
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
+    report.add_output_options(parser)
     parser.add_argument("--preset", choices=PRESETS, default="dinov2-small")
-    parser.add_argument("--count", type=int, default=15, help="number of images")
+    parser.add_argument("--count", type=int, default=COUNT, help="number of images")
     parser.add_argument("--photos", type=Path, default=PHOTOS)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as cache:
-        rows = list(measure(PRESETS[options.preset], make_jpegs(options.photos, options.count), Path(cache)))
-    print(Table(f"{options.count} images, {processor()}", (options.preset, *HEADINGS), rows).markdown())
+    figures = measure(PRESETS[options.preset], make_jpegs(options.photos, 1 if options.quick else options.count))
+    is_written = report.is_written(options) and (options.count, options.photos) == (COUNT, PHOTOS)
+    writer = f"python -m benchmarks.vit_runtime --preset {options.preset}"
+    cpu_tables.publish(writer, options.preset, figures, PACKAGES, is_written=is_written)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Runs the code of docs/vlm.md without edgecache, with the native runtime, and on a second device.
 
-    python -m benchmarks.vlm                      # the time to the first token for new photographs
+    python -m benchmarks.vlm [--quick] [--print]  # the time to the first token, which it writes to docs/benchmarks.md
     python -m benchmarks.vlm --accuracy FOLDER    # the worst token and the changed answers, with one tile
 
 Each device is a process on this machine, and they take turns. Times cover the guide's `ask`, including preprocessing.
@@ -29,10 +29,12 @@ from PIL import Image, ImageOps
 from tests.client.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
-from .report import Table, provenance, seconds
+from . import cpu_tables
+from .report import Table, add_output_options, is_written, provenance
 
 DOCS = Path(__file__).parents[1] / "docs"
-DEVICES = ("transformers", "native", "second device")
+WRITER = "python -m benchmarks.vlm"
+PACKAGES = ("torch", "transformers")
 ONE_TILE = {"do_image_splitting": False}
 
 guide = {}  # The variables of the guide's code in this process.
@@ -87,29 +89,27 @@ def time_first_token(devices, title, photos, settings):
         rounds.append((plain, native, second))
     wall_s = [median(answer.wall_s for answer in answers) for answers in zip(*rounds, strict=True)]
     cpu_s = [median(answer.cpu_s for answer in answers) for answers in zip(*rounds, strict=True)]
-    return [
-        title,
-        str(len(plain.tokens)),
-        *map(seconds, wall_s),
-        f"{wall_s[0] / wall_s[1]:.2f}×",
-        " / ".join(f"{value:.1f}" for value in cpu_s),
-        " / ".join(f"{answer.resident_mib:.0f}" for answer in rounds[-1]),
-    ]
+    title = title.format(tiles=len(plain.tokens))
+    speedups = f"{wall_s[0] / wall_s[1]:.2f}× ({cpu_s[0] / cpu_s[1]:.1f}× in CPU time)"
+    return {
+        f"**{title}, native**": f"{wall_s[1]:.1f} s, {native.resident_mib - plain.resident_mib:+.0f} MiB",
+        f"{title}, transformers": f"{wall_s[0]:.1f} s, {speedups}",
+        f"{title}, second device": f"{wall_s[2]:.1f} s",
+    }
 
 
-def measure_speed(devices, directory, rounds):
+def measure_speed(devices, directory, is_quick):
     photos = []
     for name in ("retina.jpg", "astronaut.jpg", "coffee.jpg", "chelsea.png", "rocket.jpg", "hubble_deep_field.jpg"):
         photos.append(directory / f"{len(photos)}.jpg")
         ImageOps.fit(Image.open(DOCS / "photos" / name).convert("RGB"), (1600, 1200)).save(photos[-1], quality=90)
-    rows = [
-        time_first_token(devices, "First call of a process", photos[:1], ONE_TILE),
-        time_first_token(devices, "One tile, median of 3", photos[1:4], ONE_TILE),
-    ]
+    first_call = time_first_token(devices, "First call", photos[:1], ONE_TILE)
+    if is_quick:
+        return first_call
+    one_tile = time_first_token(devices, "One tile", photos[1:4], ONE_TILE)
     # A cluster's first batch costs one more tile, which tests whether tiles are independent.
     devices[1].submit(ask, photos[0], {"size": {"longest_edge": 1024}}, 1).result()
-    rows.append(time_first_token(devices, f"Default, median of {rounds}", photos[-rounds:], {}))
-    return Table("Time to the first token", ["", "tiles", *DEVICES, "native's speedup", "CPU s", "resident MiB"], rows)
+    return one_tile | time_first_token(devices, "{tiles} tiles", photos[4:], {}) | first_call
 
 
 def measure_accuracy(devices, folder):
@@ -127,7 +127,7 @@ def measure_accuracy(devices, folder):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--accuracy", type=Path, metavar="FOLDER", help="compare the answers about these photographs")
-    parser.add_argument("--rounds", type=int, choices=(1, 2), default=2, help="with the default tiles (%(default)s)")
+    add_output_options(parser)
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -143,10 +143,12 @@ def main():
         ]
         if options.accuracy:
             print(measure_accuracy(devices, options.accuracy).markdown())
+            command = f"{WRITER} --accuracy {options.accuracy}"
+            print(provenance(command, time.strftime("%Y-%m-%d"), {"kernel": choose_kernel()}, PACKAGES))
         else:
-            print(measure_speed(devices, directory, options.rounds).markdown())
-    command = " ".join(["python -m benchmarks.vlm", *sys.argv[1:]])
-    print(provenance(command, time.strftime("%Y-%m-%d"), {"kernel": choose_kernel()}, ("torch", "transformers")))
+            figures = measure_speed(devices, directory, options.quick)
+            title = "Wall time to the first token, and the memory that the native runtime adds"
+            cpu_tables.publish(WRITER, title, figures, PACKAGES, is_written=is_written(options))
     print(f"load when it ended: {os.getloadavg()[0]:.1f}")
 
 

@@ -1,0 +1,43 @@
+"""A benchmark replaces only its own machine's column, and the README quotes the range over all columns."""
+
+import pytest
+
+from benchmarks import headlines
+from benchmarks.cpu_tables import UNMEASURED, name_machine, read_columns, write_column
+
+WRITER = "python -m benchmarks.example"
+
+
+@pytest.fixture
+def page(tmp_path):
+    path = tmp_path / "page.md"
+    path.write_text(f"Before\n<!-- written by `{WRITER}`: begin -->\n<!-- written by `{WRITER}`: end -->\n| After |\n")
+    write_column(path, WRITER, "Times", "A", {"Ours": "90 ms, 1.50×", "Theirs": "135 ms"})
+    write_column(path, WRITER, "Times", "B", {"Ours": "1,100 ms, 0.90×", "Theirs": "990 ms", "Old": "1 ms"})
+    return path
+
+
+def test_run_replaces_its_whole_column_and_nothing_else(page):
+    write_column(page, WRITER, "Times", "B", {"Ours": "2 ms", "New": "3 ms"})
+    assert read_columns(page, WRITER) == {
+        "A": {"Ours": "90 ms, 1.50×", "Theirs": "135 ms", "New": UNMEASURED},
+        "B": {"Ours": "2 ms", "Theirs": UNMEASURED, "New": "3 ms"},
+    }
+    first, *_, last = page.read_text(encoding="utf-8").splitlines()
+    assert (first, last) == ("Before", "| After |")
+
+
+def test_machines_of_one_name_differ_by_instruction_set_and_cores():
+    assert name_machine("AMD EPYC", "avx2-amd", 2) == name_machine("AMD EPYC", "avx2", 2) == "AMD EPYC, 2 × AVX2"
+    assert name_machine("AMD EPYC", "avx512-vnni-amd", 4) == "AMD EPYC, 4 × AVX512-VNNI"
+
+
+def test_range_covers_every_measured_column(page):
+    assert headlines.quote_range(page, "example", "Ours", " ms") == "90 to 1100 ms"
+    assert headlines.quote_range(page, "example", "Ours", "×") == "0.90 to 1.50×"
+    assert headlines.quote_range(page, "example", "Old", " ms") == "1 ms"
+
+
+def test_readme_quotes_the_published_tables():
+    readme = headlines.README.read_text(encoding="utf-8")
+    assert readme == headlines.update_rows(readme), "run python -m benchmarks.headlines"
