@@ -22,6 +22,9 @@ Box = tuple[float, float, float, float]
 
 # Pixels leave Pillow in strips, which stay in the CPU's cache and avoid a second copy of a large image.
 _STRIP_LINES = 32
+# A vertical pass reads tiles instead, because narrow strips of columns made a resize up to 1.7 times as slow. A width
+# that is a power of two would map the tile's rows to the same cache sets.
+_TILE_COLUMNS = 528
 
 
 def resize_image(
@@ -68,14 +71,21 @@ def _run_passes(
 ) -> Ints:
     """Filter both axes of the image as it is stored."""
     if is_vertical_first:
-        strips = [_filter_rows(kernel, down, reader.read(columns, down.span).T) for columns in _split(across.span)]
-        return _filter_rows(kernel, across, np.hstack(strips)).T
+        bands = [down.select(outputs) for outputs in _split(range(len(down.starts)))]
+        strips = [_filter_columns(kernel, band, reader, across.span) for band in bands]
+        return _filter_rows(kernel, across, np.vstack(strips)).T
     strips = [_filter_rows(kernel, across, reader.read(across.span, rows)) for rows in _split(down.span)]
     return _filter_rows(kernel, down, np.hstack(strips))
 
 
-def _split(span: range) -> list[range]:
-    return [span[start : start + _STRIP_LINES] for start in range(0, len(span), _STRIP_LINES)]
+def _split(span: range, step: int = _STRIP_LINES) -> list[range]:
+    return [span[start : start + step] for start in range(0, len(span), step)]
+
+
+def _filter_columns(kernel: Kernel, axis: AxisFilter, reader: PixelReader, columns: range) -> Ints:
+    """Resample each of the image's `columns`. Returns (outputs, columns)."""
+    tiles = (reader.read(part, axis.span) for part in _split(columns, _TILE_COLUMNS))
+    return np.hstack([_filter_rows(kernel, axis, tile.T) for tile in tiles])
 
 
 def _filter_rows(kernel: Kernel, axis: AxisFilter, pixels: Ints) -> Ints:

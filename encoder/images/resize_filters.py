@@ -27,6 +27,12 @@ class AxisFilter(NamedTuple):
     weights: Ints
     """(outputs, taps)"""
 
+    def select(self, outputs: range) -> AxisFilter:
+        """Return the filter of some consecutive outputs, which covers only their pixels."""
+        starts, weights = self.starts[outputs.start : outputs.stop], self.weights[outputs.start : outputs.stop]
+        first, last = int(starts.min()), int(starts.max())
+        return AxisFilter(self.span[first : last + weights.shape[1]], starts - first, weights)
+
     def mirror(self, length: int) -> AxisFilter:
         """Return the filter that computes the same outputs from the reversed axis, which has `length` pixels."""
         span = range(length - self.span.stop, length - self.span.start)

@@ -140,8 +140,6 @@ static PyObject *resample(PyObject *self, PyObject *args) {
     return finish(4, (Py_buffer *[]){&pixels, &starts, &weights, &out});
 }
 
-enum { LINE_PIXELS = 16, PREFETCH_PIXELS_MAX = 64, PREFETCH_ROWS_AHEAD = 16 };
-
 static PyObject *copy_pixels(PyObject *self, PyObject *args) {
     PyObject *capsule;
     int width, left, top, rows, columns;
@@ -153,13 +151,8 @@ static PyObject *copy_pixels(PyObject *self, PyObject *args) {
         check_range("rows", rows, 1, WIDTH_MAX - top) && check_matrix("out", &out, rows, columns)) {
         const uint32_t *pixels = find_pixels(array, (top + rows) * width);
         if (!pixels) PyErr_Format(PyExc_ValueError, "expected an array with %d rows of %d RGBX pixels", top + rows, width);
-        for (int row = 0; pixels && row < rows; row++) {
-            const uint32_t *from = pixels + (top + row) * width + left;
-            /* The rows of a narrow strip are too far apart for the hardware prefetcher. */
-            for (int x = 0; x <= smaller(columns, PREFETCH_PIXELS_MAX); x += LINE_PIXELS)
-                __builtin_prefetch(from + PREFETCH_ROWS_AHEAD * width + x, 0, 2);
-            memcpy((uint32_t *)out.buf + row * columns, from, 4 * columns);
-        }
+        for (int row = 0; pixels && row < rows; row++)
+            memcpy((uint32_t *)out.buf + row * columns, pixels + (top + row) * width + left, 4 * columns);
     }
     return finish(1, (Py_buffer *[]){&out});
 }

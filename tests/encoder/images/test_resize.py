@@ -64,13 +64,13 @@ def test_order_of_passes_changes_where_pillows_does():
 
 @pytest.mark.usefixtures("_each_path")
 def test_every_orientation_gives_the_pixels_of_transposing_first():
-    for stored_size, transpose in product([(70, 53), (23, 131), (1, 40), (33, 1), (5, 6)], Transpose):
+    for stored_size, transpose in product([(800, 420), (23, 131), (1, 40), (33, 1), (5, 6)], Transpose):
         stored = make_noise("RGB", stored_size)
         upright = stored.transpose(transpose)
         box = (0.13 * upright.width, 0, 0.96 * upright.width, 0.7 * upright.height)
         for resample in Resampling.BILINEAR, Resampling.BICUBIC, Resampling.LANCZOS:
-            actual = resize.resize_image(stored, (17, 12), resample, box, transpose)
-            assert np.array_equal(actual, resize.resize_image(upright, (17, 12), resample, box)), (
+            actual = resize.resize_image(stored, (37, 12), resample, box, transpose)
+            assert np.array_equal(actual, resize.resize_image(upright, (37, 12), resample, box)), (
                 stored_size,
                 transpose,
             )
