@@ -19,7 +19,7 @@ def quote_range(document: Path, command: str, label: str, unit: str) -> str:
     figures = set()
     for column in read_columns(document, f"python -m benchmarks.{command}").values():
         if column[label] != UNMEASURED:
-            figures.add(re.search(rf"([\d.]+){unit}", column[label].replace(",", ""))[1])
+            figures.add(re.search(rf"([\d.]+){re.escape(unit)}", column[label].replace(",", ""))[1])
     low, high = min(figures, key=float), max(figures, key=float)
     return f"{low}{unit}" if low == high else f"{low} to {high}{unit}"
 
@@ -29,9 +29,10 @@ def update_rows(readme: str) -> str:
     forward = partial(quote_range, DOCUMENT, "vit_runtime --preset dinov2-small")
     indexing = partial(quote_range, DOCUMENT, "jobs_indexing")
     vlm = partial(quote_range, DOCUMENT, "vlm")
+    cosine = forward("**edgecache preset**", ")").removesuffix(")")
     rows = {
         "encoders": (
-            forward("**edgecache preset**", " ms"),
+            f"{forward('**edgecache preset**', ' ms')}, at a cosine of {cosine} to float32",
             f"{forward('ONNX Runtime float32', '×')} the speed of ONNX Runtime in float32, and "
             f"{forward('ONNX Runtime dynamic INT8', '×')} that of its less accurate INT8",
         ),
