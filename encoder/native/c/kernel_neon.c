@@ -4,6 +4,7 @@
 
 #define TARGET
 #define HAS_EXCESS 1
+#define IS_WINOGRAD 1
 #include "neon.h"
 
 INLINE void store_codes(int precision, char *codes, const Ints *values) {
