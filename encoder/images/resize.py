@@ -84,8 +84,9 @@ def _split(span: range, step: int = _STRIP_LINES) -> list[range]:
 
 def _filter_columns(kernel: Kernel, axis: AxisFilter, reader: PixelReader, columns: range) -> Ints:
     """Resample each of the image's `columns`. Returns (outputs, columns)."""
-    tiles = (reader.read(part, axis.span) for part in _split(columns, _TILE_COLUMNS))
-    return np.hstack([_filter_rows(kernel, axis, tile.T) for tile in tiles])
+    tiles = [_filter_rows(kernel, axis, reader.read(part, axis.span).T) for part in _split(columns, _TILE_COLUMNS)]
+    pixels: Ints = np.hstack(tiles)
+    return pixels
 
 
 def _filter_rows(kernel: Kernel, axis: AxisFilter, pixels: Ints) -> Ints:
