@@ -73,7 +73,8 @@ def _run_passes(
     if is_vertical_first:
         bands = [down.select(outputs) for outputs in _split(range(len(down.starts)))]
         strips = [_filter_columns(kernel, band, reader, across.span) for band in bands]
-        return _filter_rows(kernel, across, np.vstack(strips)).T
+        columns: Ints = _filter_rows(kernel, across, np.vstack(strips))
+        return columns.transpose()
     strips = [_filter_rows(kernel, across, reader.read(across.span, rows)) for rows in _split(down.span)]
     return _filter_rows(kernel, down, np.hstack(strips))
 
@@ -85,8 +86,7 @@ def _split(span: range, step: int = _STRIP_LINES) -> list[range]:
 def _filter_columns(kernel: Kernel, axis: AxisFilter, reader: PixelReader, columns: range) -> Ints:
     """Resample each of the image's `columns`. Returns (outputs, columns)."""
     tiles = [_filter_rows(kernel, axis, reader.read(part, axis.span).T) for part in _split(columns, _TILE_COLUMNS)]
-    pixels: Ints = np.hstack(tiles)
-    return pixels
+    return np.hstack(tiles)
 
 
 def _filter_rows(kernel: Kernel, axis: AxisFilter, pixels: Ints) -> Ints:
