@@ -73,8 +73,8 @@ def _run_passes(
     if is_vertical_first:
         bands = [down.select(outputs) for outputs in _split(range(len(down.starts)))]
         strips = [_filter_columns(kernel, band, reader, across.span) for band in bands]
-        columns: Ints = _filter_rows(kernel, across, np.vstack(strips))
-        return columns.transpose()
+        pixels: Ints = _filter_rows(kernel, across, np.vstack(strips)).T
+        return pixels
     strips = [_filter_rows(kernel, across, reader.read(across.span, rows)) for rows in _split(down.span)]
     return _filter_rows(kernel, down, np.hstack(strips))
 
