@@ -9,34 +9,50 @@ from __future__ import annotations
 from functools import cache
 
 import numpy as np
-from PIL.Image import Image
+from PIL.Image import Image, Transpose
 
 from ..native import kernels
 from ..native.layers import WIDTH_MAX, Bytes, Ints, Kernel
+from .orientation import ORIENTATIONS, get_upright_size, turn_upright
 from .pixel_reader import PixelReader
 from .resize_filters import RADII, AxisFilter, design_filter
 
 Box = tuple[float, float, float, float]
-"""Left, top, right and bottom, in source pixels."""
+"""Left, top, right and bottom, in pixels of the upright source."""
 
 # Pixels leave Pillow in strips, which stay in the CPU's cache and avoid a second copy of a large image.
 _STRIP_LINES = 32
+# A vertical pass reads tiles instead, because narrow strips of columns made a resize up to 1.7 times as slow. A width
+# that is a power of two would map the tile's rows to the same cache sets.
+_TILE_COLUMNS = 528
 
 
-def resize_image(image: Image, size: tuple[int, int], resample: int, box: Box) -> Bytes:
-    """Resize the `box` of an RGB image to `size` (width, height) with a Pillow filter. Returns (height, width, 3)."""
+def resize_image(
+    image: Image, size: tuple[int, int], resample: int, box: Box, transpose: Transpose | None = None
+) -> Bytes:
+    """Resize the `box` of an RGB image to `size` (width, height) with a Pillow filter. Returns (height, width, 3).
+
+    The result is that of applying `transpose` first. The kernels reorient the filters instead of the pixels.
+    """
     width, height = size
     left, top, right, bottom = box
-    is_vertical_first = image.height - height > max(0, 2 * (image.width - width))
+    source_width, source_height = get_upright_size(image, transpose)
+    is_vertical_first = source_height - height > max(0, 2 * (source_width - width))
     kernel = _open_compiled_kernel()
     if kernel is not None and image.mode == "RGB" and resample in RADII and max(*image.size, *size) <= WIDTH_MAX:
-        across = design_filter(image.width, left, right, width, resample)
-        down = design_filter(image.height, top, bottom, height, resample)
-        if is_vertical_first:
-            pixels = _resize_vertically_first(kernel, PixelReader(image), across, down)
+        across = design_filter(source_width, left, right, width, resample)
+        down = design_filter(source_height, top, bottom, height, resample)
+        orientation, reader = ORIENTATIONS[transpose], PixelReader(image)
+        if orientation.flips_horizontally:
+            across = across.mirror(source_width)
+        if orientation.flips_vertically:
+            down = down.mirror(source_height)
+        if orientation.swaps_axes:
+            pixels = _run_passes(kernel, reader, down, across, is_vertical_first=not is_vertical_first).T
         else:
-            pixels = _resize_horizontally_first(kernel, PixelReader(image), across, down)
-        return pixels.view(np.uint8).reshape(height, width, 4)[..., :3]
+            pixels = _run_passes(kernel, reader, across, down, is_vertical_first=is_vertical_first)
+        return np.ascontiguousarray(pixels).view(np.uint8).reshape(height, width, 4)[..., :3]
+    image = turn_upright(image, transpose)
     if is_vertical_first:
         image = image.resize((image.width, height), resample, (0, top, image.width, bottom))
         return np.asarray(image.resize(size, resample, (left, 0, right, height)))
@@ -50,22 +66,31 @@ def _open_compiled_kernel() -> Kernel | None:
     return kernels.open_kernel() if len(kernels.NAMES) > 1 else None
 
 
-def _resize_horizontally_first(kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter) -> Ints:
+def _run_passes(
+    kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter, *, is_vertical_first: bool
+) -> Ints:
+    """Filter both axes of the image as it is stored."""
+    if is_vertical_first:
+        bands = [down.select(outputs) for outputs in _split(range(len(down.starts)))]
+        strips = [_filter_columns(kernel, band, reader, across.span) for band in bands]
+        pixels: Ints = _filter_rows(kernel, across, np.vstack(strips)).T
+        return pixels
     strips = [_filter_rows(kernel, across, reader.read(across.span, rows)) for rows in _split(down.span)]
     return _filter_rows(kernel, down, np.hstack(strips))
 
 
-def _resize_vertically_first(kernel: Kernel, reader: PixelReader, across: AxisFilter, down: AxisFilter) -> Ints:
-    strips = [_filter_rows(kernel, down, reader.read(columns, down.span).T) for columns in _split(across.span)]
-    return np.ascontiguousarray(_filter_rows(kernel, across, np.hstack(strips)).T)
+def _split(span: range, step: int = _STRIP_LINES) -> list[range]:
+    return [span[start : start + step] for start in range(0, len(span), step)]
 
 
-def _split(span: range) -> list[range]:
-    return [span[start : start + _STRIP_LINES] for start in range(0, len(span), _STRIP_LINES)]
+def _filter_columns(kernel: Kernel, axis: AxisFilter, reader: PixelReader, columns: range) -> Ints:
+    """Resample each of the image's `columns`. Returns (outputs, columns)."""
+    tiles = [_filter_rows(kernel, axis, reader.read(part, axis.span).T) for part in _split(columns, _TILE_COLUMNS)]
+    return np.hstack(tiles)
 
 
 def _filter_rows(kernel: Kernel, axis: AxisFilter, pixels: Ints) -> Ints:
     """Resample each row of `pixels`, and return the transposed result (outputs, rows)."""
     out = np.empty((len(axis.starts), len(pixels)), np.int32)
-    kernel.resample(np.ascontiguousarray(pixels), axis.starts, axis.weights, out)
+    kernel.resample(pixels, axis.starts, axis.weights, out)
     return out

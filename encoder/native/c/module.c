@@ -125,12 +125,12 @@ static int check_starts(const Resampling *pass) {
 
 static PyObject *resample(PyObject *self, PyObject *args) {
     Context *context;
-    int rows, width, outputs, taps;
+    int rows, width, outputs, taps, is_column_major;
     Py_buffer pixels, starts, weights, out;
-    if (!PyArg_ParseTuple(args, "O&iiiiy*y*y*w*", parse_context, &context, &rows, &width, &outputs, &taps, &pixels,
-                          &starts, &weights, &out))
+    if (!PyArg_ParseTuple(args, "O&iiiipy*y*y*w*", parse_context, &context, &rows, &width, &outputs, &taps,
+                          &is_column_major, &pixels, &starts, &weights, &out))
         return NULL;
-    Resampling pass = {rows, width, outputs, taps, pixels.buf, starts.buf, weights.buf};
+    Resampling pass = {rows, width, outputs, taps, is_column_major, pixels.buf, starts.buf, weights.buf};
     if (check_range("rows", rows, 1, WIDTH_MAX) && check_range("width", width, 1, WIDTH_MAX) &&
         check_range("outputs", outputs, 1, WIDTH_MAX) && check_range("taps", taps, 1, width) &&
         check_matrix("pixels", &pixels, rows, width) && check_matrix("starts", &starts, 1, outputs) &&
