@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from aiohttp import TCPConnector
 from aiohttp.test_utils import TestClient, TestServer
 from aiohttp.web import BaseRunner
 from edgecache import Client
@@ -62,22 +61,15 @@ class HttpServer(TestServer):
         return http_runner(self.app)
 
 
-@pytest.fixture
-def is_each_alone() -> bool:
-    """Whether each request uses a new connection, which ensures that it reaches the fast path."""
-    return False
-
-
 @asynccontextmanager
-async def _http_servers(is_each_alone: bool = False) -> AsyncIterator[Serve]:
-    """Implement `serve`. `connect` and `run` have their own clients, so they need not depend on `is_each_alone`."""
+async def _http_servers() -> AsyncIterator[Serve]:
+    """Implement `serve`, `connect` and `run`."""
     clients: list[TestClient[Any, Any]] = []
 
     async def start(node: LocalNode, **limits: Any) -> TestClient[Any, Any]:
-        connector = TCPConnector(force_close=is_each_alone)
         reserved, node.http_socket = node.http_socket, None
         options = {} if reserved is None else {"socket_factory": lambda *_: reserved}
-        client = TestClient(HttpServer(http_app(node, **limits), **options), connector=connector)
+        client = TestClient(HttpServer(http_app(node, **limits), **options))
         await client.start_server()
         clients.append(client)
         return client
@@ -88,12 +80,12 @@ async def _http_servers(is_each_alone: bool = False) -> AsyncIterator[Serve]:
 
 
 @pytest.fixture
-async def serve(cluster: LocalCluster, is_each_alone: bool) -> AsyncIterator[Serve]:
+async def serve(cluster: LocalCluster) -> AsyncIterator[Serve]:
     """Provide `await serve(node, **limits)`, which serves `node` on loopback and returns an HTTP client.
 
     A node's first server listens at `node.url`. Depending on `cluster` makes the servers stop before the nodes.
     """
-    async with _http_servers(is_each_alone) as start:
+    async with _http_servers() as start:
         yield start
 
 

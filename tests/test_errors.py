@@ -15,7 +15,7 @@ import pytest
 from edgecache.protocol.errors import UndecodableImage, UnsupportedImage
 from PIL import Image
 
-from tests.fixtures import cluster, connect, is_each_alone, node, serve  # noqa: F401
+from tests.fixtures import cluster, connect, node, serve  # noqa: F401
 from tests.system.nodes import photo
 
 ARGUMENTS = {"status": 422, "retry_after_s": 2.5, "candidates": [], "inconclusive": []}

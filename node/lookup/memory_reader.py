@@ -1,4 +1,4 @@
-"""Synchronous memory reads and hit accounting for the HTTP, socket and shared-memory fast paths."""
+"""Synchronous memory reads and hit accounting for the socket and shared-memory fast paths."""
 
 from __future__ import annotations
 

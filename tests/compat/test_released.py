@@ -11,8 +11,8 @@ import edgecache
 import torch
 
 RECORDED = json.loads(Path(__file__).with_name("bf5bd3b.json").read_text())
-# This module translated messages for members that can no longer join.
-DELETED = ["protocol.compatibility"]
+# Internal modules that had no public names and no pickled classes.
+DELETED = ["node.http.fast_path", "protocol.compatibility"]
 
 
 def load(name):

@@ -64,7 +64,7 @@ DIGEST, FEATURES = "ab" * 32, np.ones((2, 8), np.float32)
 BODIES = {"/v1/features:batchGet": {"digests": [DIGEST]}, "/v1/embeddings": {"input": DIGEST, "model": "mine"}}
 ALLOWED_ORIGIN = "https://app.example"
 FOREIGN = ClusterKey.from_secret(bytes(32))
-# A client looks remote if its User-Agent says so. Unlike a proxy header, that leaves it eligible for the fast path.
+# A client looks remote if its User-Agent says so.
 REMOTE_CLIENTS = (
     "from edgecache.node.api.http import tokens; is_local = tokens._is_local;"
     "tokens._is_local = lambda request: request.headers.get('User-Agent') != 'remote' and is_local(request);"
@@ -129,7 +129,6 @@ async def test_each_credential_opens_exactly_its_routes(
     is_foreign_site = site not in (None, ALLOWED_ORIGIN)
     new, old = secured.keys
     invalid = [None, FOREIGN.token, FOREIGN.read_only_token, new.read_only_token[3:], f"ro.{new.token}", new.name]
-    # Valid tokens come first, so that the fast path has cached their requests when the others arrive.
     granted = {new.token: WRITE, old.token: WRITE, new.read_only_token: READ, old.read_only_token: READ}
     granted |= dict.fromkeys(invalid, WRITE if origin == "local" and not is_foreign_site else PUBLIC)
     url, options = {

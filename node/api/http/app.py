@@ -12,7 +12,6 @@ from .access_guard import AccessGuard
 from .cors import CorsPolicy
 from .embeddings import EmbeddingsApi
 from .entries import EntriesApi
-from .fast_path import FAST_PATH, HttpFastPath
 from .features import FeaturesApi
 from .load_shedding import IN_FLIGHT_MAX, LoadShedder
 from .metrics import Metrics
@@ -46,13 +45,12 @@ def http_app(
         tokens: If given, requests from other machines must carry one of these bearer tokens.
         allowed_origins: The origins whose web pages may call the node.
     """
-    metrics = Metrics(node.counters, node.cluster, node.observer)
+    metrics = Metrics(node.counters, node.cluster)
     cors = CorsPolicy(allowed_origins)
     guard, shedder = AccessGuard([node.name, *host_names], tokens, cors), LoadShedder(in_flight_max)
     app = web.Application(
         middlewares=[metrics.middleware(), handle_errors, cors.middleware(), guard.middleware(), shedder.middleware()]
     )
-    app[FAST_PATH] = HttpFastPath(node, guard, cors, shedder, metrics)
     features = FeaturesApi(node, body_bytes_max, bodies_bytes_max)
     app.add_routes(SimilarApi(node, features).routes())
     app.add_routes(features.routes())

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from ....common.stats import RequestObserver, Stats
+from ....common.stats import Stats
 from ....protocol.monitoring import COMPONENTS
 
 MEMBER_STATES = ("alive", "suspect", "left", "dead")
@@ -239,9 +239,7 @@ class Metrics:
         self,
         counters: Callable[[], Mapping[str, Any]],
         cluster: Callable[[], Mapping[str, Any]],
-        observer: RequestObserver,
     ) -> None:
-        self._observer = observer
         self._registry = CollectorRegistry()
         self._collector = NodeCollector(counters, cluster)
         self._registry.register(self._collector)
@@ -260,12 +258,6 @@ class Metrics:
         self._collector.by_encoder = by_encoder
         encode, content_type = choose_encoder(request.headers.get(hdrs.ACCEPT, ""))
         return web.Response(body=encode(self._registry), headers={hdrs.CONTENT_TYPE: content_type})
-
-    def observe_request(self, method: str, route: str, status: int, seconds: float) -> None:
-        """Record the duration of a request that the fast path served from memory."""
-        self._latency_for(method, route, status).observe(seconds)
-        if method == "GET":
-            self._observer.on_latency("memory", seconds)
 
     def middleware(self) -> Middleware:
         """Return middleware that times requests. It labels them by route rather than path to limit cardinality."""

@@ -1,4 +1,4 @@
-"""Extends aiohttp's server with a connection limit, a first-request timeout, graceful shutdown and the fast path."""
+"""Extends aiohttp's server with a connection limit, a first-request timeout and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -10,12 +10,10 @@ from typing import Any
 
 import aiohttp
 from aiohttp import hdrs, web
-from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import HttpProcessingError
 
 from ....common import system
 from ....compat import aio
-from .fast_path import FAST_PATH, REQUEST_PREFIXES, HttpFastPath, RawResponse
 from .problems import Problem, add_common_headers
 
 # HTTP may use at most half of the file descriptors, leaving the rest for peers, the disk and the encoder. 10,000 idle
@@ -31,10 +29,6 @@ READ_BUFFER_BYTES = 64 * 1024
 # Parser errors quote the malformed input, so they are truncated to this length.
 QUOTED_CHARS_MAX = 200
 
-# The private members of aiohttp's RequestHandler that the fast path uses. It is disabled if any of them is missing.
-FAST_PATH_MEMBERS = (
-    "_force_close", "_loop", "_messages", "_next_keepalive_close_time", "_request_count", "_upgraded", "_waiter",
-)  # fmt: skip
 _TESTED_AIOHTTP = "3.14"
 
 _log = logging.getLogger(__name__)
@@ -45,7 +39,10 @@ def http_runner(app: web.Application, connections_max: int | None = None) -> web
     if connections_max is None:
         connections_max = default_connections_max()
     if not hasattr(web.AppRunner, "_make_server"):
-        _warn_disabled("the HTTP fast path, the connection limit and the first-request timeout", ["_make_server"])
+        _log.warning(
+            "Disabled the connection limit and the first-request timeout because aiohttp %s has no _make_server. "
+            "Upgrade edgecache or install aiohttp %s.", aiohttp.__version__, _TESTED_AIOHTTP,
+        )  # fmt: skip
         return web.AppRunner(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S, **_handler_options())
     return _Runner(app, connections_max)
 
@@ -67,39 +64,24 @@ def _handler_options() -> dict[str, Any]:
     }
 
 
-def _warn_disabled(feature: str, missing: list[str]) -> None:
-    """Log that `feature` is disabled because aiohttp lacks the private members in `missing`."""
-    _log.warning(
-        "Disabled %s because aiohttp %s has no %s. Upgrade edgecache or install aiohttp %s.",
-        feature, aiohttp.__version__, ", ".join(missing), _TESTED_AIOHTTP,
-    )  # fmt: skip
-
-
 class _Runner(web.AppRunner):
-    """An application runner that uses `_Server`, with the fast path if the installed aiohttp supports it."""
+    """An application runner that uses `_Server`."""
 
     def __init__(self, app: web.Application, connections_max: int) -> None:
         super().__init__(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S, **_handler_options())
         self._connections_max = connections_max
 
     async def _make_server(self) -> web.Server:
-        """Wrap aiohttp's server, disabling the fast path with a warning if aiohttp lacks a required member."""
-        server = await super()._make_server()
-        fast_path, probe = self.app.get(FAST_PATH), server()
-        if missing := [name for name in FAST_PATH_MEMBERS if not hasattr(probe, name)]:
-            _warn_disabled("the HTTP fast path", missing)
-            fast_path = None
-        return _Server(server, fast_path, self._connections_max, **_handler_options())
+        return _Server(await super()._make_server(), self._connections_max, **_handler_options())
 
 
 class _Server(web.Server):
     """Wraps aiohttp's server to limit connections, time out unused ones and drain uploads at shutdown."""
 
-    def __init__(self, server: web.Server, fast_path: HttpFastPath | None, connections_max: int, **kwargs: Any) -> None:
+    def __init__(self, server: web.Server, connections_max: int, **kwargs: Any) -> None:
         super().__init__(self._dispatch, request_factory=server.request_factory, **kwargs)
         self._options = {"loop": asyncio.get_running_loop(), **kwargs}
         self._handle = server.request_handler
-        self._fast_path = fast_path
         self._connections_max = connections_max
         self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
         self._uploads: dict[web.RequestHandler, asyncio.Event] = {}
@@ -108,9 +90,7 @@ class _Server(web.Server):
 
     def __call__(self) -> web.RequestHandler:
         """Create the protocol for a new connection."""
-        if self._fast_path is None:
-            return _Connection(self, **self._options)
-        return _FastPathConnection(self, self._fast_path, **self._options)
+        return _Connection(self, **self._options)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Start the first-request timeout, or send a 503 and close the connection if it is over the limit."""
@@ -204,73 +184,6 @@ class _Connection(web.RequestHandler):
             status, f"malformed HTTP request: {reason[:QUOTED_CHARS_MAX]}" if reason else "internal error"
         )
         return _closing_response(problem)
-
-
-class _FastPathConnection(_Connection):
-    """A connection handler that offers each request to the fast path before passing it to aiohttp.
-
-    The fast path is used only at a request boundary while no response is in progress. Once the boundary is uncertain,
-    for example after pipelined requests, aiohttp handles the rest of the connection.
-    """
-
-    __slots__ = ("_fast_path", "_remaining_bytes", "_server")
-
-    def __init__(self, server: _Server, fast_path: HttpFastPath | None, **kwargs: Any) -> None:
-        super().__init__(server, **kwargs)
-        self._server = server
-        self._fast_path = fast_path
-        self._remaining_bytes = 0  # Bytes of the current request that have not arrived yet.
-
-    def data_received(self, data: bytes) -> None:
-        """Serve `data` from the fast path if possible, and pass it to aiohttp otherwise."""
-        if self._fast_path is None or not data:  # aiohttp calls this method itself with empty data.
-            super().data_received(data)
-        elif (
-            not self._remaining_bytes
-            and data.startswith(REQUEST_PREFIXES)
-            and (response := self._try_fast_path(self._fast_path, data)) is not None
-        ):
-            self._send(response)
-        else:
-            count = self._request_count
-            super().data_received(data)
-            if self._remaining_bytes:
-                self._remaining_bytes -= len(data)
-            else:
-                self._remaining_bytes = self._count_remaining(data) if self._request_count == count + 1 else -1
-            if self._remaining_bytes < 0:
-                self._fast_path = None
-
-    def _count_remaining(self, data: bytes) -> int:
-        """Return how many bytes of the request starting in `data` are outstanding, or a negative number if unknown."""
-        message, _ = self._messages[-1]
-        head, end, body = data.partition(b"\r\n\r\n")
-        if not isinstance(message, RawRequestMessage) or message.chunked or self._upgraded or not end:
-            return -1
-        size = message.headers.get(hdrs.CONTENT_LENGTH, "0")
-        if head.count(b"\n") != head.count(b"\r\n") or not (size.isascii() and size.isdigit()):
-            return -1
-        return int(size) - len(body)
-
-    def _try_fast_path(self, fast_path: HttpFastPath, data: bytes) -> RawResponse | None:
-        """Return the fast path's response, or None if the connection is busy or the request is not eligible."""
-        is_idle = not self._request_count or (self._waiter is not None and not self._waiter.done())
-        if not is_idle or self._force_close or self.transport is None or self.transport.get_write_buffer_size():
-            return None  # aiohttp applies backpressure to a client that is not reading.
-        try:
-            return fast_path.respond(self, data)
-        except Exception:
-            _log.exception("The HTTP fast path failed; passing the request to aiohttp.")
-            return None
-
-    def _send(self, response: RawResponse) -> None:
-        """Write a fast-path response and extend the keep-alive deadline."""
-        assert self.transport is not None
-        self._server.cancel_timeout(self)
-        self._next_keepalive_close_time = self._loop.time() + KEEPALIVE_TIMEOUT_S
-        self.transport.writelines(response.parts)
-        if response.closes:
-            self.transport.close()
 
 
 def _should_log(record: logging.LogRecord) -> bool:

@@ -19,11 +19,6 @@ SEARCH = "similar", "--text", "a color", "--sheet", "sheet.png"
 
 
 @pytest.fixture
-def is_each_alone():
-    return False
-
-
-@pytest.fixture
 async def tiles(run, tmp_path, monkeypatch):
     """Label a file of each color, and provide the name and placeholder of each tile that gets drawn."""
     monkeypatch.chdir(tmp_path)

@@ -25,11 +25,6 @@ TWINS = "abcdef12" + "0" * 56, "abcdef12" + "1" * 56
 
 
 @pytest.fixture
-def is_each_alone():
-    return False
-
-
-@pytest.fixture
 def terminal(run, tmp_path, monkeypatch):
     """Provide `run` for a terminal, in a directory with two images. It checks the width of every line."""
     monkeypatch.chdir(tmp_path)

@@ -6,7 +6,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache.common.network.cluster_key import READ_ONLY_PREFIX
-from edgecache.node.api.http.fast_path import FAST_PATH
 
 from tests.browser import CHROMIUM, launch, open_page
 from tests.tables import for_each
@@ -28,11 +27,6 @@ async function call(url, token, options = {}) {
 
 def cors_headers(response):
     return {name for name in response.headers if name.lower().startswith("access-control")}
-
-
-@pytest.fixture
-def is_each_alone():
-    return False
 
 
 @pytest.fixture
@@ -91,9 +85,6 @@ async def test_browser_can_use_the_api_only_from_an_allowed_origin(node, serve, 
     (site := web.Application()).router.add_get("/", serve_page)
     async with TestServer(site) as pages:
         client = await serve(node, tokens=[TOKEN, READER], allowed_origins=[f"http://localhost:{pages.port}"])
-        fast_path, fast_responses = client.app[FAST_PATH], []
-        respond = fast_path.respond
-        fast_path.respond = lambda *arguments: fast_responses.append(respond(*arguments)) or fast_responses[-1]
         with launch(tmp_path) as browser:
             async with open_page(browser, f"http://127.0.0.1:{pages.port}") as page:
                 await page.wait_for("Loaded")
@@ -109,7 +100,6 @@ async def test_browser_can_use_the_api_only_from_an_allowed_origin(node, serve, 
                 for token in (TOKEN, READER):
                     hit = await call(path, token, headers={"EdgeCache-Timeout": "5000"})
                     assert (hit["status"], hit["edgecache-source"]) == (200, "memory")
-                assert [response is not None for response in fast_responses] == [True, True]
                 for token, status in ((None, 401), ("wrong", 401), (READER, 403), (TOKEN, 204), (TOKEN, 404)):
                     response = await call(path, token, method="DELETE")
                     assert response["status"] == status

@@ -30,12 +30,6 @@ PHOTOS = Path(__file__).parents[4] / "docs/photos"
 COFFEE, ROCKET = PHOTOS / "coffee.jpg", PHOTOS / "rocket.jpg"
 
 
-@pytest.fixture
-def is_each_alone() -> bool:
-    """The browser manages its own connections."""
-    return False
-
-
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     if CHROMIUM is None:

@@ -23,12 +23,6 @@ CAT, KITTEN, DOG, CAR = (digest(name).hex() for name in NAMES)
 
 
 @pytest.fixture
-def is_each_alone():
-    """These routes have no fast path, so one kind of connection is enough."""
-    return False
-
-
-@pytest.fixture
 async def cache(node, connect):
     for name in NAMES:
         node.store.put(payload(name))

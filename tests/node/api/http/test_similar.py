@@ -52,12 +52,6 @@ def payload(name: str, kind: type[FeatureKey] = SearchableKey) -> payloads.Paylo
     return payloads.encode(features(name), kind(digest(name), OWN), exact=True)
 
 
-@pytest.fixture
-def is_each_alone() -> bool:
-    """Search has no fast path, so one kind of connection is enough."""
-    return False
-
-
 @pytest.fixture(autouse=True)
 def photos(node: LocalNode) -> None:
     for name in NAMES:
