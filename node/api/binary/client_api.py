@@ -67,7 +67,6 @@ class ClientApi:
         latest_stamp: Callable[[], int],
     ) -> None:
         self.latest_stamp = latest_stamp
-        self.is_immediate = writes.is_immediate
         self._name = name
         self._reads = reads
         self._batches = batches
@@ -136,16 +135,6 @@ class ClientApi:
         if nbytes > BATCH_BYTES_MAX or sum(len(name.encode()) for _, name in places) > PLACE_BYTES_MAX:
             return from_memory
         return PeerResponse(messages.Batch(sizes, self.latest_stamp(), list(places), origins, detail), blob, nbytes)
-
-    def put_nowait(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse | None:
-        """Do what `put` does for a single item, which requires `is_immediate`. After None, `put` must be used."""
-        if len(request.items) > 1:  # A batch may have to wait for the disk.
-            return None
-        try:
-            stored = self._batches.store_nowait(request, blob, _parse_query(request.encoder, request.version), stream)
-        except EdgeCacheError:
-            return None
-        return None if stored is None else PeerResponse(stored)
 
     async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse:
         """Store and replicate the payloads as one write. Raises `RemoteProtocolError` if their sizes are wrong."""

@@ -9,7 +9,7 @@ A lookup takes the first of three routes that can answer it:
 | `ClientApi`     | The lookup has to wait, so it needs a task.          | Disk, peers, the cloud and uncertain misses |
 
 If `try_fast_path` finds that a lookup has to wait, it sets `_passed_on`, and `handle` goes straight to the third route.
-`ClientApi` also handles all puts. Those of a lone node need no task either.
+`ClientApi` also handles all puts.
 """
 
 from __future__ import annotations
@@ -108,8 +108,6 @@ class ClientHandler:
             must_wait = isinstance(request, messages.ClientLookup) and request.digest == self._passed_on
             self._passed_on = b""
             response = None if must_wait else self.respond(host, request, is_admitted)
-        elif isinstance(request, messages.ClientPut) and is_admitted and self._api and self._api.is_immediate():
-            response = self._api.put_nowait(request, event.blob, host)
         if response is None and is_admitted and self._api is not None and self._has_capacity(len(event.blob)):
             if isinstance(request, messages.ClientPut):
                 work = partial(self._api.put, request, event.blob, host)

@@ -60,17 +60,6 @@ class BatchUploads:
             results = await asyncio.gather(*map(self._make_durable, results))
         return self._build_response(encoder, entries, results, warning or "")
 
-    def store_nowait(
-        self, request: messages.ClientPut, blob: memoryview, query: FeatureQuery, stream: str
-    ) -> messages.ClientStored | None:
-        """Do what `store` does, or return None if that would wait. This requires `WriteCoordinator.is_immediate`."""
-        if (encoder := self._find_announced(query)) is None:
-            return None
-        entries = self._parse_entries(request, blob, encoder)
-        valid = list(filter(None, entries))
-        results = self._uploads.store_entries_nowait(encoder, valid, stream=stream, fence=request.fence)
-        return None if results is None else self._build_response(encoder, entries, results)
-
     async def _resolve(self, query: FeatureQuery) -> EncoderIdentity:
         async def resolve() -> EncoderIdentity:
             return self._versions.resolver.resolve(query.encoder, query.version, declare=True)

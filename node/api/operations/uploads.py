@@ -84,14 +84,6 @@ class Uploads:
             self._versions.registry.register_payload(results[0].payload)
         return results, warning
 
-    def store_entries_nowait(
-        self, encoder: EncoderIdentity, entries: Sequence[PutEntry], *, stream: str, fence: Fence | None
-    ) -> list[PutResult] | None:
-        """Do what `store_entries` does, or return None if that would wait. See `WriteCoordinator.put_nowait`."""
-        if not self._register_if_known(encoder, entries):
-            return None
-        return self._writes.put_nowait(entries, stream, fence)
-
     def _register_if_known(self, encoder: EncoderIdentity, entries: Sequence[PutEntry]) -> bool:
         """Record the put and return True if the members already know the encoder and its dimension."""
         registry = self._versions.registry

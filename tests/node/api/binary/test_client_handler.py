@@ -165,7 +165,7 @@ async def test_fast_path_matches_the_regular_response(cluster, seed: int, monkey
     assert sum(map(bool, fast_responses)) > 5
 
 
-async def test_puts_get_the_same_responses_with_and_without_the_fast_path(cluster) -> None:
+async def test_put_gets_the_same_response_whether_or_not_it_arrives_whole(cluster) -> None:
     node = await cluster.start()
     await node.persistence.wait_until_writable()
     body = bytes(payload.encode(np.arange(768, dtype=np.float32)[None], UNBOUND_KEY).data)
@@ -177,9 +177,8 @@ async def test_puts_get_the_same_responses_with_and_without_the_fast_path(cluste
         protocol._transport.data.clear()
         for part in (frame[:100], frame[100:]) if is_split else (frame,):
             feed(protocol, part)
-        is_immediate = bool(protocol._transport.data)
         await asyncio.sleep(0.01)
-        return is_immediate, bytes(protocol._transport.data)
+        return bytes(protocol._transport.data)
 
     for blob, stream in (body, 1), (body[::-1], 1), (body + b"x", 1), (body, 0):
         outcomes = []
@@ -187,7 +186,7 @@ async def test_puts_get_the_same_responses_with_and_without_the_fast_path(cluste
             protocol = node.client_handler.create_protocol()
             protocol.connection_made(RecordingTransport())
             feed(protocol, frames((0, CLIENT)))
-            assert [await send(protocol, body, is_split=True) for _ in range(3)][-1][0]
+            assert await send(protocol, body, is_split=True)
             outcomes.append((await send(protocol, blob, is_split=is_split, stream=stream), protocol.had_protocol_error))
         assert outcomes[0] == outcomes[1]
         assert outcomes[0][1] == (len(blob) != len(body) or not stream)
