@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from ...protocol.keys import DIGEST_BYTES
-from .tombstone_names import EVERY_IMAGE, clear_name
+from .tombstone_names import EVERY_IMAGE, NameKind, clear_name, kind_of
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
@@ -38,7 +38,7 @@ class ClearIndex:
 
     def encoders_under(self, name: bytes) -> list[bytes]:
         """Return the digests of the encoders that a clear of `name` covers."""
-        if name.startswith(EVERY_IMAGE):
+        if kind_of(name) is NameKind.ENCODER_VERSION:
             return [name[DIGEST_BYTES:]]
         return [encoder for encoder, cleared in self.names.items() if cleared == name]
 
@@ -51,7 +51,7 @@ class ClearIndex:
         """Read `stamps` from the table again, and schedule the pruning of what new clears cover."""
         stamps = {}
         for name, stamp in self._tombstones.rows_under(EVERY_IMAGE):
-            if name == EVERY_IMAGE:
+            if kind_of(name) is NameKind.IMAGE:
                 continue
             encoder = name[DIGEST_BYTES:]
             stamps[encoder] = stamp

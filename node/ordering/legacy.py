@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...common.files import load_small_file
-from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.messages import Progress, Stamp
 from ...protocol.payload import STAMP_MAX
 from .history import OLDER_RELEASES
 from .stamp_table import with_writers
 from .stamps import SyncVectors
+from .tombstone_names import is_valid_name
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
@@ -37,9 +37,8 @@ class RemovalsFile(msgspec.Struct, frozen=True):
 
     def import_into(self, order: WriteOrder) -> None:
         """Add the file's valid tombstones and its sync progress to `order`."""
-        lengths = DIGEST_BYTES, PACKED_KEY_BYTES
         order.record(
-            with_writers((name, at) for name, at, _ in self.removals if len(name) in lengths and 0 < at <= STAMP_MAX)
+            with_writers((name, at) for name, at, _ in self.removals if is_valid_name(name) and 0 < at <= STAMP_MAX)
         )
         progress = SyncVectors.unpack(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
         order.progress.merge(progress)

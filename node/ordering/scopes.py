@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.messages import SCOPES_MAX
 from .stamps import WRITER_BITS, WRITER_MASK, is_delete_writer
-from .tombstone_names import is_clear
+from .tombstone_names import NameKind, kind_of
 
 EVERYTHING = b""
 _ENCODER, _CLEAR, _EXPIRED = b"e", b"c", b"x"
@@ -22,9 +22,12 @@ _EVICTED = b"*", 0
 
 def scope_of(name: bytes) -> bytes:
     """Return the scope of a tombstone."""
-    if len(name) == DIGEST_BYTES:
-        return EVERYTHING
-    return _CLEAR + name[:_BYTES] if is_clear(name) else _ENCODER + name[DIGEST_BYTES : DIGEST_BYTES + _BYTES]
+    match kind_of(name):
+        case NameKind.IMAGE:
+            return EVERYTHING
+        case NameKind.ENCODER:
+            return _CLEAR + name[:_BYTES]
+    return _ENCODER + name[DIGEST_BYTES : DIGEST_BYTES + _BYTES]
 
 
 def expired_scope(age_s: float) -> bytes:

@@ -39,7 +39,7 @@ from .stamps import (
     make_dot,
     stamps_by_writer,
 )
-from .tombstone_names import EVERY_IMAGE, clear_name, is_encoder_wide
+from .tombstone_names import EVERY_IMAGE, NameKind, clear_name, is_encoder_wide, kind_of
 from .trimmer import TOMBSTONE_BYTES, TOMBSTONES_MAX, TombstoneTrimmer
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class WriteOrder:
         """Return the highest stamp that any earlier write to `name` can have, as far as this node knows."""
         if is_encoder_wide(name):
             return self.clock
-        if len(name) == DIGEST_BYTES:
+        if kind_of(name) is NameKind.IMAGE:
             return max([self.horizon, *(stamp for _, stamp in self.tombstones.rows_under(name))])
         return max(self.horizon, self.stamp_of_packed(name))
 
@@ -235,7 +235,7 @@ class WriteOrder:
                 new.append(row)
                 if stamp <= self.horizon and self.progress.discarded.covers(dot):
                     self.trimmer.schedule()
-                if name.startswith(EVERY_IMAGE):
+                if kind_of(name) is NameKind.ENCODER_VERSION:
                     self.clears.refresh()
             elif self._is_tie(row):  # Nothing tells the two payloads apart, so both must go.
                 new.append((name, stamp + 1, UNKNOWN_WRITER))

@@ -17,12 +17,12 @@ import msgspec
 from ...common.tasks import TaskSet
 from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
-from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX
 from ..ordering.reconciler import Contacts, reconcile
 from ..ordering.stamp_table import BUCKETS, Tombstone
 from ..ordering.stamps import UNKNOWN_WRITER, SyncVectors
-from ..ordering.tombstone_names import is_encoder_wide
+from ..ordering.tombstone_names import is_encoder_wide, is_valid_name
 from ..ordering.write_order import writers_of
 from .revalidator import Revalidator
 
@@ -336,7 +336,7 @@ class WriteSync:
         Raises `RemoteProtocolError` if a tombstone is invalid.
         """
         for name, stamp, _ in rows:
-            if len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) or not 0 < stamp <= STAMP_MAX:
+            if not is_valid_name(name) or not 0 < stamp <= STAMP_MAX:
                 raise RemoteProtocolError(f"invalid tombstone: a name of {len(name)} bytes with the stamp {stamp}")
         order, has_cloud = self._order, self._store.cloud.is_configured
         rewritten = {name for name, _, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}

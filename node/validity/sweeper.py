@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING
 from ...protocol.fences import STAMPS_PER_S
 from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ..ordering.stamps import UNKNOWN_WRITER, StampVector
-from ..ordering.tombstone_names import EVERY_IMAGE, clear_name, is_encoder_wide
+from ..ordering.tombstone_names import (
+    NameKind,
+    clear_name,
+    is_encoder_wide,
+    kind_of,
+)
 from ..tiers.restarts import write_back
 from ..tiers.sweeps import Sweep
 from .expiry import Expiry
@@ -66,7 +71,7 @@ class Sweeper:
         """Drop the entries under `name` that are older than their tombstones, and return their number."""
         if is_encoder_wide(name):
             stamp = self._order.tombstones.get(name)
-            if name.startswith(EVERY_IMAGE) and self._order.clears.is_part_of_clear(name, stamp):
+            if kind_of(name) is NameKind.ENCODER_VERSION and self._order.clears.is_part_of_clear(name, stamp):
                 return 0
             in_memory = [
                 each.digest for each in self._store.memory.identities.values() if clear_name(each.name) == name
@@ -77,7 +82,7 @@ class Sweeper:
 
     def highest_stamp(self, name: bytes) -> int:
         """Return the highest stamp of any stored entry under `name`, or 0."""
-        if len(name) == DIGEST_BYTES:
+        if kind_of(name) is NameKind.IMAGE:
             return max(map(self.highest_stamp, self._store.keys_of_image(name)), default=0)
         return entry_version.stamp if (entry_version := self._store.entry_version_of(name)) else 0
 
@@ -157,7 +162,7 @@ class Sweeper:
 
     def _keys_under(self, name: bytes) -> list[bytes]:
         """Return the keys that a tombstone for a key or an image could cover."""
-        return self._store.keys_of_image(name) if len(name) == DIGEST_BYTES else [name]
+        return self._store.keys_of_image(name) if kind_of(name) is NameKind.IMAGE else [name]
 
     def _is_superseded(self, key: bytes) -> bool:
         """Return whether `key` is stored locally with a lower stamp than a tombstone that covers it."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...compat import aio
@@ -19,7 +18,13 @@ from ...protocol.messages import NO_CLOUD
 from ...protocol.payload import PAYLOAD_TAG_BYTES, STAMP_MAX, read_entry_version
 from ..discovery.membership import MemberState
 from ..ordering.stamps import UNKNOWN_WRITER
-from ..ordering.tombstone_names import clear_name, is_clear, is_encoder_wide
+from ..ordering.tombstone_names import (
+    OUTDATED_PREFIX,
+    NameKind,
+    clear_name,
+    is_encoder_wide,
+    kind_of,
+)
 from ..tiers.cloud.queue import CloudChange, WriteKind
 from ..tiers.cloud_access import belongs_in_cloud
 from .key_repair import NO_OBJECT, KeyStamps, Repair
@@ -44,8 +49,6 @@ WAITING_CLEARS_MAX = 1024  # Further clears hold up the outbox while they wait.
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
 # A member that has missed a clear stops sending its backlog after `SYNC_VALID_S`. Its last uploads get 10 s to land.
 LATE_UPLOADS_S = SYNC_VALID_S + 10.0
-
-_ALL_IMAGES = sha256(b"edgecache all images").digest()  # With an encoder digest, it names an outdated version.
 
 
 class _RecentChange(NamedTuple):
@@ -96,7 +99,7 @@ class CloudRepair:
     def remove_encoders(self, encoders: Iterable[EncoderIdentity]) -> None:
         """Delete all objects of outdated encoder versions in the background."""
         for encoder in encoders:
-            self._order.outbox.add([(_ALL_IMAGES + encoder.digest, STAMP_MAX)])
+            self._order.outbox.add([(OUTDATED_PREFIX + encoder.digest, STAMP_MAX)])
             self._cloud.remove_encoder(encoder.digest)
 
     def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
@@ -153,7 +156,7 @@ class CloudRepair:
         """Return whether a change is queued, or would be an upload while uploads fail."""
         if self._cloud.is_queued(name):
             return True
-        return self._cloud.upload_link.is_degraded and len(name) > DIGEST_BYTES and name in self._store
+        return self._cloud.upload_link.is_degraded and kind_of(name) is NameKind.KEY and name in self._store
 
     async def _repair_batch(self, names: Collection[bytes]) -> bool:
         """Retry some changes and wait for them. Return False if repeating that at once would only waste requests."""
@@ -185,18 +188,19 @@ class CloudRepair:
                     await self.repair()
 
     async def _repair(self, name: bytes) -> None:
-        """Retry the outbox change for `name`, which identifies an outdated version, a clear, an image or a key."""
+        """Retry the outbox change for `name`."""
         if not (stamp := self._order.outbox.pending.get(name)):
             return
         with suppress(OSError):  # The change stays in the outbox.
-            if name.startswith(_ALL_IMAGES):
-                self._cloud.remove_encoder(name[DIGEST_BYTES:])
-            elif is_encoder_wide(name):
-                await self._repair_clear(name, stamp)
-            elif len(name) == DIGEST_BYTES:
-                await self._cloud.remove_and_wait([name], 0.0, stamp)
-            else:
-                await self._repair_key(name, stamp)
+            match kind_of(name):
+                case NameKind.KEY:
+                    await self._repair_key(name, stamp)
+                case NameKind.IMAGE:
+                    await self._cloud.remove_and_wait([name], 0.0, stamp)
+                case NameKind.ENCODER_VERSION | NameKind.ENCODER:
+                    await self._repair_clear(name, stamp)
+                case NameKind.OUTDATED_VERSION:
+                    self._cloud.remove_encoder(name[DIGEST_BYTES:])
 
     async def _repair_clear(self, name: bytes, stamp: int) -> None:
         """Delete the objects that the clear `name` covers and that are older than `stamp`."""
@@ -213,7 +217,7 @@ class CloudRepair:
 
     async def _find_cleared(self, name: bytes, stamp: int) -> list[bytes]:
         """Return the digests of the encoders to purge for the clear `name`."""
-        if not is_clear(name):
+        if kind_of(name) is NameKind.ENCODER_VERSION:
             return [] if self._order.clears.is_part_of_clear(name, stamp) else [name[DIGEST_BYTES:]]
         async with self._listing_lock:  # One clear has several names for each version, which share a listing.
             if self._listed is None or self._listed[0] != stamp:
@@ -297,7 +301,7 @@ class CloudRepair:
         """Remove a completed cloud `write` from the outbox, and requeue any newer change that it may have undone."""
         order = self._order
         if write.kind is WriteKind.REMOVE_ENCODER:
-            order.outbox.remove(_ALL_IMAGES + write.name, STAMP_MAX)
+            order.outbox.remove(OUTDATED_PREFIX + write.name, STAMP_MAX)
             return
         if not write.is_fill:
             order.outbox.remove(write.name, write.stamp)
@@ -321,7 +325,7 @@ class CloudRepair:
             recent = (each.name for each in self._written.values() if each.at > recent_since)
             order.outbox.add((key, stamp) for key in recent if key[DIGEST_BYTES:] in encoders)
         elif (written := self._written.get(name[:DIGEST_BYTES])) is not None and written.at > recent_since:
-            is_own_upload = written.name == name and len(name) > DIGEST_BYTES
+            is_own_upload = written.name == name and kind_of(name) is NameKind.KEY
             if is_own_upload and written.stamp == order.stamp_of_packed(name):
                 return  # No write has followed, so a newer object is another site's.
             rows = order.tombstones.rows_under(name)
@@ -361,4 +365,4 @@ class CloudRepair:
 
     def is_designated(self) -> bool:
         """Return whether this node maintains the cloud for the cluster, as the first on the ring that has one."""
-        return self._peer_selector.is_owner(2 * _ALL_IMAGES, skipped_flags=NO_CLOUD)
+        return self._peer_selector.is_owner(2 * OUTDATED_PREFIX, skipped_flags=NO_CLOUD)

@@ -21,9 +21,9 @@ import msgspec
 from ....common.files import load_small_file, replace_small_file
 from ....common.private_node import MARKER
 from ....protocol.errors import InvalidValue
-from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ....protocol.messages import Stamp, Writer
 from ...ordering.ordered_write import UNCHAINED, OrderedWrite
+from ...ordering.tombstone_names import is_valid_name
 from ...validity.versions.version_table import VersionRecord
 from .directories import is_requested, list_shared_directories, remove_directory, try_claim
 
@@ -49,7 +49,7 @@ class Deletions(msgspec.Struct, frozen=True):
     versions: dict[str, VersionRecord] = {}
 
     def __post_init__(self) -> None:
-        if any(len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) for name, _, _ in self.tombstones):
+        if any(not is_valid_name(name) for name, _, _ in self.tombstones):
             raise ValueError("a tombstone names neither an image nor a key")
 
 
