@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from ....protocol.keys import EncoderIdentity
     from ...validity.versions.versions import Versions
-    from ...writes.coordinator import WriteCoordinator
     from ..operations.batch_uploads import BatchUploads
     from ..operations.reads import Reads
 
@@ -62,7 +61,6 @@ class ClientApi:
         *,
         reads: Reads,
         batches: BatchUploads,
-        writes: WriteCoordinator,
         versions: Versions,
         latest_stamp: Callable[[], int],
     ) -> None:

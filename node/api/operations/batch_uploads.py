@@ -109,7 +109,7 @@ class BatchUploads:
         encoder: EncoderIdentity,
         entries: Sequence[PutEntry | None],
         results: Sequence[PutResult],
-        warning: str = "",
+        warning: str,
     ) -> messages.ClientStored:
         """Return the response to a put. `results` has one item for each of `entries` that is not None."""
         copies, overtaken = [0] * len(entries), []
