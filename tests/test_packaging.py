@@ -13,7 +13,6 @@ from edgecache.common.extras import REQUIREMENTS
 from edgecache.node.api.http.openapi import document
 from edgecache.node.daemon import real_machine as device
 from edgecache.node.daemon.user_settings import config
-from edgecache.node.daemon.user_settings import parsers as setting_values
 
 ROOT = Path(__file__).parents[1]
 PACKAGING = ROOT / "packaging"
@@ -116,5 +115,5 @@ def test_container_build_copies_all_sources() -> None:
 
 @pytest.mark.parametrize("page", [*PACKAGING.iterdir(), ROOT / "docs/running.md"], ids=lambda page: page.name)
 def test_environment_variables_exist(page: Path) -> None:
-    known = {f"EDGECACHE_{key.upper()}" for key in setting_values.PARSERS} | {"EDGECACHE_URL", "EDGECACHE_NATIVE"}
+    known = {f"EDGECACHE_{key.upper()}" for key in config.PARSERS} | {"EDGECACHE_URL", "EDGECACHE_NATIVE"}
     assert set(re.findall(r"\bEDGECACHE_[A-Z_]+\b", page.read_text())) <= known

@@ -8,7 +8,7 @@ from pathlib import Path
 import edgecache
 import pytest
 from edgecache.common.variables import NAMES, describe_unknown_variables, warn_about_unknown_variables
-from edgecache.node.daemon.user_settings.parsers import PARSERS
+from edgecache.node.daemon.user_settings.config import PARSERS
 
 from tests import forks
 

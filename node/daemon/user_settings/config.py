@@ -14,118 +14,288 @@ from ....common.command_line import suggest_closest
 from ....common.discovery.interfaces import is_loopback
 from ....common.text_files import read_toml
 from ....protocol.errors import InvalidValue
-from ...eviction.policies import DEFAULT_POLICY
+from ...eviction.policies import DEFAULT_POLICY, POLICIES
 from ...peers.cost_model import LATENCY_ONLY, EnergyPrices
 from ...peers.offer_table import DelegationPolicy
 from ...tiers.memory.address_space import clamp_to_address_space
 from ...tiers.memory.monitor import MemoryMonitor
-from .flags import build_parser as build_parser
-from .parsers import DISK_BYTES_MIN, HTTP_PORT, MEMORY_BYTES_MIN, PARSERS, Address, cloud_node_address
+from . import parsers
+from .flags import Group, build_flag_parser, list_settings, setting
+from .parsers import DISK_BYTES_MIN, MEMORY_BYTES_MIN, Address, cloud_node_address
 
 MEMORY_SHARE = 0.25
 DISK_SHARE = 0.1
 CLOUD_DISK_SHARE = 0.8  # A cloud node's disk is dedicated to the cache.
 DEFAULT_DISK_BYTES_MAX = 4 * 1024**3
 
-# Settings whose `Config` field has a different name.
-_RENAMED = {
-    "memory": "memory_bytes",
-    "disk": "disk_bytes",
-    "max_age": "max_age_s",
-    "encoder_idle": "encoder_idle_s",
-    "seed": "seeds",
-    "convert": "conversions",
-    "host_name": "host_names",
-    "allow_origin": "allowed_origins",
-}
-
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One node's configuration."""
+    """One node's configuration. Each `setting` is a flag, an `EDGECACHE_*` variable and a TOML key."""
 
-    name: str | None = None
-    """The display name. Defaults to the hostname, with `-2` and so on for additional nodes on one machine."""
-    listen: Address = ("127.0.0.1", HTTP_PORT)
-    """The HTTP address. Port 0 selects a free port."""
-    peer_listen: Address | None = None
-    """The peer address. Defaults to the host of `listen` with the next port, or a free one."""
-    advertise: Address | None = None
-    """The address that peers should use if a forwarded port leads to `peer_listen`. Defaults to the observed one."""
-    host_names: tuple[str, ...] = ()
-    """Additional hostnames that clients may use without a token, such as those assigned by a router or proxy."""
-    data_dir: Path | None = None
-    """Where the node ID, peer addresses and disk tier are stored. Defaults to a path in the XDG data directory."""
-    memory_bytes: int | None = None
-    """The size of the memory tier. Defaults to 25% of the memory available to this process."""
-    disk_bytes: int | None = None
-    """The size of the disk tier, or 0 to disable it. Defaults to `default_disk_bytes`, extended to fit its entries."""
-    disk_admit: str = "always"
-    """The disk admission policy: `always`, or `second-use` for features requested twice (`docs/storage.md`)."""
-    eviction: str = DEFAULT_POLICY
-    """The eviction policy of the memory tier (`docs/storage.md`)."""
-    encoder: str | None = None
-    """The spec of the default encoder. See `real_machine.py` for what a node runs without one."""
-    no_encoder: bool = False
-    """Run no encoder: only store, serve and share features."""
-    delegate: DelegationPolicy = DelegationPolicy.AUTO
-    """When to delegate encoding to another member (`docs/encoders.md`).
-
-    `auto` delegates if this node cannot encode or, with a cluster key, if another member would finish sooner. `always`
-    does the same without requiring a key. `never` disables delegation.
-    """
-    accept_bulk: str = "always"
-    """`never` declines the bulk work of other members, which spares a battery."""
-    conversions: tuple[Path, ...] = ()
-    """Maps from old features to a new version's (`edgecache-encoder fit`), used until the new ones are encoded."""
-    cloud: str | None = None
-    """The URL of the cloud tier: s3://, gs://, az://, file:/// or edgecache://HOST:PORT (`docs/cloud.md`)."""
-    role: str = "edge"
-    """`edge`, or `cloud` for a node outside the cluster that members reach over the WAN with `--cloud`."""
-    cluster: str = "default"
-    """The cluster name. Nodes connect only to peers with the same name."""
-    cluster_key: Path | None = None
-    """The cluster key file. With a key, peers on any machine connect over TLS and must have the same key."""
-    insecure: bool = False
-    """Listen beyond loopback without a key: anybody on the network can read and write features."""
-    seeds: tuple[Address, ...] = ()
-    """Peer addresses to contact in addition to those discovered by mDNS."""
-    no_mdns: bool = False
-    """Disable mDNS announcements and discovery."""
-    replicas: int = 2
-    """The number of nodes that store each entry."""
-    energy: EnergyPrices = LATENCY_ONLY
-    """The cost of a joule in seconds, and the joules per received byte and per encode (contributing/latency.md)."""
-    share_with: int | None = None
-    """The ID of a group that may map this node's memory, in addition to the node's own user (`docs/storage.md`)."""
-    no_shared_memory: bool = False
-    """Disable shared memory, so that all clients use a socket."""
-    access_log: Path | None = None
-    """The CSV file in which requests are logged for `edgecache-sim` (`docs/simulations.md`)."""
-    log_format: str = "text"
-    """`text` or `json`."""
-    config_file: Path | None = None
-    """The TOML file. On SIGHUP, the node reloads it and applies `memory`."""
-    max_age_s: float | None = None
-    """The age at which features are deleted, or None for no limit (`docs/retention.md`)."""
-    strict_width: bool = False
-    """Refuse a put whose width differs from that of its encoder's other features, instead of warning."""
-    device: str = "auto"
-    """Where the encoder runs: `auto`, `cpu`, `cuda` or `mps`."""
-    encoder_threads: int | None = None
-    """The number of inference threads. Defaults to all cores but one, up to 4."""
-    encoder_idle_s: float | None = None
-    """How long a model stays loaded without a request. By default, only secondary encoders are unloaded."""
-    tls_cert: Path | None = None
-    """The operator's HTTPS certificate chain. With it, plain HTTP is limited to loopback."""
-    tls_key: Path | None = None
-    """The certificate's private key. Defaults to the certificate's file."""
-    fallback_encoder: str | None = None
-    """The spec to run if no encoder is chosen and torch is missing. The files in `packaging/` set it."""
+    encoder: str | None = setting(
+        None,
+        parsers.parse_encoders,
+        Group.START,
+        metavar="SPEC",
+        repeats=True,
+        help="model to run on a miss: dinov2-small (recommended), siglip2-base, siglip-base, hf:ID-or-directory, "
+        "vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory; repeatable, and the last serves "
+        "requests that name no encoder (default: the cluster's model, or else dinov2-small; the test model "
+        "edgecache/tiny if torch is installed)",
+    )
     secondary_encoders: tuple[str, ...] = ()
-    """The specs that precede `encoder` when `--encoder` is repeated. They serve requests that name them."""
-    allowed_origins: tuple[str, ...] = ()
-    """The origins whose web pages may call the node, in the form that browsers send."""
+    """The specs that precede `encoder` when `--encoder` is repeated."""
+    cluster_key: Path | None = setting(
+        None,
+        parsers.parse_path,
+        Group.START,
+        metavar="FILE",
+        help="admit only devices with this key, from edgecache key new FILE",
+    )
+    listen: Address = setting(
+        ("127.0.0.1", parsers.HTTP_PORT),
+        parsers.parse_listen,
+        Group.START,
+        metavar="HOST:PORT",
+        help="HTTP address; port 0 selects a free port (default: {default[0]}:{default[1]})",
+    )
+    memory_bytes: int | None = setting(
+        None,
+        parsers.parse_memory_size,
+        Group.START,
+        key="memory",
+        metavar="SIZE",
+        help="memory for features, such as 512MiB (default: 25% of the available memory)",
+    )
+    disk_bytes: int | None = setting(
+        None,
+        parsers.parse_disk_size,
+        Group.START,
+        key="disk",
+        metavar="SIZE",
+        help="disk space for features; 0 disables it (default: 10% of the free space, at most 4GiB, but never less "
+        "than is stored)",
+    )
+
+    peer_listen: Address | None = setting(
+        None,
+        parsers.parse_peer_listen,
+        Group.ADDRESSES,
+        metavar="HOST:PORT",
+        help="peer address (default: the --listen port plus one)",
+    )
+    advertise: Address | None = setting(
+        None,
+        parsers.parse_advertise,
+        Group.ADDRESSES,
+        metavar="HOST:PORT",
+        help="peer address as seen through a forwarded port",
+    )
+    host_names: tuple[str, ...] = setting(
+        (),
+        parsers.parse_host_names,
+        Group.ADDRESSES,
+        key="host_name",
+        metavar="NAME",
+        repeats=True,
+        help="also accept requests without a token for this host name; repeatable",
+    )
+
+    name: str | None = setting(
+        None, parsers.parse_name, Group.CLUSTER, metavar="NAME", help="display name of the node (default: the hostname)"
+    )
+    cluster: str = setting(
+        "default",
+        parsers.parse_name,
+        Group.CLUSTER,
+        metavar="NAME",
+        help="only nodes with the same cluster name connect (default: {default})",
+    )
+    seeds: tuple[Address, ...] = setting(
+        (),
+        parsers.parse_seeds,
+        Group.CLUSTER,
+        key="seed",
+        metavar="HOST:PORT",
+        repeats=True,
+        help="peer to contact in addition to mDNS results; repeatable",
+    )
+    no_mdns: bool = setting(False, parsers.parse_bool, Group.CLUSTER, help="use only seeds and known peers")
+    replicas: int = setting(
+        2,
+        parsers.count(parsers.REPLICAS_MAX),
+        Group.CLUSTER,
+        metavar="N",
+        help="number of nodes that store each entry (default: {default})",
+    )
+
+    insecure: bool = setting(False, parsers.parse_bool, Group.SECURITY, help="listen beyond loopback without a key")
+    tls_cert: Path | None = setting(
+        None,
+        parsers.parse_path,
+        Group.SECURITY,
+        metavar="FILE",
+        help="serve HTTPS with this PEM certificate, and plain HTTP only on loopback",
+    )
+    tls_key: Path | None = setting(
+        None,
+        parsers.parse_path,
+        Group.SECURITY,
+        metavar="FILE",
+        help="the certificate's private key (default: in the --tls-cert file)",
+    )
+    allowed_origins: tuple[str, ...] = setting(
+        (),
+        parsers.parse_origins,
+        Group.SECURITY,
+        key="allow_origin",
+        metavar="ORIGIN",
+        repeats=True,
+        help="let web pages of this origin, such as https://app.example.org, call the node (CORS); repeatable",
+    )
+    share_with: int | None = setting(
+        None,
+        parsers.parse_group,
+        Group.SECURITY,
+        metavar="GROUP",
+        help="let this group read the node's memory, all namespaces included",
+    )
+    no_shared_memory: bool = setting(
+        False, parsers.parse_bool, Group.SECURITY, help="serve local clients over a socket, which is slower"
+    )
+
+    data_dir: Path | None = setting(
+        None,
+        parsers.parse_path,
+        Group.STORAGE,
+        metavar="DIR",
+        help="directory for the node's state and disk tier (default: under the XDG data directory)",
+    )
+    disk_admit: str = setting(
+        "always",
+        parsers.Choice("always", "second-use"),
+        Group.STORAGE,
+        help="second-use spares an SD card by writing only features requested twice (default: {default})",
+    )
+    max_age_s: float | None = setting(
+        None,
+        parsers.parse_duration,
+        Group.STORAGE,
+        key="max_age",
+        metavar="DURATION",
+        help="delete features at this age, such as 12h or 7d. Features stored without this flag are deleted at "
+        "startup, so set it on every node",
+    )
+    strict_width: bool = setting(
+        False,
+        parsers.parse_bool,
+        Group.STORAGE,
+        help="refuse a put whose width differs from its encoder's, instead of warning",
+    )
+    eviction: str = setting(
+        DEFAULT_POLICY,
+        parsers.Choice(*POLICIES),
+        Group.STORAGE,
+        metavar="POLICY",
+        help=f"one of {', '.join(POLICIES)} (default: {{default}})",
+    )
+    cloud: str | None = setting(
+        None,
+        parsers.parse_cloud_url,
+        Group.STORAGE,
+        metavar="URL",
+        help="cloud tier: s3://BUCKET/PREFIX, gs://, az://, file:///DIR or edgecache://HOST:PORT",
+    )
+    role: str = setting(
+        "edge",
+        parsers.Choice("edge", "cloud"),
+        Group.STORAGE,
+        help="cloud serves as the cloud tier of other nodes (default: {default})",
+    )
+
+    no_encoder: bool = setting(False, parsers.parse_bool, Group.ENCODING, help="only store, serve and share features")
+    fallback_encoder: str | None = setting(
+        None,
+        parsers.parse_text,
+        Group.ENCODING,
+        metavar="SPEC",
+        help="model to load at startup if there is neither --encoder nor torch",
+    )
+    device: str = setting(
+        "auto",
+        parsers.Choice("auto", "cpu", "cuda", "mps"),
+        Group.ENCODING,
+        help="where hf:, vit: and onnx: encoders run (default: {default})",
+    )
+    encoder_threads: int | None = setting(
+        None,
+        parsers.count(parsers.ENCODER_THREADS_MAX),
+        Group.ENCODING,
+        metavar="N",
+        help="threads that decode and encode (default: all cores, at most 4)",
+    )
+    encoder_idle_s: float | None = setting(
+        None,
+        parsers.parse_duration,
+        Group.ENCODING,
+        key="encoder_idle",
+        metavar="DURATION",
+        help="unload a model after this long without a miss, such as 10m (default: never for the last --encoder, 5m "
+        "for the others)",
+    )
+    delegate: DelegationPolicy = setting(
+        DelegationPolicy.AUTO,
+        parsers.parse_delegate,
+        Group.ENCODING,
+        metavar="auto|never|always",
+        help="auto lets another member encode if this node cannot or, with a cluster key, is slower; always needs no "
+        "key (default: {default})",
+    )
+    accept_bulk: str = setting(
+        "always",
+        parsers.Choice("always", "never"),
+        Group.ENCODING,
+        help="never spares a battery by declining the folders and batches of other members (default: {default})",
+    )
+    conversions: tuple[Path, ...] = setting(
+        (),
+        parsers.parse_paths,
+        Group.ENCODING,
+        key="convert",
+        metavar="FILE",
+        repeats=True,
+        help="convert an old version's features with this map from edgecache-encoder fit; repeatable",
+    )
+    energy: EnergyPrices = setting(
+        LATENCY_ONLY,
+        parsers.parse_energy,
+        Group.ENCODING,
+        metavar="S,J,J",
+        help="battery costs: seconds per joule, joules per received byte and joules per image, such as 0.1,1e-6,2.4",
+    )
+
+    config_file: Path | None = setting(
+        None,
+        None,
+        Group.FILES,
+        key="config",
+        metavar="FILE.toml",
+        help="read settings from this file; SIGHUP reloads the memory setting",
+    )
+    access_log: Path | None = setting(
+        None,
+        parsers.parse_access_log_path,
+        Group.FILES,
+        metavar="FILE.csv",
+        help="log requests for edgecache-sim, using up to 128 MiB",
+    )
+    log_format: str = setting(
+        "text",
+        parsers.Choice("text", "json"),
+        Group.FILES,
+        help="format of the log on standard error (default: {default})",
+    )
 
     def peer_candidates(self, http_port: int) -> list[Address]:
         """Return the addresses on which to try listening for peers, in order of preference."""
@@ -135,6 +305,15 @@ class Config:
         if self.listen[1] == 0 or http_port >= 65535:
             return [(host, 0)]
         return [(host, http_port + 1), (host, 0)]
+
+
+SETTINGS = list_settings(Config)
+PARSERS = {each.key: each.parse for each in SETTINGS.values() if each.parse is not None}
+_FIELDS = {each.key: field for field, each in SETTINGS.items()}
+
+
+def build_parser() -> argparse.ArgumentParser:
+    return build_flag_parser(SETTINGS.values())
 
 
 def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.ArgumentParser | None = None) -> Config:
@@ -174,7 +353,7 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
     if specs := values.pop("encoder", ()):
         values |= {"encoder": specs[-1], "secondary_encoders": specs[:-1]}
     config = Config(
-        **{_RENAMED.get(key, key): value for key, value in values.items()},
+        **{_FIELDS.get(key, key): value for key, value in values.items()},
         config_file=Path(config_file) if config_file is not None else None,
     )
     if config.tls_key is not None and config.tls_cert is None:

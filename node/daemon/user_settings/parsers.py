@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any
 
 from yarl import URL
 
@@ -17,7 +16,6 @@ from ....common.command_line import suggest_closest
 from ....common.discovery.interfaces import WILDCARD_HOSTS
 from ....common.objectstore.base import SCHEMES, parse_store_url
 from ....protocol.errors import InvalidValue
-from ...eviction.policies import POLICIES
 from ...peers.cost_model import EnergyPrices
 from ...peers.offer_table import DelegationPolicy
 from ...tiers.disk.capacity import CAPACITY_BYTES_MIN
@@ -26,12 +24,8 @@ Address = tuple[str, int]
 
 HTTP_PORT = 7440
 PEER_PORT = 7441
-DEVICES = ("auto", "cpu", "cuda", "mps")
 ENCODER_THREADS_MAX = 64
 LOCAL_ENCODERS_MAX = 8  # Each has its own process and queue.
-ROLES = ("edge", "cloud")
-LOG_FORMATS = ("text", "json")
-ADMISSIONS = ("always", "second-use")
 CLOUD_NODE_SCHEME = "edgecache"
 REPLICAS_MAX = 16
 NAME_BYTES_MAX = 200  # Must fit in an mDNS announcement and a table row.
@@ -102,22 +96,22 @@ def cloud_node_address(url: str) -> Address | None:
         ) from None
 
 
-def _parse_text(value: object) -> str:
+def parse_text(value: object) -> str:
     """Return `value` if it is a non-empty, printable string."""
     if not isinstance(value, str) or not value or not value.isprintable():
         raise InvalidValue(f"{value!a}: expected printable text")
     return value
 
 
-def _parse_name(value: object) -> str:
+def parse_name(value: object) -> str:
     """Validate a node or cluster name: printable text of up to `NAME_BYTES_MAX` bytes."""
-    text = _parse_text(value)
+    text = parse_text(value)
     if len(text.encode()) > NAME_BYTES_MAX:
         raise InvalidValue(f"name of {len(text.encode())} bytes: at most {NAME_BYTES_MAX}")
     return text
 
 
-def _parse_duration(value: object) -> float | None:
+def parse_duration(value: object) -> float | None:
     """Parse a duration such as `7d` into seconds, or `off` into None."""
     text = str(value).strip()
     if text == "off":
@@ -130,9 +124,9 @@ def _parse_duration(value: object) -> float | None:
     return seconds
 
 
-def _parse_cloud_url(value: object) -> str:
+def parse_cloud_url(value: object) -> str:
     """Validate the URL of an object store or a cloud node, and return it unchanged."""
-    url = _parse_text(value)
+    url = parse_text(value)
     if cloud_node_address(url) is None:
         try:
             parse_store_url(url)
@@ -142,20 +136,24 @@ def _parse_cloud_url(value: object) -> str:
     return url
 
 
-def _parse_choice(choices: Iterable[str], value: object) -> str:
-    """Return `value` if it is one of `choices`."""
-    names = tuple(choices)
-    if value not in names:
-        expected = " or ".join(names) if len(names) == 2 else f"one of {', '.join(names)}"
-        raise InvalidValue(f"{value!a}: expected {expected}{suggest_closest(value, names)}")
-    return str(value)
+class Choice:
+    """A parser that accepts one of `names`."""
+
+    def __init__(self, *names: str) -> None:
+        self.names = names
+
+    def __call__(self, value: object) -> str:
+        if value not in self.names:
+            expected = " or ".join(self.names) if len(self.names) == 2 else f"one of {', '.join(self.names)}"
+            raise InvalidValue(f"{value!a}: expected {expected}{suggest_closest(value, self.names)}")
+        return str(value)
 
 
-def _parse_delegate(value: object) -> DelegationPolicy:
-    return DelegationPolicy(_parse_choice(DelegationPolicy, value))
+def parse_delegate(value: object) -> DelegationPolicy:
+    return DelegationPolicy(Choice(*DelegationPolicy)(value))
 
 
-def _parse_bool(value: object) -> bool:
+def parse_bool(value: object) -> bool:
     """Accept a bool, 1/0, true/false, yes/no or on/off, ignoring case. An empty string is False."""
     if isinstance(value, bool):
         return value
@@ -166,9 +164,9 @@ def _parse_bool(value: object) -> bool:
     raise InvalidValue(f"{value!a}: expected true or false")
 
 
-def _parse_memory_size(value: object) -> int:
+def parse_memory_size(value: object) -> int:
     """Parse an integer or a size such as `512MiB` into bytes, from `MEMORY_BYTES_MIN` to `MEMORY_BYTES_MAX`."""
-    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_parse_text(value))
+    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(parse_text(value))
     if size < MEMORY_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {MEMORY_BYTES_MIN} bytes")
     if size > MEMORY_BYTES_MAX:
@@ -176,9 +174,9 @@ def _parse_memory_size(value: object) -> int:
     return size
 
 
-def _parse_disk_size(value: object) -> int:
+def parse_disk_size(value: object) -> int:
     """Parse an integer or a size such as `8GiB` into bytes: at least `DISK_BYTES_MIN`, or 0 for no disk tier."""
-    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_parse_text(value))
+    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(parse_text(value))
     if size != 0 and size < DISK_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {DISK_BYTES_MIN} bytes, or 0 for no disk")
     return size
@@ -190,14 +188,14 @@ def _parse_list(value: object, expected: str, split: Callable[[str], list[str]])
         value = split(value) if value.strip() else []
     if not isinstance(value, list):
         raise InvalidValue(f"{value!a}: expected a list of {expected}")
-    return [_parse_text(item) for item in value]
+    return [parse_text(item) for item in value]
 
 
 def _split_at_commas(text: str) -> list[str]:
     return [part.strip() for part in text.split(",")]
 
 
-def _parse_encoders(value: object) -> tuple[str, ...]:
+def parse_encoders(value: object) -> tuple[str, ...]:
     """Parse encoder specs from a list or a comma-separated string. A repeated spec keeps its last position."""
     if value == []:
         raise InvalidValue("[]: expected an encoder, or a list of at least one")
@@ -214,7 +212,7 @@ def _split_specs(text: str) -> list[str]:
     return _split_at_commas(text)
 
 
-def _parse_seeds(value: object) -> tuple[Address, ...]:
+def parse_seeds(value: object) -> tuple[Address, ...]:
     """Parse peer addresses from a list or a comma-separated string."""
     return tuple(_parse_seed(seed.strip()) for seed in _parse_list(value, "HOST:PORT", _split_at_commas))
 
@@ -227,7 +225,7 @@ def _parse_seed(text: str) -> Address:
     return address
 
 
-def _parse_host_names(value: object) -> tuple[str, ...]:
+def parse_host_names(value: object) -> tuple[str, ...]:
     """Parse and normalize hostnames from a list or a comma-separated string."""
     return tuple(_parse_host_name(name.strip()) for name in _parse_list(value, "names", _split_at_commas))
 
@@ -243,7 +241,7 @@ def _parse_host_name(text: str) -> str:
     return name
 
 
-def _parse_origins(value: object) -> tuple[str, ...]:
+def parse_origins(value: object) -> tuple[str, ...]:
     """Parse browser origins from a list or a comma-separated string."""
     return tuple(_parse_origin(origin.strip()) for origin in _parse_list(value, "origins", _split_at_commas))
 
@@ -263,17 +261,21 @@ def _parse_origin(text: str) -> str:
     return origin
 
 
+def count(maximum: int) -> Callable[[object], int]:
+    """Return a parser that accepts an integer from 1 to `maximum`."""
+    return partial(_parse_count, maximum)
+
+
 def _parse_count(maximum: int, value: object) -> int:
-    """Parse an integer from 1 to `maximum`."""
     text = str(value)
     if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= maximum):
         raise InvalidValue(f"{value!a}: expected a number from 1 to {maximum}")
     return int(text)
 
 
-def _parse_group(value: object) -> int:
+def parse_group(value: object) -> int:
     """Return the ID of the Unix group named `value`."""
-    name = _parse_text(value)
+    name = parse_text(value)
     try:
         import grp
 
@@ -282,10 +284,10 @@ def _parse_group(value: object) -> int:
         raise InvalidValue(f"{value!a}: this device has no group of that name") from None
 
 
-def _parse_energy(value: object) -> EnergyPrices:
+def parse_energy(value: object) -> EnergyPrices:
     """Parse three comma-separated numbers: seconds per joule, joules per byte and joules per encode."""
     try:
-        per_joule, per_byte, per_encode = (float(part) for part in _parse_text(value).split(","))
+        per_joule, per_byte, per_encode = (float(part) for part in parse_text(value).split(","))
     except ValueError:
         per_joule = per_byte = per_encode = math.nan
     if not all(0 <= number < math.inf for number in (per_joule, per_byte, per_encode)):
@@ -293,81 +295,40 @@ def _parse_energy(value: object) -> EnergyPrices:
     return EnergyPrices(per_joule, per_byte, per_encode)
 
 
-def _parse_access_log_path(value: object) -> Path:
+def parse_access_log_path(value: object) -> Path:
     """Parse a path that must end in `.csv`."""
-    path = _parse_path(value)
+    path = parse_path(value)
     if path.suffix.lower() != ".csv":
         raise InvalidValue(f"{value!a}: expected a name that ends in .csv")
     return path
 
 
-def _parse_listen(value: object) -> Address:
+def parse_listen(value: object) -> Address:
     """Parse `HOST:PORT`. A bare IPv4 address gets `HTTP_PORT`."""
-    return parse_address(_with_port(_parse_text(value), HTTP_PORT))
+    return parse_address(_with_port(parse_text(value), HTTP_PORT))
 
 
-def _parse_peer_listen(value: object) -> Address:
-    return parse_address(_parse_text(value))
+def parse_peer_listen(value: object) -> Address:
+    return parse_address(parse_text(value))
 
 
-def _parse_advertise(value: object) -> Address:
+def parse_advertise(value: object) -> Address:
     """Parse `HOST:PORT`, rejecting port 0 and wildcard hosts, which peers cannot dial."""
-    host, port = parse_address(_parse_text(value))
+    host, port = parse_address(parse_text(value))
     if port == 0 or host in WILDCARD_HOSTS:
         raise InvalidValue(f"{value!a}: expected an address at which other devices reach this node")
     return host, port
 
 
-def _parse_path(value: object) -> Path:
+def parse_path(value: object) -> Path:
     """Parse a path and expand a leading `~`. The path need not exist."""
-    path = Path(_parse_text(value))
+    path = Path(parse_text(value))
     try:
         return path.expanduser()
     except RuntimeError:
         raise InvalidValue(f"{value!a}: the home directory of {path.parts[0]} is unknown") from None
 
 
-def _parse_paths(value: object) -> tuple[Path, ...]:
+def parse_paths(value: object) -> tuple[Path, ...]:
     """Parse paths from a list or a string separated by `os.pathsep`."""
-    return tuple(_parse_path(path) for path in _parse_list(value, "files", lambda text: text.split(os.pathsep)))
-
-
-PARSERS: dict[str, Callable[[object], Any]] = {
-    "name": _parse_name,
-    "listen": _parse_listen,
-    "peer_listen": _parse_peer_listen,
-    "advertise": _parse_advertise,
-    "host_name": _parse_host_names,
-    "allow_origin": _parse_origins,
-    "data_dir": _parse_path,
-    "memory": _parse_memory_size,
-    "disk": _parse_disk_size,
-    "disk_admit": partial(_parse_choice, ADMISSIONS),
-    "max_age": _parse_duration,
-    "strict_width": _parse_bool,
-    "eviction": partial(_parse_choice, POLICIES),
-    "encoder": _parse_encoders,
-    "device": partial(_parse_choice, DEVICES),
-    "encoder_threads": partial(_parse_count, ENCODER_THREADS_MAX),
-    "encoder_idle": _parse_duration,
-    "no_encoder": _parse_bool,
-    "fallback_encoder": _parse_text,
-    "delegate": _parse_delegate,
-    "accept_bulk": partial(_parse_choice, ("always", "never")),
-    "convert": _parse_paths,
-    "cloud": _parse_cloud_url,
-    "role": partial(_parse_choice, ROLES),
-    "cluster": _parse_name,
-    "cluster_key": _parse_path,
-    "tls_cert": _parse_path,
-    "tls_key": _parse_path,
-    "insecure": _parse_bool,
-    "seed": _parse_seeds,
-    "no_mdns": _parse_bool,
-    "replicas": partial(_parse_count, REPLICAS_MAX),
-    "energy": _parse_energy,
-    "share_with": _parse_group,
-    "no_shared_memory": _parse_bool,
-    "access_log": _parse_access_log_path,
-    "log_format": partial(_parse_choice, LOG_FORMATS),
-}
+    return tuple(parse_path(path) for path in _parse_list(value, "files", lambda text: text.split(os.pathsep)))
