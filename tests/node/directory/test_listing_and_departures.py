@@ -29,17 +29,17 @@ def snapshot_of(journal, peer_version=0, **options):
 @in_virtual_time
 async def test_list_is_incomplete_until_every_stored_key_is_visible(obstacle):
     gate, journal = DiskGate(None if obstacle == "hidden" else FakeTier()), Journal("boot", bool)
-    has_hidden_entries = Mock(return_value=obstacle == "hidden")
+    has_hidden_entries = obstacle == "hidden"
     if obstacle == "opening":
         gate.start_opening()
     elif obstacle == "withheld":
         gate.withhold(bool)
     store = Mock(disk_gate=gate, scan_keys=lambda: [[key(1), key(2)]])
-    listing = asyncio.ensure_future(list_keys_forever(journal, store, has_hidden_entries))
+    listing = asyncio.ensure_future(list_keys_forever(journal, store, lambda: has_hidden_entries))
     await asyncio.sleep(10)
     version = journal.flush()
     assert snapshot_of(journal) == {INCOMPLETE}
-    has_hidden_entries.return_value = False
+    has_hidden_entries = False
     gate.open()
     gate.release()
     await asyncio.sleep(2 * HIDDEN_POLL_S)

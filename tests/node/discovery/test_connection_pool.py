@@ -30,6 +30,8 @@ from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from msgspec.structs import replace
 
+from tests.spies import watch
+
 DIGEST = b"what it knows"
 
 
@@ -518,5 +520,7 @@ async def test_pruning_stops_at_the_first_recently_used_connection(monkeypatch):
     async with serving("bc", "b") as (_, pool):
         await prune(pool)
         await pool.connect("c", 1.0)
-        pool._is_current = pytest.fail
+        checks = watch(monkeypatch, Membership, "get")
+        pool.prune(asyncio.get_running_loop().time())
+        assert not checks.called
         assert await prune(pool) == "bc"

@@ -42,14 +42,22 @@ def test_handshake_at_another_address_reports_the_member_as_changed():
     assert membership.handle_handshake(1.0, hello(), ("10.0.0.9", 7441), HTTP) == [get_member(membership)]
 
 
-def test_prober_looks_for_new_members_only_after_a_change(monkeypatch):
-    harness = ProberHarness("b", "c")
-    searches = watch(monkeypatch, harness.prober, "_schedule_new_members")
-    harness.run(10)
-    assert searches.call_count == 1
-    harness.membership.handle_alive(harness.now, Alive("d", 0, "1", "d", "d", 7441, "", 0, 1))
-    harness.run(10)
-    assert searches.call_count == 2
+def test_prober_looks_for_new_members_only_after_a_change():
+    class CountedList(list):
+        passes = 0
+
+        def __iter__(self):
+            self.passes += 1
+            return super().__iter__()
+
+    harness = ProberHarness(*"bcdefghijklmnopqrstuvwxy")  # One round of probes outlasts the test.
+    harness.run(3)
+    harness.membership.in_ring_ids = members = CountedList(harness.membership.in_ring_ids)
+    harness.run(3)
+    assert members.passes == 0
+    harness.membership.handle_alive(harness.now, Alive("z", 0, "1", "z", "z", 7441, "", 0, 1))
+    harness.run(3)
+    assert members.passes > 0
 
 
 def test_malformed_pending_version_in_a_state_is_a_protocol_error():

@@ -1,8 +1,9 @@
 """Batching and compaction change no victim, so these tests count the work that they save."""
 
 import pytest
-from edgecache.node.eviction import forecast_lru_k, lru_k
+from edgecache.node.eviction import forecast_lru_k, lru_k, predictive_lru_k
 from edgecache.node.eviction.forecast_lru_k import ForecastLRUK
+from edgecache.node.eviction.frequency_sketch import FrequencySketch
 from edgecache.node.eviction.ghosts import GhostTable
 from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.predictive_lru_k import LRU_CANDIDATES_MIN, RECENCY, PredictiveLRUK
@@ -27,21 +28,21 @@ def fill(policy, count):
 def test_forecast_uses_numpy_only_for_a_large_batch_of_hits(monkeypatch, count, vectorized, single):
     policy = fill(ForecastLRUK(), 100)
     buffered = watch(monkeypatch, forecast_lru_k, "buffer_accesses")
-    applied = watch(monkeypatch, policy, "_apply_access")
+    decays = watch(monkeypatch, isolate(monkeypatch, forecast_lru_k, "math"), "exp")
     policy.hit_many(range(count))
     policy.evict()
-    assert (buffered.call_count, applied.call_count) == (vectorized, single)
+    assert (buffered.call_count, decays.call_count) == (vectorized, single)
 
 
 def test_buffered_hits_stay_buffered_while_other_entries_leave(monkeypatch):
     policy = fill(ForecastLRUK(), 100)
     policy.evict()
-    applied = watch(monkeypatch, policy, "_apply_access")
+    decays = watch(monkeypatch, isolate(monkeypatch, forecast_lru_k, "math"), "exp")
     first, second, *_ = (key for key in range(100) if key in policy)
     policy.hit(first)
     policy.remove(second)
     policy.evict()
-    assert not applied.called
+    assert not decays.called
 
 
 @pytest.mark.parametrize(("count", "batches", "singles"), [(2, 0, 2), (100, 1, 0)])
@@ -59,7 +60,8 @@ def test_lru_k_uses_numpy_only_for_a_large_batch_of_ghosts(monkeypatch, count, b
 def test_one_ranking_of_lru_k_serves_many_evictions(monkeypatch):
     policy = fill(LRUK(1, correlated_share=0.0), 200)
     heapq = isolate(monkeypatch, lru_k, "heapq")
-    rankings, pushes = watch(monkeypatch, policy, "_rank"), watch(monkeypatch, heapq, "heappush")
+    rankings = watch(monkeypatch, isolate(monkeypatch, lru_k, "np"), "lexsort")
+    pushes = watch(monkeypatch, heapq, "heappush")
     assert [policy.evict() for _ in range(lru_k.RANKED_MIN)] == list(range(lru_k.RANKED_MIN))
     assert (rankings.call_count, pushes.call_count) == (1, 0)
 
@@ -67,7 +69,7 @@ def test_one_ranking_of_lru_k_serves_many_evictions(monkeypatch):
 def test_one_selection_of_the_lru_expert_serves_many_evictions(monkeypatch):
     policy = fill(PredictiveLRUK(100), 100)
     lead(policy, RECENCY)
-    selections = watch(monkeypatch, policy, "_oldest_slots")
+    selections = watch(monkeypatch, isolate(monkeypatch, predictive_lru_k, "np"), "argsort")
     assert [policy.evict() for _ in range(LRU_CANDIDATES_MIN)] == list(range(LRU_CANDIDATES_MIN))
     assert selections.call_count == 1
 
@@ -79,13 +81,13 @@ def test_s3_fifo_sizes_its_ghost_table_only_when_the_store_has_grown(monkeypatch
     assert reservations.call_count == 1
 
 
-def test_full_w_tinylfu_does_not_try_to_move_its_window_into_the_main_cache(monkeypatch):
+def test_full_w_tinylfu_does_not_resize_its_sketch(monkeypatch):
     store = ShadowCache(policy := WTinyLFU(100), 100)
     for key in [*range(100), *range(70)]:
         store.access(key, 1)
-    moves = watch(monkeypatch, policy, "_fill_main")
+    reservations = watch(monkeypatch, FrequencySketch, "reserve")
     policy.admit(100)
-    assert not moves.called
+    assert not reservations.called
 
 
 def test_belady_compacts_its_heap_rarely(monkeypatch):

@@ -139,9 +139,8 @@ class Queues:
 def test_leading_expert_evicts_as_its_algorithm_does(monkeypatch, leader, clock):
     monkeypatch.setattr(forecast_lru_k, "HISTORY_PER_ENTRY", 500)  # No ghost is lost.
     monkeypatch.setattr(predictive_lru_k, "LRU_CANDIDATES_MIN", 8)
-    monkeypatch.setattr(PredictiveLRUK, "_choose_leader", lambda self: None)
     policy, queues, rng, ticks, resident = PredictiveLRUK(30), Queues(), random.Random(0), itertools.count(), set()
-    policy._leader, policy._now = leader, clock
+    policy._now = clock
     for step in range(1200):
         keys = [int(100 * rng.random() ** 2)]
         if step % 97 == 96:
@@ -150,6 +149,7 @@ def test_leading_expert_evicts_as_its_algorithm_does(monkeypatch, leader, clock)
         elif keys[0] not in resident:
             if len(resident) == 30:
                 victim = queues.evict() if leader == QUEUES else min(resident, key=queues.used_at.get)
+                lead(policy, leader)
                 assert policy.evict() == victim
                 resident.remove(victim)
             policy.admit(keys[0])

@@ -139,9 +139,10 @@ HEADER = "time,device,digest,encoder,entry_bytes\n"
 
 
 def write_rows(path, *times_s):
-    clock = Mock(return_value=0.0)
-    log = AccessLog(path, "door", clock)
-    for clock.return_value in times_s:
+    now_s = 0.0
+    log = AccessLog(path, "door", lambda: now_s)
+    for time_s in times_s:
+        now_s = time_s
         AccessRecorder(log, size_of=lambda key: 7).record_requests([A], MODEL)
     log.write()
     log.close()

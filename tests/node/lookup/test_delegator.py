@@ -18,6 +18,7 @@ from edgecache.node.lookup.delegation import (
 )
 from edgecache.node.lookup.encoder_queue import Ticket
 from edgecache.node.lookup.results import FoundFeatures, LookupOptions, Request
+from edgecache.node.peers import worker_choice
 from edgecache.node.peers.cost_model import CostModel
 from edgecache.node.peers.offer_poller import OFFER_GRACE_S, OFFER_WAIT_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S
 from edgecache.node.peers.offer_table import NO_OFFER, DelegationPolicy, Load, Offer
@@ -27,6 +28,8 @@ from edgecache.protocol.errors import EncoderBusy, EncoderUnavailable, StaysHere
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.spies import watch
 
 KEY = FeatureKey(bytes(32), EncoderIdentity.declared("tiny", "1"))
 HANGS_S = 1000.0
@@ -100,7 +103,7 @@ class Fleet:
             self.running -= 1
         return worker.outcomes.pop(0) if worker.outcomes else DelegatedResult("features", node, True)
 
-    async def _encode_here(self, state, ticket):
+    async def encode_here(self, state, ticket):
         await self.encode(self.me, None, b"", lambda: None)
         return FoundFeatures("features", Source.ENCODER, self.me)
 
@@ -108,7 +111,7 @@ class Fleet:
         local = None
         if self.me in self.workers:
             state = SimpleNamespace(queue=self.workers[self.me])
-            local = LocalWorker(state, self._encode_here, self._clock() + patience_s)
+            local = LocalWorker(state, self.encode_here, self._clock() + patience_s)
         request = Request(KEY, LookupOptions(None, ticket=Ticket(is_bulk)))
         return await self.delegator.encode(request, bytes(nbytes), local=local)
 
@@ -406,7 +409,7 @@ async def test_failure_of_an_abandoned_attempt_is_not_logged():
 
     logged, fleet = [], Fleet(me=Worker(3.0), a=Worker(None, 0.1))
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: logged.append(context))
-    fleet._encode_here = fail_when_canceled
+    fleet.encode_here = fail_when_canceled
     await fleet.request()
     await asyncio.sleep(1)
     gc.collect(0)
@@ -447,9 +450,8 @@ async def test_wait_for_offers_lasts_as_long_as_the_newest_request_deserves():
 
 
 @in_virtual_time
-async def test_image_that_is_on_time_is_checked_only_a_few_times():
+async def test_image_that_is_on_time_is_checked_only_a_few_times(monkeypatch):
     fleet, checks = Fleet(a=Worker(2.0, 2.5)), []
-    hedge = fleet.delegator._hedge_if_late
-    fleet.delegator._hedge_if_late = lambda job: checks.append(fleet.elapsed_s) or hedge(job)
+    watch(monkeypatch, worker_choice, "late_at").side_effect = lambda *_: checks.append(fleet.elapsed_s)
     await fleet.request()
     assert checks[:7] == pytest.approx([0, 0.5, 1, 1.5, 2, 2.1, 2.2], abs=0.01)

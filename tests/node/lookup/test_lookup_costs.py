@@ -8,17 +8,20 @@ from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
+from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import NO_HINTS
-from edgecache.node.lookup import conversion_fallback, lookup
+from edgecache.node.lookup import conversion_fallback, lookup, memory_reader
 from edgecache.node.lookup.conversion_fallback import ConversionFallback, ReencodeQueue
 from edgecache.node.lookup.delegation import Delegator
 from edgecache.node.lookup.lookup import IDLE_S, Lookup
+from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.race import EncodeRace, RaceState
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.lookup.tier_reader import TierReader
 from edgecache.node.lookup.tier_search import TierSearch
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.node.peers.worker_choice import BULK_ROUNDS_MAX
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.protocol.errors import UndecodableImage
 from edgecache.protocol.features import Source
@@ -26,12 +29,12 @@ from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
+from tests.factories import new_store
 from tests.fakes import OWN, FakeTier
 from tests.node.validity.test_conversions import NEW, OLD, make_conversion, old_features
 from tests.spies import watch
 
-from .test_accounting import KEY as PLAIN_KEY
-from .test_accounting import FastPath
+from .test_accounting import FEATURES, FastPath
 from .test_requests import IMAGE, KEY, PAYLOAD, tier_with
 
 
@@ -51,11 +54,12 @@ async def test_memory_hit_starts_no_task(monkeypatch):
     async with LocalCluster() as cluster:
         node = await cluster.start()
         node.store.put(PAYLOAD)
-        loads, finds = watch(monkeypatch, Lookup, "_load"), watch(monkeypatch, Lookup, "find")
+        tasks = watch(monkeypatch, asyncio.get_running_loop(), "create_task")
+        finds = watch(monkeypatch, Lookup, "find")
         assert await node.lookup.fetch(KEY, LookupScope.ANY) is not None
         assert not finds.called
         assert (await node.lookup.get(KEY)).source is Source.MEMORY
-        assert not loads.called
+        assert not tasks.called
 
 
 @in_virtual_time
@@ -78,10 +82,11 @@ async def test_requests_that_differ_only_in_allowing_conversions_share_a_lookup_
 async def test_latency_is_the_duration_of_the_lookup(monkeypatch):
     monkeypatch.setattr(lookup, "time", SimpleNamespace(perf_counter=itertools.count(100).__next__))
     async with LocalCluster() as cluster:
-        node = await cluster.start()
+        node = await cluster.start(disk=(disk := FakeTier()))
         records = watch(monkeypatch, node.lookup.counter, "record")
         await node.lookup.get(KEY, IMAGE)
-        node.lookup.reader.read_disk_nowait = Mock(return_value=FoundFeatures(PAYLOAD, Source.DISK, node.name))
+        disk.get_nowait = disk.entries.get
+        node.store.memory.remove(KEY.packed)
         node.lookup.get_from_disk_nowait(KEY, -1.0, "camera")
         assert [call.args[2] for call in records.call_args_list] == [1, 1]
 
@@ -205,7 +210,7 @@ async def test_batch_makes_progress_only_if_another_node_delivers(is_on_peer):
     async with LocalCluster() as cluster:
         node, peer = await cluster.start_many(2)
         (peer if is_on_peer else node).store.put(PAYLOAD)
-        options, found = node.lookup.options(Mock(has_timeout=False, scope=LookupScope.ANY, min_fidelity=-1), 1), {}
+        options, found = node.lookup.options(FeatureQuery(), 1), {}
         with pytest.MonkeyPatch.context() as patch:
             progress = watch(patch, type(options.deadline), "record_progress")
             await node.lookup.find_many([KEY], options, found)
@@ -217,7 +222,7 @@ async def test_entry_from_a_peer_is_served_even_if_it_cannot_be_stored():
     async with LocalCluster() as cluster:
         node, peer = await cluster.start_many(2)
         peer.store.put(PAYLOAD)
-        node.local_writer.store = Mock(return_value=False)
+        node.local_writer.store = lambda *_, **__: False
         assert (await node.lookup.get(KEY)).source is Source.PEER
 
 
@@ -226,10 +231,10 @@ async def test_race_with_the_disk_leaves_no_task_and_needs_none_once_the_disk_is
     async def encode():
         return asyncio.current_task()
 
-    gate = Mock(is_readable=True, wait_until_readable=asyncio.sleep)
-    reader = TierReader(Mock(disk_gate=gate), "node")
+    store = new_store(MemoryStore(1 << 20, LRU()), disk=FakeTier())
+    reader = TierReader(store, "node")
     assert await reader.race_with_disk(encode(), KEY, -1.0, NO_HINTS) is asyncio.current_task()
-    gate.is_readable = False
+    store.disk_gate.start_opening()
     await reader.race_with_disk(encode(), KEY, -1.0, NO_HINTS)
     await asyncio.sleep(0.001)
     assert len(asyncio.all_tasks()) == 1
@@ -237,16 +242,17 @@ async def test_race_with_the_disk_leaves_no_task_and_needs_none_once_the_disk_is
 
 def test_fast_path_looks_up_an_encoder_without_secrets_once(monkeypatch):
     reader = FastPath(has_log=False).reader
-    checks = watch(monkeypatch, reader, "_exclude_bookkeeping")
+    checks = watch(monkeypatch, memory_reader, "holds_calls")
     for _ in range(3):
-        reader.record_hits([PLAIN_KEY])
+        reader.record_hits([FEATURES.key.packed])
     assert checks.call_count == 1
 
 
 @pytest.mark.parametrize(("dim", "min_fidelity", "is_found"), [(2, 0.9, True), (2, 0.97, False), (3, 0.9, False)])
 async def test_conversion_is_served_only_if_it_fits_and_keeps_enough_fidelity(dim, min_fidelity, is_found):
     old = old_features(dim).with_fidelity(0.99)
-    conversion, store = make_conversion(OLD, 0.97), Mock(get=lambda key: old)
+    conversion, store = make_conversion(OLD, 0.97), new_store(MemoryStore(1 << 20, LRU()))
+    store.put(old)
     conversion.weight[:] = np.array([[0.3, 2.1], [3.3, 0.7]])  # The result must be quantized.
     fallback = ConversionFallback(ConversionTable([conversion]), store, "node")
     assert (await fallback.find(FeatureKey(old.key.digest, NEW), min_fidelity) is not None) == is_found

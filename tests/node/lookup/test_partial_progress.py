@@ -7,7 +7,6 @@ import pytest
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.lookup.similarity import index
-from edgecache.node.lookup.similarity.search_spaces import FeatureSpace
 from edgecache.node.lookup.tier_search import CONCURRENT_READS, TierSearch
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol.features import Source
@@ -20,7 +19,7 @@ from tests.fakes import OWN
 from tests.spies import isolate, watch
 
 from .listing.test_listing import ENCODERS
-from .similarity.test_index import ENCODER, Library
+from .similarity.test_index import Library, key
 from .test_requests import IMAGE, KEY, PAYLOAD
 
 
@@ -69,19 +68,35 @@ async def test_later_members_are_asked_only_for_the_range_that_earlier_ones_have
         assert asked.call_args.args[1].stop == 1000
 
 
-@pytest.mark.parametrize(("is_scanning", "unread"), [(True, 1 + 2 + 40 + 300), (False, 1 + 2)])
 @in_virtual_time
-async def test_unread_counts_pending_and_failed_entries_and_during_a_scan_the_rest(is_scanning, unread):
-    async def update_forever():
-        space._pending, space._failed, space._needs_scan = {b"a": None}, [b"b", b"c"], False
-        if is_scanning:
-            space._is_scanning, space._unscanned, space._overflow = True, 40, 300
+async def test_unread_counts_the_failed_and_the_remaining_entries_of_a_slow_scan(monkeypatch):
+    async def read_many(keys):
+        if keys[0] in batches[0]:
+            return [None] * len(keys)
         await asyncio.Event().wait()
 
+    monkeypatch.setattr(index, "ROUND_SIZE", 100)
     library = Library()
-    space = library.index._get_index(FeatureSpace(ENCODER.digest, "mean", 256))
-    space._update = update_forever
-    assert await space.catch_up(1) == unread
+    batches = [[key(start + number).packed for number in range(100)] for start in range(0, 400, 100)]
+    library.store.scan_keys, library.store.read_many = lambda encoder: batches, read_many
+    result = await library.search()
+    assert (result.compared, result.unread) == (0, 400)
+    await library.index.close()
+
+
+@in_virtual_time
+async def test_unread_counts_the_changes_that_wait_for_a_slow_round():
+    async def read_many(keys):
+        if key(399).packed in keys:
+            await asyncio.Event().wait()
+        return await read_at_once(keys)
+
+    await (library := Library()).search()
+    read_at_once, library.store.read_many = library.store.read_many, read_many
+    library.put([399], shift=100)
+    assert (await library.search()).unread == 1
+    library.put([397, 398], shift=100)
+    assert (await library.search()).unread == 3
     await library.index.close()
 
 

@@ -1,6 +1,7 @@
 """Whom a request with an image asks, in which order, and when it starts, withdraws or cancels its own encode."""
 
 import asyncio
+import gc
 from unittest.mock import Mock
 
 import pytest
@@ -8,13 +9,14 @@ from edgecache.node.lookup.encoder_queue import Ticket
 from edgecache.node.lookup.race import BULK_ENCODE_S, CLAIMS_MAX, FIRST_ENCODE_S, EncodeRace, RaceState
 from edgecache.node.lookup.results import FoundFeatures, LookupOptions, LookupScope, Request
 from edgecache.node.peers.lease_table import LeaseBusy, LeaseGrant
+from edgecache.node.peers.peers import Reply
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.features import Source
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 PAYLOAD = numbered_payload(numbered_key(0), 0)
-GRANT, BUSY = Mock(spec=LeaseGrant), Mock(spec=LeaseBusy, expected_s=0.3)
+GRANT, BUSY = LeaseGrant(lease_s=2.0), LeaseBusy(expected_s=0.3)
 
 
 class Race:
@@ -32,6 +34,7 @@ class Race:
     def __init__(self, **changes):
         vars(self).update(changes)
         self.events, self.claimed_s, self._leases = [], [], list(self.leases)
+        self.timeouts_s, self.canceled, self.last_wait_ended = {}, [], asyncio.Event()
         self._now = asyncio.get_running_loop().time
         self._started = self._now()
 
@@ -40,13 +43,19 @@ class Race:
 
     async def _ask(self, verb, node):
         self._note(f"{verb} {node}")
-        await asyncio.sleep(dict(self.delays_ms).get(node, 10) / 1000)
+        try:
+            await asyncio.sleep(dict(self.delays_ms).get(node, 10) / 1000)
+        except asyncio.CancelledError:
+            self.canceled.append(node)
+            raise
         return PAYLOAD if node in self.stored_on else None
 
-    async def _get(self, node, *_):
-        return Mock(payload=await self._ask("get", node))
+    async def _get(self, node, key, timeout_s):
+        self.timeouts_s[node] = timeout_s
+        return Reply(await self._ask("get", node))
 
-    async def _has(self, node, *_):
+    async def _has(self, node, keys, timeout_s):
+        self.timeouts_s[node] = timeout_s
         return await self._ask("has", node)
 
     async def _cloud(self, *_, **__):
@@ -54,13 +63,15 @@ class Race:
 
     async def _claim(self, node, key, encode_s, timeout_s):
         self.claimed_s.append(encode_s)
-        return Mock(payload=await self._ask("claim", node), lease=self._leases.pop(0) if self._leases else None)
+        return Reply(await self._ask("claim", node), lease=self._leases.pop(0) if self._leases else None)
 
     async def _wait(self, *_):
         await self._ask("wait for", "holder")
+        if not self._leases:
+            self.last_wait_ended.set()
         return PAYLOAD if self.delivers else None
 
-    async def _compute(self, state):
+    async def compute(self, state):
         self._note("encode")
         try:
             await asyncio.sleep(0.001 if self.is_failing else 1)
@@ -91,10 +102,10 @@ class Race:
             hedge_after_s=lambda node: 0.02,
             cheaper_than_encoding=lambda now, nodes, queued: list(nodes),
         )
-        options = LookupOptions(Mock(), self.scope, ticket=Ticket(self.is_bulk))
+        options = LookupOptions(None, self.scope, ticket=Ticket(self.is_bulk))
         state = RaceState(Request(PAYLOAD.key, options, started=self._started), b"image", Mock(costs=costs), 0)
         race = EncodeRace(selector, leases, store, accepts=lambda *_, **__: True, name="me", now=self._now)
-        found = await race.find_or_compute(state, self._compute)
+        found = await race.find_or_compute(state, self.compute)
         await asyncio.sleep(0.0001)
         self._note(f"{found.source} of {found.node}")
         await asyncio.sleep(10)
@@ -105,6 +116,7 @@ ANY = LookupScope.ANY
 CASES = {
     "nobody to ask": ({}, "encode 0, encoder of me 1050"),
     "replica": ({"holders": "xab", "stored_on": "b"}, "get a 0, get b 10, peer of b 20"),
+    "no hedge": ({"holders": "ab", "stored_on": "ab"}, "get a 0, peer of a 10"),
     "hedge": ({"holders": "ab", "stored_on": "ab", "delays_ms": {"a": 500}}, "get a 0, get b 20, peer of b 30"),
     "late replica": (
         {"holders": "a", "stored_on": "a", "delays_ms": {"a": 500}},
@@ -169,7 +181,7 @@ CASES = {
         "claim o 0, encode 0, cancel 10, wait for holder 10, peer of o 310",
     ),
     "own features come back": (
-        {"owner": "o", "holders": "o", "leases": [Mock(spec=LeaseBusy, expected_s=60)] * 2, "delivers": True}
+        {"owner": "o", "holders": "o", "leases": [LeaseBusy(expected_s=60)] * 2, "delivers": True}
         | {"delays_ms": {"holder": 1020}},
         "claim o 0, wait for holder 10, encode 10, encoder of me 1060",
     ),
@@ -196,3 +208,20 @@ async def test_sources_are_tried_in_order_and_the_first_result_wins(name):
 async def test_lease_is_requested_for_the_expected_encode_time(changes, lease_s):
     await (race := Race(owner="m", **changes)).run()
     assert race.claimed_s == [lease_s]
+
+
+@pytest.mark.parametrize("turns", range(3))
+@in_virtual_time
+async def test_fetch_that_gives_up_as_the_search_is_canceled_logs_nothing(turns):
+    logged = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: logged.append(context["message"]))
+    race = Race(owner="o", holders="o", leases=[BUSY] * CLAIMS_MAX)
+    request = asyncio.ensure_future(race.run())
+    await race.last_wait_ended.wait()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    request.cancel()
+    del request
+    await asyncio.sleep(1)
+    gc.collect()
+    assert logged == []

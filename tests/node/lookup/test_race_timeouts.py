@@ -1,7 +1,6 @@
 """How long a race waits for each source, and that it leaves no request running."""
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 from edgecache.node.lookup import race as module
@@ -13,44 +12,20 @@ from tests.spies import watch
 from .test_race_order import BUSY, Race
 
 
-class TimedRace(Race):
-    """Also records the timeout of each request, and the requests that are canceled."""
-
-    def __init__(self, **changes):
-        super().__init__(**changes)
-        self.timeouts_s, self.canceled = {}, []
-
-    async def _ask(self, verb, node):
-        try:
-            return await super()._ask(verb, node)
-        except asyncio.CancelledError:
-            self.canceled.append(node)
-            raise
-
-    async def _get(self, node, key, timeout_s):
-        self.timeouts_s[node] = timeout_s
-        return await super()._get(node)
-
-    async def _has(self, node, keys, timeout_s):
-        self.timeouts_s[node] = timeout_s
-        return await super()._has(node)
-
-
 @pytest.mark.parametrize(
     ("changes", "canceled"),
     [
         ({"holders": "ab", "stored_on": "b", "delays_ms": {"a": 500}}, "a"),
         ({"unsynced": "uv", "stored_on": "v", "delays_ms": {"u": 500}}, "u"),
         (
-            {"owner": "o", "holders": "o", "leases": [Mock(spec=LeaseBusy, expected_s=60)]}
-            | {"delays_ms": {"holder": 5000}},
+            {"owner": "o", "holders": "o", "leases": [LeaseBusy(expected_s=60)]} | {"delays_ms": {"holder": 5000}},
             "holder",
         ),
     ],
 )
 @in_virtual_time
 async def test_request_that_has_lost_is_canceled(changes, canceled):
-    await (race := TimedRace(**changes)).run()
+    await (race := Race(**changes)).run()
     assert race.canceled == [canceled]
 
 
@@ -64,7 +39,7 @@ async def test_request_that_has_lost_is_canceled(changes, canceled):
 @in_virtual_time
 async def test_peer_has_until_the_local_encode_would_finish(changes, timeouts_s):
     await asyncio.sleep(100)
-    await (race := TimedRace(**changes)).run()
+    await (race := Race(**changes)).run()
     assert race.timeouts_s == pytest.approx(timeouts_s)
 
 
@@ -82,8 +57,8 @@ async def test_other_sources_are_not_searched_after_the_lease_holder_has_failed(
 
 
 @in_virtual_time
-async def test_hit_on_a_peer_starts_no_encode():
+async def test_hit_on_a_peer_starts_no_encode(monkeypatch):
     race = Race(holders="a", stored_on="a")
-    race._compute = Mock(wraps=race._compute)
+    encodes = watch(monkeypatch, race, "compute")
     await race.run()
-    assert not race._compute.called
+    assert not encodes.called

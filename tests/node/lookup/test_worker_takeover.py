@@ -34,7 +34,12 @@ class Workers:
         peers.name = str
         selector = Mock(me="me", costs=CostModel(), peers=peers, is_available=lambda node: node != "down")
         self._delegator = Delegator(
-            selector, policy=policy, is_secured=is_secured, accepts=Mock(), now=self._now, stats=self.stats
+            selector,
+            policy=policy,
+            is_secured=is_secured,
+            accepts=lambda *_, **__: True,
+            now=self._now,
+            stats=self.stats,
         )
         state = Mock(queue=Mock(make_offer=lambda *_: local, stalled_s=0.0))
         self._local = local and LocalWorker(state, self._encode_locally, offers_until=self._started + 0.1)
@@ -58,7 +63,7 @@ class Workers:
 
     async def run(self, is_bulk=False):
         """Return the attempts and the outcome, each with its time in whole seconds."""
-        request = Request(PAYLOAD.key, LookupOptions(Mock(), ticket=Ticket(is_bulk)))
+        request = Request(PAYLOAD.key, LookupOptions(None, ticket=Ticket(is_bulk)))
         try:
             found = await self._delegator.encode(request, b"image", local=self._local)
             self._note(f"{found.source} of {found.node}")

@@ -17,6 +17,7 @@ from edgecache.node.tiers.disk import entry_table
 from edgecache.node.tiers.memory.memory_store import ENTRY_OVERHEAD_BYTES
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.messages import GetActivity
 from edgecache.protocol.monitoring import compute_note
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.workloads.log import read_log
@@ -100,10 +101,12 @@ async def test_hung_and_older_members_are_named_and_the_rest_is_counted(cluster,
     client = await serve(node)
     await add_labeled(client, 2)
 
-    async def respond_without_figures():
-        return PeerResponse(old.activity())
+    def respond_without_figures(peer, request, blob):
+        if isinstance(request, GetActivity):
+            return PeerResponse(old.activity())
+        return respond(peer, request, blob)
 
-    old.responder._report_by_encoder = respond_without_figures
+    respond, old.responder.respond = old.responder.respond, respond_without_figures
     cluster.network.freeze(hung.host)
     fleet = await get(client, "/v1/fleet")
     assert (sorted(fleet["uncounted"]), by_name(fleet, "entries")) == ([hung.name, old.name], {str(OWN): (2,)})

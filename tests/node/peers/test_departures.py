@@ -26,7 +26,7 @@ class Departure:
 
     def __init__(self, version=VERSION, *, leave=None, has_left=False, capabilities=0, is_covered=False):
         self.book, membership = AddressBook(None), membership_with("b")
-        self.directory = Mock(last_version_of=lambda node: version, check_coverage=Mock(return_value=is_covered))
+        self.directory = Mock(last_version_of=lambda node: version, check_coverage=lambda *_: is_covered)
         self.known = KnownMembers(self.book, membership, self.directory, is_healthy=bool, now=float)
         (member := get_member(membership)).capabilities = capabilities
         self.known.record_arrival(member)
@@ -59,7 +59,7 @@ def test_verdict_names_the_key_list_that_it_rests_on(circumstances, verdict):
 
 def test_review_stops_missing_a_member_whose_entries_have_turned_up():
     departure = Departure()
-    departure.directory.check_coverage.return_value = True
+    departure.directory.check_coverage = lambda *_: True
     departure.known.review()
     assert departure.known.absent() == {}
 
@@ -76,8 +76,8 @@ def test_only_a_later_verdict_is_adopted_and_it_keeps_the_known_name_and_address
 class Reviews:
     def __init__(self, *members, reply=None, is_reachable=True):
         self.times_s, now = [], asyncio.get_running_loop().time
-        started = now()
-        self.known = Mock(review=lambda: self.times_s.append(round(now() - started)), absent=Mock(return_value={}))
+        started, self.absent = now(), {}
+        self.known = Mock(review=lambda: self.times_s.append(round(now() - started)), absent=lambda: self.absent)
         connection = Mock(request=AsyncMock(return_value=reply)) if is_reachable else None
         self.connections = Mock(connect=AsyncMock(return_value=connection))
         self.reviewer = AbsenceReviewer(self.known, membership_with(*members), self.connections, random.Random(0))
@@ -92,7 +92,7 @@ class Reviews:
 @in_virtual_time
 async def test_departure_is_reviewed_with_backoff_and_then_for_as_long_as_a_member_is_away(is_away, later_s):
     reviews = Reviews()
-    reviews.known.absent.return_value = {"b": "b"} if is_away else {}
+    reviews.absent = {"b": "b"} if is_away else {}
     reviews.reviewer.record_departure()
     await reviews.run_for(2 * INTERVAL_S)
     assert reviews.times_s == [1, 3, 7, 15, *later_s]

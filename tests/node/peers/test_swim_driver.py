@@ -7,10 +7,12 @@ from typing import Any
 
 import pytest
 from edgecache.node.discovery.prober import PROBE_INTERVAL_S
-from edgecache.node.peers.swim_driver import SwimDriver
+from edgecache.node.peers import swim_driver
 from edgecache.protocol import datagrams, messages
 from edgecache.protocol.datagrams import Probe, ProbeAck, Suspected
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.spies import isolate
 
 from .test_roster import RosterHarness
 
@@ -66,14 +68,14 @@ async def test_loop_continues_after_failed_round(
 ) -> None:
     harness, peer = await with_member()
     await asyncio.sleep(3 * PROBE_INTERVAL_S)
-    send, is_broken = SwimDriver._send, True
+    encode, is_broken = datagrams.encode_datagram, True
 
-    def fail(self: SwimDriver, *args: Any) -> None:
+    def fail(*args: Any) -> bytes:
         if is_broken:
-            raise ValueError("socket family mismatch")
-        send(self, *args)
+            raise ValueError("cannot encode")
+        return encode(*args)
 
-    monkeypatch.setattr(SwimDriver, "_send", fail)
+    isolate(monkeypatch, swim_driver, "datagrams").encode_datagram = fail
     await asyncio.sleep(10 * PROBE_INTERVAL_S)
     assert len([record for record in caplog.records if "retrying in the next round" in record.message]) == 1
     is_broken, probes_before = False, len(peer.probes)

@@ -3,6 +3,7 @@
 import random
 
 from edgecache.node.ordering.stamp_table import StampTable
+from edgecache.node.tiers.disk.queue import PutQueue
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .test_sweeps import OLD, filled_store
@@ -23,7 +24,7 @@ async def test_bulk_put_evicts_nothing_but_replaces_values_in_memory():
 @in_virtual_time
 async def test_crashed_disk_writer_is_reported_and_bulk_puts_use_memory(monkeypatch):
     _, store = await filled_store()
-    monkeypatch.setattr(store.disk.tier, "_write_batch", lambda: 1 / 0)
+    monkeypatch.setattr(PutQueue, "start_batch", lambda *_: 1 / 0)
     store.put(OLD[0].with_stamp(1))
     assert not await store.flush(OLD[0].key.packed)
     assert not await store.flush()

@@ -25,6 +25,8 @@ from edgecache.node.tiers.identity import (
 )
 from edgecache.protocol.errors import InvalidValue
 
+from tests.spies import isolate
+
 BOARD = HardwareFingerprint(serials=("board",), cards=("eth", "wifi"), virtual=("bridge",))
 OTHER_BOARD = HardwareFingerprint(serials=("other board",), cards=("other eth",))
 SPACE = HardwareFingerprint(virtual=("veth",))
@@ -294,10 +296,10 @@ def test_a_directory_that_cannot_be_opened_is_an_error_only_if_it_has_been_used(
     if is_used:
         start_and_stop(tmp_path, BOARD, data_dir)
 
-    def refuse(directory):
+    def refuse(*arguments):
         raise OSError(errno.EROFS, "Read-only file system")
 
-    monkeypatch.setattr(identity_module, "_open_lock", refuse)
+    isolate(monkeypatch, identity_module, "os").open = refuse
     identity = start_and_stop(tmp_path, BOARD, data_dir)
     assert (identity.data_dir, "Read-only" in (identity.storage_error or "")) == (None, is_used)
     assert identity.is_temporary

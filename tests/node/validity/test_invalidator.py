@@ -4,11 +4,16 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from edgecache.node.encoders.invalidator import Invalidator
-from edgecache.node.encoders.survey import EncoderSurvey
+from edgecache.node.encoders.survey import EncoderSurvey, EncoderUsage
+from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE, clear_name
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.writes.errors import NotSaved
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
 from edgecache.protocol.keys import EncoderIdentity
+
+from tests.factories import new_store
+from tests.fakes import FakeTier
 
 from .versions.test_changes import KNOWN, OWN, knowing
 
@@ -129,9 +134,12 @@ async def test_members_are_asked_once_per_request_whether_they_run_a_pending_ver
 
 @pytest.mark.parametrize("evidence", [None, "here", "unread disk", "running", "stored", "silent member", "cloud"])
 async def test_encoder_counts_as_used_unless_every_member_and_the_cloud_deny_it(evidence):
-    store = Mock(disk_gate=Mock(is_readable=evidence != "unread disk"))
+    store = new_store(MemoryStore(1 << 20, LRU()), disk=FakeTier())
+    if evidence == "unread disk":
+        store.disk_gate.start_opening()
     store.cloud.may_have_encoder = AsyncMock(return_value=evidence == "cloud")
-    survey = EncoderSurvey(knowing(OWN, own=OWN if evidence == "here" else None), store, Mock())
-    usage = Mock(running=evidence == "running", stored=evidence == "stored", is_complete=evidence != "silent member")
+    survey = EncoderSurvey(knowing(OWN, own=OWN if evidence == "here" else None), store, None)
+    running, stored = (frozenset([OWN.digest] if evidence == kind else []) for kind in ("running", "stored"))
+    usage = EncoderUsage(running, stored, frozenset(), is_complete=evidence != "silent member")
     survey.query = AsyncMock(return_value=usage)
     assert await survey.is_used(OWN) == (evidence is not None)

@@ -156,7 +156,7 @@ async def test_disk_that_fails_to_load_is_reported_and_serves_nothing_until_it_i
     assert (KEY in device.store, state.storage_error) == (False, "the disk is being opened")
     await asyncio.sleep(10)
     assert (KEY in device.store, device.store.is_disk_miss_inconclusive(KEY)) == (False, True)
-    device.store.memory.put = Mock(return_value=False)  # Otherwise, the warm start would announce the key too.
+    device.store.memory.put = lambda *_, **__: False  # Otherwise, the warm start would announce the key too.
     state.mark_caught_up()
     await restoring
     assert (KEY in device.store, state.storage_error, state.has_hidden_entries) == (True, None, False)

@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.retention import Retention
@@ -15,6 +16,7 @@ from edgecache.node.validity.admission import ValidityChecker
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.expiry import EXPIRY_SWEEPS_MAX
 from edgecache.node.validity.sweeper import RESTORE_WINDOW, Sweeper
+from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
@@ -86,7 +88,9 @@ async def test_each_admission_check_refuses_exactly_its_own_problems(problem, ve
     if problem in ("outdated", "convertible"):
         device.versions.table.make_current(ENCODER.name, "2")
         target = EncoderIdentity.declared(ENCODER.name, "2" if problem == "convertible" else "3")
-        validity.conversions = ConversionTable([Mock(source=ENCODER, target=target, fidelity=0.9)])
+        validity.conversions = ConversionTable(
+            [Conversion(ENCODER, target, np.eye(2, dtype=np.float32), np.zeros(2, np.float32), 0.9, 0.99, 20)]
+        )
     elif problem == "withheld":
         device.retention.withheld_before_s = WALL_S
     elif problem == "untrusted cloud":

@@ -5,14 +5,18 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.retention import Retention
-from edgecache.node.tiers.cloud.backlog import FRESH_S, UploadBacklog
+from edgecache.node.tiers.cloud.backlog import FRESH_S, UploadBacklog, WaitingFill
 from edgecache.node.tiers.cloud.writer import CLOSE_TIMEOUT_S, RETRY_S
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.writes import uploader
 from edgecache.node.writes.cloud_expiry import RETRY_S_MAX, CloudExpiry, SweptStore
 from edgecache.node.writes.uploader import SAVE_S, SYNC_RETRY_S, SYNC_VALID_S, UPLOADS_MAX, Uploader
+from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.factories import new_order, new_store, new_versions
 from tests.node.tiers.cloud.test_backlog import fill
 
 from .test_cloud_expiry import DAY_S, START_S
@@ -22,28 +26,32 @@ class Uploads:
     """An uploader with `count` fresh fills. An upload takes `upload_s` and returns `succeeds`."""
 
     def __init__(self, count, *, upload_s=1.0, succeeds=True, has_members=False):
+        async def upload_fill(payload, must_replace):
+            self.started.append(payload.key)
+            return await asyncio.sleep(upload_s, succeeds)
+
         self.now, self.backlog, self.started = asyncio.get_running_loop().time, UploadBacklog(), []
-        for number in range(count):
-            self.backlog.add(fill(number), self.now())
+        entries = [numbered_payload(numbered_key(number), number) for number in range(count)]
+        for entry in entries:
+            self.backlog.add(WaitingFill(entry.key.packed, entry.stamp, is_image=True), self.now())
         self.cloud = SimpleNamespace(
             backlog=self.backlog,
             read_link=SimpleNamespace(is_reading=False),
             upload_link=SimpleNamespace(is_available=True, is_degraded=False),
             is_backlog_held=False,
+            upload_fill=upload_fill,
             wait_for_fill=AsyncMock(side_effect=asyncio.Event().wait),
         )
         self.files = Mock(save=AsyncMock(side_effect=UploadBacklog.collect_changes))
         self.sync = AsyncMock(return_value=True)
         roster = Mock(known=Mock(has_members=lambda: has_members), sync=Mock(sync_with_any=self.sync))
+        store = new_store(MemoryStore(1 << 20, LRU()))
+        for entry in entries:
+            store.put(entry)
+        validity = SimpleNamespace(versions=new_versions(), order=new_order(), may_serve=lambda payload: True)
         self.uploader = Uploader(
-            self.cloud, self.files, store=Mock(), validity=Mock(), peer_selector=Mock(), roster=roster, now=self.now
+            self.cloud, self.files, store=store, validity=validity, peer_selector=None, roster=roster, now=self.now
         )
-
-        async def upload(waiting):
-            self.started.append(waiting.stamp)
-            return await asyncio.sleep(upload_s, succeeds)
-
-        self.uploader._upload = upload
 
     async def run_for(self, seconds, *ready):
         task = asyncio.ensure_future(self.uploader.run(*ready))

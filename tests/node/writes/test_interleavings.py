@@ -19,6 +19,7 @@ from tests.fakes import FakeTier
 from tests.interleaving import discard_tombstones, interleave
 from tests.node.ordering.test_interleavings import new_order
 from tests.simulations.consistency.helpers import contents, delete, get, is_in_bucket, put, values
+from tests.spies import isolate
 
 KEY = numbered_key(0)
 
@@ -237,16 +238,17 @@ async def test_put_of_another_member_is_uploaded_again_if_an_earlier_delete_land
 
 @in_virtual_time
 async def test_repair_does_not_take_a_put_that_has_just_been_queued_for_an_uploaded_one(monkeypatch):
-    async def put_and_repair(repair, name):
+    async def put_and_gather(*repairs):
         monkeypatch.undo()
         monkeypatch.setattr(BucketClient, "put", lambda *_: asyncio.Event().wait())
         await put(node, 0, 3)
-        await repair._repair(name)
+        await asyncio.gather(*repairs)
 
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         stamp = (await put(node := cluster.nodes[0], 0, 1)).payload.stamp
         await asyncio.sleep(5)
-        monkeypatch.setattr(cloud_repair.CloudRepair, "_repair", put_and_repair)
+        # The put arrives after the repair has chosen its batch, and before it reads the bucket.
+        isolate(monkeypatch, cloud_repair, "asyncio").gather = put_and_gather
         node.order.outbox.add([(KEY.packed, stamp)])
         await asyncio.sleep(5)
         assert (held(node), (await contents(fleet))["bucket"]) == (3, {1})

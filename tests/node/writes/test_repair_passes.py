@@ -37,7 +37,7 @@ class Repairs:
         self.roster.membership.all.return_value = self.members
         self.roster.membership.in_ring.return_value = []
         self.selector = Mock()
-        self.repair = CloudRepair(self.cloud, Mock(), Mock(order=self.order), self.selector, self.roster, self.now)
+        self.repair = CloudRepair(self.cloud, None, Mock(order=self.order), self.selector, self.roster, self.now)
 
     @property
     def is_due(self):

@@ -8,13 +8,14 @@ import pytest
 from edgecache.node.lookup.listing import local_lister, windows
 from edgecache.node.lookup.listing.cluster_lister import _advance
 from edgecache.node.lookup.listing.local_lister import BATCH_SIZE
-from edgecache.node.lookup.listing.merging import MergedRange
+from edgecache.node.lookup.listing.merging import ListedEntry, MergedRange
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.listing import POSITION_END, Cursor, Rows
+from edgecache.simulations.consistency.numbered import numbered_key
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
@@ -78,7 +79,7 @@ async def test_write_after_an_export_has_a_later_stamp_even_if_this_clock_is_slo
 
 @in_virtual_time
 async def test_member_without_entries_responds_without_scanning(monkeypatch):
-    scans = watch(monkeypatch, windows, "_collect")
+    scans = watch(monkeypatch, windows.KeyWindows, "select")
     async with LocalCluster() as cluster:
         node = await cluster.start(encoder=None)
         assert await node.lister.local.list_rows(request()) == Rows(POSITION_END, [], [])
@@ -176,7 +177,9 @@ async def test_page_is_read_with_its_labels_and_from_as_many_holders_as_it_takes
 
 
 def test_next_span_is_expected_to_fill_a_page():
-    merged = MergedRange([Mock(size_bytes=1)] * 5, 0, 1100)
+    merged = MergedRange(
+        [ListedEntry(0, numbered_key(0), stamp=0, size_bytes=1, is_query=False, holders=[])] * 5, 0, 1100
+    )
     assert _advance(Cursor(1, start=1000), merged, 10, 1000) == Cursor(1, start=1100, span=200)
 
 

@@ -7,12 +7,13 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from edgecache.node.lookup.listing import windows
-from edgecache.node.lookup.listing.merging import merge_rows, truncate
+from edgecache.node.lookup.listing.merging import ListedEntry, merge_rows, truncate
 from edgecache.node.lookup.listing.windows import IDLE_S, WINDOWS_MAX, KeyWindows, SortedDigests
 from edgecache.protocol.keys import EncoderIdentity, digest_of
 from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.protocol.listing import POSITION_END, FeatureRow, LabelRow, Rows, position_of
 from edgecache.protocol.messages import ListEntries
+from edgecache.simulations.consistency.numbered import numbered_key
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 ENCODER, DIGEST = EncoderIdentity.declared("mine", "1"), b"a" * 32
@@ -92,7 +93,10 @@ def test_range_ends_where_the_slowest_member_stopped_and_counts_each_hidden_key_
     ],
 )
 def test_page_is_never_empty_and_never_cut_within_a_position(limit, bytes_max, expected):
-    entries = [Mock(position=position, size_bytes=10) for position in (1, 3, 3, 5)]
+    entries = [
+        ListedEntry(position, numbered_key(0), stamp=0, size_bytes=10, is_query=False, holders=[])
+        for position in (1, 3, 3, 5)
+    ]
     page = truncate(entries, {4, 5}, 9, limit, bytes_max)
     assert (len(page.entries), page.unlisted, page.end) == expected
 

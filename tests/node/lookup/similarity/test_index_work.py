@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.lookup.similarity import index, search_spaces
+from edgecache.node.lookup.similarity import index
 from edgecache.node.lookup.similarity.cluster_search import MEMBER_TIMEOUT_S
 from edgecache.node.lookup.similarity.index import SimilarityIndex, SimilarityResult
 from edgecache.node.lookup.similarity.search_spaces import FeatureSpace
@@ -21,13 +21,13 @@ from tests.factories import new_store
 from tests.spies import isolate, watch
 
 from .test_index import ENCODER, VECTORS, Library, key
-from .test_upkeep import spy, start_with_features
+from .test_upkeep import start_with_features
 
 
 @in_virtual_time
-async def test_encoder_without_entries_gets_no_index():
+async def test_encoder_without_entries_gets_no_index(monkeypatch):
     store = new_store(MemoryStore(256 * 1024, LRU()))
-    scan = spy(store, "scan_keys")
+    scan = watch(monkeypatch, store, "scan_keys")
     result = await SimilarityIndex(store, lambda key: 0).search(key(0).packed, VECTORS[0], 1)
     assert result == SimilarityResult([], 0, 0)
     assert not scan.called
@@ -40,18 +40,18 @@ async def test_image_is_not_its_own_neighbor_and_does_not_use_up_a_result():
 
 
 @in_virtual_time
-async def test_repeated_searches_subscribe_to_the_store_once():
+async def test_repeated_searches_subscribe_to_the_store_once(monkeypatch):
     library = Library()
-    subscribe = spy(library.store, "add_change_listener")
+    subscribe = watch(monkeypatch, library.store, "add_change_listener")
     for _ in range(2):
         await library.search()
     assert subscribe.call_count == 1
 
 
 @in_virtual_time
-async def test_each_search_keeps_the_index_for_another_idle_period():
+async def test_each_search_keeps_the_index_for_another_idle_period(monkeypatch):
     library = Library()
-    scan = spy(library.store, "scan_keys")
+    scan = watch(monkeypatch, library.store, "scan_keys")
     for _ in range(3):
         await library.search()
         await asyncio.sleep(0.9 * index.IDLE_S)
@@ -94,15 +94,15 @@ async def test_entry_that_could_not_be_read_is_retried_until_it_is_indexed():
 async def test_too_many_changes_are_replaced_by_one_scan(monkeypatch):
     await (library := Library()).search()
     monkeypatch.setattr(index, "PENDING_MAX", 10)
-    scan = spy(library.store, "scan_keys")
+    scan = watch(monkeypatch, library.store, "scan_keys")
     library.put(range(400, 420))
     assert ((await library.search()).compared, scan.call_count) == (420, 1)
 
 
 @in_virtual_time
-async def test_index_that_is_not_full_needs_no_scan_after_deletes():
+async def test_index_that_is_not_full_needs_no_scan_after_deletes(monkeypatch):
     await (library := Library()).search()
-    scan = spy(library.store, "scan_keys")
+    scan = watch(monkeypatch, library.store, "scan_keys")
     library.store.remove(key(7).packed)
     assert ((await library.search()).compared, scan.call_count) == (399, 0)
 
@@ -111,7 +111,7 @@ async def test_index_that_is_not_full_needs_no_scan_after_deletes():
 async def test_full_index_is_not_rebuilt_while_the_store_still_exceeds_it(monkeypatch):
     monkeypatch.setattr(index, "MEMORY_SHARE", 0.1)
     library = Library()
-    scan = spy(library.store, "scan_keys")
+    scan = watch(monkeypatch, library.store, "scan_keys")
     first, second = await library.search(), await library.search()
     assert first.unread == second.unread == 400 - first.compared > 0
     assert scan.call_count == 1
@@ -158,7 +158,7 @@ async def test_pass_over_the_table_pauses_once_per_slice(monkeypatch, slice_s, p
 @pytest.mark.skipif(not native.is_built, reason="needs the C extension")
 def test_only_the_first_entry_of_a_format_is_parsed_in_python(monkeypatch):
     entries = [bytes(payloads.encode(VECTORS[None, number], key(number), exact=True).data) for number in range(10)]
-    parses = watch(monkeypatch, search_spaces, "_parse")
+    parses = watch(monkeypatch, payloads, "parse")
     rows = FeatureSpace(ENCODER.digest, "mean", 256).extract([key(number).digest for number in range(10)], entries)
     assert rows.vectors == pytest.approx(VECTORS[:10], abs=1e-6)
     assert parses.call_count == 1

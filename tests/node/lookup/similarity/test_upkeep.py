@@ -1,7 +1,7 @@
 """The bounds and the background work of the similarity indexes, and what labels and searches report."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -19,15 +19,11 @@ from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
+from tests.spies import watch
 
 from .test_index import ENCODER, VECTORS, Library, key
 
 FEATURES, DOOR = payloads.encode(VECTORS[:1], key(0), exact=True), ImageLabel("door")
-
-
-def spy(store, name):
-    setattr(store, name, wrapper := Mock(wraps=getattr(store, name)))
-    return wrapper
 
 
 @pytest.mark.parametrize("limit", ["count", "memory"])
@@ -40,7 +36,7 @@ async def test_least_recently_used_index_makes_room_for_another(monkeypatch, lim
     library, encoders = Library(), {name: EncoderIdentity.declared(name, "1") for name in "abc"}
     for encoder in encoders.values():
         library.store.put(FEATURES.with_key(SearchableKey(key(1).digest, encoder)))
-    scan = spy(library.store, "scan_keys")
+    scan = watch(monkeypatch, library.store, "scan_keys")
     assert await search("a") == 1
     if limit == "count":
         monkeypatch.setattr(index, "INDEXES_MAX", 2)
@@ -54,7 +50,7 @@ async def test_least_recently_used_index_makes_room_for_another(monkeypatch, lim
 async def test_changes_are_indexed_in_the_background_once_they_fill_a_round(monkeypatch):
     await (library := Library()).search()
     monkeypatch.setattr(index, "ROUND_SIZE", 3)
-    read = spy(library.store, "read_many")
+    read = watch(monkeypatch, library.store, "read_many")
     for number in range(3):
         assert not read.called
         library.store.remove(key(number).packed)
@@ -123,10 +119,10 @@ async def start_with_features(cluster):
 
 
 @in_virtual_time
-async def test_label_record_is_rewritten_only_if_its_labels_or_the_age_of_its_features_change():
+async def test_label_record_is_rewritten_only_if_its_labels_or_the_age_of_its_features_change(monkeypatch):
     async with LocalCluster() as cluster:
         node, features = await start_with_features(cluster)
-        put = spy(node.writes, "put")
+        put = watch(monkeypatch, node.writes, "put")
         assert [await node.labels.add(features, DOOR) for _ in range(2)] == [True, True]
         await node.labels.remove(features.key, ImageLabel("gate"))
         assert put.call_count == 1
