@@ -21,8 +21,8 @@ from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
-from tests.node.monitoring.test_meter import MINE, entry
-from tests.node.tiers.disk.test_disk_store import start_store
+from tests.node.monitoring.helpers import MINE, entry
+from tests.node.tiers.disk.helpers import start_store
 from tests.simulations.consistency.helpers import delete, put, values
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 
 import pytest
+from edgecache.node.directory import directory
 from edgecache.node.directory import directory as limits
 from edgecache.node.directory.directory import TRACKED_MAX, Directory
 from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, INCOMPLETE, Journal, boot_of
@@ -17,43 +18,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from tests.seeds import examples
+from tests.spies import watch
 
-NAMES = ("a", "b", "c")
-
-
-class Node:
-    """A directory together with the keys that its node actually stores."""
-
-    def __init__(self, name: str, boot: int = 0) -> None:
-        self.name = name
-        self.stored: set[bytes] = set()
-        self.directory = Directory(name, Journal(f"{name} {boot}", self.stored.__contains__))
-
-    def put(self, *numbers: int) -> None:
-        for number in numbers:
-            self.stored.add(key(number))
-            self.directory.journal.mark_dirty(key(number))
-
-    def remove(self, *numbers: int) -> None:
-        for number in numbers:
-            self.stored.discard(key(number))
-            self.directory.journal.mark_dirty(key(number))
-
-    def probe_peer(self, remote: Node, *, is_ack_lost: bool = False, members: int = len(NAMES)) -> None:
-        """Simulate a probe of `remote`, its ack and any resulting fetch."""
-        remote.directory.apply_update(self.name, self.directory.build_update(remote.name, members), members)
-        update = remote.directory.build_update(self.name, members)
-        if not is_ack_lost and self.directory.apply_update(remote.name, update, members):
-            self.directory.apply_response(
-                remote.name, *remote.directory.journal.build_response(self.directory.version_of(remote.name))
-            )
-
-    def holders_of(self, number: int) -> list[str]:
-        return self.directory.holders(key(number))
-
-
-def key(number: int) -> bytes:
-    return b"%064d" % number
+from .helpers import NAMES, Node, key
 
 
 def test_one_probe_exchanges_the_key_lists_of_both_nodes() -> None:
@@ -359,3 +326,70 @@ TestAnyOrder = AnyOrder.TestCase
 def test_versions_of_two_boots_differ() -> None:
     assert boot_of(VERSION + 3) == boot_of(VERSION) != boot_of(2 * VERSION)
     assert array("I").itemsize == fingerprints.FINGERPRINT_BYTES
+
+
+def test_list_of_the_earliest_departure_is_dropped_at_the_limit(monkeypatch):
+    node = Node("a")
+    for number, name in enumerate("bcd"):
+        (peer := Node(name)).put(number)
+        node.probe_peer(peer)
+    monkeypatch.setattr(directory, "TRACKED_MAX", 2)
+    for name in "bcd":
+        node.directory.remove_peer(name)
+    assert [bool(node.directory.last_version_of(name)) for name in "bcd"] == [False, True, True]
+    assert node.directory.entries == 2
+
+
+def knowing_b(*numbers):
+    node, peer = Node("a"), Node("b")
+    peer.put(*numbers)
+    node.probe_peer(peer)
+    return node, peer
+
+
+def test_memory_use_includes_replicas_and_the_own_list_with_its_snapshot():
+    node, _ = knowing_b(1, 2, 3)
+    node.put(4)
+    _, blob = node.directory.journal.build_response(0)
+    assert node.directory.nbytes == 3 * fingerprints.FINGERPRINT_BYTES + 8 + len(blob)
+
+
+def test_fetched_list_ends_the_misses_and_counts_as_announced():
+    node, peer = knowing_b(1)
+    node.directory.record_miss("b", key(1))
+    peer.put(2)
+    node.directory.apply_response("b", *peer.directory.journal.build_response(node.directory.version_of("b")))
+    assert node.holders_of(1) == ["b"]
+    node.directory.remove_peer("b")
+    assert node.directory.last_version_of("b") == peer.directory.journal.flush()
+
+
+def test_only_the_latest_misses_hide_a_holder(monkeypatch):
+    monkeypatch.setattr(directory, "MISSED_MAX", 2)
+    node, _ = knowing_b(1, 2, 3)
+    for number in 1, 2, 3:
+        node.directory.record_miss("b", key(number))
+    assert list(map(node.holders_of, (1, 2, 3))) == [["b"], [], []]
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_list_of_a_departed_member_is_kept_until_it_returns_with_a_complete_one(is_complete):
+    node, _ = knowing_b(1)
+    changes = node.directory.changes
+    node.directory.remove_peer("b")
+    assert node.directory.changes > changes
+    returned = Node("b", boot=1)
+    if not is_complete:
+        returned.directory.journal.begin_listing()
+    node.probe_peer(returned)
+    assert node.directory.is_held(key(1)) != is_complete
+    node.directory.remove_peer("b")
+    node.directory.check()
+
+
+def test_key_that_is_still_uncovered_spares_a_check_of_the_whole_list(monkeypatch):
+    node, peer = knowing_b(*range(10))
+    node.directory.remove_peer("b")
+    version, checks = peer.directory.journal.flush(), watch(monkeypatch, Journal, "select_missing")
+    assert [node.directory.check_coverage("b", version, []) for _ in range(2)] == [False, False]
+    assert len(checks.call_args.args[1]) == 1

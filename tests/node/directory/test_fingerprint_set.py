@@ -12,6 +12,8 @@ from edgecache.node.directory.fingerprint_set import FingerprintSet
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.spies import watch
+
 STEPS = st.lists(st.tuples(st.booleans(), st.integers(0, 400)), max_size=600)
 
 
@@ -65,3 +67,19 @@ def test_bulk_update_equals_individual_changes() -> None:
     actual.update(range(1, 100, 2), range(0, 100, 2))
     actual.check()
     assert list(actual.fingerprints())[:52] == [*range(1, 100, 2), 100, 102]
+
+
+@pytest.mark.parametrize(("count", "shards"), [(4, 1), (5, 2), (8, 2), (9, 4)])
+def test_set_has_as_few_shards_as_its_size_allows(monkeypatch, count, shards):
+    monkeypatch.setattr(fingerprint_set, "SHARD_KEYS_MAX", 4)
+    keys, values = FingerprintSet(), [number * (2**32 // count) for number in range(count)]
+    keys.replace(array("I", values))
+    assert (len(list(keys.scan())), all(value in keys for value in values)) == (shards, True)
+    assert max(map(len, keys.scan())) <= 4
+
+
+@pytest.mark.parametrize(("count", "is_vectorized"), [(2, False), (100, True)])
+def test_only_many_keys_are_searched_with_numpy(monkeypatch, count, is_vectorized):
+    searches = watch(monkeypatch, FingerprintSet, "select_missing")
+    assert not FingerprintSet().contains_any(range(count))
+    assert searches.called == is_vectorized

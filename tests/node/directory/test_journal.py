@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 from edgecache.node.directory import journal as limits
-from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, DIRTY_MAX, LOG_MAX, Journal, boot_of
+from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, DIRTY_MAX, INCOMPLETE, LOG_MAX, Journal, boot_of
 from edgecache.protocol import datagrams, fingerprints, messages
+
+from .helpers import Node, snapshot_of
 
 
 class JournalHarness:
@@ -138,3 +141,27 @@ def test_version_from_other_boot_gets_snapshot() -> None:
     assert boot_of(version) != boot_of(first.journal.flush())
     assert first.journal.build_response(version)[0].since == 0
     assert version < 2**63
+
+
+def test_truncated_list_does_not_scan_the_remaining_keys(monkeypatch):
+    journal = Journal("boot", bool)
+    shards = iter([np.array([2 * at + 1, 2 * at + 2], np.uint64) << np.uint64(32) for at in range(5)])
+    monkeypatch.setattr(type(journal._hashes), "scan", lambda self: shards)
+    assert list(journal._collect(3)) == [1, 2, 3]
+    assert len(list(shards)) >= 2
+
+
+def test_snapshot_from_before_a_listing_is_not_reused():
+    (node := Node("a")).put(*range(100))
+    journal = node.directory.journal
+    before = snapshot_of(journal)
+    node.stored.add(key(100))
+    journal.list_keys([key(100)])
+    journal.finish_listing()
+    assert snapshot_of(journal) - before == {fingerprints.fingerprint(key(100))}
+
+
+def test_truncated_snapshot_is_marked_incomplete():
+    (node := Node("a")).put(*range(10))
+    truncated = snapshot_of(node.directory.journal, keys_max=4)
+    assert (len(truncated), INCOMPLETE in truncated) == (4, True)

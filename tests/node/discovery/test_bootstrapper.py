@@ -17,7 +17,7 @@ from edgecache.node.discovery.bootstrapper import GIVE_UP_AFTER_S, SEED_RECHECK_
 from edgecache.node.monitoring.health import OTHER_KEY_TTL_S
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_connection_pool import PoolHarness, hello
+from .pools import PoolHarness, hello
 
 
 class BootstrapHarness:

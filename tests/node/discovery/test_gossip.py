@@ -22,6 +22,7 @@ from edgecache.protocol.datagrams import Alive, Gone, GossipMessage, Suspected, 
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity
+from msgspec.structs import replace
 
 from tests.factories import new_order, new_versions
 
@@ -386,3 +387,13 @@ def test_state_never_exceeds_a_message_and_is_cut_only_if_it_must_be(monkeypatch
 def test_digest_is_computed_again_only_after_a_change():
     gossip = GossipHarness("a").gossip
     assert gossip.digest() is gossip.digest()
+
+
+def test_malformed_pending_version_in_a_state_is_a_protocol_error():
+    sender, receiver = GossipHarness("a"), GossipHarness("b")
+    sender.versions.table.make_current("mine", "2")
+    state = sender.gossip.local_state()
+    malformed = replace(state, current=[], coming=[replace(state.current[0], version="")])
+    with pytest.raises(RemoteProtocolError, match="state: "):
+        receiver.gossip.merge_state(1.0, malformed)
+    assert receiver.versions.table.pending() == {}

@@ -23,32 +23,12 @@ from edgecache.node.discovery.membership import (
 from edgecache.node.discovery.rumor_queue import RumorQueue
 from edgecache.protocol import datagrams
 from edgecache.protocol.datagrams import Alive, Gone, Suspected
-from edgecache.protocol.messages import INCARNATION_MAX, MEMBER_CAPABILITIES, Hello
+from edgecache.protocol.messages import INCARNATION_MAX, MEMBER_CAPABILITIES
 from msgspec.structs import replace
 
-PEER, HTTP = ("10.0.0.2", 7441), ("10.0.0.2", 7440)
+from tests.spies import watch
 
-
-def hello(node: str = "b", boot: str = "1") -> Hello:
-    return Hello(1, "default", node, boot, f"name of {node}", PEER[0], 7441, HTTP[0], 7440, 1024)
-
-
-def alive(node: str = "b", incarnation: int = 0, boot: str = "1") -> Alive:
-    return Alive(node, incarnation, boot, f"name of {node}", *PEER, *HTTP, 1024)
-
-
-def membership_with(*nodes: str, me: str = "a") -> Membership:
-    membership = Membership(me, "boot-of-a", RumorQueue())
-    membership.announce(hello(me, "boot-of-a"))
-    for node in nodes:
-        membership.handle_alive(0.0, alive(node))
-    return membership
-
-
-def get_member(membership: Membership, node: str = "b") -> Member:
-    member = membership.get(node)
-    assert member is not None
-    return member
+from .helpers import HTTP, PEER, alive, get_member, hello, membership_with
 
 
 def rumors_of(membership: Membership) -> list[datagrams.Rumor]:
@@ -675,3 +655,32 @@ def test_node_without_capabilities_accepts_every_release():
     membership = Membership("a", "1", RumorQueue())
     membership.announce(replace(hello("a"), capabilities=None))
     assert membership.is_compatible(0)
+
+
+def test_push_pull_applies_only_the_members_that_have_changed(monkeypatch):
+    ours, theirs = membership_with("b", "c"), membership_with("b", "c")
+    theirs.handle_alive(1.0, alive("c", 1))
+    applied = watch(monkeypatch, Membership, "handle_alive")
+    ours.merge(2.0, [member for member in theirs.snapshot() if member.id != "a"])
+    assert [call.args[2].id for call in applied.call_args_list] == ["c"]
+
+
+def test_push_pull_confirms_a_suspicion_that_both_sides_hold():
+    ours, theirs = membership_with("b", "c", "d", "e"), membership_with("b")
+    for membership in ours, theirs:
+        membership.handle_suspect(1.0, Suspected("b", 0, "c"))
+    ours.merge(2.0, theirs.snapshot())
+    assert list(ours._suspicions["b"].accusers) == ["c", "a"]
+
+
+def test_handshake_with_a_restarted_member_takes_effect_whatever_its_incarnation_was():
+    membership = membership_with()
+    membership.handle_alive(0.0, alive("b", 7))
+    membership.handle_handshake(1.0, hello("b", "2"), PEER, HTTP)
+    assert (get_member(membership).boot, get_member(membership).incarnation) == ("2", 7)
+
+
+def test_handshake_at_another_address_reports_the_member_as_changed():
+    membership = membership_with("b")
+    assert membership.handle_handshake(1.0, hello(), PEER, HTTP) == []
+    assert membership.handle_handshake(1.0, hello(), ("10.0.0.9", 7441), HTTP) == [get_member(membership)]

@@ -545,3 +545,21 @@ def test_member_that_is_reaped_before_its_turn_is_skipped():
     harness.membership.tick(1e6)
     harness.run(PROBE_INTERVAL_S)
     assert [node for _, node in harness.sent_probes(Probe)] == [probed] * 2
+
+
+def test_prober_looks_for_new_members_only_after_a_change():
+    class CountedList(list):
+        passes = 0
+
+        def __iter__(self):
+            self.passes += 1
+            return super().__iter__()
+
+    harness = ProberHarness(*"bcdefghijklmnopqrstuvwxy")  # One round of probes outlasts the test.
+    harness.run(3)
+    harness.membership.in_ring_ids = members = CountedList(harness.membership.in_ring_ids)
+    harness.run(3)
+    assert members.passes == 0
+    harness.membership.handle_alive(harness.now, Alive("z", 0, "1", "z", "z", 7441, "", 0, 1))
+    harness.run(3)
+    assert members.passes > 0

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.eviction.lru_k import LRUK, SCAN_INTERVAL_MIN
+from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.policy import EvictionPolicy
 from edgecache.node.eviction.published.arc import ARC
 from edgecache.node.eviction.published.belady import Belady
@@ -18,6 +18,8 @@ from edgecache.node.eviction.published.two_q import TwoQ
 from edgecache.node.eviction.published.w_tinylfu import WTinyLFU
 from edgecache.node.eviction.s3_fifo import S3FIFO
 from edgecache.node.eviction.slots import TIME_MAX
+
+from .helpers import reference_lru_k
 
 Policy = EvictionPolicy[str]
 
@@ -97,39 +99,6 @@ def test_lru_2_retains_history_of_evicted_entries() -> None:
 def test_lru_3_requires_three_accesses() -> None:
     assert victims(LRUK(2, correlated_share=0.0), "aaabbcbcd", 3) == "a"
     assert victims(LRUK(3, correlated_share=0.0), "aaabbcbcd", 3) == "c"
-
-
-def reference_lru_k(k: int, share: float, accesses: list[int], capacity: int) -> list[int]:
-    """Return the victims of figure 2.1 in O'Neil's paper, implemented with dictionaries and an unbounded history.
-
-    It scans for expired correlated periods as often as `LRUK` does.
-    """
-    history: dict[int, list[int]] = {}
-    last: dict[int, int] = {}
-    resident: dict[int, None] = {}
-    evicted: list[int] = []
-    cutoff = next_scan = 0
-    for now, key in enumerate(accesses, 1):
-        if key in resident:
-            if now - last[key] > int(share * len(resident)):
-                burst = last[key] - history[key][0]
-                history[key] = [now, *(access + burst if access else 0 for access in history[key][: k - 1])]
-            last[key] = now
-            continue
-        if len(resident) == capacity:
-            if now - 1 >= next_scan:
-                cutoff = now - 1 - int(share * len(resident))
-                next_scan = now - 1 + SCAN_INTERVAL_MIN
-            eligible = [other for other in resident if last[other] <= cutoff]
-            victim = min(eligible, key=lambda other: (history[other][k - 1], last[other]), default=None)
-            if victim is None:
-                victim = min(resident, key=lambda other: last[other])
-            del resident[victim]
-            evicted.append(victim)
-        history[key] = [now, *history.get(key, [0] * k)[: k - 1]]
-        last[key] = now
-        resident[key] = None
-    return evicted
 
 
 @pytest.mark.parametrize("share", [0.0, 0.3])

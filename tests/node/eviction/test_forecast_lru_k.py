@@ -13,6 +13,10 @@ from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
 from edgecache.node.eviction.reuse_predictor import quarter_octave
 from edgecache.node.eviction.slots import TIME_MAX
 
+from tests.spies import isolate, watch
+
+from .helpers import fill
+
 
 class Recorder:
     """Drives a policy and stands in for its predictor, which scores an entry by its key."""
@@ -241,3 +245,24 @@ def test_clock_overflow_discards_the_ranking_and_the_samples(monkeypatch):
     for key in range(41, 200):
         cache.request(key)
     assert cache.batches
+
+
+@pytest.mark.parametrize(("count", "vectorized", "single"), [(2, 0, 2), (100, 1, 0)])
+def test_forecast_uses_numpy_only_for_a_large_batch_of_hits(monkeypatch, count, vectorized, single):
+    policy = fill(ForecastLRUK(), 100)
+    buffered = watch(monkeypatch, forecast_lru_k, "buffer_accesses")
+    decays = watch(monkeypatch, isolate(monkeypatch, forecast_lru_k, "math"), "exp")
+    policy.hit_many(range(count))
+    policy.evict()
+    assert (buffered.call_count, decays.call_count) == (vectorized, single)
+
+
+def test_buffered_hits_stay_buffered_while_other_entries_leave(monkeypatch):
+    policy = fill(ForecastLRUK(), 100)
+    policy.evict()
+    decays = watch(monkeypatch, isolate(monkeypatch, forecast_lru_k, "math"), "exp")
+    first, second, *_ = (key for key in range(100) if key in policy)
+    policy.hit(first)
+    policy.remove(second)
+    policy.evict()
+    assert not decays.called

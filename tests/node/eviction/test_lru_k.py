@@ -7,11 +7,14 @@ import pytest
 from edgecache.node.eviction import lru_k
 from edgecache.node.eviction.adaptive_lru_k import AdaptiveLRUK
 from edgecache.node.eviction.frequency_sketch import key_digest
+from edgecache.node.eviction.ghosts import GhostTable
 from edgecache.node.eviction.lru_k import LRUK
 from edgecache.node.eviction.shadow import ShadowCache
 from edgecache.node.eviction.slots import TIME_MAX
 
-from .test_classical import reference_lru_k
+from tests.spies import isolate, watch
+
+from .helpers import fill, reference_lru_k
 
 
 def list_victims(policy, trace, capacity):
@@ -113,3 +116,55 @@ def test_history_is_restored_once_and_lru_1_keeps_none():
 def test_least_recent_entry_goes_if_all_are_in_their_correlated_period():
     policy = LRUK(2, correlated_share=10.0)
     assert list_victims(policy, [1, 2, 3, 1, 4, 5], 3) == [2, 3]
+
+
+@pytest.mark.parametrize(("count", "batches", "singles"), [(2, 0, 2), (100, 1, 0)])
+def test_lru_k_uses_numpy_only_for_a_large_batch_of_ghosts(monkeypatch, count, batches, singles):
+    policy = fill(LRUK(2, correlated_share=0.0), 200)
+    victims = [policy.evict() for _ in range(count)]
+    calls = [watch(monkeypatch, GhostTable, name) for name in ("put_many", "find_many", "put", "find")]
+    for key in victims:
+        policy.admit(key)
+    policy.k = 2  # The next eviction scans.
+    policy.evict()
+    assert [each.call_count for each in calls] == [batches, batches, singles, singles]
+
+
+def test_one_ranking_of_lru_k_serves_many_evictions(monkeypatch):
+    policy = fill(LRUK(1, correlated_share=0.0), 200)
+    heapq = isolate(monkeypatch, lru_k, "heapq")
+    rankings = watch(monkeypatch, isolate(monkeypatch, lru_k, "np"), "lexsort")
+    pushes = watch(monkeypatch, heapq, "heappush")
+    assert [policy.evict() for _ in range(lru_k.RANKED_MIN)] == list(range(lru_k.RANKED_MIN))
+    assert (rankings.call_count, pushes.call_count) == (1, 0)
+
+
+def test_entry_that_returns_at_once_regains_its_history():
+    policy = LRUK(3, correlated_share=0.0)
+    policy.admit("back")
+    policy.evict()
+    policy.admit("back")
+    policy.hit("back")
+    policy.admit("new")
+    assert policy.evict() == "new"
+
+
+def test_entry_evicted_just_before_the_clock_overflows_keeps_its_history():
+    policy = LRUK(2, correlated_share=0.0)
+    policy._now = TIME_MAX - 2
+    policy.admit("back")
+    policy.evict()
+    for key in "older", "back", "newer":
+        policy.admit(key)
+    assert [policy.evict() for _ in range(3)] == ["older", "newer", "back"]
+
+
+def test_entry_with_an_old_second_last_access_joins_the_ranking_when_its_period_ends():
+    policy = LRUK(2, correlated_share=0.1)
+    fill(policy, 200)
+    for key in [*range(1, 200), *[199] * 50, 0]:
+        policy.hit(key)
+    assert policy.evict() == 1
+    for _ in range(50):
+        policy.hit(199)
+    assert [policy.evict() for _ in range(2)] == [0, 2]

@@ -1,13 +1,19 @@
 """The access log's writer leaks no descriptors, does no needless I/O, and syncs a log before replacing it."""
 
 import threading
+from unittest.mock import Mock
 
+import pytest
 from edgecache.node.lookup import access_log
-from edgecache.node.lookup.access_log import SIZE_WAIT_S, AccessLog
+from edgecache.node.lookup.access_log import SIZE_WAIT_S, AccessLog, AccessRecorder
+from edgecache.node.tiers.memory.arena import ENTRY_BYTES
 
 from tests.spies import isolate, watch
 
-from .test_access_log import MODEL, OLD_LOG, A, Clock, record
+from .helpers import FEATURES, FUNCTION, MODEL, RESULT, SECRET, A, B, C
+from .test_access_log import OLD_LOG, Clock, record
+
+HEADER = "time,device,digest,encoder,entry_bytes\n"
 
 
 def write_one(log):
@@ -69,3 +75,63 @@ def test_upgraded_copy_is_complete_on_disk_before_it_replaces_the_log(tmp_path, 
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.pread(descriptor, 999, 0), path.read_text())))
     write_one(AccessLog(path, "cam", Clock()))
     assert synced == [(b"".join(path.read_bytes().splitlines(keepends=True)[:2]), OLD_LOG)]
+
+
+class Recording:
+    def __init__(self):
+        self.log, self.sizes = Mock(), {}
+        self.recorder = AccessRecorder(self.log, size_of=lambda key: self.sizes.get(key, 0))
+
+    @property
+    def rows(self):
+        return [(each.args[0], each.args[2].nbytes) for each in self.log.add_row.call_args_list]
+
+
+def test_only_recent_misses_wait_for_their_size_and_their_upload(monkeypatch):
+    monkeypatch.setattr(access_log, "MISSED_MAX", 2)
+    recorder = (recording := Recording()).recorder
+    recorder.record_misses([A, B, C], MODEL)
+    recorder.record_size(B + MODEL.digest, 0)
+    recording.sizes = {digest + MODEL.digest: 7 for digest in (A, B, C)}
+    for digest in A, B, C, C:
+        recorder.on_store_change(digest + MODEL.digest)
+        recorder.record_upload(digest, MODEL)
+    assert recording.rows == [(A, 0), (B, 7), (C, 7), (A, 7), (C, 7)]
+
+
+def test_miss_of_a_function_is_logged_with_its_result_which_includes_the_size_of_its_secret():
+    recorder = (recording := Recording()).recorder
+    recorder.record_misses([B], FUNCTION)
+    for payload in FEATURES, SECRET, RESULT, RESULT:
+        recorder.record_fill(payload)
+    assert recording.rows == [(C, RESULT.nbytes + SECRET.nbytes + ENTRY_BYTES), (C, RESULT.nbytes)]
+
+
+def write_rows(path, *times_s):
+    now_s = 0.0
+    log = AccessLog(path, "door", lambda: now_s)
+    for time_s in times_s:
+        now_s = time_s
+        AccessRecorder(log, size_of=lambda key: 7).record_requests([A], MODEL)
+    log.write()
+    log.close()
+
+
+def times_in(path):
+    return [line.partition(",")[0] for line in path.read_text().splitlines()[1:]] if path.exists() else None
+
+
+@pytest.mark.parametrize(
+    ("content", "times_s", "rotated", "current"),
+    [
+        ("", [5], None, ["5.000"]),
+        (HEADER, [5], None, ["5.000"]),
+        (HEADER + "damaged,row\n", [5], ["damaged"], ["5.000"]),
+        (HEADER, [100, 40], None, ["100.000", "100.000"]),
+        (HEADER, [100, 39], ["100.000"], ["39.000"]),
+    ],
+)
+def test_log_is_rotated_only_if_it_is_damaged_or_the_clock_jumps_back(tmp_path, content, times_s, rotated, current):
+    (path := tmp_path / "access.csv").write_text(content)
+    write_rows(path, *times_s)
+    assert (times_in(tmp_path / "access.1.csv"), times_in(path)) == (rotated, current)

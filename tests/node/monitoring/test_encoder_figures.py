@@ -25,7 +25,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster import wait_until
 from tests.fakes import OWN, FakeTier
-from tests.node.tiers.disk.test_disk_store import open_store
+from tests.node.tiers.disk.helpers import open_store
 
 MINE = EncoderIdentity.declared("mine", "1")
 

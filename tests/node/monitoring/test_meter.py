@@ -10,18 +10,11 @@ import pytest
 from edgecache.node.monitoring.meter import FILL_S_MAX, MISSES_MAX, RequestMeter
 from edgecache.node.monitoring.monitor import Monitor
 from edgecache.node.monitoring.savings import BACKLOG_MAX
-from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.monitoring import ENCODER_ROWS_MAX, INFERENCE_TIMES_MAX, compute_note, read_compute_s
+from edgecache.protocol.monitoring import ENCODER_ROWS_MAX, INFERENCE_TIMES_MAX, read_compute_s
 
 from tests.cluster import LocalNode
 
-MINE = EncoderIdentity.declared("mine", "1").digest
-
-
-def entry(number: int, compute_s: float | None = None, encoder: str = "mine") -> payloads.Payload:
-    key = FeatureKey(number.to_bytes(32, "big"), EncoderIdentity.declared(encoder, "1"))
-    return payloads.encode(np.ones((1, 8), "f4"), key, note={} if compute_s is None else compute_note(compute_s))
+from .helpers import MINE, entry
 
 
 def test_each_hit_saves_the_time_stored_with_its_entry() -> None:

@@ -1,7 +1,6 @@
 """Saving the write log and trimming the tombstones take several steps, and writes arrive in between."""
 
 import asyncio
-import random
 
 import pytest
 from edgecache.node.ordering import write_log
@@ -9,12 +8,13 @@ from edgecache.node.ordering.retention import Retention
 from edgecache.node.ordering.stamps import make_dot
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
 from edgecache.node.ordering.write_log import WriteLog
-from edgecache.node.ordering.write_order import WriteOrder
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_write_log import flushed, opened, rows, write
+from tests.factories import new_order
+
+from .helpers import flushed, opened, rows, write
 
 ENCODER = b"e" * 32
 
@@ -32,15 +32,11 @@ class SlowThread(InlineExecutor):
         return work(*arguments)
 
 
-def new_order():
-    return WriteOrder(random.Random(1), has_cloud=True, is_in_minority=lambda: False, uptime=float)
-
-
 @pytest.fixture
 def full_log(monkeypatch):
     """A log whose next save is a compaction, which takes three seconds."""
     monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 4000)
-    directory, thread, order = MemoryDirectory(), SlowThread(), new_order()
+    directory, thread, order = MemoryDirectory(), SlowThread(), new_order(1, has_cloud=True)
     log = WriteLog(lambda: directory, thread)
     log.open(order, Retention(None))
     while not log.is_nearly_full:
@@ -107,7 +103,7 @@ def trim(order):
 
 
 def test_clear_during_the_pruning_for_an_earlier_one_is_pruned_too():
-    order, clear = new_order(), EVERY_IMAGE + ENCODER
+    order, clear = new_order(1, has_cloud=True), EVERY_IMAGE + ENCODER
     order.record([(b"a" * 32 + ENCODER, 10, 1), (b"b" * 32 + ENCODER, 30, 1), (b"c" * 32 + ENCODER, 50, 1)])
     order.record([(clear, 20, 1)])
     next(pruning := order.trimmer.trim())
@@ -118,7 +114,7 @@ def test_clear_during_the_pruning_for_an_earlier_one_is_pruned_too():
 
 
 def test_tombstones_that_a_peer_discards_during_a_trim_are_removed_by_the_next():
-    order = new_order()
+    order = new_order(1, has_cloud=True)
     order.record([(b"a" * 32, 10, 1), (b"b" * 32, 30, 1), (b"c" * 32, 50, 1)])
     order.progress.discarded.add(make_dot(10, 1))
     next(trimming := order.trimmer.trim())

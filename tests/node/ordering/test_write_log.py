@@ -8,38 +8,12 @@ import msgspec
 import pytest
 from edgecache.node.ordering import write_log
 from edgecache.node.ordering.legacy import read_removals_file
-from edgecache.node.ordering.retention import Retention
 from edgecache.node.ordering.stamps import make_dot
-from edgecache.node.ordering.write_log import WriteLog
-from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
-from tests.factories import new_order
 from tests.seeds import soaked
 
-
-def opened(directory, legacy=None):
-    order, log = (
-        new_order(1, has_cloud=True),
-        WriteLog(lambda: directory, InlineExecutor(), legacy),
-    )
-    log.open(order, Retention(None))
-    order.tombstones.check()
-    return order, log
-
-
-def write(order, number):
-    order.apply(issued := order.issue([number.to_bytes(32, "big")], 0))
-    order.outbox.add([(issued.names[0], issued.stamp)])
-
-
-def rows(table):
-    return {name: stamp for found, _ in table.scan() for name, stamp, _ in found}
-
-
-async def flushed():
-    await asyncio.sleep(0)
-    return True
+from .helpers import flushed, opened, rows, write
 
 
 def test_restart_after_a_kill_knows_which_writes_were_applied_without_a_gap():

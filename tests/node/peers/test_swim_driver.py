@@ -14,7 +14,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.spies import isolate
 
-from .test_roster import RosterHarness
+from .helpers import RosterHarness
 
 
 class StubPeer:

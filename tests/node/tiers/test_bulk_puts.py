@@ -6,8 +6,7 @@ from edgecache.node.ordering.stamp_table import StampTable
 from edgecache.node.tiers.disk.queue import PutQueue
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_sweeps import OLD, filled_store
-from .test_tiered_store import payload
+from .helpers import OLD, filled_store, payload
 
 
 @in_virtual_time

@@ -8,8 +8,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.interleaving import interleave
 
-from .test_sweeps import OLD, filled_store
-from .test_tiered_store import Harness, payload
+from .helpers import OLD, Harness, filled_store, payload
 
 KEY, NEWER = payload(1).key.packed, payload(1, seed=1)
 

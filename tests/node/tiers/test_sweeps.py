@@ -16,24 +16,13 @@ from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.factories import new_store
+from tests.node.tiers.disk.helpers import MIB, open_store
+from tests.node.tiers.memory.helpers import starts
+from tests.node.tiers.memory.helpers import store as shared_store
 
-from .disk.test_disk_store import MIB, open_store
-from .memory import test_shared
-from .test_tiered_store import MINE, OTHER, payload
+from .helpers import MINE, OLD, OTHER, filled_store, payload
 
-OLD = [payload(image) for image in range(500)]
 KEYS = [entry.key.packed for entry in OLD]
-
-
-async def filled_store():
-    shared, memory = test_shared.store(MIB // 2)
-    store = new_store(memory, disk=await open_store(MemoryDirectory()))
-    for entry in OLD:
-        store.put(entry)
-        if entry is OLD[400]:  # The rest stays queued.
-            await store.flush()
-    assert 2 * sweeps.SLICE_KEYS < len(memory) < len(OLD)
-    return shared, store
 
 
 @in_virtual_time
@@ -50,7 +39,7 @@ async def test_entries_are_hidden_from_every_read_before_they_are_deleted():
     await store.sweeps.wait()
     assert store.keys() == [other.key.packed]
     assert heads.any()
-    shared.check(test_shared.starts(shared, store.memory))
+    shared.check(starts(shared, store.memory))
     await store.close()
 
 
@@ -94,7 +83,7 @@ async def test_remove_encoder_returns_only_when_the_deletes_are_synced():
 
 async def expiring_store():
     """Return a store whose entries reach the age limit in 60 s, its shared chain heads and its expiry task."""
-    shared, memory = test_shared.store(MIB // 2)
+    shared, memory = shared_store(MIB // 2)
     store = new_store(memory, disk=await open_store(MemoryDirectory()))
     retention = Retention(60, wall=lambda: 1_800_000_000, uptime=asyncio.get_running_loop().time)
     entry_version = EntryVersion(0, retention.creation_time())
@@ -146,7 +135,7 @@ async def test_memory_expires_while_disk_sweeps_are_stalled():
 
 
 def test_stored_entries_do_not_lengthen_garbage_collection():
-    _, memory = test_shared.store()
+    _, memory = shared_store()
     memory.put(payload(0))
     stored = memory.peek(KEYS[0])
     assert not any(map(gc.is_tracked, (stored, stored.key, stored.buffer)))

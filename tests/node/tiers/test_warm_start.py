@@ -13,9 +13,9 @@ from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.factories import new_store
+from tests.node.tiers.disk.helpers import open_store
 
-from .disk.test_disk_store import open_store
-from .test_tiered_store import SIZE, payload
+from .helpers import SIZE, payload
 
 
 async def tiers_of(directory: MemoryDirectory, entries: int) -> TieredStore:

@@ -8,34 +8,23 @@ import numpy as np
 import pytest
 from edgecache.node.validity.conversions import CONVERSIONS_MAX, ConversionTable, convert
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
-OLDEST, OLD, NEW, OTHER = (EncoderIdentity("camera", version, bytes([n]) * 32) for n, version in enumerate("0123"))
-DIGEST = b"i" * 32
-
-
-def make_conversion(source: EncoderIdentity, fidelity: float = 0.97, target: EncoderIdentity = NEW) -> Conversion:
-    weight, bias = np.array([[0, 2], [3, 0]], np.float32), np.array([1, 1], np.float32)
-    return Conversion(source, target, weight, bias, fidelity, max(fidelity, 0.99), 20)
-
-
-def old_features(dim: int = 2) -> payloads.Payload:
-    return payloads.encode(np.arange(1, 1 + 2 * dim, dtype=np.float32).reshape(2, dim), FeatureKey(DIGEST, OLD))
+from .helpers import DIGEST, NEW, NEWEST, OLD, OLDEST, make_conversion, old_features
 
 
 def test_old_features_are_retained_if_convertible() -> None:
     conversions = ConversionTable([make_conversion(OLD)])
     assert conversions.can_convert(OLD, lambda identity: identity == NEW)
-    assert not conversions.can_convert(OLD, lambda identity: identity == OTHER)
+    assert not conversions.can_convert(OLD, lambda identity: identity == NEWEST)
     assert not conversions.can_convert(OLDEST, lambda identity: identity == NEW)
     assert not ConversionTable().can_convert(OLD, lambda identity: True)
 
 
 def test_sources_are_sorted_by_fidelity_and_poor_ones_left_out() -> None:
     conversions = ConversionTable(
-        [make_conversion(OLDEST, 0.9), make_conversion(OLD, 0.97), make_conversion(OLD, 0.99, OTHER)]
+        [make_conversion(OLDEST, 0.9), make_conversion(OLD, 0.97), make_conversion(OLD, 0.99, NEWEST)]
     )
     key = FeatureKey(DIGEST, NEW)
     assert [source.encoder for source, _ in conversions.sources(key, -1.0)] == [OLD, OLDEST]
@@ -80,3 +69,10 @@ def test_duplicate_and_too_many_conversions_are_refused() -> None:
     many = [make_conversion(EncoderIdentity("x", str(n), bytes(32))) for n in range(CONVERSIONS_MAX + 1)]
     with pytest.raises(InvalidValue, match="17 conversions: at most 16"):
         ConversionTable(many)
+
+
+def test_errors_of_conversion_and_quantization_add_up_as_angles(monkeypatch):
+    old, encode = old_features(), payloads.encode
+    monkeypatch.setattr(payloads, "encode", lambda *args, **options: encode(*args, **options).with_fidelity(0.99))
+    converted = convert(old, make_conversion(OLD, 0.97))
+    assert converted.fidelity == pytest.approx(math.cos(math.acos(0.97) + math.acos(0.99)), abs=1e-4)

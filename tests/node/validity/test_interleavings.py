@@ -18,7 +18,7 @@ from tests.cluster import LocalCluster
 from tests.factories import new_versions
 from tests.fakes import FakeTier
 from tests.interleaving import interleave
-from tests.node.ordering.test_write_log import opened
+from tests.node.ordering.helpers import opened
 from tests.simulations.consistency.helpers import delete, get, put
 
 ENCODER = numbered_key(0).encoder

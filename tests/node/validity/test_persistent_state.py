@@ -20,9 +20,8 @@ from edgecache.protocol.messages import Presence
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.factories import new_store, new_versions
+from tests.factories import new_order, new_store, new_versions
 from tests.fakes import FakeTier
-from tests.node.ordering.test_interleavings import new_order
 
 WALL_S = 1_800_000_000.0
 ENTRY = numbered_payload(numbered_key(0), 0)
@@ -41,7 +40,7 @@ class Device:
 
     def __init__(self, disk=None, *, peers=(), expects_others=False, downtime_s=None, has_log=True, owner="", **me):
         self.store = new_store(MemoryStore(1 << 20, LRU()), disk=disk)
-        self.order, self.versions = new_order(), new_versions()
+        self.order, self.versions = new_order(1, has_cloud=True), new_versions()
         self.order.history.owner = owner
         self.retention = Mock(wraps=Retention(None, lambda: WALL_S))
         self.sweep = Mock(check_disk=AsyncMock(), expiry=AsyncMock(withhold_if_doubtful=Mock()))

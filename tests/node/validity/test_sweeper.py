@@ -5,63 +5,22 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from edgecache.node.eviction.lru import LRU
-from edgecache.node.ordering.retention import Retention
-from edgecache.node.ordering.scopes import EVERYTHING
+from edgecache.node.ordering.scopes import EVERYTHING, scope_of
 from edgecache.node.ordering.stamps import make_dot
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE, clear_name
 from edgecache.node.tiers import sweeps
-from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.validity.admission import ValidityChecker
+from edgecache.node.validity import sweeper
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.expiry import EXPIRY_SWEEPS_MAX
-from edgecache.node.validity.sweeper import RESTORE_WINDOW, Sweeper
+from edgecache.node.validity.sweeper import RESTORE_WINDOW
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.keys import EncoderIdentity
-from edgecache.protocol.payload import EntryVersion
-from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
-from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.consistency.numbered import numbered_key
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.factories import new_store, new_versions
-from tests.node.ordering.test_interleavings import new_order
-from tests.node.tiers.disk.test_disk_store import open_store
+from .helpers import AGE_S, ENCODER, OTHER, WALL_S, Device, device_with_disk, entry
 
-WALL_S, AGE_S = 1_800_000_000, 1000.0  # A sweep starts every 10 s, and entries expire 20 s early.
 STAMP = 2**40  # Lower stamps are those of the earliest releases, which the clock rounds up.
-ENCODER, OTHER = numbered_key(0).encoder, EncoderIdentity.declared("other", "1")
-
-
-def entry(number, stamp=0, age_s=0, encoder=ENCODER):
-    payload = numbered_payload(numbered_key(number, encoder), number)
-    return payload.with_entry_version(EntryVersion(stamp, WALL_S - age_s))
-
-
-class Device:
-    def __init__(self, disk=None, max_age_s=None):
-        now = asyncio.get_running_loop().time
-        started = now()
-        self.order, self.versions = new_order(), new_versions()
-        self.retention = Retention(max_age_s, lambda: WALL_S + now() - started, now)
-        self.validity = ValidityChecker(self.versions, self.order, ConversionTable(), self.retention)
-        self.store = new_store(MemoryStore(1 << 20, LRU()), disk=disk)
-        self.sweeper = Sweeper(self.validity, self.store)
-
-    def put(self, *entries, is_in_memory=True):
-        for payload in entries:
-            self.versions.registry.register(payload.key.encoder)
-            self.store.put(payload)
-            if not is_in_memory:
-                self.store.memory.remove(payload.key.packed)
-
-    async def remaining(self):
-        await self.store.sweeps.wait()
-        keys = [numbered_key(number, encoder) for encoder in (ENCODER, OTHER) for number in range(10)]
-        return [at for at, key in enumerate(keys) if self.store.entry_version_of(key.packed) is not None]
-
-
-async def device_with_disk(**options):
-    return Device(await open_store(MemoryDirectory()), **options)
 
 
 # -- admission ----------------------------------------------------------------------------------------------------
@@ -287,3 +246,46 @@ async def test_entries_of_unknown_age_are_withheld_and_announced_once_it_is_know
     await releasing
     assert (key in device.store, device.store.disk_gate.is_withholding) == (has_entries, False)
     assert announced == [key] * is_withheld
+
+
+@in_virtual_time
+async def test_highest_stamp_of_an_image_covers_all_its_encoders():
+    device = Device()
+    device.put(entry(0, 4), entry(0, 9, encoder=OTHER))
+    assert device.sweeper.highest_stamp(numbered_key(0).digest) == 9
+
+
+@in_virtual_time
+async def test_clear_of_all_versions_sweeps_the_store_once():
+    device, names = Device(), [clear_name(ENCODER.name), EVERY_IMAGE + ENCODER.digest]
+    device.put(entry(0, 4))
+    device.order.stamp_of(numbered_key(0))
+    device.order.record([(name, 5, 1) for name in names])
+    start = device.store.sweeps.start = Mock(wraps=device.store.sweeps.start)
+    assert (sum(map(device.sweeper.drop_superseded, names)), start.call_count) == (1, 1)
+
+
+@in_virtual_time
+async def test_distrust_of_clears_applies_to_an_encoder_that_no_request_has_named():
+    device = await device_with_disk()
+    device.put(entry(0, 6), entry(1, 9), is_in_memory=False)
+    await device.store.flush()
+    device.sweeper.distrust({scope_of(numbered_key(0).packed): 3, scope_of(clear_name(ENCODER.name)): 9})
+    assert await device.remaining() == [1]
+
+
+@pytest.mark.parametrize(("cause", "limit"), [(None, None), ("distrust", 5), ("trim", 7)])
+@in_virtual_time
+async def test_disk_check_does_not_write_back_what_it_is_about_to_distrust(monkeypatch, cause, limit):
+    async def write_back(store, distrusted_below):
+        limits.append(distrusted_below and distrusted_below(numbered_key(0).packed))
+
+    monkeypatch.setattr(sweeper, "write_back", write_back)
+    device, limits = await device_with_disk(), []
+    device.store.disk_gate.start_opening()
+    if cause == "distrust":
+        device.sweeper.distrust({EVERYTHING: 5})
+    elif cause == "trim":
+        device.sweeper._has_trimmed, device.order.limits_since = True, lambda saved: {EVERYTHING: 7}
+    await device.sweeper.check_disk()
+    assert limits == [limit]

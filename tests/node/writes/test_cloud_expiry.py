@@ -1,13 +1,14 @@
-"""A sweep reads only the objects that have crossed the age limit since the last one."""
+"""When the cloud is swept for expired objects, and which of them a sweep reads."""
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from edgecache.common.objectstore import names
 from edgecache.node.ordering.retention import Retention
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
-from edgecache.node.writes.cloud_expiry import CloudExpiry, SweptStore
+from edgecache.node.writes.cloud_expiry import RETRY_S_MAX, CloudExpiry, SweptStore
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.machines.bucket import Bucket, BucketClient
@@ -116,3 +117,37 @@ async def test_object_from_the_future_is_judged_by_its_header():
     expired, valid = site.add(1, 0, 100), site.add(2, 30, 100)
     assert await site.sweep(40) == {expired, valid}
     assert set(site.bucket.objects) == {valid}
+
+
+class Sweeps:
+    def __init__(self, max_age_s):
+        self.elapsed_s, self.backend = 0, AsyncMock(expire=AsyncMock(return_value=3))
+        self.backend.has_library.return_value = False
+        self.cloud = Mock(read_link=SimpleNamespace(is_available=True), writer=SimpleNamespace(removals=0))
+        retention = Retention(max_age_s, lambda: START_S + self.elapsed_s, lambda: self.elapsed_s)
+        self._expiry = CloudExpiry(self.cloud, SweptStore(self.backend, "s3://bucket", None), retention, lambda: True)
+
+    async def run_at(self, elapsed_s):
+        """Run the jobs that are due, and return how many sweeps and checks for a library there have been."""
+        self.elapsed_s = elapsed_s
+        for job in self._expiry.due_jobs():
+            await job()
+        return self.backend.expire.await_count, self.backend.has_library.await_count
+
+
+@pytest.mark.parametrize(("max_age_s", "retry_s"), [(800, 100), (30 * DAY_S, RETRY_S_MAX)])
+@in_virtual_time
+async def test_failed_sweep_is_retried_after_its_interval_or_an_hour(max_age_s, retry_s):
+    sweeps = Sweeps(max_age_s)
+    sweeps.backend.expire.side_effect = sweeps.backend.has_library.side_effect = OSError("down")
+    assert [await sweeps.run_at(time_s) for time_s in (0, retry_s - 1, retry_s)] == [(1, 1), (1, 1), (2, 2)]
+
+
+@in_virtual_time
+async def test_sweeps_wait_for_the_cloud_count_their_deletes_and_look_for_a_library_once():
+    sweeps = Sweeps(800)
+    sweeps.cloud.read_link.is_available = False
+    assert await sweeps.run_at(0) == (0, 0)
+    sweeps.cloud.read_link.is_available = True
+    assert [await sweeps.run_at(time_s) for time_s in (1, 200)] == [(1, 1), (2, 1)]
+    assert sweeps.cloud.writer.removals == 6

@@ -15,9 +15,9 @@ from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
+from tests.factories import new_order
 from tests.fakes import FakeTier
 from tests.interleaving import discard_tombstones, interleave
-from tests.node.ordering.test_interleavings import new_order
 from tests.simulations.consistency.helpers import contents, delete, get, is_in_bucket, put, values
 from tests.spies import isolate
 
@@ -76,7 +76,7 @@ async def test_write_is_repeated_above_a_stamp_that_has_reached_only_another_mem
 
 
 def test_tie_with_another_writer_does_not_use_up_an_attempt():
-    order = new_order()
+    order = new_order(1, has_cloud=True)
     attempts = WriteAttempts(order, RecentRequests(), lambda: 0.0, [KEY.packed], None)
     count = 0
     for count, write in enumerate(attempts, 1):

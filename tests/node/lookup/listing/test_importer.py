@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 from edgecache.node.api.operations.uploads import InvalidUpload
+from edgecache.node.lookup.listing.importer import UNSAVED
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.validity.versions.errors import StaleVersion
 from edgecache.node.writes.batches import PutResult
@@ -233,3 +234,13 @@ async def test_query_image_that_is_held_already_is_present():
     async with bare_cluster(1) as cluster:
         query = payloads.encode(payload().array(), QueryKey(payload().key.digest, ENCODER), exact=True)
         assert [await load(cluster.nodes[0], query) for _ in range(2)] == [{"stored": 1}, {"present": 1}]
+
+
+@pytest.mark.parametrize(("flag", "outcome"), [(1, "stored"), (UNSAVED, "unsaved")])
+@in_virtual_time
+async def test_member_with_a_working_disk_makes_up_for_a_failing_one(flag, outcome):
+    async with bare_cluster(2) as cluster:
+        node = cluster.nodes[0]
+        node.persistence.save_entries = AsyncMock(return_value=False)
+        node.peers.check_disk = AsyncMock(side_effect=lambda member, keys, timeout_s: dict.fromkeys(keys, flag))
+        assert await load(node, payload()) == {outcome: 1}

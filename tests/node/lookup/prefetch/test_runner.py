@@ -6,6 +6,7 @@ import asyncio
 
 import numpy as np
 import pytest
+from edgecache.node.lookup.prefetch import runner
 from edgecache.node.lookup.prefetch.feed import PENDING_MAX
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
@@ -13,6 +14,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster, LocalNode
 from tests.fakes import OWN, FakeTier
+from tests.spies import watch
 
 TOUR = [
     payloads.encode(np.full((4, 8), number, np.float32), FeatureKey(digest_of(bytes([number])), OWN))
@@ -73,3 +75,33 @@ async def test_recent_hits_are_reported_in_request_order(node: LocalNode, stream
     assert streams == []
     await node.lookup.get(NEXT.key, stream="door")
     assert streams == [*(f"camera {number}" for number in range(2, PENDING_MAX + 1)), "door"]
+
+
+@in_virtual_time
+async def test_closing_cancels_the_fetches_in_flight(monkeypatch):
+    async def hang(*arguments):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(runner, "fetch_in_background", hang)
+    async with LocalCluster() as cluster:
+        train_prefetcher(node := await cluster.start())
+        node.prefetcher.on_request("camera", TOUR[0].key.packed)
+        await asyncio.sleep(1)
+        await node.prefetcher.close()
+        assert node.prefetcher.counters()["sequence"]["absent"] == 1
+
+
+@in_virtual_time
+async def test_prefetch_needs_memory_and_records_the_cost_of_its_transfer(monkeypatch):
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        await asyncio.sleep(100)
+        train_prefetcher(node)
+        peer.store.put(NEXT)
+        stores = watch(monkeypatch, node.local_writer, "store")
+        for capacity_bytes in 0, 1 << 20:
+            assert not stores.called
+            node.prefetcher.set_capacity(capacity_bytes)
+            node.prefetcher.on_request("camera", TOUR[0].key.packed)
+            await asyncio.sleep(0.1)
+        assert 0 <= stores.call_args.kwargs["cost_s"] < 1

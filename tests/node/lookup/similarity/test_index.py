@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
+from edgecache.node.lookup.similarity import index
 from edgecache.node.lookup.similarity import index as module
 from edgecache.node.lookup.similarity.index import SimilarityIndex, SimilarityResult
 from edgecache.node.lookup.similarity.search_spaces import FeatureSpace
@@ -22,18 +24,13 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel, LabelQuery
-from edgecache.protocol.pooling import normalize
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.factories import new_store
 from tests.fakes import FakeTier
+from tests.spies import isolate, watch
 
-ENCODER = EncoderIdentity.declared("mine", "1")
-VECTORS = normalize(np.random.default_rng(0).standard_normal((600, 256), np.float32))
-
-
-def key(number: int) -> SearchableKey:
-    return SearchableKey(number.to_bytes(32, "big"), ENCODER)
+from .helpers import ENCODER, FEATURES, VECTORS, key
 
 
 class Library:
@@ -194,3 +191,248 @@ def test_labels_reach_the_disk_despite_a_doorkeeper() -> None:
     record = pack_record(payloads.encode(VECTORS[:1], key(0)), [ImageLabel("cat.jpg")])
     store.put(record)
     assert store.is_on_disk(record.key.packed)
+
+
+@in_virtual_time
+async def test_encoder_without_entries_gets_no_index(monkeypatch):
+    store = new_store(MemoryStore(256 * 1024, LRU()))
+    scan = watch(monkeypatch, store, "scan_keys")
+    result = await SimilarityIndex(store, lambda key: 0).search(key(0).packed, VECTORS[0], 1)
+    assert result == SimilarityResult([], 0, 0)
+    assert not scan.called
+
+
+@in_virtual_time
+async def test_image_is_not_its_own_neighbor_and_does_not_use_up_a_result():
+    result = await Library().index.search(key(0).packed, VECTORS[0], 3)
+    assert len({digest for digest, _ in result.found} - {key(0).digest}) == 3
+
+
+@in_virtual_time
+async def test_repeated_searches_subscribe_to_the_store_once(monkeypatch):
+    library = Library()
+    subscribe = watch(monkeypatch, library.store, "add_change_listener")
+    for _ in range(2):
+        await library.search()
+    assert subscribe.call_count == 1
+
+
+@in_virtual_time
+async def test_each_search_keeps_the_index_for_another_idle_period(monkeypatch):
+    library = Library()
+    scan = watch(monkeypatch, library.store, "scan_keys")
+    for _ in range(3):
+        await library.search()
+        await asyncio.sleep(0.9 * index.IDLE_S)
+    assert scan.call_count == 1
+
+
+@in_virtual_time
+async def test_closing_frees_the_indexes_and_cancels_their_timers(caplog):
+    await (library := Library()).search()
+    await library.index.close()
+    assert library.index.nbytes == 0
+    await asyncio.sleep(2 * index.IDLE_S)
+    assert not caplog.records
+
+
+@in_virtual_time
+async def test_closing_waits_until_indexing_has_stopped():
+    async def read_forever(keys):
+        await asyncio.Event().wait()
+
+    library = Library()
+    library.store.read_many = read_forever
+    assert (await library.search()).unread
+    await library.index.close()
+    assert len(asyncio.all_tasks()) == 1
+
+
+@in_virtual_time
+async def test_entry_that_could_not_be_read_is_retried_until_it_is_indexed():
+    library = Library()
+    read_many = library.store.read_many
+    library.store.read_many = AsyncMock(side_effect=lambda keys: [None] * len(keys))
+    assert [(await library.search()).unread for _ in range(2)] == [400, 400]
+    library.store.read_many = read_many
+    result = await library.search()
+    assert (result.compared, result.unread) == (400, 0)
+
+
+@in_virtual_time
+async def test_too_many_changes_are_replaced_by_one_scan(monkeypatch):
+    await (library := Library()).search()
+    monkeypatch.setattr(index, "PENDING_MAX", 10)
+    scan = watch(monkeypatch, library.store, "scan_keys")
+    library.put(range(400, 420))
+    assert ((await library.search()).compared, scan.call_count) == (420, 1)
+
+
+@in_virtual_time
+async def test_index_that_is_not_full_needs_no_scan_after_deletes(monkeypatch):
+    await (library := Library()).search()
+    scan = watch(monkeypatch, library.store, "scan_keys")
+    library.store.remove(key(7).packed)
+    assert ((await library.search()).compared, scan.call_count) == (399, 0)
+
+
+@in_virtual_time
+async def test_full_index_is_not_rebuilt_while_the_store_still_exceeds_it(monkeypatch):
+    monkeypatch.setattr(index, "MEMORY_SHARE", 0.1)
+    library = Library()
+    scan = watch(monkeypatch, library.store, "scan_keys")
+    first, second = await library.search(), await library.search()
+    assert first.unread == second.unread == 400 - first.compared > 0
+    assert scan.call_count == 1
+
+
+@in_virtual_time
+async def test_index_may_use_its_share_of_the_largest_capacity_that_memory_has_had():
+    library = Library()
+    space, memory = FeatureSpace(ENCODER.digest, "mean", 256), library.store.memory
+    library.store.memory = Mock(wraps=memory, capacity_bytes=1 << 20)
+    library.index._make_room(space)
+    library.store.memory.capacity_bytes = 1 << 10
+    assert library.index._make_room(space) == index.MEMORY_SHARE * (1 << 20)
+
+
+@in_virtual_time
+async def test_scan_indexes_a_round_before_it_lists_more_keys(monkeypatch):
+    monkeypatch.setattr(index, "ROUND_SIZE", 100)
+    library = Library()
+    library.store.scan_keys = lambda encoder: ([key(at + n).packed for n in range(100)] for at in range(0, 400, 100))
+    rounds = watch(monkeypatch, index.VectorTable, "discard")
+    await library.search()
+    assert [len(call.args[1]) for call in rounds.call_args_list] == [100] * 4
+
+
+@in_virtual_time
+async def test_entries_are_decoded_in_chunks_of_bounded_size(monkeypatch):
+    monkeypatch.setattr(index, "CHUNK_BYTES", 10 * VECTORS[0].nbytes)
+    chunks = watch(monkeypatch, FeatureSpace, "extract")
+    await Library().search()
+    assert max(len(call.args[1]) for call in chunks.call_args_list) == 10
+
+
+@pytest.mark.parametrize(("slice_s", "pauses"), [(0, 11), (1, 1)])
+@in_virtual_time
+async def test_pass_over_the_table_pauses_once_per_slice(monkeypatch, slice_s, pauses):
+    monkeypatch.setattr(index, "SLICE_S", slice_s)
+    space_index = Library().index._get_index(FeatureSpace(ENCODER.digest, "mean", 256))
+    sleeps = watch(monkeypatch, isolate(monkeypatch, index, "asyncio"), "sleep")
+    await space_index._run_in_slices(None for _ in range(11))
+    assert sleeps.call_count == pauses
+
+
+@pytest.mark.parametrize("limit", ["count", "memory"])
+@in_virtual_time
+async def test_least_recently_used_index_makes_room_for_another(monkeypatch, limit):
+    async def search(name):
+        await library.index.search(bytes(32) + encoders[name].digest, VECTORS[0], 1)
+        return scan.call_count
+
+    library, encoders = Library(), {name: EncoderIdentity.declared(name, "1") for name in "abc"}
+    for encoder in encoders.values():
+        library.store.put(FEATURES.with_key(SearchableKey(key(1).digest, encoder)))
+    scan = watch(monkeypatch, library.store, "scan_keys")
+    assert await search("a") == 1
+    if limit == "count":
+        monkeypatch.setattr(index, "INDEXES_MAX", 2)
+        assert [await search(name) for name in "bacab"] == [2, 2, 3, 3, 4]
+    else:
+        monkeypatch.setattr(index, "MEMORY_SHARE", 0.99 * library.index.nbytes / (256 * 1024))
+        assert [await search(name) for name in "ba"] == [2, 3]
+
+
+@in_virtual_time
+async def test_changes_are_indexed_in_the_background_once_they_fill_a_round(monkeypatch):
+    await (library := Library()).search()
+    monkeypatch.setattr(index, "ROUND_SIZE", 3)
+    read = watch(monkeypatch, library.store, "read_many")
+    for number in range(3):
+        assert not read.called
+        library.store.remove(key(number).packed)
+        await asyncio.sleep(1)
+    assert read.called
+
+
+@in_virtual_time
+async def test_more_failed_reads_than_are_remembered_are_retried_by_a_scan(monkeypatch):
+    library = Library()
+    monkeypatch.setattr(index, "PENDING_MAX", 10)
+    with monkeypatch.context() as patch:
+        patch.setattr(library.store, "read_many", AsyncMock(side_effect=lambda keys: [None] * len(keys)))
+        assert (await library.search()).unread == 400
+    assert (await library.search()).compared == 400
+
+
+@in_virtual_time
+async def test_dropped_index_stops_reading(monkeypatch):
+    async def read_slowly(keys):
+        return await asyncio.sleep(2, [None])
+
+    library = Library()
+    monkeypatch.setattr(library.store, "read_many", read := AsyncMock(side_effect=read_slowly))
+    searches = [asyncio.ensure_future(library.index.search(key(0).packed, VECTORS[0], 1, 10_000)) for _ in range(2)]
+    await asyncio.sleep(index.IDLE_S + 1)
+    reads = read.call_count
+    await asyncio.sleep(10)
+    assert read.call_count == reads
+    assert all(search.result().unread for search in searches)
+
+
+@in_virtual_time
+async def test_search_lets_other_requests_run_between_its_slices(monkeypatch):
+    monkeypatch.setattr(index, "SLICE_S", 0)
+    monkeypatch.setattr(index, "CHUNK_BYTES", 4096)
+    library, turns = Library(), 0
+    library.store.read_many = AsyncMock(
+        side_effect=lambda keys: [library.store.disk.tier.entries[each] for each in keys]
+    )
+    searching = asyncio.ensure_future(library.search())
+    while not searching.done():
+        turns += await asyncio.sleep(0, 1)
+    assert turns > 100
+
+
+@in_virtual_time
+async def test_unread_counts_the_failed_and_the_remaining_entries_of_a_slow_scan(monkeypatch):
+    async def read_many(keys):
+        if keys[0] in batches[0]:
+            return [None] * len(keys)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(index, "ROUND_SIZE", 100)
+    library = Library()
+    batches = [[key(start + number).packed for number in range(100)] for start in range(0, 400, 100)]
+    library.store.scan_keys, library.store.read_many = lambda encoder: batches, read_many
+    result = await library.search()
+    assert (result.compared, result.unread) == (0, 400)
+    await library.index.close()
+
+
+@in_virtual_time
+async def test_unread_counts_the_changes_that_wait_for_a_slow_round():
+    async def read_many(keys):
+        if key(399).packed in keys:
+            await asyncio.Event().wait()
+        return await read_at_once(keys)
+
+    await (library := Library()).search()
+    read_at_once, library.store.read_many = library.store.read_many, read_many
+    library.put([399], shift=100)
+    assert (await library.search()).unread == 1
+    library.put([397, 398], shift=100)
+    assert (await library.search()).unread == 3
+    await library.index.close()
+
+
+@in_virtual_time
+async def test_unreadable_batches_still_let_other_requests_run(monkeypatch):
+    monkeypatch.setattr(index, "SLICE_S", 0)
+    monkeypatch.setattr(index, "BATCH_SIZE", 4)
+    library = Library()
+    library.store.read_many = AsyncMock(side_effect=lambda keys: [None] * len(keys))
+    sleeps = watch(monkeypatch, isolate(monkeypatch, index, "asyncio"), "sleep")
+    await library.search()
+    assert sleeps.call_count >= 100

@@ -2,6 +2,7 @@
 
 import math
 
+import pytest
 from edgecache.node.tiers.cloud.backlog import (
     CHUNK_KEYS,
     FRESH_S,
@@ -9,13 +10,10 @@ from edgecache.node.tiers.cloud.backlog import (
     KEYS_MAX,
     BacklogFiles,
     UploadBacklog,
-    WaitingFill,
     keys_max_for,
 )
 
-
-def fill(number):
-    return WaitingFill(number.to_bytes(64, "big"), number, number % 2 == 0)
+from .helpers import fill
 
 
 def drain(backlog):
@@ -121,3 +119,38 @@ def test_files_of_an_earlier_release_are_restored(tmp_path):
         (tmp_path / str(number)).write_bytes(bytes(64) + number.to_bytes(8, "little") + b"\x01")
     (backlog := UploadBacklog()).restore(BacklogFiles(tmp_path).load())
     assert (backlog.images, drain(backlog)) == (2, [7, 0])
+
+
+def test_fill_joins_the_backlog_only_after_it_has_waited():
+    backlog = UploadBacklog()
+    for number in range(3):
+        backlog.add(fill(number), 100)
+    backlog.finish(backlog.take_fresh(100))
+    backlog.take_fresh(100)
+    backlog.age(100 + FRESH_S - 1)
+    assert not backlog.has_backlog
+    backlog.age(100 + FRESH_S)
+    restored = UploadBacklog()
+    restored.restore(backlog.collect_changes())
+    assert sorted(drain(restored)) == [1, 2]
+
+
+@pytest.mark.parametrize("is_put_back", [False, True])
+def test_each_save_lists_a_fill_once_wherever_it_has_moved(is_put_back):
+    backlog, saved = UploadBacklog(), {}
+    backlog.add(fill(1), 0)
+    backlog.age(math.inf)
+    saved |= backlog.collect_changes()
+    taken = backlog.take_oldest()
+    if is_put_back:
+        backlog.put_back(taken)
+    for _ in range(2):  # The second restart follows a save of the restored backlog.
+        saved |= backlog.collect_changes()
+        backlog = UploadBacklog()
+        backlog.restore({number: content for number, content in saved.items() if content})
+        assert len(backlog) == 1
+
+
+def test_only_numbered_files_are_chunks(tmp_path):
+    (tmp_path / "9.corrupt").write_bytes(b"damaged")
+    assert BacklogFiles(tmp_path).load() == BacklogFiles(None).load() == {}

@@ -4,53 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
-import numpy as np
 import pytest
 from edgecache.common.network.circuit_breaker import BreakerState
 from edgecache.common.objectstore import names
 from edgecache.common.objectstore.base import ObjectStoreError
-from edgecache.node.tiers.cloud.cloud_tier import NEGATIVE_TTL_S, CloudTier
+from edgecache.node.tiers.cloud.cloud_tier import MISSED_UPLOAD_S, NEGATIVE_TTL_S, CloudTier
 from edgecache.node.tiers.cloud.link import SLOW_READ_S
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
-from edgecache.node.tiers.cloud.queue import DELETE_BATCH_MAX, PUTS_BYTES_MAX, WriteQueue
+from edgecache.node.tiers.cloud.queue import DELETE_BATCH_MAX, WriteKind, WriteQueue
 from edgecache.node.tiers.cloud.writer import WRITERS
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.payload import Payload
+from edgecache.protocol.keys import EncoderIdentity, digest_of
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.common.objectstore.faulty import Buffer, FaultyObjects
+from tests.common.objectstore.faulty import Buffer
 
-ENCODER = EncoderIdentity("edgecache/tiny", "1", digest_of(b"weights"))
-DECLARED = EncoderIdentity.declared("mine", "1")
-
-
-def payload(image: int, encoder: EncoderIdentity = ENCODER, seed: int = 0, dim: int = 64) -> Payload:
-    array = np.random.default_rng([image, seed]).standard_normal((1, dim))
-    return payloads.encode(array, FeatureKey(digest_of(b"image %d" % image), encoder))
-
-
-def put(tier: CloudTier, *entries: Payload) -> None:
-    for entry in entries:
-        tier.put(entry.key.packed, entry.data)
-
-
-def object_of(entry: Payload) -> str:
-    return names.feature_name(entry.key.packed)
-
-
-@asynccontextmanager
-async def cloud(queue_bytes: int = PUTS_BYTES_MAX) -> AsyncIterator[tuple[CloudTier, FaultyObjects]]:
-    objects = FaultyObjects()
-    now = asyncio.get_running_loop().time
-    tier = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(1), queue=WriteQueue(queue_bytes))
-    try:
-        yield tier, objects
-    finally:
-        await tier.close()
+from .helpers import DECLARED, ENCODER, cloud, listen, object_of, payload, put, start_trial, with_backend
 
 
 async def until_open(tier: CloudTier) -> None:
@@ -58,12 +29,6 @@ async def until_open(tier: CloudTier) -> None:
         with pytest.raises(OSError, match="the cloud"):
             await tier.get(payload(image).key.packed)
     assert tier.read_link.breaker.state is BreakerState.OPEN
-
-
-async def until_uploads_pause(tier: CloudTier) -> None:
-    for image in range(1000, 1003):
-        assert not await tier.upload_fill(payload(image))
-    assert tier.upload_link.breaker.state is BreakerState.OPEN
 
 
 @in_virtual_time
@@ -543,3 +508,76 @@ async def test_remove_encoder_deletes_its_entries_and_keeps_its_description() ->
         await tier.flush()
         descriptions = {names.descriptor_name(encoder.digest) for encoder in (ENCODER, DECLARED)}
         assert set(objects.held) == {*descriptions, object_of(payload(3, DECLARED))}
+
+
+@in_virtual_time
+async def test_corrupt_object_is_a_miss_without_another_download():
+    async with cloud() as (tier, objects):
+        await objects.put(object_of(entry := payload(1)), entry.data)
+        tier.mark_corrupt(entry.key.packed)
+        assert (await tier.get(entry.key.packed), objects.count("open")) == (None, 0)
+
+
+# Fills
+
+
+@pytest.mark.parametrize("is_canceled", [False, True])
+@in_virtual_time
+async def test_fill_can_be_the_only_trial_of_an_open_breaker(is_canceled):
+    async with cloud() as (tier, objects):
+        await start_trial(tier, objects)
+        objects.delay_s = 0.1
+        upload = asyncio.ensure_future(tier.upload_fill(payload(1)))
+        await asyncio.sleep(0.01)
+        assert not tier.upload_link.is_available
+        if is_canceled:
+            upload.cancel()
+        await asyncio.wait([upload])
+        assert (upload.cancelled(), tier.upload_link.is_available, tier.is_failing) == (is_canceled, True, is_canceled)
+
+
+@in_virtual_time
+async def test_fill_is_reported_as_written_unless_the_cloud_had_it():
+    async with cloud() as (tier, _):
+        written, entry = listen(tier), payload(1)
+        assert [await tier.upload_fill(entry) for _ in range(2)] == [True, True]
+        assert written == [(WriteKind.PUT, entry.key.packed)]
+
+
+@in_virtual_time
+async def test_counters_include_waiting_fills_and_report_missed_ones_for_an_hour():
+    async with cloud() as (tier, _):
+        await asyncio.sleep(2 * MISSED_UPLOAD_S)
+        tier.add_fill(payload(1))
+        put(tier, payload(2))
+        tier.is_backlog_held = True  # The fill is still fresh, so it is not held.
+        tier.record_missed_uploads(1)
+        assert [tier.counters()[name] for name in ("queued", "uploads_held", "is_missing_uploads")] == [2, 0, 1]
+
+
+@in_virtual_time
+async def test_clear_cancels_only_the_earlier_uploads_of_its_encoders():
+    async with cloud() as (tier, objects):
+        entries = [payload(1).with_stamp(4), payload(2).with_stamp(5), payload(3, DECLARED).with_stamp(4)]
+        put(tier, *entries)
+        tier.cancel_cleared({ENCODER.digest}, 5)
+        await tier.flush()
+        assert [object_of(entry) in objects.held for entry in entries] == [False, True, True]
+
+
+@in_virtual_time
+async def test_cancellation_is_announced():
+    async with cloud() as (tier, _):
+        tier.cancellation_listeners.append((names := []).append)
+        tier.cancel_uploads(key := payload(1).key.packed)
+        assert names == [key]
+
+
+@in_virtual_time
+async def test_purge_counts_its_deletes_or_its_failure():
+    tier = with_backend(AsyncMock(purge=AsyncMock(side_effect=[3, OSError("denied")])))
+    await tier.purge(ENCODER.digest, bool)
+    with pytest.raises(OSError, match="denied"):
+        await tier.purge(ENCODER.digest, bool)
+    assert (tier.counters()["removals"], tier.writer.denials) == (3, 1)
+    await tier.close()

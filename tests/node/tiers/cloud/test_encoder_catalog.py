@@ -7,9 +7,7 @@ from edgecache.node.tiers.cloud import encoder_catalog
 from edgecache.node.tiers.cloud.encoder_catalog import RECHECK_S
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_cloud_tier import DECLARED, ENCODER, cloud, payload
-from .test_object_backend import store, versions
-from .test_packs import packed
+from .helpers import DECLARED, ENCODER, cloud, packed, payload, store, versions
 
 
 @in_virtual_time

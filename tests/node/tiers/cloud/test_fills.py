@@ -13,7 +13,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.common.objectstore.faulty import FaultyObjects
 
-from .test_cloud_tier import cloud, object_of, payload, put, until_uploads_pause
+from .helpers import cloud, object_of, payload, put, until_uploads_pause
 
 
 @in_virtual_time

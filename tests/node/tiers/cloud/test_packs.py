@@ -7,29 +7,14 @@ import random
 
 import pytest
 from edgecache.common.objectstore import names
-from edgecache.common.objectstore.pack import PackWriter
 from edgecache.node.tiers.cloud import packs
 from edgecache.node.tiers.cloud.cloud_tier import CloudTier
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
 from edgecache.node.tiers.cloud.packs import REFRESH_S, RETRY_S
 from edgecache.node.tiers.cloud.queue import WriteQueue
-from edgecache.protocol.payload import Payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.common.objectstore.faulty import FaultyObjects
-
-from .test_cloud_tier import ENCODER, cloud, payload, put
-
-# -- packs ------------------------------------------------------------------------------------------------------
-
-
-async def packed(objects: FaultyObjects, *entries: Payload) -> str:
-    writer = PackWriter(entries[0].key.encoder.digest)
-    for entry in entries:
-        writer.add(entry.key.digest, entry.data)
-    digest, data = writer.finish()
-    await objects.put(name := names.pack_name(writer.encoder, digest), data)
-    return name
+from .helpers import ENCODER, cloud, packed, payload, put
 
 
 @in_virtual_time

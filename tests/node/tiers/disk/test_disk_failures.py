@@ -17,7 +17,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.seeds import soaked
 
-from .test_disk_store import MIB, data, get_if_intact, key, open_store, wait_until_written
+from .helpers import MIB, data, get_if_intact, key, open_store, wait_until_written
 
 # -- disk failures ----------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_disk_store import MIB, data, key, open_store
+from .helpers import MIB, data, key, open_store
 
 
 def contains(contents, value):

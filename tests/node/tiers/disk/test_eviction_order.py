@@ -7,56 +7,15 @@ from collections import OrderedDict
 import numpy as np
 import pytest
 from edgecache.node.tiers.disk import disk_store, loop_detector
-from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
-from edgecache.node.tiers.disk.eviction_order import REPRIEVED_SHARE_MAX, EvictionOrder
-from edgecache.node.tiers.disk.loop_detector import LoopDetector
+from edgecache.node.tiers.disk.eviction_order import REPRIEVED_SHARE_MAX
 from edgecache.node.tiers.disk.saved_order import SavedOrder, pack_order, unpack_order, unpack_table
-from edgecache.node.tiers.disk.slots import SlotLocation
-from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
 from benchmarks import full_disk
 
-from .test_disk_store import MIB, open_store
-
-ENTRIES, SIZE = 500, 20_000
-ARCHIVE = range(10**6, 10**6 + ENTRIES)
-
-
-def key(number, encoder=0):
-    return number.to_bytes(32, "big") + bytes([encoder]) * 32
-
-
-class Cache:
-    """The policy alone, full of an archive of which two thirds were popular."""
-
-    def __init__(self):
-        self.room = ENTRIES
-        self.table, self.loops, self.needed, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), set(), 0
-        self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops)
-        self.run_pass([*ARCHIVE, *3 * list(ARCHIVE[ENTRIES // 3 :])])
-
-    def request(self, name):
-        self._tick += 1
-        if row := self.table.find(name):
-            self.order.record_hit(row, self._tick)
-            return True
-        while len(self.table) >= self.room:
-            if victim := self.order.try_evict(self.needed.__contains__, self.room * SIZE):
-                self.table.remove(victim)
-        row = self.table.add(name)
-        self.table.update(row, Entry(SlotLocation(0, 0), 1, self._tick, EntryVersion(0, 0)))
-        self.order.admit(row)
-        return False
-
-    def run_pass(self, numbers):
-        hits = sum(self.request(key(number)) for number in numbers)
-        self.order.check(self.table.rows().tolist())
-        return hits / len(numbers)
-
-    def count(self, numbers, encoder=0):
-        return sum(self.table.find(key(number, encoder)) > 0 for number in numbers)
+from .helpers import MIB, open_store
+from .small_cache import ARCHIVE, ENTRIES, Cache, key
 
 
 @pytest.fixture(params=[4096, 600], ids=["every ghost", "sampled ghosts"])

@@ -16,7 +16,7 @@ from edgecache.node.tiers.disk.files import RealDirectory
 from tests import forks
 from tests.seeds import soaked
 
-from .test_disk_store import MIB, data, get_if_intact, key
+from .helpers import MIB, data, get_if_intact, key
 
 
 async def opened(path: Path, capacity_bytes: int = 16 * MIB) -> DiskStore:

@@ -13,8 +13,9 @@ from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from ..test_tiered_store import MINE, OTHER, payload
-from .test_disk_store import MIB, data, key, open_store, wait_until_written
+from tests.node.tiers.helpers import MINE, OTHER, payload
+
+from .helpers import MIB, data, key, open_store, wait_until_written
 
 
 @in_virtual_time

@@ -19,8 +19,8 @@ from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_disk_store import open_store
-from .test_eviction_order import ARCHIVE, ENTRIES, Cache, key
+from .helpers import open_store
+from .small_cache import ARCHIVE, ENTRIES, Cache, key
 
 CAPACITY, SIZE = 2_000_000, 20_000  # Every key of this size is sampled, and moves the averages halfway.
 ENCODER = bytes(32)

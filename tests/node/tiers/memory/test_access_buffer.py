@@ -7,7 +7,7 @@ from edgecache.node.tiers.memory.access_buffer import BUFFERED_MAX, AccessBuffer
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol.payload import Payload
 
-from tests.node.tiers.memory.test_memory_store import SIZE, payload
+from .helpers import SIZE, payload
 
 
 class RecordingPolicy(LRU[bytes]):

@@ -10,8 +10,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from edgecache.node.eviction.lru import LRU
 from edgecache.node.tiers.memory import arena as module
 from edgecache.node.tiers.memory.arena import RECEIVE_IN_PLACE_BYTES_MAX, Arena
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.tiers.memory.shared import SharedMemory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -213,3 +215,17 @@ def test_small_payloads_are_compacted() -> None:
     assert arena.resident_bytes <= before // 8 + 2 * mmap.PAGESIZE
     assert arena.relocate(payload(1, tokens=2000)) is None
     arena.check()
+
+
+def test_space_between_small_entries_is_reused_for_large_ones():
+    store = MemoryStore(MIB, LRU(), Arena(MIB))
+    for number in range(600):
+        store.put(payload(number))
+    for number in range(600):
+        if number % 4:
+            store.remove(payload(number).key.packed)
+    evicted = store.evicted["capacity"]
+    for number in range(1000, 1040):
+        store.put(payload(number, tokens=200))
+    assert store.evicted["capacity"] - evicted < 10  # Without compaction, 33 entries are evicted.
+    store.check()

@@ -13,18 +13,13 @@ from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
 from edgecache.node.eviction.published.lfu import LFU
 from edgecache.node.eviction.s3_fifo import S3FIFO
 from edgecache.node.tiers.memory.arena import Arena
-from edgecache.node.tiers.memory.memory_store import ENTRY_OVERHEAD_BYTES, HeapAllocator, MemoryStore
+from edgecache.node.tiers.memory.memory_store import HeapAllocator, MemoryStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.payload import Codec, Payload
 
-ENCODER, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
-
-
-def payload(image: int, dim: int = 64, encoder: EncoderIdentity = ENCODER) -> Payload:
-    key = FeatureKey(image.to_bytes(32, "big"), encoder)
-    return payloads.encode(np.random.default_rng(image).standard_normal((1, dim)), key)
+from .helpers import ENCODER, OTHER, SIZE, payload
 
 
 @functools.cache
@@ -35,9 +30,6 @@ def template(dim: int) -> Payload:
 def filler(image: int, dim: int) -> Payload:
     """Return a payload whose features are the same for every image, which saves encoding them."""
     return template(dim).with_key(FeatureKey(image.to_bytes(32, "big"), ENCODER))
-
-
-SIZE = payload(0).nbytes + ENTRY_OVERHEAD_BYTES
 
 
 def test_the_least_recently_used_entry_is_evicted_first() -> None:

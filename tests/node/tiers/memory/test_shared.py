@@ -7,16 +7,15 @@ import os
 
 import numpy as np
 import pytest
-from edgecache.node.eviction.lru import LRU
 from edgecache.node.tiers.memory import shared as module
 from edgecache.node.tiers.memory.arena import Arena
-from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.tiers.memory.shared import SharedMemory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.shared_memory import chain_index
 
-MIB = 1 << 20
+from .helpers import MIB, starts, store
+
 ENCODER = EncoderIdentity.declared("mine", "1")
 
 
@@ -24,16 +23,6 @@ def payload(image: int | bytes, tokens: int = 16) -> payloads.Payload:
     digest = image if isinstance(image, bytes) else image.to_bytes(32, "big")
     array = np.random.default_rng(digest[-1]).standard_normal((tokens, 64), dtype=np.float32)
     return payloads.encode(array, FeatureKey(digest, ENCODER))
-
-
-def store(capacity_bytes: int = 4 * MIB) -> tuple[SharedMemory, MemoryStore]:
-    shared = SharedMemory(capacity_bytes)
-    return shared, MemoryStore(capacity_bytes, LRU(), Arena(capacity_bytes, shared=shared))
-
-
-def starts(shared: SharedMemory, memory: MemoryStore) -> dict[bytes, int]:
-    base = np.frombuffer(shared.arena, np.uint8).ctypes.data
-    return {entry.key.packed: np.frombuffer(entry.data, np.uint8).ctypes.data - base for entry in memory}
 
 
 def test_the_index_follows_the_store() -> None:

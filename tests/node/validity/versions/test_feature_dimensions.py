@@ -5,7 +5,13 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from edgecache.node.validity.versions.feature_dimensions import DIMENSIONS_MAX, RUN_WEIGHT, FeatureDimensions
+from edgecache.node.validity.versions import feature_dimensions
+from edgecache.node.validity.versions.feature_dimensions import (
+    DIMENSIONS_MAX,
+    RETIREMENTS_MAX,
+    RUN_WEIGHT,
+    FeatureDimensions,
+)
 from edgecache.protocol.messages import DimensionRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -88,3 +94,21 @@ def test_nodes_with_same_records_converge(records: list[DimensionRecord], order:
     others = [*records, *records[:2]]  # Some records arrive twice.
     order.shuffle(others)  # type: ignore[attr-defined]
     assert node(*records).get(ENCODER_DIGEST) == node(*others).get(ENCODER_DIGEST)
+
+
+def test_full_table_keeps_the_dimensions_that_changed_most_recently(monkeypatch):
+    monkeypatch.setattr(feature_dimensions, "DIMENSIONS_MAX", 2)
+    dimensions = FeatureDimensions()
+    for encoder, count in (b"a", 1), (b"b", 1), (b"a", 2), (b"c", 1):
+        dimensions.record_dimension(encoder, 4, count)
+    assert dimensions.persistent_records().keys() == {b"a", b"c"}
+
+
+@pytest.mark.parametrize(("before", "after"), [(3, 4), (RETIREMENTS_MAX, RETIREMENTS_MAX)])
+def test_retirements_are_counted_one_at_a_time_up_to_their_limit(before, after):
+    dimensions = FeatureDimensions()
+    for encoder in b"retired", b"overridden":
+        dimensions.merge(encoder, DimensionRecord(before, feature_dimensions.RUN_WEIGHT, 8))
+    dimensions.retire(b"retired")
+    dimensions.record_running(b"overridden", 4)
+    assert dimensions.get(b"retired").ends == dimensions.get(b"overridden").ends == after

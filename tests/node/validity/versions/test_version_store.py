@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
+from edgecache.common.files import SmallFileWriter
 from edgecache.node.validity.versions.errors import DimensionMismatch
 from edgecache.node.validity.versions.version_store import DIMENSIONS_FILE, VersionStore
 from edgecache.node.validity.versions.version_table import VersionRecord
@@ -12,6 +14,8 @@ from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity
 
 from tests.factories import new_versions
+
+from .helpers import KNOWN
 
 
 def invalidated() -> Versions:
@@ -118,3 +122,23 @@ async def test_corrupt_dimensions_file_leaves_invalidations_intact(tmp_path: Pat
     (tmp_path / DIMENSIONS_FILE).write_bytes(content)
     assert restore_current(path) == invalidated().table.current()
     assert (tmp_path / f"{DIMENSIONS_FILE}.corrupt").exists()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda versions: versions.table.make_current("known", "2"),
+        lambda versions: versions.table.make_pending("known", "2"),
+        lambda versions: versions.registry.register_put(KNOWN, 4),
+    ],
+    ids=["current", "pending", "dimension"],
+)
+async def test_changed_file_is_written_until_that_succeeds_and_then_no_more(tmp_path, monkeypatch, change):
+    monkeypatch.setattr(SmallFileWriter, "replace", replace := AsyncMock(side_effect=[False, True]))
+    store, versions = VersionStore(tmp_path / "versions.json"), new_versions()
+    assert not store.needs_save(versions)
+    change(versions)
+    assert (await store.save(versions), store.needs_save(versions)) == (False, True)
+    assert (await store.save(versions), store.needs_save(versions)) == (True, False)
+    assert (await store.save(versions), replace.await_count) == (True, 2)
+    assert not VersionStore(None).needs_save(versions)

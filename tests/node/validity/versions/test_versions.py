@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from edgecache.node.validity.versions.errors import (
     UnknownEncoder,
 )
 from edgecache.node.validity.versions.registry import IDENTITIES_MAX
-from edgecache.node.validity.versions.version_table import VersionRecord
+from edgecache.node.validity.versions.version_table import COUNTER_MAX, VersionRecord
 from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
@@ -25,6 +26,8 @@ from hypothesis import strategies as st
 
 from tests.factories import new_versions
 from tests.seeds import examples
+
+from .helpers import KNOWN, NAMELESS, NEW, OWN, features, knowing
 
 TINY = EncoderIdentity("edgecache/tiny", "1", bytes(32))
 ENCODER = EncoderIdentity.declared("mine", "1")
@@ -478,3 +481,55 @@ def test_encoders_with_entries_are_never_evicted_and_a_further_put_is_refused() 
     registry.register_put(extra, 8)
     assert set(registry.known()) == {*held, extra} - {held[100]}
     assert max(map(len, registry.pages())) == ENCODERS_MAX
+
+
+# Each row has a change, whom it concerns, and whether the members' reported usage is still valid afterward.
+CHANGES = {
+    "register a new encoder": (lambda r, t: r.register(NEW), "cluster", False),
+    "register it again": (lambda r, t: r.register(KNOWN), "nobody", True),
+    "run it again": (lambda r, t: r.set_local(OWN, (1, 4)), "node", False),
+    "run it with another shape": (lambda r, t: r.set_local(OWN, (1, 8)), "cluster", False),
+    "run a known one besides": (lambda r, t: r.set_secondary({KNOWN: (1, 4)}), "cluster", False),
+    "hear of a secondary one": (lambda r, t: r.merge(KNOWN, is_secondary=True), "cluster", True),
+    "hear of a dimension": (lambda r, t: r.merge(KNOWN, DimensionRecord(0, 1, 4)), "cluster", True),
+    "hear nothing new": (lambda r, t: r.merge(KNOWN), "nobody", True),
+    "store first features": (lambda r, t: r.register_payload(features(KNOWN)), "cluster", True),
+    "store further features": (lambda r, t: r.register_payload(features(OWN)), "nobody", True),
+    "store unnamed features": (lambda r, t: r.register_payload(features(NAMELESS)), "nobody", True),
+    "put first features": (lambda r, t: r.register_put(KNOWN, 4), "cluster", True),
+    "put unnamed features": (lambda r, t: r.register_put(NAMELESS, 4), "nobody", True),
+    "put without a dimension": (lambda r, t: r.register_put(OWN, 0), "nobody", True),
+    "unregister": (lambda r, t: r.unregister(KNOWN.digest), "cluster", True),
+    "unregister a running one": (lambda r, t: r.unregister(OWN.digest), "nobody", True),
+    "unregister an unknown one": (lambda r, t: r.unregister(NEW.digest), "nobody", True),
+    "retire": (lambda r, t: r.retire(KNOWN), "cluster", True),
+    "report other usage": (lambda r, t: r.set_usage([], []), "node", True),
+    "report the same usage": (lambda r, t: r.set_usage([OWN.digest], []), "nobody", True),
+    "clear the usage": (lambda r, t: r.clear_usage(), "node", False),
+    "invalidate": (lambda r, t: t.make_current("known", "2"), "cluster", True),
+    "announce a version": (lambda r, t: t.make_pending("known", "2"), "cluster", True),
+    "promote it": (lambda r, t: t.promote("pending"), "cluster", True),
+    "hear of an invalidation": (
+        lambda r, t: t.merge_current("known", VersionRecord(COUNTER_MAX, "2")),
+        "cluster",
+        True,
+    ),
+    "hear of it again": (lambda r, t: t.merge_pending("pending", VersionRecord(1, "2")), "nobody", True),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_change_is_gossiped_or_only_clears_cached_resolutions(name):
+    change, concerns, keeps_usage = CHANGES[name]
+    versions = knowing(KNOWN, NAMELESS)
+    registry, revision = versions.registry, versions.revision
+    registry.set_local(OWN, (1, 4))
+    versions.table.make_pending("pending", "2")
+    registry.set_usage([OWN.digest], [])
+    revision.change_listeners.append(listener := Mock())
+    changes, generation = revision.changes, revision.generation
+    change(registry, versions.table)
+    assert (revision.changes > changes) == (concerns == "cluster")
+    assert (revision.generation > generation) == listener.called == (concerns != "nobody")
+    assert (registry.in_use is not None) == keeps_usage
+    assert (KNOWN in registry.known()) == (name not in ("unregister", "retire"))

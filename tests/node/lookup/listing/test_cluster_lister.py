@@ -1,0 +1,214 @@
+"""How the rows of all members become the pages of a listing."""
+
+import asyncio
+import random
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from edgecache.node.lookup.listing import windows
+from edgecache.node.lookup.listing.cluster_lister import MEMBER_TIMEOUT_S, PAGE_S, _advance
+from edgecache.node.lookup.listing.merging import ListedEntry, MergedRange
+from edgecache.protocol import messages
+from edgecache.protocol.errors import RemoteProtocolError
+from edgecache.protocol.keys import FeatureKey, SearchableKey
+from edgecache.protocol.label_records import pack_record
+from edgecache.protocol.labels import ImageLabel, LabelQuery
+from edgecache.protocol.listing import POSITION_END, Cursor, Rows, unpack_rows
+from edgecache.simulations.consistency.numbered import numbered_key
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.cluster import LocalCluster
+from tests.fakes import FakeTier
+from tests.seeds import soaked
+
+from .helpers import ENCODERS, LABELS, MINE, bare_cluster, keys_of, list_pages, payload, request
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3, 4, 5, *soaked([2])])  # Seed 2 draws the same sizes as seed 1.
+@in_virtual_time
+async def test_each_entry_is_listed_once_however_it_is_spread(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr(windows, "WINDOW_KEYS", rng.choice([16, 100, 10_000]))
+    async with bare_cluster(4, disk=lambda index: FakeTier()) as cluster:
+        expected, hidden, limit = [], 0, rng.choice([1, 7, 64, 1000])
+        for number in range(300):
+            entry = payload(number, rng.choice(ENCODERS), rng.choice([SearchableKey] * 4 + [FeatureKey]))
+            for node in rng.choices(cluster.nodes, weights=[20, 5, 1, 0], k=rng.randint(1, 3)):
+                node.store.put(entry)
+                if rng.random() < 0.5:
+                    node.store.memory.remove(entry.key.packed)
+            expected += [entry.key.packed] * entry.is_searchable
+            hidden += not entry.is_searchable
+        pages = await list_pages(cluster.nodes, limit)
+        assert keys_of(pages) == sorted(expected)
+        assert sum(page.unlisted for page in pages) == hidden
+        assert max(len(page.entries) for page in pages) <= limit
+        assert not any(page.unanswered for page in pages)
+
+
+@in_virtual_time
+async def test_entries_that_stay_are_listed_once_while_others_come_and_go(monkeypatch):
+    monkeypatch.setattr(windows, "WINDOW_KEYS", 32)
+    async with bare_cluster(3) as cluster:
+        node, listed, cursor, number = cluster.nodes[0], [], Cursor(1), 1000
+        stable = [(await node.writes.put(payload(number))).payload.key.packed for number in range(100)]
+        while cursor is not None:
+            page = await node.lister.list_page(ENCODERS, cursor, 10)
+            listed, cursor, number = listed + keys_of([page]), page.cursor, number + 1
+            await node.writes.put(payload(number))
+            await node.writes.delete([payload(number - 1).key.packed])
+        assert len(listed) == len(set(listed))
+        assert set(stable) <= set(listed)
+        assert payload(number).key.packed in keys_of(await list_pages([node]))
+
+
+@in_virtual_time
+async def test_a_hung_member_is_named_and_delays_only_one_page():
+    async with bare_cluster(3) as cluster:
+        stored = [(await cluster.nodes[0].writes.put(payload(number))).payload.key.packed for number in range(200)]
+        cluster.network.freeze("n1")
+        started = asyncio.get_running_loop().time()
+        pages = await list_pages(cluster.nodes[2:], limit=10)
+        assert asyncio.get_running_loop().time() - started < MEMBER_TIMEOUT_S + PAGE_S
+        assert keys_of(pages) == sorted(stored)
+        assert all(page.unanswered.keys() == {cluster.nodes[1].id} for page in pages)
+        cluster.network.thaw("n1")
+
+
+@in_virtual_time
+async def test_labels_join_their_features_across_members_and_filter_them():
+    async with bare_cluster(3) as cluster:
+        door, yard = ImageLabel("", "door", 100, 110), ImageLabel("", "yard", 200, 200)
+        for number, labels in enumerate([[door, yard], [yard], [ImageLabel("a.jpg")], []]):
+            cluster.nodes[1].store.put(payload(number))
+            cluster.nodes[2].store.put(pack_record(payload(number), labels))
+        cluster.nodes[2].store.put(pack_record(payload(9), [door]))  # Its features were evicted.
+        cluster.nodes[1].store.put(payload(10, kind=FeatureKey))
+
+        async def select(where):
+            (page,) = await list_pages(cluster.nodes[:1], where=where)
+            return {entry.key.digest[-1]: entry.labels for entry in page.entries}, page.unlisted
+
+        assert await select(None) == ({0: [door, yard], 1: [yard], 2: [ImageLabel("a.jpg")], 3: []}, 1)
+        assert await select(LabelQuery("door")) == ({0: [door]}, 0)
+        assert await select(LabelQuery(since=150)) == ({0: [yard], 1: [yard]}, 0)
+
+
+@in_virtual_time
+async def test_a_member_that_missed_a_write_contributes_neither_old_features_nor_old_labels():
+    async with bare_cluster(2) as cluster:
+        node, behind = cluster.nodes
+        for number in (0, 1):
+            behind.store.put(payload(number))
+            behind.store.put(pack_record(payload(number), [ImageLabel("old.jpg")]))
+        behind.local_writer.apply_put = behind.local_writer.apply = lambda *_, **__: messages.Applied(0, 0)
+        await node.writes.delete([payload(0).key.packed])
+        await node.writes.put(payload(1, value=2))
+        assert payload(0).key.packed in behind.store
+        (page,) = await list_pages([node])
+        assert [(entry.key.digest[-1], entry.labels) for entry in page.entries] == [(1, [])]
+        assert [each.array()[0, 0] for each in await node.lister.read(page)] == [2]
+
+
+@in_virtual_time
+async def test_reading_a_page_caches_nothing_and_falls_back_to_another_holder():
+    async with bare_cluster(3, disk=lambda index: FakeTier()) as cluster:
+        node, *holders = cluster.nodes
+        for holder in holders:
+            for number in range(20):
+                holder.store.put(payload(number))
+                holder.store.memory.remove(payload(number).key.packed)
+        holders[0].store.put(payload(20))
+        pages = await list_pages([node], bytes_max=5 * payload(0).nbytes)
+        assert max(len(page.entries) for page in pages) <= 5
+        cluster.network.freeze("n1")
+        found = [entry for page in pages for entry in await node.lister.read(page)]
+        assert sorted(entry.key.digest[-1] for entry in found) == list(range(20))
+        assert [set(page.unanswered) for page in pages if page.unanswered] == [{holders[0].id}]
+        assert (len(node.store.keys()), len(holders[1].store.memory)) == (0, 0)
+        cluster.network.thaw("n1")
+
+
+@pytest.mark.parametrize("blob", [b"", b"\x93\x01\x02\x03", b"\x93\xff\x90\x90"])
+def test_malformed_rows_are_a_protocol_error(blob):
+    with pytest.raises(RemoteProtocolError):
+        unpack_rows(blob)
+
+
+@pytest.mark.parametrize("response", [None, Rows(0, [], [])])
+@in_virtual_time
+async def test_member_without_rows_for_the_range_is_named_and_not_asked_again(response):
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        node.store.put(payload(1))
+        node.peers.list_entries = AsyncMock(return_value=response)
+        page = await node.lister.list_page(ENCODERS, Cursor(1, min(each.digest for each in ENCODERS), 1), 10)
+        assert (len(page.entries), page.unanswered) == (1, {peer.id: peer.name})
+        assert node.peers.list_entries.await_count == 1
+
+
+@in_virtual_time
+async def test_members_are_told_the_age_of_the_period_rather_than_its_start():
+    async with LocalCluster() as cluster:
+        node, _ = await cluster.start_many(2)
+        node.peers.list_entries = asked = AsyncMock(return_value=Rows(POSITION_END, [], []))
+        for offset_s in -60, 60:
+            await node.lister.list_page([MINE], Cursor(1), 10, added_since=node.validity.retention.wall() + offset_s)
+        assert [call.args[1].added_within_s for call in asked.call_args_list] == [pytest.approx(60, abs=1), 0]
+
+
+@in_virtual_time
+async def test_write_after_an_export_has_a_later_stamp_even_if_this_clock_is_slow():
+    async with LocalCluster() as cluster:
+        node = await cluster.start(encoder=None)
+        await node.lister.local.list_rows(request(exported=(exported := node.writes.clock() + 10**7)))
+        assert node.writes.clock() >= exported
+
+
+@in_virtual_time
+async def test_member_that_cannot_open_all_its_storage_is_named():
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        node.peers.list_entries = AsyncMock(return_value=Rows(POSITION_END, [], [], is_partial=True))
+        assert (await node.lister.list_page([MINE], Cursor(1), 10)).unanswered == {peer.id: peer.name}
+
+
+@in_virtual_time
+async def test_member_that_is_known_to_be_unlistable_is_named_without_being_asked():
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        node.reachability.unlistable, node.peers.list_entries = lambda: {peer.id: peer.name}, AsyncMock()
+        assert (await node.lister.list_page([MINE], Cursor(1), 10)).unanswered == {peer.id: peer.name}
+        assert not node.peers.list_entries.called
+
+
+@in_virtual_time
+async def test_page_is_read_with_its_labels_and_from_as_many_holders_as_it_takes():
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        for entry in payload(1), payload(2), (record := pack_record(payload(2), LABELS)):
+            peer.store.put(entry)
+        node.store.put(payload(1))
+        (page,) = await list_pages([node])
+        node.store.remove(payload(1).key.packed)
+        assert [entry.key.packed for entry in await node.lister.read(page)][2:] == [record.key.packed]
+        assert keys_of([page]) == [payload(1).key.packed, payload(2).key.packed]
+
+
+def test_next_span_is_expected_to_fill_a_page():
+    merged = MergedRange(
+        [ListedEntry(0, numbered_key(0), stamp=0, size_bytes=1, is_query=False, holders=[])] * 5, 0, 1100
+    )
+    assert _advance(Cursor(1, start=1000), merged, 10, 1000) == Cursor(1, start=1100, span=200)
+
+
+@in_virtual_time
+async def test_later_members_are_asked_only_for_the_range_that_earlier_ones_have_covered():
+    async with LocalCluster() as cluster:
+        node, _ = await cluster.start_many(2)
+        node.lister.local.list_rows = AsyncMock(return_value=Rows(1000, [], []))
+        node.peers.list_entries = asked = AsyncMock(return_value=None)
+        await node.lister._merge(
+            ENCODERS[0], Cursor(1), 10, None, None, Mock(skipped=set(), unanswered={}, prefixes=())
+        )
+        assert asked.call_args.args[1].stop == 1000

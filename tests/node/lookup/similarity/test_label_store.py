@@ -1,0 +1,65 @@
+"""When labels are rewritten, and what happens when they cannot be read."""
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+from edgecache.node.lookup.results import LookupScope
+from edgecache.node.peers.inconclusive import InconclusiveMiss
+from edgecache.node.writes.batches import PutResult
+from edgecache.protocol.keys import EncoderIdentity
+from edgecache.protocol.label_records import record_key
+from edgecache.protocol.labels import ImageLabel
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.cluster import LocalCluster
+from tests.spies import watch
+
+from .helpers import DOOR, ENCODER, key, start_with_features
+
+
+@in_virtual_time
+async def test_slow_label_lookup_is_canceled_and_a_failed_one_is_raised():
+    async def hang(*arguments):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            canceled.append(True)
+
+    async with LocalCluster() as cluster:
+        node, _ = await start_with_features(cluster)
+        node.lookup.fetch = AsyncMock(side_effect=ZeroDivisionError)
+        with pytest.raises(ZeroDivisionError):
+            await node.labels.get_many([key(0).digest], ENCODER, LookupScope.LOCAL, 1)
+        node.lookup.fetch, canceled = hang, []
+        assert (await node.labels.get_many([key(0).digest], ENCODER, LookupScope.LOCAL, 1), canceled) == ({}, [True])
+
+
+@in_virtual_time
+async def test_label_record_is_rewritten_only_if_its_labels_or_the_age_of_its_features_change(monkeypatch):
+    async with LocalCluster() as cluster:
+        node, features = await start_with_features(cluster)
+        put = watch(monkeypatch, node.writes, "put")
+        assert [await node.labels.add(features, DOOR) for _ in range(2)] == [True, True]
+        await node.labels.remove(features.key, ImageLabel("gate"))
+        assert put.call_count == 1
+        await node.labels.add(features.with_entry_version(EntryVersion(features.stamp, 1000)), DOOR)
+        assert node.store.peek(record_key(features.key).packed).entry_version.created_s == 1000
+        node.writes.put = AsyncMock(return_value=PutResult(0, features))
+        assert not await node.labels.add(features, ImageLabel("no room"))
+
+
+@in_virtual_time
+async def test_silent_member_prevents_a_label_only_if_it_may_hold_earlier_ones():
+    async with LocalCluster() as cluster:
+        node, features = await start_with_features(cluster)
+        node.lookup.fetch = AsyncMock(side_effect=InconclusiveMiss("silent"))
+        assert await node.labels.add(features, DOOR)
+        node.order.record([(record_key(features.key).packed, node.writes.clock(), 1)])
+        with pytest.raises(InconclusiveMiss):
+            await node.labels.add(features, DOOR)
+        digests = [features.key.digest]
+        assert await node.labels.get_many(digests, ENCODER, LookupScope.CLUSTER, 1) == {}
+        unlabeled = EncoderIdentity.declared("unlabeled", "1")
+        assert await node.labels.get_many(digests, unlabeled, LookupScope.CLUSTER, 1) == {digests[0]: []}

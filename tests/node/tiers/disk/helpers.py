@@ -1,0 +1,57 @@
+"""Opens disk stores, and provides keys and values for them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from hashlib import sha512
+from typing import Any
+
+from edgecache.node.tiers.disk.disk_store import DiskStore
+from edgecache.node.tiers.disk.executors import InlineExecutor
+from edgecache.protocol.errors import CorruptPayload
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+
+MIB = 1024 * 1024
+
+
+def key(number: int) -> bytes:
+    return sha512(b"%d" % number).digest()
+
+
+def data(number: int, nbytes: int = 150_000) -> memoryview:
+    return memoryview(random.Random(number).randbytes(nbytes))
+
+
+def start_store(directory: MemoryDirectory, capacity_bytes: int = 16 * MIB, **settings: Any) -> DiskStore:
+    """Create and start a store in `directory`."""
+    store = DiskStore(
+        lambda: directory,
+        capacity_bytes,
+        threads=InlineExecutor(),
+        entries_max=settings.pop("entries_max", 100_000),
+        now=asyncio.get_running_loop().time,
+        **settings,
+    )
+    store.start()
+    return store
+
+
+async def open_store(directory: MemoryDirectory, capacity_bytes: int = 16 * MIB, **settings: Any) -> DiskStore:
+    store = start_store(directory, capacity_bytes, **settings)
+    await store.ready()
+    return store
+
+
+async def get_if_intact(store: DiskStore, name: bytes) -> memoryview | None:
+    """Return the data for `name`, or None if it is missing or corrupt."""
+    try:
+        return await store.get(name)
+    except CorruptPayload:
+        return None
+
+
+async def wait_until_written(store: DiskStore) -> None:
+    """Wait for the write queue to drain without forcing a sync."""
+    while store.queued_bytes:  # noqa: ASYNC110 (there is no event to wait for)
+        await asyncio.sleep(0.01)

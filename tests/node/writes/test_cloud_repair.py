@@ -1,0 +1,193 @@
+"""When the repair of the cloud pauses, and which of this node's recent changes it checks again."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from edgecache.common.objectstore.names import feature_name
+from edgecache.node.discovery.membership import MemberState
+from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
+from edgecache.node.tiers.cloud.queue import CloudChange, WriteKind
+from edgecache.node.writes import cloud_repair
+from edgecache.node.writes.cloud_repair import LATE_UPLOADS_S, RECENT_S, RETRY_S, CloudRepair
+from edgecache.protocol.payload import EntryVersion
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload, values_in
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.factories import new_order
+
+KEY = numbered_key(0)
+CLEAR = EVERY_IMAGE + KEY.encoder.digest
+
+
+class Repairs:
+    """A `CloudRepair` with a real write order. Its cloud and its members only record their calls."""
+
+    def __init__(self):
+        self.order, self.now = new_order(1, has_cloud=True), asyncio.get_running_loop().time
+        self.order.stamp_of(KEY)
+        self.cloud = Mock(
+            cancellation_listeners=[], is_queued=lambda name: False, purge=AsyncMock(), remove_and_wait=AsyncMock()
+        )
+        self.cloud.is_failing = self.cloud.upload_link.is_degraded = False
+        self.cloud.writer = Mock(written_listeners=[], denials=0)
+        self.members = [Mock(state=MemberState.ALIVE), Mock(state=MemberState.LEFT)]
+        self.roster = Mock(sync=AsyncMock(), known=Mock(may_be_split=Mock(return_value=False)))
+        self.roster.membership.all.return_value = self.members
+        self.roster.membership.in_ring.return_value = []
+        self.selector = Mock()
+        self.repair = CloudRepair(self.cloud, None, Mock(order=self.order), self.selector, self.roster, self.now)
+
+    @property
+    def is_due(self):
+        return self.repair.repair in self.repair.due_jobs()
+
+    def pending(self, name=KEY.packed):
+        return self.order.outbox.pending.get(name)
+
+    def finish_upload(self, stamp):
+        (listener,) = self.cloud.writer.written_listeners
+        listener(CloudChange(WriteKind.PUT, KEY.packed, memoryview(bytes(64)), stamp=stamp))
+
+    def withdraw(self, name):
+        (listener,) = self.cloud.cancellation_listeners
+        listener(name)
+
+    def deny(self, *_):
+        self.cloud.writer.denials += 1
+
+
+@in_virtual_time
+async def test_repair_is_due_only_with_changes_and_an_available_cloud():
+    repairs = Repairs()
+    assert not repairs.is_due
+    repairs.order.outbox.add([(KEY.packed, 5)])
+    assert repairs.is_due
+    repairs.cloud.read_link.is_available = False
+    assert not repairs.is_due
+
+
+@pytest.mark.parametrize("outcome", ["denied", "outage", "accepted"])
+@in_virtual_time
+async def test_only_a_refusal_pauses_the_repair(outcome):
+    def delete(*_):
+        repairs.cloud.writer.denials += outcome != "accepted"
+        repairs.cloud.read_link.is_available = outcome != "outage"
+
+    repairs = Repairs()
+    repairs.cloud.writer.denials, repairs.repair._postponed = 7, 2
+    repairs.members[0].state = MemberState.DEAD
+    repairs.cloud.remove_and_wait.side_effect = delete
+    repairs.order.outbox.add([(KEY.digest, 5)])
+    await repairs.repair.repair()
+    repairs.cloud.read_link.is_available = True
+    assert repairs.is_due == (outcome != "denied")
+    await asyncio.sleep(RETRY_S)
+    assert repairs.is_due
+
+
+@pytest.mark.parametrize("doubt", [None, "silent member", "split"])
+@in_virtual_time
+async def test_purge_waits_for_the_last_uploads_of_a_member_that_may_have_missed_the_clear(doubt):
+    repairs = Repairs()
+    repairs.roster.sync.sync_with_all.return_value = doubt != "silent member"
+    repairs.roster.known.may_be_split.return_value = doubt == "split"
+    repairs.order.outbox.add([(CLEAR, 5)])
+    await repairs.repair.repair()
+    assert repairs.cloud.purge.called == (doubt is None)
+    await asyncio.sleep(LATE_UPLOADS_S)
+    await repairs.repair.repair()
+    assert (repairs.cloud.purge.await_count, repairs.roster.sync.sync_with_all.await_count) == (1, 1)
+    assert (repairs.is_due, repairs.repair._purge_at) == (False, {})
+
+
+@in_virtual_time
+async def test_clear_beyond_the_limit_waits_within_the_pass(monkeypatch):
+    monkeypatch.setattr(cloud_repair, "WAITING_CLEARS_MAX", 0)
+    await asyncio.sleep(100)
+    repairs = Repairs()
+    repairs.roster.sync.sync_with_all.return_value, started = False, repairs.now()
+    repairs.order.outbox.add([(CLEAR, 5)])
+    await repairs.repair.repair()
+    assert (repairs.cloud.purge.called, repairs.now() - started) == (True, pytest.approx(LATE_UPLOADS_S))
+
+
+@in_virtual_time
+async def test_pause_after_refusals_ends_when_a_waiting_clear_is_due():
+    repairs = Repairs()
+    repairs.roster.sync.sync_with_all.return_value = False
+    repairs.cloud.remove_and_wait.side_effect = repairs.deny
+    repairs.order.outbox.add([(CLEAR, 5), *((numbered_key(number).digest, 5) for number in range(1, 9))])
+    await repairs.repair.repair()
+    await asyncio.sleep(LATE_UPLOADS_S)
+    assert repairs.is_due
+
+
+@in_virtual_time
+async def test_finished_upload_leaves_the_outbox():
+    repairs = Repairs()
+    repairs.order.outbox.add([(KEY.packed, 5)])
+    repairs.finish_upload(5)
+    assert not repairs.pending()
+
+
+@pytest.mark.parametrize(
+    ("member_state", "ticks", "is_checked"),
+    [(MemberState.ALIVE, RECENT_S - 1, True), (MemberState.ALIVE, RECENT_S, False), (MemberState.DEAD, 500, True)],
+)
+@pytest.mark.parametrize("name", [KEY.packed, CLEAR], ids=["key", "clear"])
+@in_virtual_time
+async def test_upload_is_checked_again_if_a_later_write_may_have_been_delayed(name, member_state, ticks, is_checked):
+    repairs = Repairs()
+    repairs.members[0].state = member_state
+    repairs.finish_upload(5)
+    for _ in range(int(ticks)):
+        repairs.repair.due_jobs()
+    repairs.order.record([(name, 6, 1)])
+    repairs.withdraw(name)
+    assert repairs.pending() == (6 if is_checked else 0)
+    assert repairs.cloud.cancel_cleared.called == (name == CLEAR)
+
+
+@pytest.mark.parametrize(
+    ("name", "tombstone", "pending"), [(KEY.packed, 5, 0), (KEY.packed, 0, 5), (KEY.digest, 0, 0), (KEY.digest, 6, 6)]
+)
+@in_virtual_time
+async def test_withdrawn_upload_is_left_alone_only_if_it_is_the_latest_write(name, tombstone, pending):
+    repairs = Repairs()
+    repairs.finish_upload(5)
+    if tombstone:
+        repairs.order.record([(name, tombstone, 1)])
+    repairs.withdraw(name)
+    assert repairs.pending(name) == pending
+
+
+@pytest.mark.parametrize("obstacle", [None, "adopted", "rebalancing", "another owner"])
+@in_virtual_time
+async def test_designated_member_adopts_orphaned_changes_once_per_membership(obstacle):
+    repairs = Repairs()
+    repairs.selector.rings.is_balanced = obstacle != "rebalancing"
+    repairs.selector.is_owner.return_value = obstacle != "another owner"
+    if obstacle == "adopted":
+        await repairs.repair.adopt()
+    assert (repairs.repair.adopt in repairs.repair.due_jobs()) == (obstacle is None)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+@in_virtual_time
+async def test_distrusted_upload_is_undone_only_while_the_object_is_still_that_upload(is_own):
+    async with (fleet := Fleet(1, has_cloud=True, tombstones_max=16)).cluster as cluster:
+        node = cluster.nodes[0]
+        for number in range(40):  # The later puts push the first one's tombstone out.
+            await node.writes.put(numbered_payload(numbered_key(number), 2))
+        await asyncio.sleep(10)
+        name = feature_name(KEY.packed)
+        if is_own:  # The cluster has a newer value, which the upload has replaced.
+            node.store.put(numbered_payload(KEY, 4).with_entry_version(EntryVersion(node.order.horizon, 0)))
+        else:
+            node.store.evict(KEY.packed)
+            fleet.bucket.objects[name] = bytes(numbered_payload(KEY, 4).data)
+        node.store.cloud.cancel_transfers(KEY.packed)
+        await asyncio.sleep(10)
+        assert values_in(fleet.bucket.objects[name]) == {4}
