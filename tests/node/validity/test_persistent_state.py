@@ -20,9 +20,8 @@ from edgecache.protocol.messages import Presence
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.factories import new_store, new_versions
+from tests.factories import new_order, new_store, new_versions
 from tests.fakes import FakeTier
-from tests.node.ordering.test_interleavings import new_order
 
 WALL_S = 1_800_000_000.0
 ENTRY = numbered_payload(numbered_key(0), 0)
@@ -41,7 +40,7 @@ class Device:
 
     def __init__(self, disk=None, *, peers=(), expects_others=False, downtime_s=None, has_log=True, owner="", **me):
         self.store = new_store(MemoryStore(1 << 20, LRU()), disk=disk)
-        self.order, self.versions = new_order(), new_versions()
+        self.order, self.versions = new_order(1, has_cloud=True), new_versions()
         self.order.history.owner = owner
         self.retention = Mock(wraps=Retention(None, lambda: WALL_S))
         self.sweep = Mock(check_disk=AsyncMock(), expiry=AsyncMock(withhold_if_doubtful=Mock()))
@@ -156,7 +155,7 @@ async def test_disk_that_fails_to_load_is_reported_and_serves_nothing_until_it_i
     assert (KEY in device.store, state.storage_error) == (False, "the disk is being opened")
     await asyncio.sleep(10)
     assert (KEY in device.store, device.store.is_disk_miss_inconclusive(KEY)) == (False, True)
-    device.store.memory.put = Mock(return_value=False)  # Otherwise, the warm start would announce the key too.
+    device.store.memory.put = lambda *_, **__: False  # Otherwise, the warm start would announce the key too.
     state.mark_caught_up()
     await restoring
     assert (KEY in device.store, state.storage_error, state.has_hidden_entries) == (True, None, False)
