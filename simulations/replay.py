@@ -66,7 +66,7 @@ def _choose_sites(scenario: Scenario, log: Requests) -> int:
     if scenario.sites > logged:
         raise InvalidValue(
             f"sites = {scenario.sites}: {scenario.workload} has only {logged:,}. "
-            "Add the other sites' requests to it, with a site column."
+            f"Add the other sites' requests to it, with a site column, or pass --sites {logged}."
         )
     if "sites" in scenario.explicit:
         return scenario.sites

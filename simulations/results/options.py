@@ -23,7 +23,15 @@ from ..scenario import Scenario
 from .assumptions import format_capacity
 from .bounds import find_possible_hits
 from .comparison import Records, run_variants
-from .conclusion import GAIN_MIN, Score, conclude_on_cluster, describe_lone_device, describe_short_log, withhold_verdict
+from .conclusion import (
+    GAIN_MIN,
+    LOG_REQUESTS_MIN,
+    Score,
+    conclude_on_cluster,
+    describe_lone_device,
+    describe_short_log,
+    withhold_verdict,
+)
 from .costs import split_month
 from .measure import payload_sizes, summarize_totals
 
@@ -76,6 +84,8 @@ def advise(setups: Records, runs: Records, command: str) -> dict[str, Any]:
         return {"options": options, "best_option": None, "conclusion": reasons}
     best = _choose_best(options, free)
     sentences = [_judge_cluster(runs, free, best)]
+    if len(requests) < LOG_REQUESTS_MIN:
+        sentences.append(f"This run has only {len(requests):,} requests, so raise --hours before you decide.")
     suggestion = options["helper"].get("command")
     if best is not None:
         sentences.append(_recommend(options[best], runs[best].scenario, is_final=not suggestion))

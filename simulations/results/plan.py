@@ -212,7 +212,8 @@ def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = 
         if result.compulsory_miss_rate > 0.05 and encode_ms > p95_ms:
             lines.append(
                 f"{result.compulsory_miss_rate:.1%} of the requests are for images never seen before, and encoding one "
-                f"takes {encode_ms:g} ms: more memory will not help; use a faster device or model, or a faster --helper"
+                f"takes {encode_ms:g} ms: more memory will not help; use a faster device or model, or "
+                + ("a faster --helper" if scenario.helper else "add --helper jetson-orin-nano")
             )
     else:
         best = result.best
