@@ -96,3 +96,8 @@ def test_one_device_gets_no_verdict_on_a_cluster_and_a_terminal_keeps_the_comman
     assert text.startswith("There is no verdict on a cluster, because all replayed requests come from one device.")
     assert "worth it" not in text
     assert [line.strip() for line in text.splitlines() if len(line) > 100] == [result["options"]["helper"]["command"]]
+
+
+def test_verdict_of_a_short_scenario_says_that_it_is_weak(capsys):
+    assert cli.main(["cluster", "--scenario", "retail", "--devices", "2", "--hours", "0.02", "--quiet"]) == 0
+    assert "so raise --hours before you decide" in capsys.readouterr().out.splitlines()[-1]
