@@ -92,6 +92,7 @@ def test_capacity_is_not_tried_if_the_disk_catches_the_evictions(report):
 
 def test_one_device_gets_no_verdict_on_a_cluster_and_a_terminal_keeps_the_command_whole(report, monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "100")
     result, text = report([("a", 0, n) for n in range(24)], "--devices 2")
     assert text.startswith("There is no verdict on a cluster, because all replayed requests come from one device.")
     assert "worth it" not in text
