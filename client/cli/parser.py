@@ -127,13 +127,10 @@ def _add_encoding(commands: Commands) -> None:
     precomputed = "--features photo.npy --encoder my-model --version 1 photo.jpg"
     put = _add_command(commands, "put", "encode.put", summary, "photos/", "--label --prune photos/", precomputed)
     put.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE_HELP)
-    put.add_argument("--label", action="store_true", help="store the files' names and times for similar")
-    put.add_argument(
-        "--prune", action="store_true", help="with --label, drop edited, moved and deleted files from searches"
-    )
-    put.add_argument(
-        "-y", "--yes", action="store_true", help="with --prune, confirm that a missing directory is gone for good"
-    )
+    add = put.add_argument_group("labels").add_argument
+    add("--label", action="store_true", help="store the files' names and times for similar")
+    add("--prune", action="store_true", help="with --label, drop edited, moved and deleted files from searches")
+    add("-y", "--yes", action="store_true", help="with --prune, confirm that a missing directory is gone for good")
     add = put.add_argument_group("for a single image").add_argument
     add("--features", metavar="FILE", help="store this npy or safetensors file as the features of a file or digest")
     add("--name", metavar="NAME", help="also store the features under name:NAME")

@@ -189,6 +189,8 @@ def test_openapi_has_no_dangling_references() -> None:
         "exported",
         "limit",
         "overwrite",
+        "prune",
+        "device",
         "since",
         "until",
         "text",
