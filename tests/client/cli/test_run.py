@@ -6,7 +6,6 @@ import subprocess
 import sys
 import venv
 
-import edgecache
 import pytest
 from edgecache.client.cli.run import format_summary
 from edgecache.client.integrations.programs.tally import Tally
@@ -14,7 +13,8 @@ from edgecache.client.integrations.programs.tally import Tally
 from tests import forks
 from tests.system.nodes import CLIENT, Nodes
 
-# The forked child is terminated, as the model process of `transformers serve` is.
+# The forked child is terminated, as the model process of `transformers serve` is. The hit comes first, because
+# after a miss, a lookup gets only the little time that so small a model justifies.
 SERVER = """
 import os, random, signal, sys, numpy, torch, transformers
 torch.set_num_threads(1)
@@ -28,13 +28,20 @@ assert "edgecache" not in sys.modules
 cls = transformers.ViTModel
 before = describe_process()
 model, _ = cls.from_pretrained(sys.argv[1] + "/vision", output_loading_info=True)
-model(torch.zeros(1, 3, 16, 16))
+print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist(), flush=True)
 assert describe_process() == before
 if not os.fork():
-    print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist(), flush=True)
+    model(torch.zeros(1, 3, 16, 16))
     signal.raise_signal(signal.SIGTERM)
 os.wait()
 sys.exit(7)
+"""
+# The test process may have patched transformers or changed the settings of torch, which are part of the key.
+STORE = """
+import sys, edgecache, torch, transformers
+with edgecache.SyncClient(sys.argv[1], namespace=sys.argv[2]) as client, torch.no_grad():
+    model = edgecache.cached(transformers.ViTModel.from_pretrained("vision"), client=client)
+    print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist())
 """
 CHAT_FORMAT = """
 import types
@@ -68,7 +75,6 @@ def url(tmp_path_factory):
 
 
 def test_program_shares_entries_with_cached_and_a_terminated_child_is_counted(run, url, tmp_path):
-    import torch
     import transformers
 
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
@@ -76,9 +82,7 @@ def test_program_shares_entries_with_cached_and_a_terminated_child_is_counted(ru
     transformers.ViTModel(transformers.ViTConfig(**sizes, image_size=16)).save_pretrained(tmp_path / "vision")
     secret = "a-secret-that-is-long-enough"
     (tmp_path / "secret").write_text(secret)
-    with edgecache.SyncClient(url, namespace=secret) as client, torch.no_grad():
-        model = edgecache.cached(transformers.ViTModel.from_pretrained(tmp_path / "vision"), client=client)
-        expected = model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist()
+    expected = json.loads(subprocess.check_output([sys.executable, "-c", STORE, url, secret], cwd=tmp_path))
     done = run("--url", url, "--namespace", "secret", sys.executable, "-c", SERVER, tmp_path)
     assert done.returncode == 7, done.stderr
     assert json.loads(done.stdout) == expected
