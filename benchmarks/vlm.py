@@ -36,6 +36,7 @@ DOCS = Path(__file__).parents[1] / "docs"
 WRITER = "python -m benchmarks.vlm"
 PACKAGES = ("torch", "transformers")
 ONE_TILE = {"do_image_splitting": False}
+CROPS = 5  # Per photograph. The median of only three short calls is too noisy on a virtual machine.
 
 guide = {}  # The variables of the guide's code in this process.
 
@@ -98,6 +99,14 @@ def time_first_token(devices, title, photos, settings):
     }
 
 
+def crop(photo, margin):
+    """Save a copy of `photo` without `margin` pixels on each side, and return its path."""
+    path = photo.with_stem(f"{photo.stem}-{margin}")
+    with Image.open(photo) as image:
+        ImageOps.crop(image, margin).save(path, quality=90)
+    return path
+
+
 def measure_speed(devices, directory, is_quick):
     photos = []
     for name in ("retina.jpg", "astronaut.jpg", "coffee.jpg", "chelsea.png", "rocket.jpg", "hubble_deep_field.jpg"):
@@ -106,7 +115,8 @@ def measure_speed(devices, directory, is_quick):
     first_call = time_first_token(devices, "First call", photos[:1], ONE_TILE)
     if is_quick:
         return first_call
-    one_tile = time_first_token(devices, "One tile", photos[1:4], ONE_TILE)
+    crops = [crop(photo, margin) for margin in range(0, 8 * CROPS, 8) for photo in photos[1:4]]
+    one_tile = time_first_token(devices, "One tile", crops, ONE_TILE)
     # A cluster's first batch costs one more tile, which tests whether tiles are independent.
     devices[1].submit(ask, photos[0], {"size": {"longest_edge": 1024}}, 1).result()
     return one_tile | time_first_token(devices, "{tiles} tiles", photos[4:], {}) | first_call
