@@ -38,6 +38,6 @@ def error_to_message(error: EdgeCacheError) -> NotEncoded:
 def error_from_message(message: NotEncoded) -> ImageError | EncoderUnavailable:
     """Return the exception that a NotEncoded message represents."""
     reason = message.reason[:REASON_CHARS_MAX]
-    if (kind := _ERROR_TYPES.get(message.why)) is not None:
+    if (kind := _ERROR_TYPES.get(message.code)) is not None:
         return kind(reason)
     return EncoderUnavailable(reason, retry_after_s=message.retry_ms / 1000)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...common.escaping import escape_controls
-from .formatting import NOT_FOUND, SUCCESS, fail
+from .formatting import NOT_FOUND, SUCCESS, fail, warn
 from .terminal import say
 
 NAMES_SHOWN_MAX = 5
@@ -33,5 +33,5 @@ def report_incomplete(warning: str, *, allow_partial: bool) -> int:
     """Print the `warning` of a listing or a search, if it has one, and return the command's exit status."""
     if not warning:
         return SUCCESS
-    fail(SUCCESS, warning)
+    warn(warning)
     return SUCCESS if allow_partial else fail(NOT_FOUND, "to accept an incomplete result, add --partial")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from ..errors import NoNodeAnswers, Refused
 from ..member_models import has_absent_members, has_unidentified_models
-from .formatting import SUCCESS, fail
+from .formatting import warn
 from .model_wait import ModelWait
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class RetryPolicy:
         outage = self._outage = self._outage or _Outage(started_at=now, confirmed_at=now)
         if cause:
             if not outage.is_reported:
-                fail(SUCCESS, f"{cause}; waiting up to {self._cache.timeout_s:g} s for it to return")
+                warn(f"{cause}; waiting up to {self._cache.timeout_s:g} s for it to return")
             outage.confirmed_at, outage.is_reported = now, True
         if now >= min(outage.started_at + self._cache.timeout_s, outage.confirmed_at + SETTLING_S):
             return False

@@ -28,7 +28,7 @@ from ..images.files import STANDARD_INPUT, Unreadable, are_all_missing, find_ima
 from .concurrency import RetryPolicy
 from .file_labels import Labeler
 from .fit_check import FitCheck
-from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features
+from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features, warn
 from .image_files import ImageFile
 from .inputs import OversizedFile, read_file
 from .job_summary import JobSummary
@@ -105,7 +105,7 @@ async def _put_images(cache: CommandClient, arguments: argparse.Namespace) -> in
         if arguments.images and not batch.is_complete:
             return status
         if reporter.done > 1 and (warning := await fit.describe_evictions(cache)):
-            fail(SUCCESS, warning)
+            warn(warning)
         if pruner is not None:
             status = max(status, await pruner.prune(cache, prints_lines=not arguments.json))
         return status

@@ -18,7 +18,7 @@ from ..exports.importing import Import
 from ..exports.manifest import read_manifest
 from .absent_members import report_incomplete
 from .fit_check import FitCheck
-from .formatting import NOT_FOUND, SUCCESS, fail, format_size
+from .formatting import NOT_FOUND, SUCCESS, format_size, warn
 from .label_text import NO_LABEL, describe_label, format_label
 from .terminal import format_table, hide_internal_names, is_terminal, say, short_digest
 
@@ -101,13 +101,13 @@ async def import_(cache: Client, arguments: argparse.Namespace) -> int:
         raise InvalidValue(f"{directory}: a file of vectors cannot be imported; export to a directory instead")
     manifest = read_manifest(directory)
     if manifest.warning:
-        fail(SUCCESS, f"this export is partial: {manifest.warning}")
+        warn(f"this export is partial: {manifest.warning}")
     total, fit = manifest.entries, FitCheck()
     with ProgressBar("Importing", total, unit="entries", log_interval_s=LOG_INTERVAL_S) as bar:
 
         def report(message: str) -> None:
             with bar.suspend():
-                fail(SUCCESS, message)
+                warn(message)
 
         job = Import(
             cache,
@@ -120,7 +120,7 @@ async def import_(cache: Client, arguments: argparse.Namespace) -> int:
         )
         await job.run()
     if warning := await fit.describe_evictions(cache):
-        fail(SUCCESS, warning)
+        warn(warning)
     counts = job.counts
     if arguments.json:
         echo(json.dumps({"entries": total, **counts, "warning": warning}))
@@ -188,7 +188,7 @@ def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
 def _report_unlisted(listing: Listing, verb: str) -> None:
     if listing.unlisted:
         kinds = "namespaces, custom names, texts and entries of the earliest releases"
-        fail(SUCCESS, f"{_count_entries(listing.unlisted)} cannot be {verb}: the keys of {kinds} are hidden")
+        warn(f"{_count_entries(listing.unlisted)} cannot be {verb}: the keys of {kinds} are hidden")
 
 
 def _count_entries(count: int) -> str:

@@ -27,9 +27,14 @@ SUCCESS, NOT_FOUND, USAGE_ERROR, NO_NODE = range(4)
 INTERRUPTED = 130
 
 
-def fail(status: int, message: str) -> int:
-    """Print `message` on standard error and return `status`. Only on a terminal can it take several lines."""
+def warn(message: str) -> None:
+    """Print `message` on standard error. Only on a terminal can it take several lines."""
     say(f"edgecache: {escape_controls(message)}", sys.stderr)
+
+
+def fail(status: int, message: str) -> int:
+    """Print `message` on standard error and return `status`."""
+    warn(message)
     return status
 
 

@@ -23,7 +23,7 @@ from ..label_requests import remove_labels
 from .concurrency import RetryPolicy
 from .device_id import claim_device_id
 from .file_labels import file_uri, quote_path
-from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, fail
+from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, fail, warn
 from .label_text import is_own
 
 if TYPE_CHECKING:
@@ -83,9 +83,9 @@ class Pruner:
             removals += self._select(entry)
         status = await self._remove(cache, removals, prints_lines=prints_lines)
         for folder in [folder for folder, is_unmounted in self._is_unmounted.items() if is_unmounted]:
-            fail(SUCCESS, f"{folder} is empty or unreadable and may be unmounted; remove it to prune its labels")
+            warn(f"{folder} is empty or unreadable and may be unmounted; remove it to prune its labels")
         if self._namesakes:
-            fail(SUCCESS, f"kept {_count_labels(self._namesakes)} of another device or user with this host name")
+            warn(f"kept {_count_labels(self._namesakes)} of another device or user with this host name")
         if self._unconfirmed:
             status = fail(NOT_FOUND, _describe_unconfirmed(self._unconfirmed))
         if entries.warning:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ...common.columns import wrap_for
 from ...common.escaping import echo, escape_controls
 from ...common.progress import ProgressBar
-from .formatting import fail
+from .formatting import warn
 from .terminal import Row, RowFormatter, is_terminal
 
 if TYPE_CHECKING:
@@ -95,14 +95,14 @@ class Reporter:
         self._update_progress()
         if self._error_counts[reason] <= _REPEATS_MAX:
             with self._progress.suspend():
-                fail(0, f"{name}: {reason}")
+                warn(f"{name}: {reason}")
 
     def add_note(self, name: str, note: str) -> None:
         """Print a remark about `name` on standard error. The same one is printed at most `_REPEATS_MAX` times."""
         self._error_counts[note] += 1
         if self._error_counts[note] <= _REPEATS_MAX:
             with self._progress.suspend():
-                fail(0, f"{name}: {note}")
+                warn(f"{name}: {note}")
 
     def finish(self) -> None:
         """Remove the progress bar, and print the rows' encoder and how many repeated errors were suppressed."""
@@ -112,7 +112,7 @@ class Reporter:
         self._rows = None
         for reason, count in self._error_counts.items():
             if count > _REPEATS_MAX:
-                fail(0, f"and {count - _REPEATS_MAX:,} more: {reason}")
+                warn(f"and {count - _REPEATS_MAX:,} more: {reason}")
         self._error_counts.clear()
 
     def summarize(self, noun: str) -> str:

@@ -15,7 +15,7 @@ from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import digest_of
 from ..images.files import Unreadable
 from .contact_sheet import PICTURE_SIZE, Tile, draw_sheet
-from .formatting import SUCCESS, fail
+from .formatting import warn
 from .inputs import FILE_BYTES_MAX, read_file
 from .label_text import NO_LABEL, describe_name, describe_period, locate_file
 from .outputs import open_output
@@ -56,7 +56,7 @@ async def write_sheet(
     _save(output, sheet)
     placeholders = sum(isinstance(tile.picture, str) for tile in tiles)
     gaps = f"; this device has no picture for {placeholders} of {len(tiles)} results" if placeholders else ""
-    fail(SUCCESS, f"wrote {output}{gaps}")
+    warn(f"wrote {output}{gaps}")
 
 
 def _save(output: str, sheet: bytes) -> None:

@@ -29,7 +29,7 @@ from ..transports.default_encoder import EncoderName
 from .absent_members import report_incomplete
 from .concurrency import RetryPolicy
 from .encode import attribute_errors_to
-from .formatting import NOT_FOUND, SUCCESS, fail
+from .formatting import NOT_FOUND, fail, warn
 from .inputs import OversizedFile, hash_file, read_file
 from .label_text import NO_LABEL, describe_label, format_label
 from .other_models import OtherModels, suggest_models
@@ -114,7 +114,7 @@ async def _search(
     finally:
         similarity.log.disabled = False
     if results and results.encoder and not arguments.json and not is_terminal():
-        fail(SUCCESS, f"searched the images of {results.encoder}")
+        warn(f"searched the images of {results.encoder}")
     return results
 
 
@@ -146,7 +146,7 @@ def _suggest_names(arguments: argparse.Namespace, results: similarity.Similar, n
     if arguments.json or arguments.names or not is_terminal():
         return
     if any(not result.labels and result.digest not in names for result in results):
-        fail(SUCCESS, "to see file names, store images with put --label, or pass --names DIR")
+        warn("to see file names, store images with put --label, or pass --names DIR")
 
 
 async def _explain_no_results(cache: Client, arguments: argparse.Namespace, encoder: str) -> str:

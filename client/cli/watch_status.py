@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from ...common.progress import ProgressBar
-from .formatting import fail
+from .formatting import warn
 
 if TYPE_CHECKING:
     from ..video.watch import Watch
@@ -66,7 +66,7 @@ class StatusLine(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Print a log record above the status line, formatted like the command's other messages."""
         with self._bar.suspend():
-            fail(0, message_prefix.get() + record.getMessage())
+            warn(message_prefix.get() + record.getMessage())
 
     def close(self) -> None:
         """Remove the status line and detach this handler from the logger."""

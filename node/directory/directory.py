@@ -158,10 +158,10 @@ class Directory:
 
         Raises `RemoteProtocolError` if the update is malformed.
         """
-        if update.has is None:
+        if update.known_version is None:
             self._peer_versions.pop(node, None)
         else:
-            self._peer_versions[node] = update.has
+            self._peer_versions[node] = update.known_version
         if not self.is_tracked(node, cluster_size):
             self._drop(node)
             return False

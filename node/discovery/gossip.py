@@ -269,7 +269,7 @@ class Gossip:
         too_many = (
             len(state.members) > messages.MEMBERS_MAX
             or len(state.encoders) > messages.ENCODERS_MAX
-            or max(len(state.current), len(state.coming)) > messages.ENCODERS_MAX
+            or max(len(state.current), len(state.pending)) > messages.ENCODERS_MAX
         )
         if too_many:
             raise RemoteProtocolError(
@@ -282,7 +282,7 @@ class Gossip:
             self._merge_encoder(encoder)
         for entry in state.current:
             self._merge_current(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
-        for entry in state.coming:
+        for entry in state.pending:
             self._merge_pending(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
         self._is_catching_up |= not self._has_joined and len(state.members) > CHANGES_PER_TURN_MAX
         is_waiting = self.has_backlog

@@ -83,7 +83,7 @@ class Lookup:
         leases: LeaseCoordinator,
         replicator: Replicator,
         writer: LocalWriter,
-        fills: FillGate,
+        fill_gate: FillGate,
         validity: ValidityChecker,
         reachability: Reachability,
         streams: StreamIds,
@@ -103,7 +103,7 @@ class Lookup:
         self._race = EncodeRace(selector, leases, store, accepts=validity.may_serve, name=name, now=now)
         self._replicator = replicator
         self._writer = writer
-        self._fills = fills
+        self._fill_gate = fill_gate
         self._validity = validity
         self._versions = validity.versions
         self._order = validity.order
@@ -196,7 +196,7 @@ class Lookup:
         if not found.payload.is_query or found.converted_from is not None:
             return found
         started, payload = self._now(), await offload_if_large(found.payload.nbytes, found.payload.to_searchable)
-        if self._fills.admits(payload.key, payload.fidelity, self._order.clock):
+        if self._fill_gate.admits(payload.key, payload.fidelity, self._order.clock):
             self._writer.store(payload, started, is_new=True)
             if scope is not LookupScope.LOCAL:
                 await self._replicator.replicate_in_background([payload], started, PUT_TIMEOUT_S)
@@ -387,7 +387,7 @@ class Lookup:
     def _is_worth_caching(self, found: FoundFeatures, since: int) -> bool:
         """Return whether `found` is another member's stored entry, or an admissible fill that it has computed."""
         if found.was_delegated and found.source is Source.ENCODER:
-            return self._fills.admits(found.payload.key, found.payload.fidelity, since)
+            return self._fill_gate.admits(found.payload.key, found.payload.fidelity, since)
         return found.source is Source.PEER
 
     async def _delegate(self, request: Request, image: bytes, local_error: EncoderUnavailable) -> FoundFeatures:
@@ -435,7 +435,7 @@ class Lookup:
         default_fidelity = payloads.EMBEDDING_FIDELITY if len(array) == 1 else payloads.DEFAULT_FIDELITY
         payload = self._pack(array, request.key, min_fidelity=max(options.min_fidelity, default_fidelity))
         payload = payload.with_entry_version(request.entry_version)
-        if not self._fills.admits(payload.key, payload.fidelity, request.since):
+        if not self._fill_gate.admits(payload.key, payload.fidelity, request.since):
             state.is_discarded = True
             state.mark_encoded()
             return FoundFeatures(payload, Source.ENCODER, self._name)

@@ -87,7 +87,7 @@ class Roster:
         *,
         store: TieredStore,
         validity: ValidityChecker,
-        sweep: Sweeper,
+        sweeper: Sweeper,
         listener: RosterListener,
         stats: Stats,
         address_book: AddressBook,
@@ -111,7 +111,7 @@ class Roster:
         self._has_state = False
         self._last_arrival_at = asyncio.get_running_loop().time()
         self._next_merge: asyncio.Handle | None = None
-        self._sweep = sweep
+        self._sweeper = sweeper
         self._listener = listener
         self._is_cloud = is_cloud
         self._lan: tuple[str, ...] = ()
@@ -132,7 +132,7 @@ class Roster:
             self.connections,
             self.membership,
             validity=validity,
-            sweep=sweep,
+            sweeper=sweeper,
             store=store,
             acquaintances={peer.id for peer in address_book.peers()},
             on_synced=self._check_caught_up,
@@ -328,7 +328,7 @@ class Roster:
         for candidate in result.id_conflicts:
             self.add_candidate(candidate)
         if result.outdated:
-            dropped = self._sweep.drop_outdated()
+            dropped = self._sweeper.drop_outdated()
             for name in result.outdated:
                 current = self._versions.table.current()[name]
                 args = f"{name}@{current.version}", current.by or "an unknown user", dropped

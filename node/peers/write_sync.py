@@ -77,7 +77,7 @@ class WriteSync:
         membership: Membership,
         *,
         validity: ValidityChecker,
-        sweep: Sweeper,
+        sweeper: Sweeper,
         store: TieredStore,
         acquaintances: Collection[NodeId],
         on_synced: Callable[[], None],
@@ -92,7 +92,7 @@ class WriteSync:
         self._connections = connections
         self._membership = membership
         self._order, self._retention = validity.order, validity.retention
-        self._sweep = sweep
+        self._sweeper = sweeper
         self._store = store
         self._acquaintances = acquaintances
         self._on_synced = on_synced
@@ -342,7 +342,7 @@ class WriteSync:
         rewritten = {name for name, _, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}
         for name, stamp, _ in order.record(rows):
             self._store.cloud.cancel_transfers(name)
-            dropped = self._sweep.drop_superseded(name)
+            dropped = self._sweeper.drop_superseded(name)
             self.dropped += dropped
             # The losing side of a partition may have been the last to upload. A clear is never repeated, though,
             # because that would delete all that other sites have uploaded since.
@@ -371,7 +371,7 @@ class WriteSync:
         contacts = Contacts(self._count_companions(), len(self._acquaintances), node in self._acquaintances, has_synced)
         actions = reconcile(order, theirs, summary.provenance, contacts, self._retention.max_age_s)
         if actions.distrusted:
-            self._sweep.distrust(actions.distrusted)
+            self._sweeper.distrust(actions.distrusted)
         if actions.must_revalidate:
             self._revalidator.schedule()
         if actions.has_joined:

@@ -51,7 +51,7 @@ class Encode(Message, frozen=True, array_like=True):
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
     digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    left_ms: DurationMs
+    timeout_ms: DurationMs
     min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
     is_leased: bool = False
     """Whether the sender holds the lease for `key` and delegates it to the receiver."""
@@ -76,6 +76,6 @@ class NotEncoded(Message, frozen=True, array_like=True):
     kind = 54
     traits = Trait.RESPONSE
 
-    why: Annotated[int, Meta(ge=0, le=255)]
+    code: Annotated[int, Meta(ge=0, le=255)]
     reason: str
     retry_ms: DurationMs = 0

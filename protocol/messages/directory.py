@@ -19,12 +19,12 @@ ListVersion = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class GetKeys(Message, frozen=True, array_like=True):
-    """Requests the receiver's key list, given that the sender has version `has` (0 for none). Response: Keys."""
+    """Requests the receiver's key list, of which the sender has `known_version` (0 for none). Response: Keys."""
 
     kind = 40
     traits = Trait.REQUEST
 
-    has: ListVersion
+    known_version: ListVersion
     keys_max: Annotated[int, Meta(ge=1)] = SHORT_LIST_KEYS_MAX
     """The longest snapshot that the sender accepts. A longer list is truncated and marked as incomplete."""
 

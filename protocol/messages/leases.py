@@ -19,9 +19,9 @@ class Claim(Message, frozen=True, array_like=True):
 
     key: bytes
     encode_ms: DurationMs
-    left_ms: DurationMs = 0
-    begun: ResumePoint | None = None
-    like: DeltaBase | None = None
+    timeout_ms: DurationMs = 0
+    resume_from: ResumePoint | None = None
+    delta_base: DeltaBase | None = None
 
 
 class Granted(Message, frozen=True, array_like=True):
@@ -49,7 +49,7 @@ class Await(Message, frozen=True, array_like=True):
     traits = Trait.REQUEST
 
     key: bytes
-    left_ms: DurationMs
+    timeout_ms: DurationMs
 
 
 class Release(Message, frozen=True, array_like=True):

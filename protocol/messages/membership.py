@@ -119,7 +119,7 @@ class GetState(Message, frozen=True, array_like=True):
 class State(Message, frozen=True, array_like=True):
     """The members, encoders and current versions known to the sender. Also pushed as a request (response: Done).
 
-    `coming` lists pending versions, which become current once a node runs them. Older nodes neither send nor read it.
+    `pending` lists pending versions, which become current once a node runs them. Older nodes neither send nor read it.
     """
 
     kind = 33
@@ -128,7 +128,7 @@ class State(Message, frozen=True, array_like=True):
     members: list[Member]
     encoders: list[Encoder]
     current: list[CurrentVersion]
-    coming: list[CurrentVersion] = []
+    pending: list[CurrentVersion] = []
     request: Stamp = 0
     """The ID of the client's request, if this message announces an invalidation."""
     absences: Annotated[list[Absence], Meta(max_length=ABSENCES_MAX)] = []

@@ -13,32 +13,32 @@ NOT_STORED, DID_NOT_FIT, NOWHERE, UNANSWERED = -1, -2, -3, -4  # Sentinels in Ba
 
 
 class ResumePoint(msgspec.Struct, frozen=True, array_like=True):
-    """Resumes a transfer: the requester has the first `size` bytes of the payload whose first 16 are `same`."""
+    """Resumes a transfer: the requester has the first `size` bytes of the payload whose first 16 are `tag`."""
 
     size: Annotated[int, Meta(ge=1, lt=2**32)]
-    same: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    tag: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class DeltaBase(msgspec.Struct, frozen=True, array_like=True):
     """A payload that the requester has and offers as a delta base: its packed key and its first 16 bytes."""
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
-    same: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    tag: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Get(Message, frozen=True, array_like=True):
     """Requests the payload of a packed key. Response: Found or Missing.
 
-    If the receiver supports DELTA, `like` may name a similar payload, and the response may be a Difference.
+    If the receiver supports DELTA, `delta_base` may name a similar payload, and the response may be a Difference.
     """
 
     kind = 10
     traits = Trait.REQUEST | Trait.TO_CLOUD_NODE
 
     key: bytes
-    left_ms: DurationMs = 0
-    begun: ResumePoint | None = None
-    like: DeltaBase | None = None
+    timeout_ms: DurationMs = 0
+    resume_from: ResumePoint | None = None
+    delta_base: DeltaBase | None = None
 
 
 class Found(Message, frozen=True, array_like=True):
@@ -74,7 +74,7 @@ class BatchGet(Message, frozen=True, array_like=True):
     traits = Trait.REQUEST | Trait.TO_CLOUD_NODE
 
     keys: list[bytes]
-    left_ms: DurationMs = 0
+    timeout_ms: DurationMs = 0
     is_scan: bool = False
     """Whether to read without recording accesses or promoting entries to memory."""
 
@@ -114,7 +114,7 @@ class Has(Message, frozen=True, array_like=True):
     traits = Trait.REQUEST | Trait.TO_CLOUD_NODE
 
     keys: list[bytes]
-    left_ms: DurationMs = 0
+    timeout_ms: DurationMs = 0
     encoders: list[bytes] = []
     skips_queries: bool = False
     """Whether the entry of a query image counts as absent."""

@@ -23,7 +23,7 @@ class FindSimilar(Message, frozen=True, array_like=True):
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
     count: Annotated[int, Meta(ge=1, le=SIMILAR_RESULTS_MAX)]
-    left_ms: DurationMs
+    timeout_ms: DurationMs
     pooling: Literal["mean", "model"] = "mean"
     where: LabelQuery | None = None
     offset: Annotated[int, Meta(ge=0, le=SIMILAR_DEPTH_MAX)] = 0

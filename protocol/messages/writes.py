@@ -65,7 +65,7 @@ class PutMany(Message, frozen=True, array_like=True):
     """The put that the payloads belong to. It may also name keys that other nodes store."""
     is_bulk: bool = False
     """Whether the payloads are part of a load, which must not evict hot entries."""
-    left_ms: DurationMs = 0
+    timeout_ms: DurationMs = 0
     purpose: Purpose = Purpose.WRITE
 
 

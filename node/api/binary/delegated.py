@@ -109,7 +109,7 @@ class DelegationHandler:
             reason = f"no capacity for {len(image)} more bytes with {self.count} delegated image(s) queued"
             queue.record_refusal(reason)
             return error_to_message(EncoderUnavailable(reason, BUSY_RETRY_S))
-        ticket = Ticket(request.is_bulk, sender, self._now() + request.left_ms / 1000)
+        ticket = Ticket(request.is_bulk, sender, self._now() + request.timeout_ms / 1000)
         self._counts[own.digest, request.is_bulk] += 1
         self._bytes_left -= len(image)
         try:

@@ -39,7 +39,7 @@ class InboundConnections:
     def __init__(
         self,
         *,
-        introduction: Advertiser,
+        advertiser: Advertiser,
         responder: Responder,
         clients: ClientHandler,
         stats: Stats,
@@ -53,7 +53,7 @@ class InboundConnections:
         `on_handshake` may close the connection.
         """
         self.protocols: dict[PeerProtocol, None] = {}  # Oldest first.
-        self._introduction = introduction
+        self._advertiser = advertiser
         self._responder = responder
         self._clients = clients
         self._stats = stats
@@ -68,7 +68,7 @@ class InboundConnections:
     def create_protocol(self) -> PeerProtocol:
         """Create the asyncio protocol for a new connection."""
         return PeerProtocol(
-            self._introduction.hello(),
+            self._advertiser.hello(),
             is_dialer=False,
             on_event=self._on_event,
             on_lost=self._on_lost,

@@ -72,7 +72,7 @@ class PayloadReceiver:
         if isinstance(response.message, messages.Applied) and request.is_bulk:
             response = PeerResponse(replace(response.message, busy_ms=round(1000 * (self._now() - received_at))))
         if isinstance(request, messages.PutMany) and request.is_bulk and self._store.disk is not None:
-            return self._respond_after_backlog(response, request.left_ms / 2000)
+            return self._respond_after_backlog(response, request.timeout_ms / 2000)
         return response
 
     async def _receive_copies(
@@ -86,7 +86,7 @@ class PayloadReceiver:
         rejected: list[bytes] = []
         waiting = self._store_fitting(peer, payloads, rejected)
         busy_ms = round(1000 * (self._now() - received_at))
-        timeout_s = request.left_ms / 2000 if isinstance(request, messages.PutMany) else ROOM_TIMEOUT_S
+        timeout_s = request.timeout_ms / 2000 if isinstance(request, messages.PutMany) else ROOM_TIMEOUT_S
         leaving, has_freed = peer.id if purpose is Purpose.HANDOVER else None, True
         with suppress(TimeoutError):
             async with aio.timeout(timeout_s):

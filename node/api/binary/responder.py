@@ -127,7 +127,7 @@ class Responder:
         match request:
             case messages.Get():
                 if request.key not in self._store and not self._store.disk_gate.is_readable:
-                    return self._after_disk_opens(request.left_ms, lambda: self._handle_get(request))
+                    return self._after_disk_opens(request.timeout_ms, lambda: self._handle_get(request))
                 return self._handle_get(request)
             case messages.Claim():
                 return self._handle_claim(peer, request)
@@ -141,9 +141,9 @@ class Responder:
                     return self._handle_scan(keys)
                 if not self._store.disk_gate.is_readable and any(key not in self._store for key in keys):
                     return self._after_disk_opens(
-                        request.left_ms, lambda: self._handle_batch_get(keys, request.left_ms)
+                        request.timeout_ms, lambda: self._handle_batch_get(keys, request.timeout_ms)
                     )
-                return self._handle_batch_get(keys, request.left_ms)
+                return self._handle_batch_get(keys, request.timeout_ms)
             case messages.Has(is_handover=True) if self._receiver.is_leaving:
                 return PeerResponse(messages.Refused("this node is leaving too"))
             case messages.Has(checks_disk=True):
@@ -152,7 +152,7 @@ class Responder:
                 keys, encoders = validate_keys(request.keys), validate_keys(request.encoders, {DIGEST_BYTES})
                 if not self._store.disk_gate.is_readable and any(key not in self._store for key in keys):
                     return self._after_disk_opens(
-                        request.left_ms, lambda: self._handle_has(keys, encoders, request.skips_queries)
+                        request.timeout_ms, lambda: self._handle_has(keys, encoders, request.skips_queries)
                     )
                 return self._handle_has(keys, encoders, request.skips_queries)
             case messages.Put() | messages.PutMany():
@@ -186,7 +186,7 @@ class Responder:
                 is_invalidation = not request.members and not request.encoders
                 return self._save_invalidation() if is_invalidation else PeerResponse(messages.Done(1))
             case messages.GetKeys():
-                listing, encoded_keys = self._journal.build_response(request.has, request.keys_max)
+                listing, encoded_keys = self._journal.build_response(request.known_version, request.keys_max)
                 return PeerResponse(listing, (encoded_keys,), len(encoded_keys))
             case messages.Repair():
                 self._on_repair(peer.id)
@@ -251,14 +251,14 @@ class Responder:
                 return self._get_from_disk(request)
             self._journal.record_miss(request.key)
             return _MISSING
-        return self._build_hit_response(stored, request.begun, request.like)
+        return self._build_hit_response(stored, request.resume_from, request.delta_base)
 
     async def _get_from_disk(self, request: messages.Get | messages.Claim) -> PeerResponse:
         """Respond with the payload from disk. A read that is too slow is refused, because the entry may exist."""
-        stored, is_answered = await self._read_disk(request.key, self._disk_budget_s(request.left_ms))
+        stored, is_answered = await self._read_disk(request.key, self._disk_budget_s(request.timeout_ms))
         if stored is None:
             return _MISSING if is_answered else _DISK_IS_SLOW
-        return self._build_hit_response(stored, request.begun, request.like)
+        return self._build_hit_response(stored, request.resume_from, request.delta_base)
 
     async def _read_disk(self, key: bytes, timeout_s: float) -> tuple[Payload | None, bool]:
         """Return the payload of `key` or None, and whether the disk answered in time."""
@@ -280,7 +280,7 @@ class Responder:
     async def _handle_await(self, request: messages.Await) -> PeerResponse:
         """Respond with the payload of a leased key, first waiting for the lease holder to encode it if necessary."""
         if (stored := self._store.get(request.key)) is None:
-            await self._leases.wait(request.key, request.left_ms / 1000)
+            await self._leases.wait(request.key, request.timeout_ms / 1000)
             stored = self._store.get(request.key)
         return self._build_hit_response(stored) if stored is not None else _MISSING
 
@@ -300,11 +300,11 @@ class Responder:
         If possible, it resumes the interrupted transfer `resume` or sends a delta against `delta_base`.
         """
         size = stored.nbytes
-        if resume is not None and resume.size < size and stored.data[: payload.PAYLOAD_TAG_BYTES] == resume.same:
+        if resume is not None and resume.size < size and stored.data[: payload.PAYLOAD_TAG_BYTES] == resume.tag:
             self._stats.bytes_out += size - resume.size
             return PeerResponse(messages.Found(resume.size), (stored.data[resume.size :],), size - resume.size)
         base = self._store.peek(delta_base.key) if delta_base is not None else None
-        if base is not None and delta_base is not None and delta.payload_tag(base) == delta_base.same:
+        if base is not None and delta_base is not None and delta.payload_tag(base) == delta_base.tag:
             difference = delta.encode_delta(base, stored)
             if difference is not None:
                 self._stats.bytes_out += len(difference)
@@ -378,7 +378,7 @@ class Responder:
         depth = request.offset + request.count
         # Half of the time is reserved for the comparison and the response.
         found = await self._similarity.search(
-            request.key, mean.astype(np.float32), depth, request.left_ms / 2000, request.pooling, request.where
+            request.key, mean.astype(np.float32), depth, request.timeout_ms / 2000, request.pooling, request.where
         )
         page = found.found[request.offset :]
         digests, cosines = [digest for digest, _ in page], [cosine for _, cosine in page]

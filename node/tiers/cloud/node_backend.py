@@ -63,7 +63,7 @@ class NodeBackend:
     async def get(self, key: bytes) -> Buffer | None:
         """Return the data for `key`, or None on a miss. An interrupted download is resumed."""
         prefix = self._partials.resume_point(asyncio.get_running_loop().time(), key)
-        response = await self._request(messages.Get(key, begun=prefix), GET_TIMEOUT_S, key=key)
+        response = await self._request(messages.Get(key, resume_from=prefix), GET_TIMEOUT_S, key=key)
         if isinstance(response.response, messages.Missing):
             return None
         if not isinstance(response.response, messages.Found):

@@ -122,7 +122,7 @@ def test_the_directory_never_exceeds_its_limits(monkeypatch: pytest.MonkeyPatch)
     local.probe_peer(remote)
     local.probe_peer(third)
     assert (local.directory.entries, local.directory.version_of("c")) == (90, 0)
-    assert local.directory.build_update("c", 3).has is None  # The list is not sent repeatedly.
+    assert local.directory.build_update("c", 3).known_version is None  # The list is not sent repeatedly.
     local.directory.remove_peer("b")
     local.probe_peer(third)
     local.probe_peer(third)
@@ -148,7 +148,7 @@ def test_long_list_is_whole_unless_an_older_release_asks():
     assert list(local.directory.fingerprints("b")) == sorted(set(map(fingerprints.fingerprint, remote.stored)))
     assert not local.directory.partial_peers()
     request = messages.decode(messages.GetKeys.kind, b"\x91\x00")
-    keys, blob = remote.directory.journal.build_response(request.has, request.keys_max)
+    keys, blob = remote.directory.journal.build_response(request.known_version, request.keys_max)
     assert (keys.added, fingerprints.unpack(keys.added, blob)[0]) == (262_144, INCOMPLETE)
 
 

@@ -291,7 +291,7 @@ def test_truncated_state_is_recognized_and_continues_where_it_ended():
     assert not may_be_truncated(GossipHarness("b").gossip.local_state())
 
 
-@pytest.mark.parametrize("field", ["members", "encoders", "current", "coming"])
+@pytest.mark.parametrize("field", ["members", "encoders", "current", "pending"])
 def test_state_may_reach_each_limit_but_not_exceed_it(field):
     version = messages.CurrentVersion("mine", "2", 1)
     item, limit = {
@@ -393,7 +393,7 @@ def test_malformed_pending_version_in_a_state_is_a_protocol_error():
     sender, receiver = GossipHarness("a"), GossipHarness("b")
     sender.versions.table.make_current("mine", "2")
     state = sender.gossip.local_state()
-    malformed = replace(state, current=[], coming=[replace(state.current[0], version="")])
+    malformed = replace(state, current=[], pending=[replace(state.current[0], version="")])
     with pytest.raises(RemoteProtocolError, match="state: "):
         receiver.gossip.merge_state(1.0, malformed)
     assert receiver.versions.table.pending() == {}

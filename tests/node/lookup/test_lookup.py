@@ -135,7 +135,7 @@ async def test_race_learns_of_the_finished_encode_even_if_its_result_is_discarde
     marks = watch(monkeypatch, RaceState, "mark_encoded")
     async with LocalCluster() as cluster:
         node = await cluster.start()
-        monkeypatch.setattr(node.lookup._fills, "admits", lambda *_: is_admitted)
+        monkeypatch.setattr(node.lookup._fill_gate, "admits", lambda *_: is_admitted)
         await node.lookup.get(KEY, IMAGE)
         assert (marks.call_count, KEY.packed in node.store) == (1, is_admitted)
 

@@ -77,7 +77,7 @@ class RosterHarness:
             self.network.host("me"),
             store=self.store,
             validity=validity,
-            sweep=Sweeper(validity, self.store),
+            sweeper=Sweeper(validity, self.store),
             listener=self.listener,
             stats=Stats(),
             address_book=AddressBook(None),

@@ -90,7 +90,7 @@ async def test_delete_whose_tombstone_is_discarded_during_the_disk_check_still_r
         node.order.apply(node.order.issue([numbered_key(0).digest], 0.0, ""))  # As if the disk were still loading.
         await delete(node, *range(100, 150))
         await delete(node, *range(150, 200))
-        await node._sweep.trim()
+        await node._sweeper.trim()
         assert not node.order.stamp_of(numbered_key(0))
         await put(node, 1, 1, is_fill=True)
 

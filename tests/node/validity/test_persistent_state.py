@@ -51,7 +51,7 @@ class Device:
         self.log.saved_wall_s = None if downtime_s is None else WALL_S - downtime_s
         self.state = PersistentState(
             store=self.store,
-            sweep=self.sweep,
+            sweeper=self.sweep,
             validity=ValidityChecker(self.versions, self.order, ConversionTable(), self.retention),
             version_store=self.version_store,
             write_log=self.log if has_log else None,

@@ -120,7 +120,7 @@ async def test_member_of_the_previous_release_drops_the_version_or_fails_the_cle
         await cluster.wait_until(cluster.membership_converged)
         await store(cluster, FIRST, 1)
         await store(cluster, SECOND, 2)
-        sweep = older._sweep
+        sweep = older._sweeper
         sweep.drop_superseded = lambda name: 0 if name.startswith(EVERY_IMAGE) else Sweeper.drop_superseded(sweep, name)
         if is_reachable:
             assert await cluster.nodes[0].invalidator.clear("model", version="1") == 3

@@ -82,7 +82,7 @@ async def test_delegated_image_respects_the_senders_deadline(node, delegated) ->
     node.encoder.gate.clear()
     mine = asyncio.ensure_future(node.lookup.get(FeatureKey(bytes(32), OWN), b"mine"))
     await node.encoder.called.wait()
-    request = msgspec.structs.replace(encode(OWN), left_ms=10, is_bulk=True)
+    request = msgspec.structs.replace(encode(OWN), timeout_ms=10, is_bulk=True)
     refused = await delegated.encode(SENDER, request, memoryview(IMAGE))
     assert isinstance(refused, NotEncoded)
     assert node.encoder.images == [b"mine"]
