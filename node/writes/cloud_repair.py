@@ -217,6 +217,8 @@ class CloudRepair:
 
     async def _find_cleared(self, name: bytes, stamp: int) -> list[bytes]:
         """Return the digests of the encoders to purge for the clear `name`."""
+        if self._order.is_in_cloud(name, stamp):
+            return []  # A second purge would delete what other sites have uploaded since the first.
         if kind_of(name) is NameKind.ENCODER_VERSION:
             return [] if self._order.clears.is_part_of_clear(name, stamp) else [name[DIGEST_BYTES:]]
         async with self._listing_lock:  # One clear has several names for each version, which share a listing.

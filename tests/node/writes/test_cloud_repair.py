@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from edgecache.common.objectstore.names import feature_name
 from edgecache.node.discovery.membership import MemberState
+from edgecache.node.ordering.stamps import UNKNOWN_WRITER, make_dot
 from edgecache.node.ordering.tombstone_names import EVERY_IMAGE
 from edgecache.node.tiers.cloud.queue import CloudChange, WriteKind
 from edgecache.node.writes import cloud_repair
@@ -100,6 +101,17 @@ async def test_purge_waits_for_the_last_uploads_of_a_member_that_may_have_missed
     await repairs.repair.repair()
     assert (repairs.cloud.purge.await_count, repairs.roster.sync.sync_with_all.await_count) == (1, 1)
     assert (repairs.is_due, repairs.repair._purge_at) == (False, {})
+
+
+@pytest.mark.parametrize(("writer", "confirmed", "is_purged"), [(2, 5, False), (2, 4, True), (UNKNOWN_WRITER, 5, True)])
+@in_virtual_time
+async def test_clear_that_another_member_has_finished_is_not_repeated(writer, confirmed, is_purged):
+    repairs = Repairs()
+    repairs.order.tombstones.raise_to(CLEAR, 5, writer)
+    repairs.order.outbox.add([(CLEAR, 5)])
+    repairs.order.progress.uploaded.add(make_dot(confirmed, writer))
+    await repairs.repair.repair()
+    assert (repairs.cloud.purge.called, repairs.pending(CLEAR)) == (is_purged, 0)
 
 
 @in_virtual_time
