@@ -370,7 +370,8 @@ class WriteOrder:
         """Return whether a member has confirmed that the cloud reflects the write that gave `name` this stamp."""
         # Inferred tombstones share one writer ID, so the confirmation of one says nothing about the others.
         has_writer = self.tombstones.get(name) == stamp and self.tombstones.writer_of(name) != UNKNOWN_WRITER
-        return has_writer and self.progress.uploaded.covers(self._dot_of(name, stamp))
+        dot = self._dot_of(name, stamp)
+        return has_writer and dot <= self.progress.uploaded.entry(dot)  # The floor also covers unconfirmed writes.
 
     def finished_clear(self, key: bytes) -> int:
         """Return the stamp of the last write that covers a packed key if it is a clear that the cloud reflects, or 0.
