@@ -82,8 +82,8 @@ class Client:
             allows up to 32 encodes and 32 other requests in flight.
         cluster_key: The path of the cluster key file, which authenticates and encrypts all requests. The client logs a
             warning before it uses clear text with an older node; an https:// `url` forbids that.
-        token: The output of `edgecache key token`, for a client without the key. Only an https:// `url` encrypts it.
-            With a key or a token, the client contacts only the local node or `url` and the members that it lists,
+        token: An API token from `edgecache key token`, in place of `cluster_key`. Only an https:// `url` encrypts it.
+            With either of them, the client contacts only the local node or `url` and the members that it lists,
             because anyone can respond to mDNS.
         namespace: A secret of 16 to 128 characters. Features stored with it can be found only with it. Like the token,
             it is sent to every node that the client contacts.
