@@ -45,7 +45,7 @@ class LogDevices:
         self.has_ids = False
 
     def record(self, site: int, name: str, node_id: str, time: float, part: int) -> int:
-        """Note a row of the concatenated log number `part`, and return the number of its writer.
+        """Record a row, and return the number of its writer. `part` says which of the concatenated logs has the row.
 
         Raises `ValueError` if the name is empty or has too many IDs.
         """

@@ -71,5 +71,5 @@ def select_site(log: Requests, name: str, sites: int) -> Requests:
         sites=None,
         device_names=[log.device_names[device] for device in used],
         shared_at=shared_at,
-        warnings=[*log.warnings, warning],
+        warnings=log.warnings if name else [*log.warnings, warning],
     )

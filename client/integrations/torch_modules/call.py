@@ -56,7 +56,7 @@ class MethodState:
     has_parts: bool = False
     """Whether the module contains other cached methods, which can take over when this one bypasses the cache."""
     prefers_parts: bool = False
-    """Whether the module is being trained around a frozen part, whose results outlive those of a validation pass."""
+    """Whether to cache only the module's frozen parts, because each training step outdates its own results."""
     budget: StoreBudget = field(default_factory=StoreBudget)
     churn: WeightChurn = field(default_factory=WeightChurn)
     random_calls: deque[str] = field(default_factory=lambda: deque(maxlen=RANDOM_CALLS_MAX))
