@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import aclosing
@@ -24,7 +25,7 @@ from .concurrency import RetryPolicy
 from .device_id import claim_device_id
 from .file_labels import file_uri, quote_path
 from .formatting import NOT_FOUND, SUCCESS, USAGE_ERROR, fail, warn
-from .label_text import is_own
+from .label_text import is_own, locate_file
 
 if TYPE_CHECKING:
     from ...protocol.listing import Entry
@@ -62,6 +63,8 @@ class Pruner:
         self._unreadable: str | None = None
         self._with_labels: set[str] = set()  # The missing directories in which this device has labels.
         self._unconfirmed: list[str] = []  # The names of the labels that need confirmation.
+        self._to_rescan: set[str] = set()  # The other encoders that know a scanned image only by its former path.
+        self._kept_for_rescan = 0
         self._uris = tuple(file_uri(path).rstrip("/") + "/" for path in paths)
         self._namesakes = 0  # The labels that differ from this device's only by their ID.
 
@@ -86,8 +89,13 @@ class Pruner:
             warn(f"{folder} is empty or unreadable and may be unmounted; remove it to prune its labels")
         if self._namesakes:
             warn(f"kept {_count_labels(self._namesakes)} of another device or user with this host name")
+        for encoder in sorted(self._to_rescan):
+            remedy = f"repeat this command with --encoder {shlex.quote(encoder)}"
+            warn(f"another encoder lacks the new paths of moved files; {remedy}")
         if self._unconfirmed:
             status = fail(NOT_FOUND, _describe_unconfirmed(self._unconfirmed))
+        if self._kept_for_rescan:
+            status = fail(NOT_FOUND, f"kept {_count_labels(self._kept_for_rescan)} of moved files until that rescan")
         if entries.warning:
             return fail(NOT_FOUND, f"outdated labels may remain: {entries.warning}")
         for folder in self._missing.values():
@@ -108,9 +116,11 @@ class Pruner:
                 still_visible.add(entry.digest)
             return _describe_pruned(entry.digest, label.name, is_moved=is_moved)
 
+        printed: set[str] = set()  # A file has a label for each encoder.
         async with aclosing(SlidingWindow().map(remove, removals)) as lines:
             async for line in lines:
-                if prints_lines:
+                if prints_lines and line not in printed:
+                    printed.add(line)
                     echo(escape_controls(line))
         echo(f"{_count_labels(len(removals))} pruned", file=sys.stderr)
         if still_visible:
@@ -134,14 +144,24 @@ class Pruner:
                     missing.append(label)
             elif self._is_outdated(path, digest):
                 outdated.append(label)
-        has_other_label = len(outdated) + len(missing) < len(entry.labels)
+        if not outdated and not missing:
+            return []
+        others = [label for label in entry.labels if label not in outdated and label not in missing]
+        has_other_label = any(not self._names_missing_file(label) for label in others)
         is_scanned = digest in self._scanned
+        if is_scanned and not has_other_label:
+            self._to_rescan.add(f"{entry.encoder}@{entry.version}")
         removals = [_Removal(entry, label, is_scanned) for label in outdated]
         if has_other_label or self._is_confirmed:
             removals += [_Removal(entry, label, is_scanned or has_other_label) for label in missing]
+        elif is_scanned:
+            self._kept_for_rescan += len(missing)
         else:
             self._unconfirmed += [label.name for label in missing]
         return removals
+
+    def _names_missing_file(self, label: ImageLabel) -> bool:
+        return is_own(label, self._device) and _is_missing(locate_file(label)[1])
 
     def _is_outdated(self, quoted: str, digest: bytes) -> bool:
         if not any(map(quoted.startswith, self._folders)):
@@ -206,7 +226,7 @@ def _describe_pruned(digest: str, name: str, *, is_moved: bool) -> str:
     if not sys.stdout.isatty():
         return f"{digest}  {name}  pruned, moved" if is_moved else f"{digest}  {name}  pruned"
     if is_moved:
-        return f"{shorten(name, 26)}  pruned, moved"
+        return f"{shorten(name, 85)}  pruned, moved"
     return f"{shorten(name, 26)}  pruned  {digest.removeprefix('sha256:')}"  # `edgecache rm` needs the whole digest.
 
 

@@ -85,7 +85,8 @@ async def test_moved_image_stays_a_result_of_a_second_model(run, search, node, c
     await cache.put(digest, [1.0, 2.0])
     await cache.label(digest, name=FILES[0], uri=file_uri(FILES[0]))
     os.rename(FILES[0], "old/renamed.jpg")
-    await run(*SCAN, "old")
+    status, _, errors = await run(*SCAN, "old")
+    assert (status, "--encoder other@1" in errors) == (0, True)
     assert [(entry.labels, entry.is_pruned) async for entry in cache.entries()] == [([], False)]
 
 
@@ -149,3 +150,25 @@ async def test_older_node_removes_labels_but_hides_nothing(run, search, monkeypa
     os.remove(FILES[0])
     status, _, errors = await run(*SCAN, "old")
     assert (status, "older release" in errors, await search()) == (1, True, ["", *FILES[1:]])
+
+
+async def test_move_names_the_other_encoder_to_rescan_with(run, search, node, connect):
+    cache = await connect(node, encoder="other?output=pooled@1")
+    await cache.put(FIRST, [1.0, 2.0])
+    await cache.label(FIRST, name=FILES[0], uri=file_uri(FILES[0]))
+    await run(*SCAN, "old")
+    os.rename("old", "new")
+    status, _, errors = await run(*SCAN, "new", "old")
+    assert (status, "--encoder 'other?output=pooled@1'" in errors, "--yes" in errors) == (1, True, False)
+    assert [label.name async for entry in cache.entries() for label in entry.labels] == FILES[:1]
+
+
+async def test_former_path_does_not_stand_in_for_an_unplugged_drive(run, search):
+    await run(*SCAN, "old")
+    os.rename("old", "new")
+    await run(*SCAN, "new")
+    os.rename("new", "unplugged")
+    assert (await run(*SCAN, "new"))[0] == 1
+    os.rename("unplugged", "new")
+    assert (await run(*SCAN, "old"))[0] == 0
+    assert await search() == MOVED
