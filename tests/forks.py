@@ -26,7 +26,7 @@ SERVER = Path(__file__).with_name("fork_server.py")
 
 # Stands in for the interpreter: it hands its job to the server and exits with the fork's status.
 _LAUNCHER = """#!{python} -IS
-import _signal, _socket, marshal, os, sys
+import _signal, _socket, _thread, marshal, os, sys
 report = os.environ.pop("FORK_PID_DESCRIPTOR", None)
 server = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
 server.connect({path!r})
@@ -38,20 +38,23 @@ pid = int(server.recv(16))
 if report:
     os.write(int(report), b"%d" % (pid or os.getpid()))
     os.close(int(report))
-def forward(number, _):
+if not pid:
+    _signal.pthread_sigmask(_signal.SIG_UNBLOCK, [_signal.SIGUSR1])
+    os.execv({python!r}, [{python!r}, *sys.argv[1:]])
+def forward():
+    # A handler would not run until `recv` returns if the signal arrived just before that call.
     try:
-        os.kill(pid, number)
+        while True:
+            os.kill(pid, _signal.sigwait([_signal.SIGUSR1]))
     except ProcessLookupError:
         pass
-_signal.signal(_signal.SIGUSR1, forward)
-_signal.pthread_sigmask(_signal.SIG_UNBLOCK, [_signal.SIGUSR1])
-if not pid:
-    os.execv({python!r}, [{python!r}, *sys.argv[1:]])
+_thread.start_new_thread(forward, ())
 status = int(server.recv(16))
 if status < 0:
     if -status != _signal.SIGKILL:
         _signal.signal(-status, _signal.SIG_DFL)
-    os.kill(os.getpid(), -status)
+    _signal.pthread_sigmask(_signal.SIG_UNBLOCK, [_signal.SIGUSR1])
+    _signal.raise_signal(-status)
 os._exit(status)
 """
 

@@ -48,7 +48,11 @@ def test_fork_has_the_priority_of_its_caller():
 
 
 def test_launcher_forwards_the_signal_that_cancels_a_batch():
-    program = f"import signal, sys; signal.signal(signal.SIGUSR1, lambda *_: sys.exit(7)); {WAITS}"
+    # A blocked signal stays pending, whereas one that arrives just before a `sleep` does not interrupt it.
+    program = (
+        "import signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]); print(flush=True);"
+        "sys.exit(7 if signal.sigtimedwait([signal.SIGUSR1], 30) else 1)"
+    )
     with subprocess.Popen([forks.EDGECACHE.python, "-c", program], stdout=subprocess.PIPE) as launcher:
         launcher.stdout.readline()
         launcher.send_signal(signal.SIGUSR1)
