@@ -27,13 +27,18 @@ from tests.system.relay import Relay
 
 FLAGS = "--no-encoder", "--no-mdns"
 # Shorter waits keep the matrix quick. A hung peer is never declared dead, so its keys stay unanswered.
-CONSTANTS = {"WAIT_DEFAULT_S": 0.05, "FETCH_TIMEOUT_S": 0.3, "NO_WAIT_S": 0.05}
+CONSTANTS = {
+    "WAIT_DEFAULT_S": 0.05,
+    "FETCH_TIMEOUT_S": 0.3,
+    "NO_WAIT_S": 0.05,
+    "SUSPICION_MIN_S": 3600,
+    "SUSPICION_MAX_S": 3600,
+}
 PROGRAM = f"""
 import sys, edgecache.node.daemon.process
 from edgecache.node.discovery.membership import Membership
 for module in [module for name, module in sys.modules.items() if name.startswith("edgecache.node.")]:
     vars(module).update({{name: value for name, value in {CONSTANTS}.items() if name in vars(module)}})
-Membership._suspicion_deadline = lambda *_: float("inf")
 {NODE}"""
 SLOW_BYTES_PER_S = 500_000
 # The relay carries no datagrams, so a probe queues behind features and would sometimes make the peer a suspect.

@@ -243,13 +243,16 @@ async def test_clients_regain_shared_memory_after_a_restart(nodes):
 def test_only_node_is_used_as_soon_as_it_resumes_but_not_for_the_put_that_hung(nodes, monkeypatch):
     monkeypatch.setattr(watchdog, "PUT_SILENCE_MAX_S", 0)
     monkeypatch.setattr(recovery, "PROBE_INTERVAL_S", 3600.0)
-    node, record_failure = nodes.start(*FLAGS), SocketTransport._record_failure
+    node, send = nodes.start(*FLAGS), SocketTransport.send_blocking
 
-    def resume(*arguments):
-        node.process.send_signal(signal.SIGCONT)
-        record_failure(*arguments)
+    def resume_after_hang(*arguments, **options):
+        try:
+            return send(*arguments, **options)
+        except watchdog.NodeHung:
+            node.process.send_signal(signal.SIGCONT)
+            raise
 
-    monkeypatch.setattr(SocketTransport, "_record_failure", resume)
+    monkeypatch.setattr(SocketTransport, "send_blocking", resume_after_hang)
     with SyncClient(node.url, **ENCODER) as client:
         client.put(DIGEST, VALUES)
         until(lambda: has_memory_of(client, "n1"), "the client attaches")

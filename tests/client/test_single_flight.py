@@ -18,6 +18,7 @@ from edgecache.client.transports.socket import SocketTransport
 from edgecache.compat import aio
 
 from tests.client.test_pipeline import url as url
+from tests.spies import watch
 
 TIMEOUT_S = 30
 
@@ -41,8 +42,9 @@ def wrap(url, request, monkeypatch):
 @pytest.fixture
 def waiters(monkeypatch):
     """A semaphore that is released whenever a call begins to wait."""
-    semaphore, begin = threading.Semaphore(0), Flight._begin_wait
-    monkeypatch.setattr(Flight, "_begin_wait", lambda self: (semaphore.release(), begin(self))[1])
+    semaphore = threading.Semaphore(0)
+    for name in "wait", "wait_async":
+        watch(monkeypatch, Flight, name).side_effect = lambda flight: semaphore.release()
     return semaphore
 
 
@@ -144,20 +146,20 @@ def test_repeats_of_an_uncacheable_result_are_computed_in_one_more_run(wrap):
 
 @pytest.mark.parametrize("clients", [1, 2])
 def test_simultaneous_calls_with_options_agree_on_the_secret_of_their_image(wrap, monkeypatch, clients):
-    runs, both_miss, get = [], threading.Barrier(2), function_store.FunctionStore._get_bytes
+    runs, both_miss, threads = [], threading.Barrier(2), set()
 
-    def get_together(*args):
-        if not (found := get(*args)):
+    def meet_before_first_claim(*_):
+        if threading.get_ident() not in threads:
+            threads.add(threading.get_ident())
             both_miss.wait(TIMEOUT_S)
-        return found
 
-    monkeypatch.setattr(function_store.FunctionStore, "_get_bytes", get_together)
+    watch(monkeypatch, Flight, "complete").side_effect = meet_before_first_claim
     monkeypatch.setattr(function_store, "_SECRET_LEASE_S", TIMEOUT_S)
     monkeypatch.setattr(single_flight, "LEASED_COMPUTE_MIN_S", 0.0)  # Otherwise so fast a function takes no lease.
     wrappers = [wrap(lambda image, size: runs.append(size)) for _ in range(clients)]
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda embed: embed(np.zeros((8, 8, 3), np.uint8), 224), [wrappers[0], wrappers[-1]]))
-    assert runs == [224]
+    assert (runs, len(threads)) == ([224], 2)
 
 
 def test_full_table_stops_coalescing(monkeypatch):

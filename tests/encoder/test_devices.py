@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from edgecache.encoder import devices
 from edgecache.encoder import load as loading
+from edgecache.encoder.models import runtime_choice
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 
 from tests.encoder.models.test_huggingface import photograph, saved
@@ -12,7 +13,7 @@ from tests.encoder.models.test_huggingface import photograph, saved
 
 @pytest.mark.parametrize("gpu", ["cuda", "mps", ""])
 def test_auto_takes_any_gpu_and_a_missing_one_is_an_error(gpu, monkeypatch):
-    monkeypatch.setattr(devices, "_has_gpu_driver", lambda: True)
+    monkeypatch.setattr(devices, "_DRIVER_FILES", [__file__])
     monkeypatch.setattr(devices, "_PROBE", f"print({gpu!r})")
     assert devices.resolve_device("auto") == devices.resolve_device(gpu or "cpu") == (gpu or "cpu")
     for missing in {"cuda", "mps"} - {gpu}:
@@ -41,7 +42,7 @@ def test_model_keeps_its_identity_on_another_device(tmp_path, monkeypatch):
 
 def test_only_auto_falls_back_from_a_broken_device(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(loading, "resolve_device", lambda _: "meta")
-    monkeypatch.setattr(loading, "_load_native", lambda *_: None)
+    monkeypatch.setattr(runtime_choice, "load_native", lambda *_: None)
     encoder = loading.load(spec := f"hf:{saved('vit', tmp_path)}", device="auto")
     assert encoder.encode_batch([photograph()[1]])[0].shape == encoder.shape
     assert "using the CPU: the model cannot run on meta" in caplog.text

@@ -108,7 +108,12 @@ async def test_unsolicited_partial_payload_closes_connection() -> None:
     large = make_payload(1)
     async with three_nodes(large) as (_, peers, first, _):
         response = PeerResponse(messages.Found(7), (large.data,), large.nbytes)
-        first.responder._build_hit_response = lambda *request: response  # type: ignore[method-assign]
+        respond = first.responder.respond
+
+        def respond_with_offset(peer, request, blob):
+            return response if isinstance(request, messages.Get) else respond(peer, request, blob)
+
+        first.responder.respond = respond_with_offset
         assert await peers.get(first.id, large.key.packed, 10.0) is None
         assert peers._stats.protocol_errors == 1
 

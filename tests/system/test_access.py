@@ -66,8 +66,9 @@ ALLOWED_ORIGIN = "https://app.example"
 FOREIGN = ClusterKey.from_secret(bytes(32))
 # A client looks remote if its User-Agent says so.
 REMOTE_CLIENTS = (
-    "from edgecache.node.api.http import tokens; is_local = tokens._is_local;"
-    "tokens._is_local = lambda request: request.headers.get('User-Agent') != 'remote' and is_local(request);"
+    "from aiohttp.web import BaseRequest, Request; remote = BaseRequest.remote;"
+    "Request.remote = property("
+    "lambda self: '192.0.2.1' if self.headers.get('User-Agent') == 'remote' else remote.__get__(self, Request));"
 )
 
 

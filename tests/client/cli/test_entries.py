@@ -6,6 +6,7 @@ import asyncio
 import json
 import random
 import shlex
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow.parquet
@@ -371,9 +372,20 @@ async def test_status_counts_the_entries_with_a_single_copy(run, node, cache):
     assert "3 of 12 entries have a single copy instead of 2" in (await run("status"))[1]
 
 
-async def test_added_since_selects_old_photographs_that_were_just_labeled(run, cache, monkeypatch):
-    tick, elapsed_s = AdditionLog._tick, 3600
-    monkeypatch.setattr(AdditionLog, "_tick", lambda log, age_s: tick(log, age_s - elapsed_s))
+@pytest.fixture
+def clock(monkeypatch):
+    """Nodes that start after this fixture date their additions `clock.ahead_s` later."""
+    clock = SimpleNamespace(ahead_s=0)
+
+    def create_log(memory_bytes, uptime):
+        return AdditionLog(memory_bytes, lambda: uptime() + clock.ahead_s)
+
+    monkeypatch.setattr("edgecache.node.node.AdditionLog", create_log)
+    return clock
+
+
+async def test_added_since_selects_old_photographs_that_were_just_labeled(clock, run, cache):
+    clock.ahead_s = 3600
     await cache.label(DIGESTS[3], name="trip.jpg", time=1_000_000_000)
     await cache.put(DIGESTS[4], FEATURES[0])
     assert sorted((await run("ls", "-q", "--added-since", "30m"))[1].split()) == sorted(DIGESTS[3:5])

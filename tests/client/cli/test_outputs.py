@@ -62,10 +62,10 @@ def test_invalid_file_name_does_not_affect_the_others(tmp_path: Path) -> None:
 def test_full_disk_leaves_no_partial_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write: Callable[[str], object]
 ) -> None:
-    def values(_: Features) -> bytes:
+    def fail(shape: object) -> bytes:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(client_outputs, "_to_bytes", values)
+    monkeypatch.setattr(client_outputs, "npy_header", fail)
     with pytest.raises(OSError, match="No space left") as full:
         write(str(tmp_path / "x.npy"))
     assert full.value.filename == str(tmp_path / "x.npy")

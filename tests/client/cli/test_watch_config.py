@@ -7,7 +7,7 @@ import json
 import re
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 from edgecache.client.cli import watch
@@ -18,6 +18,7 @@ from edgecache.protocol.errors import InvalidValue
 from tests.certificates import write_certificate
 from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.web_camera import web_camera
+from tests.spies import isolate
 
 if TYPE_CHECKING:
     from tests.fixtures import Run
@@ -95,16 +96,15 @@ async def test_failing_cameras_do_not_affect_the_others(
         requests.append(path)
         return next(videos, None) if len(requests) > 2 and out.read_text().count("\n") >= 2 else None
 
-    async def run_until_six_frames(runs: list[Any]) -> int:
-        tasks = [asyncio.create_task(each) for each in runs]
+    async def run_until_six_frames(*tasks: asyncio.Task[int]) -> list[int]:
         while out.read_text().count("\n") < 6:
             await asyncio.wait(tasks, timeout=0.02)
         assert [task.done() for task in tasks] == [False, True, True]  # A URL never ends, even if its video does.
         tasks[0].cancel()
         await asyncio.wait(tasks)
-        return max(task.result() for task in tasks[1:])
+        return [task.result() for task in tasks[1:]]
 
-    monkeypatch.setattr(watch, "_run_until_terminated", run_until_six_frames)
+    isolate(monkeypatch, watch, "asyncio").gather = run_until_six_frames
     with web_camera(start_after_the_other_camera) as url:
         text = f"[cameras]\nyard.source = '{url}'\nhall.source = 'broken.mp4'\ndoor.source = 'door.mkv'"
         status, printed, errors = await run("watch", "--config", write_config(tmp_path, text), "--out", out)

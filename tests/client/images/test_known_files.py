@@ -20,6 +20,7 @@ from edgecache.protocol.keys import digest_of
 from PIL import Image
 
 from tests.client.integrations.fake_client import FakeClient
+from tests.spies import isolate
 
 RED, TAN = b"\0red", b"\0tan"
 MINE = {"encoder": "mine", "version": "1"}
@@ -48,9 +49,13 @@ def reliable():
 def reads(monkeypatch):
     """A list that grows whenever `put`, `encode` or `cached` reads a file."""
     calls = []
-    for module, name in (image_files, "read_contents"), (snapshot, "_read_with_signature"), (sources, "_checksum"):
+    monkeypatch.setattr(snapshot, "open", open, raising=False)
+    checksums = isolate(monkeypatch, sources, "xxhash")
+    for module, name in (image_files, "read_contents"), (snapshot, "open"), (checksums, "xxh3_128"):
         read = getattr(module, name)
-        monkeypatch.setattr(module, name, lambda *args, read=read: calls.append(args) or read(*args))
+        monkeypatch.setattr(
+            module, name, lambda *args, read=read, **kwargs: calls.append(args) or read(*args, **kwargs)
+        )
     return calls
 
 
@@ -170,9 +175,15 @@ def test_file_that_changes_while_it_is_read_is_not_recorded(table):
 async def test_known_file_that_changes_before_a_miss_gets_its_new_digest(
     reliable, node, connect, monkeypatch, options, is_batch
 ):
-    cache, read = await connect(node), snapshot._snapshot_file
-    read("a.jpg")
-    monkeypatch.setattr(snapshot, "_snapshot_file", lambda path: edit() or read(path))
+    def recall_and_edit(path):
+        known = recall(path)
+        assert known is not None
+        edit()
+        return known
+
+    cache, recall = await connect(node), snapshot.recall_path
+    snapshot._snapshot_file("a.jpg")
+    monkeypatch.setattr(snapshot, "recall_path", recall_and_edit)
     features = (
         (await cache.encode_many(["a.jpg"], **options))[0] if is_batch else await cache.encode("a.jpg", **options)
     )

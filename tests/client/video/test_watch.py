@@ -309,16 +309,16 @@ async def test_waits_for_an_unreachable_node(
     caplog.set_level(logging.WARNING)
     async with Client(NOWHERE, **MINE) as cache:
         stream, calls = cache.stream("door"), 0
-        original = stream._encode
+        original = stream.encode_lazily
 
-        async def sometimes(image: Any) -> Any:
+        async def sometimes(*arguments: Any, **options: Any) -> Any:
             nonlocal calls
             calls += 1
             if calls in (2, 3):
                 raise NoNodeAnswers("nobody there")
-            return await original(image)
+            return await original(*arguments, **options)
 
-        stream._encode = sometimes  # type: ignore[method-assign]
+        monkeypatch.setattr(stream, "encode_lazily", sometimes)
         assert len([frame async for frame in cache.watch(corridor, name="door")]) == 55
     assert caplog.text.count("nobody there; trying again") == 1
 

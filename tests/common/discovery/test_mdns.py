@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from edgecache.common.discovery import mdns as discovery
@@ -16,6 +17,7 @@ from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, browse_nodes, find_nodes
 from edgecache.compat import aio
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+from zeroconf import DNSCache
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from tests.common.discovery.test_candidates import txt
@@ -205,31 +207,26 @@ async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.Monkey
                 ids |= {service.id for service in await browse_nodes(DEADLINE_S, settle_s=0.3, available=[LO])}
 
 
-class FakeEndpoint:
-    """Records what would be sent, and when."""
+class FakeZeroconf:
+    """Stands in for `AsyncZeroconf` and its browser, and records what they would send, and when."""
 
-    def __init__(self, interface: InterfaceAddress, on_record: object) -> None:
-        self.interface = interface
+    def __init__(self) -> None:
+        self.zeroconf, self.cache = self, DNSCache()
+        self.engine = SimpleNamespace(senders=["socket"], readers=[])
         self.sent: list[tuple[str, float]] = []
-        ENDPOINTS.append(self)
 
-    def _send(self, kind: str) -> None:
-        self.sent.append((kind, asyncio.get_running_loop().time()))
+    async def async_register_service(self, service: object, **options: object) -> Awaitable[None]:
+        self.sent.append(("announcement", asyncio.get_running_loop().time()))
+        return asyncio.sleep(0)
 
-    async def open(self, announcement: Announcement | None) -> None:
-        self._send("announcement")
+    def async_send(self, query: object) -> None:
+        self.sent.append(("query", asyncio.get_running_loop().time()))
 
-    async def renew(self) -> None:
-        self._send("announcement")
-
-    def query(self, flush_cache: bool) -> None:
-        self._send("query")
-
-    async def close(self) -> None:
+    async def async_close(self) -> None:
         pass
 
-
-ENDPOINTS: list[FakeEndpoint] = []
+    async_update_service = async_register_service
+    async_wait_for_start = async_cancel = async_close
 
 
 @in_virtual_time
@@ -237,14 +234,14 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
     async def probe_succeeds(interface: InterfaceAddress) -> None:
         return None
 
-    ENDPOINTS.clear()
-    monkeypatch.setattr(discovery, "_MdnsEndpoint", FakeEndpoint)
+    eth = FakeZeroconf()
+    for name in "AsyncZeroconf", "AsyncServiceBrowser":
+        monkeypatch.setattr(discovery, name, lambda *_, **__: eth)
     monkeypatch.setattr(discovery, "probe_multicast", probe_succeeds)
     mdns = MdnsDiscovery("0.0.0.0", random.Random(1), list_addresses=lambda: [ETH])
     monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: False)
     await mdns.start(make_announcement(), CandidateRecorder())
     await asyncio.sleep(86_400)
-    (eth,) = ENDPOINTS
     kinds = [kind for kind, _ in eth.sent]
     assert (kinds.count("announcement"), kinds.count("query") < 32) == (1, True)
     monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: not eth.sent[-1][0].startswith("a"))

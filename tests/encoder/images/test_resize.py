@@ -5,6 +5,7 @@ import os
 import random
 import subprocess
 import sys
+from functools import partial
 from itertools import product
 
 import numpy as np
@@ -18,6 +19,7 @@ from PIL.Image import Resampling, Transpose
 
 from tests.encoder.images import pinned_pixels
 from tests.encoder.images.pinned_pixels import digest_inputs, make_noise
+from tests.spies import isolate
 
 # Recorded with Pillow 13's own resize. If one changes, so do the presets' features.
 PINNED = {
@@ -33,8 +35,14 @@ needs_pillow_13 = pytest.mark.skipif(not PIL.__version__.startswith("13."), reas
 
 @pytest.fixture(params=[*kernels.NAMES[:-1], None])
 def _each_path(request, monkeypatch):
-    kernel = request.param and kernels.open_kernel(name=request.param)
-    monkeypatch.setattr(resize, "_open_compiled_kernel", lambda: kernel)
+    available = isolate(monkeypatch, resize, "kernels")
+    if request.param:
+        available.open_kernel = partial(kernels.open_kernel, name=request.param)
+    else:
+        available.NAMES = kernels.NAMES[-1:]
+    resize._open_compiled_kernel.cache_clear()
+    yield
+    resize._open_compiled_kernel.cache_clear()
 
 
 def assert_like_pillow(image, size, resample=Resampling.BICUBIC, box=None):

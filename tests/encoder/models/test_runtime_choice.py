@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -19,6 +20,7 @@ from edgecache.protocol.texts import wrap_text
 from tests import forks
 from tests.encoder.models.test_huggingface import photograph, saved, update_config
 from tests.encoder.models.test_projected import with_texts
+from tests.spies import isolate
 
 
 class Trials:
@@ -27,9 +29,11 @@ class Trials:
     def __init__(self):
         self.count, self.overrides = 0, {"speedup": 1.5}
 
-    def __call__(self, directory, output):
+    def __call__(self, command, **options):
         self.count += 1
-        return msgspec.structs.replace(run_trial(directory, output), **self.overrides)
+        *_, directory, output = command
+        trial = msgspec.structs.replace(run_trial(Path(directory), output), **self.overrides)
+        return subprocess.CompletedProcess(command, 0, msgspec.json.encode(trial).decode())
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +45,7 @@ def _isolate(tmp_path, monkeypatch):
 
 @pytest.fixture
 def trials(monkeypatch):
-    monkeypatch.setattr(runtime_choice, "_run_trial", trials := Trials())
+    trials = isolate(monkeypatch, runtime_choice, "subprocess").run = Trials()
     return trials
 
 

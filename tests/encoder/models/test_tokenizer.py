@@ -13,10 +13,13 @@ import pytest
 import sentencepiece
 import tokenizers
 from edgecache.common.extras import install_command
+from edgecache.encoder.models import tokenizer as tokenizer_module
 from edgecache.encoder.models.tokenizer import TEXT_CHARS_MAX, OptionalTokenizer, TextTokenizer
 from edgecache.encoder.presets import PRESETS, PresetFile
 from edgecache.protocol.errors import ImageTooLarge, InvalidValue, UnsupportedImage
 from edgecache.protocol.texts import TRUNCATE_TO_FIT, wrap_text
+
+from tests.spies import isolate
 
 WORDS = ["<pad>", "<end>", "?", "a", "b", "ab", "/"]
 VOCABULARY = {word: index for index, word in enumerate(WORDS)}
@@ -155,10 +158,10 @@ def test_failure_to_encode_affects_only_that_text(tmp_path, monkeypatch):
     def fail(*_arguments):
         raise RuntimeError("no unknown token")
 
-    write_files(tmp_path)
+    write_files(tmp_path, tokenizer_class="SiglipTokenizer")
     tokenizer = OptionalTokenizer(tmp_path, "siglip", 4)
     with monkeypatch.context() as patch:
-        patch.setattr(TextTokenizer, "_normalize", fail)
+        isolate(patch, tokenizer_module, "unicodedata").normalize = fail
         with pytest.raises(UnsupportedImage, match=r"cannot tokenize.*no unknown token"):
             tokenizer.encode_file(wrap_text("a"))
     assert spell(tokenizer.encode_file(wrap_text("a"))) == "a <end> <pad> <pad>"

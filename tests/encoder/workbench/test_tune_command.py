@@ -21,6 +21,8 @@ from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.workbench import candidates, cli, trials, workload
 from edgecache.encoder.worker.worker import EncoderWorker
 
+from tests.spies import isolate
+
 from ... import forks
 from ..conftest import PHOTOS
 from ..small_vit import DIM, make_small_vit
@@ -156,10 +158,12 @@ def test_the_bundled_model_has_candidates_of_every_kind(monkeypatch: pytest.Monk
 def test_worst_token_rejects_a_shortcut_that_the_mean_accepts(
     token_cosine: str, merge: int, spec: str, inputs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def each_faster_than_the_last(self: trials.TrialRunner, _: BuildResult) -> tuple[float, object]:
-        return 10.0 - len(self.rows), self.workload.eval_set.pixels
+    def each_faster_than_the_last(towers: dict[str, object], *_: object, **__: object) -> dict[str, float]:
+        timed.append(towers["this"])
+        return {name: 10.0 - timed.index(tower) for name, tower in towers.items()}
 
-    monkeypatch.setattr(trials.TrialRunner, "_measure_latency", each_faster_than_the_last)
+    timed: list[object] = []
+    isolate(monkeypatch, trials, "measure").time_towers = each_faster_than_the_last
     out = tmp_path / "fast.toml"
     limits = ["--min-cosine", "0.98", "--min-token-cosine", token_cosine]
     assert cli.main(["tune", *inputs, "--out", str(out), *limits]) == 0

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import logging
+import os
 import tempfile
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,6 +20,8 @@ from edgecache.node.daemon.private_node import directories as private_directorie
 from edgecache.node.daemon.private_node import lock as private_lock
 from edgecache.node.tiers import identity
 from edgecache.node.validity.versions import registry
+
+from tests.spies import isolate
 
 MIB = 1024**2
 FUNCTION = {"encoder": "function:embed", "version": "1+image"}
@@ -284,15 +287,15 @@ async def test_recompute_without_the_disk_erases_the_result_on_it(volume, is_cal
 
 @pytest.mark.parametrize("name", ["node-1", "node-2"])
 async def test_deletes_fail_while_the_entries_are_read_only(volume, monkeypatch, name):
-    def refuse(directory):
+    def refuse(*arguments, **options):
         raise OSError(errno.EROFS, "Read-only file system")
 
     async with volume.node("first") as client:
         await put(client, [1])
     (volume.root / "node-1").rename(volume.root / name)
-    monkeypatch.setattr(identity, "_open_lock", refuse)
-    monkeypatch.setattr(private_directories, "_request_release", lambda _: None)
-    monkeypatch.setattr(private_directories, "_claim_new", lambda _: None)
+    isolate(monkeypatch, identity, "os").open = refuse
+    monkeypatch.setattr(Path, "touch", refuse)
+    monkeypatch.setattr(os, "mkdir", refuse)
     async with volume.node("first") as client:
         with pytest.raises(Refused, match="cannot be opened"):
             await client.forget(image(1))

@@ -1,6 +1,7 @@
 """The background work that the daemon starts, within this process."""
 
 import asyncio
+import re
 from unittest.mock import Mock
 
 import pytest
@@ -13,22 +14,23 @@ from edgecache.node.tiers.memory import shared
 from edgecache.node.tiers.memory.arena import Arena
 
 from tests.cluster import wait_until
+from tests.spies import watch
 
 
 @pytest.fixture
 async def start_daemon(monkeypatch, tmp_path):
     """Provide `await start_daemon()`, which returns the node's URL."""
-    stop, announce, tasks = asyncio.Event(), Mock(), []
+    stop, tasks = asyncio.Event(), []
     monkeypatch.setattr(process, "stop_on_signals", lambda: stop)
     monkeypatch.setattr(process, "tune_allocator", lambda: None)
-    monkeypatch.setattr(process, "_ReadyAnnouncer", lambda level: announce)
+    announce = watch(monkeypatch, process, "echo")
     flags = ["--listen", "127.0.0.1:0", "--data-dir", str(tmp_path), "--no-mdns", "--no-encoder", "--memory", "4MiB"]
     config = load(flags, {})
 
     async def start():
         tasks.append(asyncio.ensure_future(process.run(config, {}, lambda: config)))
         await wait_until(lambda: announce.called)
-        return announce.call_args.args[1]
+        return re.search(r"ready at (\S+)", announce.call_args.args[0])[1]
 
     yield start
     stop.set()

@@ -1,5 +1,6 @@
 """Random histories keep the write guarantees, and the checker notices when they do not."""
 
+import asyncio
 import functools
 
 import pytest
@@ -66,15 +67,18 @@ def unstamped_version(*_, cls=coordinator.EntryVersion):
 
 def stop_load_after_a_violation(monkeypatch):
     """Only the first violation is raised, so any further sessions and the time to settle would be wasted."""
-    run_session = Workload._run_session
+    generate = Workload.generate
 
-    async def run_unless_violated(self, *arguments):
-        if self.violations:
+    async def generate_until_violated(workload):
+        load = asyncio.ensure_future(generate(workload))
+        try:
+            while not workload.violations and not load.done():
+                await asyncio.wait([load], timeout=1)
             monkeypatch.setattr(checker, "SETTLE_S", 0)
-        else:
-            await run_session(self, *arguments)
+        finally:
+            load.cancel()
 
-    monkeypatch.setattr(Workload, "_run_session", run_unless_violated)
+    monkeypatch.setattr(Workload, "generate", generate_until_violated)
 
 
 WRONG_VALUE = "divergence|stale read"

@@ -3,9 +3,10 @@
 import asyncio
 
 import pytest
+from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.node.ordering.majority import UNCONFIRMED_S
-from edgecache.node.peers.revalidator import Revalidator
 from edgecache.node.tiers.additions import AdditionLog
+from edgecache.protocol import messages
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.listing import Cursor, join_frames
 from edgecache.simulations.consistency.fleet import Fleet
@@ -374,6 +375,13 @@ def test_addition_log_calls_nothing_old_that_it_has_forgotten():
 
 @in_virtual_time
 async def test_comparison_with_a_returning_device_resumes_after_a_restart(monkeypatch):
+    request = PeerConnection.request
+
+    async def lose_comparisons(connection, message, *arguments, **options):
+        if isinstance(message, messages.GetStamps):
+            return None
+        return await request(connection, message, *arguments, **options)
+
     async with (fleet := Fleet(3, tombstones_max=LIMIT, remembers_peers=True, copies=1)).cluster as cluster:
         # The device is the key's only replica, so it sends its value to nobody, and only a comparison reveals it.
         key = next(key for key in range(2, 100) if cluster.nodes[2].peer_selector.is_owner(numbered_key(key).packed))
@@ -385,7 +393,7 @@ async def test_comparison_with_a_returning_device_resumes_after_a_restart(monkey
         await delete(cluster.nodes[2], *range(100, 100 + 3 * LIMIT))
         await asyncio.sleep(5)
         with monkeypatch.context() as patch:
-            patch.setattr(Revalidator, "_check_pending", lambda self: asyncio.Event().wait())
+            patch.setattr(PeerConnection, "request", lose_comparisons)
             cluster.network.heal()
             await cluster.wait_until(cluster.membership_converged, 120)
             await asyncio.sleep(20)

@@ -8,11 +8,11 @@ from edgecache.node.ordering import stamps
 from edgecache.node.ordering.ordered_write import OrderedWrite
 from edgecache.node.ordering.tombstone_names import clear_name
 from edgecache.node.peers import write_sync
-from edgecache.node.peers.swim_driver import SwimDriver
 from edgecache.node.writes import sender as write_sender
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.datagrams import InMemoryDatagrams
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .helpers import apply_put, delete, files_with, get, is_in_bucket, put, put_everywhere, values
@@ -118,7 +118,7 @@ async def test_durable_writes_survive_a_power_cut_of_their_only_witness(seed):
 async def test_returning_device_fetches_many_pages_before_its_disk_serves(monkeypatch, has_datagrams):
     monkeypatch.setattr(write_sync, "PAGE_ROWS", 1)
     if not has_datagrams:
-        monkeypatch.setattr(SwimDriver, "_receive", lambda *_: None)
+        monkeypatch.setattr(InMemoryDatagrams, "send", lambda *_: None)
     async with (fleet := Fleet(2)).cluster as cluster:
         await put_everywhere(cluster, *range(20))
         await fleet.kill(1)

@@ -11,6 +11,8 @@ import pytest
 from edgecache.simulations.machines import process_memory
 from edgecache.simulations.machines.process_memory import freeze_heap, reduce_gc_frequency
 
+from tests.spies import isolate
+
 FREEZE_BUFFERS = """
 from pathlib import Path
 from edgecache.simulations.machines.process_memory import freeze_heap, reduce_gc_frequency
@@ -36,7 +38,7 @@ def _freeze_again() -> Iterator[None]:
 
 
 def test_run_restores_gc_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_memory, "_use_huge_pages", lambda: None)
+    isolate(monkeypatch, process_memory, "ctypes").CDLL = lambda name: None  # Leave the pages of this process alone.
     before = gc.get_threshold()
     with reduce_gc_frequency():
         freeze_heap()

@@ -14,20 +14,22 @@ from edgecache.simulations.scenario import Scenario
 MIB = 2**20
 
 
-def make_candidate(memory: int, replicas: int, uplink: str, *p95s_ms: float, limit_ms: float = 80.0) -> plan.Candidate:
-    runs = tuple(plan.RunResult(0.9, 1.0, p95_ms, p95_ms <= limit_ms) for p95_ms in p95s_ms)
-    return plan.Candidate(memory, replicas, uplink, runs)
+def stub_simulation(monkeypatch: pytest.MonkeyPatch, get_p95_ms: Callable[[Scenario], float]) -> None:
+    def summarize(scenario: Scenario) -> dict[str, object]:
+        return {"failed": 0, "hit_rate_warm": 0.9, "latency_ms": {"warm": {"p50": 1.0, "p95": get_p95_ms(scenario)}}}
+
+    monkeypatch.setattr(plan, "simulate", lambda scenario, progress: scenario)
+    monkeypatch.setattr(plan, "summarize_totals", summarize)
 
 
 def stub_trials(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[int, int, str], bool]) -> None:
     """Replace the simulation with a predicate on the memory in MiB, the replica count and the uplink."""
 
-    def fake_trial(
-        scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int, progress: object
-    ) -> plan.Candidate:
-        return make_candidate(memory, replicas, uplink, 79.0 if is_enough(memory // MIB, replicas, uplink) else 81.0)
+    def get_p95_ms(scenario: Scenario) -> float:
+        uplink = scenario.uplink if scenario.cloud else "none"
+        return 79.0 if is_enough(scenario.memory_bytes // MIB, scenario.replicas, uplink) else 81.0
 
-    monkeypatch.setattr(plan, "_evaluate_candidate", fake_trial)
+    stub_simulation(monkeypatch, get_p95_ms)
 
 
 @pytest.mark.parametrize("minimum", [4, 8, 64, 1024, 2048])
@@ -64,12 +66,11 @@ def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
     typical_ms = {4 * MIB: 95.0, 8 * MIB: 90.0, 16 * MIB: 78.0}
     runs = []
 
-    def run(scenario: Scenario, p95_ms: float, progress: object) -> plan.RunResult:
+    def run(scenario: Scenario) -> float:
         runs.append((scenario.memory_bytes, scenario.seed))
-        took_ms = typical_ms.get(scenario.memory_bytes, 60.0) + scatter_ms[scenario.seed]
-        return plan.RunResult(0.9, 1.0, took_ms, took_ms <= p95_ms)
+        return typical_ms.get(scenario.memory_bytes, 60.0) + scatter_ms[scenario.seed]
 
-    monkeypatch.setattr(plan, "_run", run)
+    stub_simulation(monkeypatch, run)
     scenario = Scenario(hours=0.1, seed=5)
     single_seed = plan.plan(scenario, 80.0, seeds=1)
     assert single_seed.best is not None

@@ -24,6 +24,7 @@ from PIL import Image
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.plain_functions.test_functions import bypasses, wrap
 from tests.client.integrations.plain_functions.test_functions import environment as environment
+from tests.spies import isolate
 
 OPTIONS = {"name": "model", "version": "1"}
 
@@ -126,7 +127,9 @@ def test_hit_leaves_a_file_where_the_function_would(factory):
 
 
 def test_write_that_leaves_the_timestamps_alone_is_noticed(monkeypatch):
-    monkeypatch.setattr(sources, "_get_signature", lambda _: (1,))
+    Path("frame.jpg").write_text("old")
+    status = Path("frame.jpg").stat()
+    isolate(monkeypatch, sources, "os").fstat = lambda descriptor: status
     monkeypatch.setattr(sources, "FILES_MAX", 1)
     embed, _ = wrap(lambda path: Path(path).read_text())
     for text in ("red", "tan", "red"):

@@ -11,10 +11,12 @@ from edgecache import SyncClient
 from edgecache.client.cli.main import main
 from edgecache.client.integrations.plain_functions.keys import TorchMode
 from edgecache.client.integrations.plain_functions.legacy_keys import hash_legacy_call
+from edgecache.client.write_behind import WriteBehind
 from edgecache.protocol.keys import digest_of
 from PIL import Image
 
 from tests.client.test_pipeline import url as url
+from tests.spies import watch
 
 
 @pytest.fixture
@@ -123,12 +125,12 @@ def test_options_use_no_further_encoders(cache, photos):
 
 
 @pytest.mark.parametrize("size", [8, 400_000])
-def test_sealed_result_is_exact_and_unreadable_on_the_node(cache, photos, size):
+def test_sealed_result_is_exact_and_unreadable_on_the_node(cache, photos, monkeypatch, size):
     values = np.random.default_rng(0).random(size, np.float32)
     embed = define(cache, lambda: values)
-    fills, send = [], cache._runner.writes._send
-    cache._runner.writes._send = lambda batch: (fills.extend(batch), send(batch))
+    offers = watch(monkeypatch, WriteBehind, "offer")
     embed(photos[0], 1), cache.stats()
+    fills = [fill for call in offers.call_args_list for fill in call.args[1]]
     assert [values[:4].tobytes() in bytes(fill.body) for fill in fills] == [False, False]
     assert (np.array_equal(embed(photos[0], 1), values), edgecache.cache_info(embed).hits) == (True, 1)
 

@@ -21,6 +21,7 @@ from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import VISION_CONFIG
 from tests.client.integrations.torch_modules.test_modules import Net, images
 from tests.client.integrations.torch_modules.test_modules import inference as inference
+from tests.spies import watch
 
 
 def hits(model, client, **options):
@@ -123,7 +124,7 @@ def test_only_draws_on_the_calling_thread_prevent_caching(draw, is_own):
 def test_module_is_cached_while_another_thread_draws(monkeypatch):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(int).result()
-        monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: pool.submit(random.random).result())
+        watch(monkeypatch, RandomDraws, "check").side_effect = lambda _: pool.submit(random.random).result()
         model = edgecache.cached(Net(), client=FakeClient())
         for seed in (1, 2, 1, 2):
             model(images(seed))

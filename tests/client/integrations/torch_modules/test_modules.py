@@ -14,12 +14,14 @@ from edgecache.client import single_flight
 from edgecache.client.integrations import statistics
 from edgecache.client.integrations.torch_modules import call as module_call
 from edgecache.client.integrations.torch_modules import inputs
+from edgecache.client.integrations.torch_modules.random_draws import RandomDraws
 from PIL import Image
 from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, WORDS
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
+from tests.spies import isolate, watch
 
 
 @pytest.fixture(autouse=True)
@@ -237,9 +239,21 @@ def test_cached_result_is_not_baked_into_a_graph(convert):
     assert torch.equal(convert(model)(images(2)), plain(images(2)))
 
 
+def set_compute_time(monkeypatch, compute_s):
+    """Make every miss appear to take exactly `compute_s`."""
+    store = module_call.ModuleCall.store
+
+    def store_with_stopped_clock(call, result, started):
+        with monkeypatch.context() as patch:
+            isolate(patch, module_call, "time").perf_counter = lambda: started + compute_s
+            store(call, result, started)
+
+    monkeypatch.setattr(module_call.ModuleCall, "store", store_with_stopped_clock)
+
+
 def test_model_that_is_faster_than_a_lookup_is_still_cached(monkeypatch, caplog):
     monkeypatch.setattr(statistics, "WINDOW", 2)
-    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: 0.0)
+    set_compute_time(monkeypatch, 0.0)
     model = cached_copy(Net())
     for seed in 2 * [*range(5)]:
         model(images(seed))
@@ -247,7 +261,7 @@ def test_model_that_is_faster_than_a_lookup_is_still_cached(monkeypatch, caplog)
 
 
 def test_time_saved_comes_from_the_device_that_computed(monkeypatch):
-    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: 2000.0)
+    set_compute_time(monkeypatch, 2000.0)
     plain, client = Net(), FakeClient()
     cached_copy(plain, client)(images(1, 2))
     settled()
@@ -269,13 +283,13 @@ def test_misuse_is_reported():
 
 @pytest.mark.parametrize("is_layout_known", [False, True])
 def test_simultaneous_calls_run_the_model_once(monkeypatch, is_layout_known):
-    model, is_waiting, begin_wait = cached_copy(Net()), threading.Event(), single_flight.Flight._begin_wait
+    model, is_waiting = cached_copy(Net()), threading.Event()
     if is_layout_known:
         model(images(8, 9))
     for name in ("WAIT_MARGIN_S", "FIRST_LOCAL_WAIT_S"):
         monkeypatch.setattr(single_flight, name, 30)
-    monkeypatch.setattr(single_flight.Flight, "_begin_wait", lambda self: is_waiting.set() or begin_wait(self))
-    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: float(is_waiting.wait(30)))
+    watch(monkeypatch, single_flight.Flight, "wait").side_effect = lambda flight: is_waiting.set()
+    watch(monkeypatch, RandomDraws, "check").side_effect = lambda _: is_waiting.wait(30)  # The first call stays open.
     batch, before = images(1, 2), edgecache.cache_info(model).misses
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(torch.no_grad()(model), [batch, batch])

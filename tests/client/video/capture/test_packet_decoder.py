@@ -13,10 +13,13 @@ from edgecache.client.video.capture.packet_decoder import PacketDecoder
 from edgecache.client.video.capture.recordings import read_video
 from edgecache.client.video.capture.sources import parse_source
 
-from tests.client.video.capture import test_damage
 from tests.client.video.capture.test_camera import read
 from tests.client.video.films import CORRIDOR
 from tests.client.video.web_camera import web_camera
+
+from .test_damage import EDITS, QUICK, rewrite
+from .test_damage import read as read_digests
+from .test_damage import record as record_video
 
 av = pytest.importorskip("av")
 
@@ -43,16 +46,33 @@ def record(path, count, keys, codec=CODECS["h264"], rate=10):
     return path
 
 
+class Proxy:
+    """Overrides attributes of an object of PyAV, whose classes cannot be patched."""
+
+    def __init__(self, target, **overrides):
+        vars(self).update(overrides, target=target)
+
+    def __getattr__(self, name):
+        return getattr(self.target, name)
+
+    def __setattr__(self, name, value):
+        setattr(self.target, name, value)
+
+
 @pytest.fixture
 def decoded(monkeypatch):
-    """The packets that reach the decoder."""
-    packets, send = [], PacketDecoder._send
+    """The packets that reach the codec."""
+    packets, initialize = [], PacketDecoder.__init__
 
-    def spy(self, packet):
-        packets.extend([packet] if packet.size else [])
-        return send(self, packet)
+    def watch_codec(decoder, stream, *arguments):
+        def decode(packet):
+            if packet.size:
+                packets.append(packet)
+            return stream.codec_context.decode(packet)
 
-    monkeypatch.setattr(PacketDecoder, "_send", spy)
+        initialize(decoder, Proxy(stream, codec_context=Proxy(stream.codec_context, decode=decode)), *arguments)
+
+    monkeypatch.setattr(PacketDecoder, "__init__", watch_codec)
     return packets
 
 
@@ -113,9 +133,9 @@ def test_group_beyond_a_bound_is_decoded(tmp_path, decoded, monkeypatch, bound, 
 
 @pytest.mark.parametrize("lost", [10, 14])
 def test_loss_among_skipped_packets_smears_nothing(tmp_path, lost):
-    whole = test_damage.record(tmp_path / "whole.ts", params=f"bframes=0:{test_damage.QUICK['libx264']}")
-    damaged = test_damage.rewrite(whole, lost, test_damage.EDITS["lost"])
-    intact = test_damage.read(whole)
+    whole = record_video(tmp_path / "whole.ts", params=f"bframes=0:{QUICK['libx264']}")
+    damaged = rewrite(whole, lost, EDITS["lost"])
+    intact = read_digests(whole)
     numbers = [intact.index(frame.digest()) for frame in read_video(parse_source(damaged), 1)]
     assert numbers == ([0, 20] if lost == 10 else [0, 10, 20])
 

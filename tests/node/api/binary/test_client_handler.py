@@ -142,8 +142,9 @@ async def test_fast_path_matches_the_regular_response(cluster, seed: int, monkey
     monkeypatch.setattr(
         handler, "try_fast_path", lambda *requests: fast_responses.append(found := try_fast_path(*requests)) or found
     )
-    protocols = [handler.create_protocol(), handler.create_protocol()]
-    protocols[1]._fast_path = None
+    protocols = [handler.create_protocol()]
+    monkeypatch.setattr(handler, "try_fast_path", None)
+    protocols.append(handler.create_protocol())
     for protocol, output in zip(protocols, outputs, strict=True):
         protocol.connection_made(output)
         feed(protocol, frames((0, CLIENT)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from hashlib import sha256
+from types import SimpleNamespace
 
 import pytest
 from edgecache import Refused
@@ -15,6 +16,7 @@ from edgecache.protocol.keys import EncoderIdentity, digest_of
 from tests.client.test_client import ARRAY
 from tests.fakes import OWN, FakeEncoder
 from tests.node.test_several_encoders import SECOND, Model, broken
+from tests.spies import isolate
 
 PRESET = EncoderIdentity("dinov2-small", "1", sha256(b"preset").digest())
 CUSTOM = EncoderIdentity.declared("custom", "1")
@@ -93,7 +95,8 @@ async def test_member_that_is_away_is_replaced_only_by_the_same_model(cluster, c
     ],
 )
 async def test_default_depends_on_what_is_installed(monkeypatch, caplog, installed, options, spec, logged):
-    monkeypatch.setattr(device, "_is_installed", lambda *packages: installed.issuperset(packages))
+    specs = dict.fromkeys(installed, "spec")
+    isolate(monkeypatch, device, "importlib").util = SimpleNamespace(find_spec=specs.get)
     caplog.set_level("INFO")
     config = Config(**options)
     encoder = next(iter(await device._create_encoders(config)), None) or device._create_standby(config)
