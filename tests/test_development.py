@@ -1,4 +1,4 @@
-"""The development tools match the project: the constraints and `make test-fast`."""
+"""The development tools match the project: the constraints, `make test-fast` and the layout of the tests."""
 
 import re
 from pathlib import Path
@@ -34,3 +34,11 @@ def test_constraints_pin_every_development_requirement():
 def test_fast_tests_exist():
     patterns = re.search(r"^FAST_TESTS := (.*)", MAKEFILE, re.M)[1].split()
     assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
+
+
+def test_no_test_file_is_imported():
+    """Searching the text also finds the imports of programs that tests run in subprocesses."""
+    pattern = re.compile(r"\b(?:from|import) (?:tests\b|\.)[\w.]*(?: import (?:\([^)]*|[\w, ]*))?\btest_\w+")
+    paths = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("benchmarks/**/*.py")]
+    imports = [(path, found) for path in paths for found in pattern.findall(path.read_text())]
+    assert imports == [], "Move what the files share into a helper module."

@@ -17,23 +17,15 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest
 
+from .helpers import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
+
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Connect, Serve
 
-PHOTO = b"\xff\xd8\xff a photograph"
-DIGEST = digest_of(PHOTO)
-ARRAY = np.linspace(-1, 1, 24, dtype=np.float32).reshape(3, 8)
-MINE: Any = {"encoder": "mine", "version": "1"}
-NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
-
 
 def mine(image: Any) -> Any:
     return ARRAY
-
-
-async def nobody(timeout_s: float) -> list[tuple[str, str]]:
-    return []
 
 
 # -- results ----------------------------------------------------------------------------------------------------

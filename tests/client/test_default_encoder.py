@@ -16,7 +16,7 @@ from edgecache.protocol.keys import EncoderIdentity, digest_of
 
 from tests.fakes import OWN, FakeEncoder
 
-from .test_client import ARRAY, NOWHERE, PHOTO
+from .helpers import ARRAY, NOWHERE, PHOTO
 
 OTHER = EncoderIdentity("faces", "1", sha256(b"faces").digest())
 RETRAINED = EncoderIdentity(OWN.name, OWN.version, sha256(b"other weights").digest())

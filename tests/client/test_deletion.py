@@ -7,7 +7,7 @@ import pytest
 from edgecache import Refused
 
 from tests.client.video.films import CORRIDOR
-from tests.client.video.frame_reuse.test_stream import MINE, capture
+from tests.client.video.frame_reuse.helpers import MINE, capture
 
 NAMED = {"encoder": "mine", "version": "1"}
 FRAME, EARLIER = "ab" * 32, "cd" * 32

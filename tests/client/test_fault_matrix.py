@@ -21,9 +21,10 @@ from edgecache import Client, NoNodeAnswers, Refused, SyncClient
 from edgecache.protocol.keys import digest_of
 
 from tests.client.integrations.fake_client import settled
-from tests.client.test_pipeline import ENCODER, limit_transports
 from tests.system.nodes import NODE, Nodes, until
 from tests.system.relay import Relay
+
+from .shared_node import ENCODER, limit_transports
 
 FLAGS = "--no-encoder", "--no-mdns"
 # Shorter waits keep the matrix quick. A hung peer is never declared dead, so its keys stay unanswered.

@@ -10,9 +10,10 @@ from edgecache.client.transports import http
 from edgecache.protocol.fences import STAMPS_PER_S
 from edgecache.protocol.keys import digest_of
 
-from tests.client.test_pipeline import ENCODER, VALUES, limit_transports
-from tests.client.test_pipeline import url as url
 from tests.system.nodes import until
+
+from .shared_node import ENCODER, VALUES, limit_transports
+from .shared_node import url as url
 
 
 @pytest.fixture(params=["socket", "http"])

@@ -21,10 +21,10 @@ from edgecache.protocol.features import Source
 
 from tests.cluster import LocalNode
 
+from .helpers import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
+
 if TYPE_CHECKING:
     from tests.fixtures import Connect, Serve
-
-from .test_client import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
 
 # -- node selection ---------------------------------------------------------------------------------------------------
 

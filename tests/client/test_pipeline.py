@@ -15,10 +15,9 @@ from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
 from edgecache.protocol import messages
 
-from tests.system.nodes import Nodes as Processes
+from .shared_node import ENCODER, VALUES, limit_transports
+from .shared_node import url as url
 
-ENCODER = {"encoder": "mine", "version": "1"}
-VALUES = np.random.default_rng(0).standard_normal((16, 64), np.float32)
 # The round trips of a call, by the fastest transport available. Shared memory needs none.
 HIT = {"shared memory": [], "socket": ["socket"], "older node": ["socket"], "http": ["http"]}
 MISS = {"shared memory": ["socket"], "socket": ["socket"], "older node": ["socket", "http"], "http": ["http"]}
@@ -63,25 +62,6 @@ class Caller:
             return function(*args, **kwargs)
 
         return record
-
-
-def limit_transports(monkeypatch, fastest):
-    """Disable the transports that are faster than `fastest`."""
-
-    async def unavailable(_self):
-        return False
-
-    if fastest != "shared memory":
-        monkeypatch.setattr(SocketTransport, "open" if fastest == "http" else "attach", unavailable)
-
-
-@pytest.fixture(scope="module")
-def url(tmp_path_factory):
-    processes = Processes(tmp_path_factory.mktemp("pipeline"), is_forked=True)
-    try:
-        yield processes.start("--no-encoder", "--no-mdns").url
-    finally:
-        processes.kill_all()
 
 
 @pytest.fixture(params=list(HIT))

@@ -23,9 +23,10 @@ from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
 from edgecache.protocol.keys import digest_of
 
-from tests.client.test_pipeline import ENCODER
 from tests.spies import isolate
 from tests.system.nodes import Nodes, until
+
+from .shared_node import ENCODER
 
 FLAGS = "--no-encoder", "--no-mdns"
 IMAGE = b"an image"

@@ -17,8 +17,9 @@ from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
 from edgecache.compat import aio
 
-from tests.client.test_pipeline import url as url
 from tests.spies import watch
+
+from .shared_node import url as url
 
 TIMEOUT_S = 30
 

@@ -11,7 +11,7 @@ from edgecache.client import autostart
 from edgecache.client.transports import http
 from edgecache.common import private_node
 
-from tests.client.test_client import NOWHERE
+from .helpers import NOWHERE
 
 PROGRAM = f"""
 import sys, edgecache

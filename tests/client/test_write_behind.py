@@ -12,9 +12,10 @@ from edgecache import InvalidValue, SyncClient
 from edgecache.client import encoding, runner, write_behind
 from edgecache.protocol.keys import digest_of
 
-from tests.client.test_pipeline import ENCODER, VALUES
-from tests.client.test_pipeline import url as url
 from tests.system.nodes import until
+
+from .shared_node import ENCODER, VALUES
+from .shared_node import url as url
 
 
 @pytest.fixture

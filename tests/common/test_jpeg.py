@@ -1,7 +1,6 @@
 """Tests for JPEGs without an end marker, in the node's decoder and in the client's."""
 
 import io
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,20 +10,7 @@ from edgecache.encoder.images.decoding import decode_image
 from edgecache.protocol.errors import UndecodableImage
 from PIL import Image
 
-PHOTO = Image.open(Path(__file__).parents[2] / "docs/photos/coffee.jpg").resize((48, 32))
-KINDS = {
-    "baseline": {},
-    "optimized": {"optimize": True, "subsampling": 0, "quality": 95},
-    "restarts": {"restart_marker_blocks": 2, "subsampling": 0},
-    "progressive": {"progressive": True},
-    "progressive restarts": {"progressive": True, "restart_marker_blocks": 2},
-}
-
-
-def save(image=PHOTO, **options):
-    file = io.BytesIO()
-    image.save(file, "JPEG", **options)
-    return file.getvalue()
+from .jpegs import KINDS, PHOTO, save
 
 
 def decode_in_client(data):

@@ -8,7 +8,7 @@ from edgecache.encoder import load as loading
 from edgecache.encoder.models import runtime_choice
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 
-from tests.encoder.models.test_huggingface import photograph, saved
+from tests.encoder.models.helpers import photograph, saved
 
 
 @pytest.mark.parametrize("gpu", ["cuda", "mps", ""])

@@ -11,7 +11,7 @@ import xxhash
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.fidelity import ChannelStats
 from edgecache.protocol.input_tensor import InputTensor
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import LZ4_FRACTION_MAX, Codec, Compression, encode, parse
 from edgecache.protocol.quantization import quantize
 from hypothesis import given
@@ -19,11 +19,9 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 from numpy.typing import NDArray
 
-pytestmark = pytest.mark.usefixtures("either_way")
+from .helpers import CODECS, ENCODER, KEY, random_features, repetitive_features
 
-ENCODER = EncoderIdentity("edgecache/tiny", "1", digest_of(b"weights"))
-KEY = FeatureKey(digest_of(b"a photograph"), ENCODER)
-OTHER_KEY = FeatureKey(digest_of(b"another photograph"), ENCODER)
+pytestmark = pytest.mark.usefixtures("either_way")
 NAMES = st.text(st.characters(min_codepoint=0x21, max_codepoint=0x7E, exclude_characters="@"), min_size=1, max_size=200)
 KEYS = st.builds(
     FeatureKey,
@@ -33,16 +31,6 @@ KEYS = st.builds(
 SHAPES = npst.array_shapes(min_dims=2, max_dims=2, max_side=40)
 FINITE = st.floats(width=32, allow_nan=False, allow_infinity=False)
 ARRAYS = npst.arrays(np.float32, SHAPES, elements=FINITE)
-CODECS = st.sampled_from(Codec)
-
-
-def random_features(tokens: int = 4, dim: int = 16) -> NDArray[np.float32]:
-    return np.random.default_rng(7).standard_normal((tokens, dim), np.float32)
-
-
-def repetitive_features(tokens: int = 16, dim: int = 64) -> NDArray[np.float32]:
-    """Return features that lz4 compresses well."""
-    return np.tile(np.array([1, 2, 3, 4], np.float32), (tokens, dim // 4))
 
 
 # -- round trips ---------------------------------------------------------------------------------------------------

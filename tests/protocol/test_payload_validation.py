@@ -10,7 +10,6 @@ from typing import Any
 import lz4.block
 import numpy as np
 import pytest
-import xxhash
 from edgecache.protocol.errors import CorruptPayload, InvalidValue
 from edgecache.protocol.input_tensor import DIM_MAX, TOKENS_MAX
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -21,7 +20,7 @@ from numpy.typing import NDArray
 
 from tests.seeds import examples
 
-from .test_payload import CODECS, ENCODER, KEY, OTHER_KEY, random_features, repetitive_features
+from .helpers import CODECS, ENCODER, KEY, OTHER_KEY, random_features, repetitive_features, with_checksum
 
 # -- invalid user input --------------------------------------------------------------------------------------------
 
@@ -99,12 +98,12 @@ def test_truncation_and_extension_are_detected() -> None:
         with pytest.raises(CorruptPayload):
             parse(original[:size])
         with pytest.raises(CorruptPayload):
-            parse(_with_checksum(original[:size])) if size >= 128 else parse(original[:size])
+            parse(with_checksum(original[:size])) if size >= 128 else parse(original[:size])
     for suffix in (b"\0", b"\0" * 64, original):
         with pytest.raises(CorruptPayload):
             parse(original + suffix)
         with pytest.raises(CorruptPayload):
-            parse(_with_checksum(original + suffix))
+            parse(with_checksum(original + suffix))
 
 
 @given(st.binary(max_size=400))
@@ -135,13 +134,6 @@ def test_a_pickle_is_not_executed() -> None:
         parse(pickle.dumps([Bomb()] * 50, 0).ljust(256))
 
 
-# Every forgery below has a valid checksum: the checksum catches accidents, and validation catches malicious peers.
-
-
-def _with_checksum(data: bytes | bytearray) -> bytes:
-    return bytes(data[:8]) + struct.pack("<Q", xxhash.xxh3_64_intdigest(bytes(data[16:]))) + data[16:]
-
-
 def _forged(codec: Codec = Codec.INT8, body: bytes | None = None, **fields: Any) -> bytes:
     """Return a payload of 4 × 16 features with the given header fields overridden."""
     if body is None:
@@ -157,7 +149,7 @@ def _forged(codec: Codec = Codec.INT8, body: bytes | None = None, **fields: Any)
         merged["dim"], merged["fidelity"], merged["body_bytes"], merged["codec"], merged["compression"],
         merged["name_bytes"], merged["version_bytes"], KEY.digest, ENCODER.fingerprint,
     )  # fmt: skip
-    return _with_checksum((header + merged["names"]).ljust(192, b"\0") + body)
+    return with_checksum((header + merged["names"]).ljust(192, b"\0") + body)
 
 
 def _int8_body(scales: list[float], codes: NDArray[np.int8] | None = None) -> bytes:
@@ -277,7 +269,7 @@ def test_forged_payload_is_rejected_or_decodes_to_finite_values(data: st.DataObj
     for _ in range(data.draw(st.integers(1, 4))):
         forged[data.draw(st.integers(0, len(forged) - 1))] = data.draw(st.integers(0, 255))
     try:
-        payload = parse(_with_checksum(forged))
+        payload = parse(with_checksum(forged))
     except CorruptPayload:
         return
     array = payload.array()

@@ -11,8 +11,7 @@ from edgecache.protocol.input_tensor import FloatType, InputTensor, from_bfloat1
 from edgecache.protocol.notes import note_to_dict, to_note_entry
 from edgecache.protocol.payload import Codec, encode, parse, to_version_1
 
-from .test_payload import KEY, random_features
-from .test_payload_validation import _with_checksum
+from .helpers import KEY, random_features, with_checksum
 
 pytestmark = pytest.mark.usefixtures("either_way")
 
@@ -72,10 +71,10 @@ def test_a_forged_note_is_refused() -> None:
     data = bytearray(encode(random_features(), KEY, note=NOTE).data)
     data[-1] = 0xFF
     with pytest.raises(CorruptPayload, match="note of"):
-        parse(_with_checksum(data))
+        parse(with_checksum(data))
     plain = bytearray(encode(random_features(), KEY).data)
     struct.pack_into("<I", plain, 56, 5)
     with pytest.raises(CorruptPayload, match="its header says"):
-        parse(_with_checksum(plain))
+        parse(with_checksum(plain))
     with pytest.raises(CorruptPayload, match="note of 5 bytes in a payload of format version 1"):
-        parse(_with_checksum(plain + b"12345"))
+        parse(with_checksum(plain + b"12345"))

@@ -9,7 +9,7 @@ from edgecache.node.discovery.membership import MemberState
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_deletes import make_payload
+from .helpers import make_payload
 
 
 class StateWatcher:

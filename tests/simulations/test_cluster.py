@@ -22,6 +22,8 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
 from tests.seeds import soaked
 
+from .helpers import external_payload
+
 IMAGES = [f"image {number}".encode() for number in range(40)]
 
 
@@ -213,14 +215,6 @@ async def test_a_node_without_an_encoder_serves_features_of_others() -> None:
         assert found.source is not Source.ENCODER
         with pytest.raises(EncoderUnavailable, match="does not run"):
             await cluster.nodes[1].lookup.get(cluster.key(IMAGES[1]), IMAGES[1])
-
-
-# -- put, delete, invalidate ----------------------------------------------------------------------------------------
-
-
-def external_payload(image: bytes, value: float, version: str = "1") -> payloads.Payload:
-    key = FeatureKey(digest_of(image), EncoderIdentity.declared("mine", version))
-    return payloads.encode(np.full((2, 4), value, np.float32), key)
 
 
 @in_virtual_time

@@ -18,7 +18,7 @@ from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
 
-from tests.node.tiers.disk.test_disk_store import start_store
+from tests.node.tiers.disk.helpers import start_store
 
 IMAGES = [b"photograph %d" % number for number in range(10)]
 DIM = 8

@@ -5,25 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 
-import numpy as np
 import pytest
 from edgecache.node.lookup.results import LookupScope
-from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.reading import read_batch
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.seeds import soaked
 
-from .test_restart import Devices
-
-IMAGE, KEPT = b"a photograph", b"another photograph"
-
-
-def make_payload(value: float, image: bytes = IMAGE) -> payloads.Payload:
-    key = FeatureKey(digest_of(image), EncoderIdentity.declared("mine", "1"))
-    return payloads.encode(np.full((2, 4), value, np.float32), key)
+from .helpers import IMAGE, KEPT, Devices, make_payload
 
 
 def partition(cluster: Cluster, *isolated: int) -> None:

@@ -7,34 +7,18 @@ import asyncio
 import pytest
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
-from edgecache.node.tiers.disk.disk_store import DiskStore
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.node.validity.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol.features import Source
-from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.checker import numbered_key
 from edgecache.simulations.consistency.fleet import Fleet
-from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.node.tiers.disk.test_disk_store import start_store
-
 from .consistency.helpers import files_with, get, put
-from .test_cluster import external_payload
+from .helpers import Devices, external_payload
 
 IMAGES = [b"photograph %d" % number for number in range(20)]
-
-
-class Devices:
-    """A cluster of nodes whose disks outlive them."""
-
-    def __init__(self, size: int, versions: tuple[str, ...] = ("1",)) -> None:
-        self.directories = [MemoryDirectory() for _ in range(size)]
-        self.cluster = Cluster(size, disk=self._disk, encoder=lambda index: ModeledEncoder(version=versions[0]))
-
-    def _disk(self, index: int) -> DiskStore:
-        self.directories[index] = self.directories[index].after_process_crash()
-        return start_store(self.directories[index])
 
 
 def source(found: FoundFeatures | None) -> Source | None:

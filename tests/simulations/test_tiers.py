@@ -17,7 +17,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
 
-from .test_cluster import external_payload
+from .helpers import external_payload
 
 IMAGE = b"a photograph"
 

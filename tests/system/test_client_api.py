@@ -20,8 +20,8 @@ from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.http import UNBOUND_KEY
 
-from tests.client.test_pipeline import ENCODER, VALUES
-from tests.client.test_pipeline import url as url
+from tests.client.shared_node import ENCODER, VALUES
+from tests.client.shared_node import url as url
 from tests.system.nodes import NODE, until
 
 FLAGS = "--no-encoder", "--no-mdns"

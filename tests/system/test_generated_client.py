@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 from edgecache.common.network.cluster_key import create_key_file, read_keys
 
-from tests.node.api.http.test_batch_puts import batch, features
+from tests.node.api.http.batches import batch, features
 from tests.system.nodes import MODELLED, photo
-from tests.system.test_extra_installs import LOOPBACK, Installation
+
+from .installations import LOOPBACK, Installation
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
 

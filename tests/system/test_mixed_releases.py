@@ -3,24 +3,19 @@
 The releases come from the git history, so these tests are skipped in a source archive.
 """
 
-import io
 import shutil
 import subprocess
 import sys
-import tarfile
-from pathlib import Path
 
 import numpy as np
 import pytest
 from edgecache import SyncClient
 
-from tests.prerequisites import report_missing
 from tests.system.nodes import until
-from tests.system.test_released import RELEASES
+
+from .releases import PREVIOUS, RELEASES, extract_release
 
 pytestmark = pytest.mark.soak
-
-PREVIOUS = "8e8bb69"
 JOINING = ["bf5bd3b", "2cf4c9c", PREVIOUS]
 EARLIER = [release for release in RELEASES if release not in JOINING]
 with_previous = pytest.mark.parametrize("release", JOINING)
@@ -33,19 +28,6 @@ BURST = 1500
 @pytest.fixture
 def older(release, tmp_path):
     return extract_release(release, tmp_path)
-
-
-def extract_release(release, tmp_path):
-    """Return the environment in which `import edgecache` finds `release`."""
-    archive = subprocess.run(
-        ["git", "archive", release], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        report_missing("history", f"{release} is not in the git history. Run git fetch --unshallow.")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
-        tar.extractall(tmp_path / "release" / "edgecache")
-    return {"PYTHONPATH": str(tmp_path / "release")}
 
 
 def start(nodes, data, *flags, environment=None):

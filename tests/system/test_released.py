@@ -23,8 +23,8 @@ from edgecache import SyncClient
 from tests.system.nodes import Nodes, RunningNode, until
 from tests.system.released.record import FLAGS, MINE, call_cached_functions, describe_entries, digest, features
 
-ARCHIVES = Path(__file__).parent / "released"
-RELEASES = sorted(archive.name.partition(".")[0] for archive in ARCHIVES.glob("*.tar.xz"))
+from .releases import ARCHIVES, RELEASES
+
 WITH_WRITE_LOG = [release for release in RELEASES if release not in ("3417c24", "bdd5839")]
 
 

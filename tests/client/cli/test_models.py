@@ -19,7 +19,7 @@ from edgecache.protocol.keys import EncoderIdentity, digest_of
 from edgecache.protocol.texts import is_text
 
 from tests.fakes import OWN, FakeEncoder
-from tests.node.test_several_encoders import SECOND, THIRD, broken
+from tests.node.secondary_encoders import SECOND, THIRD, broken
 
 ARRAY = np.ones((4, 8), np.float32)
 FUNCTION = "function:my-model"

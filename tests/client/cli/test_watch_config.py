@@ -20,20 +20,14 @@ from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.web_camera import web_camera
 from tests.spies import isolate
 
+from .camera_configs import DEFAULTS, URL, YARD, write_config
+
 if TYPE_CHECKING:
     from tests.fixtures import Run
 
 pytest.importorskip("av")
 
 ROOT = Path(__file__).parents[3]
-DEFAULTS = WatchSettings(5, 0.9, False, False)
-URL = "rtsp://admin:hunter2@camera/live"
-YARD = f"[cameras.yard]\nsource = '{URL}'\n"
-
-
-def write_config(directory: Path, text: str) -> Path:
-    (directory / "cameras.toml").write_text(text)
-    return directory / "cameras.toml"
 
 
 def test_documented_file_overrides_the_command_line(tmp_path: Path) -> None:

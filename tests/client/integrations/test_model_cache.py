@@ -6,7 +6,7 @@ from edgecache import InvalidValue, SyncClient
 from edgecache.client import write_behind
 from edgecache.client.integrations.model_cache import ModelCache
 
-from tests.client.test_pipeline import url as url
+from tests.client.shared_node import url as url
 
 FIRST, REPLACED, DELETED = (bytes([number]) * 32 for number in range(3))
 

@@ -29,20 +29,12 @@ from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.rtsp import RtspCamera
 from tests.client.video.web_camera import REFUSING
 
+from .helpers import MINE, NOWHERE, encode
+
 if TYPE_CHECKING:
     from tests.fixtures import Connect
 
 pytest.importorskip("av", reason="films need PyAV")
-
-NOWHERE = f"http://{REFUSING}"
-
-
-def encode(image: Any) -> Any:
-    """Return features that depend only on the scene."""
-    return np.asarray(image)[10::20, 10::20, :].reshape(6, -1).astype(np.float32) - 127
-
-
-MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
 
 
 @pytest.fixture

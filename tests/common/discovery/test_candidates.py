@@ -21,18 +21,11 @@ from edgecache.protocol.errors import InvalidValue
 
 from tests.tables import for_each
 
+from .helpers import BOOT, ID, txt
+
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.0.2.20", 24)
-ID, BOOT = "1" * 32, "b" * 32
 DEADLINE_S = 8.0
-
-
-def txt(**overrides: str | bytes) -> bytes:
-    """Return a valid TXT record with the given values overridden."""
-    values: dict[str, str | bytes] = {"id": ID, "boot": BOOT, "cluster": "home", "version": "1", "http": "7440"}
-    values |= {"name": "camera"} | overrides
-    strings = [k.encode() + b"=" + (v.encode() if isinstance(v, str) else v) for k, v in values.items()]
-    return b"".join(bytes([len(s)]) + s for s in strings)
 
 
 def make_announcement(cluster: str = "home", name: str = "camera", **overrides: int) -> Announcement:

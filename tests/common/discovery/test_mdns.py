@@ -20,7 +20,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from zeroconf import DNSCache
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
-from tests.common.discovery.test_candidates import txt
+from .helpers import txt
 
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.0.2.20", 24)

@@ -3,76 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 from edgecache.common.network import peer_protocol
-from edgecache.common.network.base import Address, Network
-from edgecache.common.network.peer_connection import PeerConnection, dial
-from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES, PeerProtocol
+from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.compat import aio
-from edgecache.protocol.connection import Event, RequestReceived
 from edgecache.protocol.frames import CHUNK_BYTES
-from edgecache.protocol.messages import PROTOCOL_VERSION, Found, Get, Hello, Message, Put
+from edgecache.protocol.messages import Get, Put
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-MB = 1024 * 1024
-
-
-def _uvloop() -> asyncio.AbstractEventLoop:
-    loop: asyncio.AbstractEventLoop = pytest.importorskip("uvloop").new_event_loop()
-    return loop
-
-
-LOOPS = pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, _uvloop])
-NewLoop = Callable[[], asyncio.AbstractEventLoop]
-
-
-def _hello(name: str) -> Hello:
-    return Hello(PROTOCOL_VERSION, "test", name, "boot", name, "", 0, "", 0, 0)
-
-
-class StubServer:
-    """A stub server that responds with 10 MB for keys that start with "big", and `response_bytes` otherwise."""
-
-    def __init__(self, response_bytes: int = 100, *, is_unresponsive: bool = False) -> None:
-        self.protocols: list[PeerProtocol] = []
-        self.requests: list[Message] = []
-        self.lost: list[str] = []
-        self.pending_bytes_peak = 0
-        self._response_bytes = response_bytes
-        self._is_unresponsive = is_unresponsive
-
-    async def start(self, network: Network, address: Address) -> Address:
-        return (await network.listen(self._protocol, address)).address
-
-    def _protocol(self) -> PeerProtocol:
-        protocol = PeerProtocol(_hello("b"), is_dialer=False, on_event=self._on_event, on_lost=self._on_lost)
-        self.protocols.append(protocol)
-        return protocol
-
-    def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
-        if isinstance(event, RequestReceived):
-            self.requests.append(event.request)
-            if isinstance(event.request, Get) and event.request.key == b"wrong":
-                protocol.close("a key of 5 bytes")
-                return
-            if not self._is_unresponsive:
-                is_big = isinstance(event.request, Get) and event.request.key.startswith(b"big")
-                blob = bytes(10 * MB if is_big else self._response_bytes)
-                protocol.connection.send_response(event.stream, Found(), (blob,), len(blob))
-                self.pending_bytes_peak = max(self.pending_bytes_peak, protocol.connection.pending_bytes)
-
-    def _on_lost(self, protocol: PeerProtocol, reason: str) -> None:
-        self.lost.append(reason)
-
-
-async def _dial(network: Network, address: Address) -> PeerConnection:
-    return await dial(network, _hello("a"), address)
-
+from .helpers import LOOPS, MB, NewLoop, StubServer, dial_stub
 
 # On virtual time
 
@@ -80,7 +23,7 @@ async def _dial(network: Network, address: Address) -> PeerConnection:
 @in_virtual_time
 async def test_small_response_is_not_blocked_by_large_ones() -> None:
     network, server = InMemoryNetwork(), StubServer()
-    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    connection = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     loop = asyncio.get_running_loop()
     large = [
         asyncio.ensure_future(connection.request(Get(b"big"), 60)) for _ in range(8)
@@ -106,7 +49,7 @@ async def test_large_responses_in_both_directions_do_not_deadlock(
 ) -> None:
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
     network, server = InMemoryNetwork(), StubServer(response_bytes=1 * MB)
-    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    connection = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     blob = bytes(1 * MB)
     requests = [connection.request(Get(b"key"), 60) for _ in range(60)]
     requests += [connection.request(Put(0), 60, (blob,), len(blob)) for _ in range(60)]
@@ -122,7 +65,7 @@ async def test_a_peer_that_reads_nothing_does_not_delay_others(
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
     network, server = InMemoryNetwork(), StubServer(response_bytes=1 * MB)
     address = await server.start(network.host("b"), ("b", 1))
-    stalled, healthy = await _dial(network.host("deaf"), address), await _dial(network.host("a"), address)
+    stalled, healthy = await dial_stub(network.host("deaf"), address), await dial_stub(network.host("a"), address)
     assert stalled.protocol._transport is not None
     stalled.protocol._transport.pause_reading()
     requests = []
@@ -140,7 +83,7 @@ async def test_a_peer_that_reads_nothing_does_not_delay_others(
 @in_virtual_time
 async def test_a_closed_connection_ends_even_if_the_peer_reads_nothing() -> None:
     network, server = InMemoryNetwork(), StubServer(response_bytes=1 * MB)
-    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    connection = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     request = asyncio.ensure_future(connection.request(Get(b"key"), 60))
     await asyncio.sleep(0.005)
     network.cut("a", "b")
@@ -154,7 +97,7 @@ async def test_a_closed_connection_ends_even_if_the_peer_reads_nothing() -> None
 @in_virtual_time
 async def test_protocol_error_is_reported_to_peer() -> None:
     network, server = InMemoryNetwork(), StubServer()
-    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    connection = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     assert await connection.request(Get(b"wrong"), 60) is None
     assert server.lost == ["a key of 5 bytes"]
     assert connection.lost.is_set()
@@ -164,7 +107,7 @@ async def test_protocol_error_is_reported_to_peer() -> None:
 @in_virtual_time
 async def test_requests_after_a_protocol_error_are_ignored() -> None:
     network, server = InMemoryNetwork(), StubServer()
-    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    connection = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     now = asyncio.get_running_loop().time()
     for key in (b"first", b"wrong", b"after"):
         connection.protocol.connection.send_request(Get(key), now + 60)
@@ -176,7 +119,7 @@ async def test_requests_after_a_protocol_error_are_ignored() -> None:
 @in_virtual_time
 async def test_canceled_request_leaks_no_state() -> None:
     network, server = InMemoryNetwork(), StubServer(is_unresponsive=True)
-    peer = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    peer = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     requests = [asyncio.ensure_future(peer.request(Get(b"key"), 60)) for _ in range(100)]
     await asyncio.sleep(0.1)
     for task in requests:
@@ -190,7 +133,7 @@ async def test_canceled_request_leaks_no_state() -> None:
 @in_virtual_time
 async def test_response_that_stalls_midway_times_out() -> None:
     network, server = InMemoryNetwork(), StubServer()
-    connection = await _dial(network.host("a"), await server.start(network.host("b"), ("b", 1)))
+    connection = await dial_stub(network.host("a"), await server.start(network.host("b"), ("b", 1)))
     request = asyncio.ensure_future(connection.request(Get(b"big"), 0.5))
     await asyncio.sleep(0.02)
     network.cut("a", "b")
@@ -208,7 +151,7 @@ async def test_response_that_stalls_midway_times_out() -> None:
 def test_requests_time_out_at_their_deadline(new_loop: NewLoop) -> None:
     async def scenario() -> None:
         server = StubServer(is_unresponsive=True)
-        connection = await _dial(TcpNetwork(), await server.start(TcpNetwork(), ("127.0.0.1", 0)))
+        connection = await dial_stub(TcpNetwork(), await server.start(TcpNetwork(), ("127.0.0.1", 0)))
         # uvloop's call_at() returns a different handle type for a time in the past.
         async with aio.timeout(5):
             responses = await asyncio.gather(
@@ -225,7 +168,7 @@ def test_requests_time_out_at_their_deadline(new_loop: NewLoop) -> None:
 def test_small_responses_interleave_with_large_transfers(new_loop: NewLoop) -> None:
     async def scenario() -> None:
         server = StubServer()
-        connection = await _dial(TcpNetwork(), await server.start(TcpNetwork(), ("127.0.0.1", 0)))
+        connection = await dial_stub(TcpNetwork(), await server.start(TcpNetwork(), ("127.0.0.1", 0)))
         blob = bytes(3 * MB)
         large = [asyncio.ensure_future(connection.request(Get(b"big"), 30)) for _ in range(4)]
         large += [asyncio.ensure_future(connection.request(Put(0), 30, (blob,), len(blob))) for _ in range(4)]
@@ -247,7 +190,7 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
     async def scenario() -> None:
         server = StubServer(response_bytes=1 * MB)
         address = await server.start(TcpNetwork(), ("127.0.0.1", 0))
-        stalled, healthy = await _dial(TcpNetwork(), address), await _dial(TcpNetwork(), address)
+        stalled, healthy = await dial_stub(TcpNetwork(), address), await dial_stub(TcpNetwork(), address)
         stalled.protocol._transport.pause_reading()  # type: ignore[union-attr]
         requests = [asyncio.ensure_future(stalled.request(Get(b"key"), 60)) for _ in range(200)]
         async with aio.timeout(10):

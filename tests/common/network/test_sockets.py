@@ -13,7 +13,7 @@ from edgecache.common.network.sockets import bind_sockets, sockaddr_host
 from edgecache.common.network.tcp import TcpNetwork, UdpSockets
 from edgecache.compat import aio
 
-from .test_peer_protocol import LOOPS, NewLoop
+from .helpers import LOOPS, NewLoop
 
 
 def _has_ipv6() -> bool:

@@ -31,8 +31,9 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import Get, Put
 from edgecache.protocol.payload import Payload
 
-from tests.common.network.test_peer_protocol import LOOPS, MB, NewLoop, StubServer, _dial
 from tests.node.victim import PATIENCE_S, until
+
+from .helpers import LOOPS, MB, NewLoop, StubServer, dial_stub
 
 KEY = ClusterKey.from_secret(b"the key of this cluster".ljust(32))
 OTHER_KEY = ClusterKey.from_secret(b"the key of another cluster".ljust(32))
@@ -129,7 +130,7 @@ def test_large_bidirectional_transfers_arrive_intact(new_loop: NewLoop) -> None:
     async def scenario() -> None:
         server = StubServer()
         address = await server.start(_tls("b"), ("127.0.0.1", 0))
-        connection = await _dial(_tls("a"), address)
+        connection = await dial_stub(_tls("a"), address)
         blob = bytes(3 * MB)
         large = [asyncio.ensure_future(connection.request(Get(b"big"), 30)) for _ in range(4)]
         large += [asyncio.ensure_future(connection.request(Put(0), 30, (blob,), len(blob))) for _ in range(4)]
@@ -152,7 +153,7 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
     async def scenario() -> None:
         server = StubServer(response_bytes=1 * MB)
         address = await server.start(_tls("b"), ("127.0.0.1", 0))
-        stalled, healthy = await _dial(_tls("a"), address), await _dial(_tls("a"), address)
+        stalled, healthy = await dial_stub(_tls("a"), address), await dial_stub(_tls("a"), address)
         assert stalled.protocol._transport is not None
         stalled.protocol._transport.pause_reading()
         requests = [asyncio.ensure_future(stalled.request(Get(b"key"), 60)) for _ in range(100)]
@@ -181,13 +182,13 @@ def test_nodes_sharing_one_key_connect_during_rotation(
         stats = Stats()
         address = await StubServer().start(_tls("b", *listener), ("127.0.0.1", 0))
         if any(key in listener for key in dialer):
-            connection = await _dial(_tls("a", *dialer, stats=stats), address)
+            connection = await dial_stub(_tls("a", *dialer, stats=stats), address)
             assert await connection.request(Get(b"key"), PATIENCE_S) is not None
             connection.protocol.abort("the test is over")
             assert stats.refused_handshakes == 0
         else:
             with pytest.raises(ConnectionRefusedError, match="its certificate was not made with this cluster key"):
-                await _dial(_tls("a", *dialer, stats=stats), address)
+                await dial_stub(_tls("a", *dialer, stats=stats), address)
             assert stats.refused_handshakes == 1
 
     with aio.Runner(loop_factory=new_loop) as runner:
@@ -323,7 +324,7 @@ def test_a_node_cannot_use_another_nodes_certificate(new_loop: NewLoop, caplog: 
         assert (node.roster.connections.open_count, node.stats.protocol_errors) == (0, 0)
         await impostor.stop()
         with pytest.raises(ConnectionError, match="node 'b': its certificate belongs to another node"):
-            await _dial(_tls("a"), await StubServer().start(_tls("liar"), ("127.0.0.1", 0)))
+            await dial_stub(_tls("a"), await StubServer().start(_tls("liar"), ("127.0.0.1", 0)))
 
     with caplog.at_level(logging.INFO):
         _run(new_loop, scenario)

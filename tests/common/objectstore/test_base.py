@@ -19,15 +19,23 @@ from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError, par
 from edgecache.common.objectstore.download import download
 from edgecache.common.objectstore.factory import open_object_store
 from edgecache.protocol.errors import InvalidValue
+from edgecache.simulations.machines import bucket
 
 from tests.common.objectstore.faulty import FaultyObjects
 
+STORES_WITH_ETAGS = ["file", "memory", "faulty"]
 
-@pytest.fixture(params=["file", "memory", "faulty"])
-async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ObjectStore]:
-    """Yield each backend, including the fault-injecting one that other tests use."""
+
+@pytest.fixture(params=[*STORES_WITH_ETAGS, "simulated"])
+async def objects(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[ObjectStore]:
+    """Yield each backend, including those that other tests and the simulations use."""
     if request.param == "faulty":
         yield FaultyObjects()
+    elif request.param == "simulated":
+        monkeypatch.setattr(bucket, "LATENCY_S", (0, 0))
+        yield bucket.BucketClient(bucket.Bucket())
     else:
         yield open_object_store("memory://" if request.param == "memory" else f"file://{tmp_path}")
 
@@ -106,6 +114,7 @@ async def test_large_object_uses_multipart_upload(tmp_path: Path) -> None:
     assert await download(objects, "packs/a/b", bytes_max=1 << 30) == data
 
 
+@pytest.mark.parametrize("objects", STORES_WITH_ETAGS, indirect=True)
 async def test_object_change_between_reads_is_detected(objects: ObjectStore) -> None:
     await objects.put("features/a/b", b"first state")
     stream = await objects.open("features/a/b")

@@ -10,7 +10,7 @@ from edgecache.common.objectstore.factory import open_object_store
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
 
 from tests.common.objectstore.s3 import BUCKET, S3
-from tests.node.tiers.cloud.test_cloud_tier import payload
+from tests.node.tiers.cloud.helpers import payload
 
 
 async def test_parts_are_sent_in_turn_and_only_a_failed_one_is_repeated(

@@ -11,8 +11,7 @@ from edgecache.encoder.images.avif import read_crop, repair_alpha
 from edgecache.encoder.images.decoding import decode_image
 from PIL import Image
 
-from .test_decoding import pixels_of, saved
-from .test_heif import CORNERS, file_of
+from .helpers import CORNERS, file_of, pixels_of, saved
 
 TRANSLUCENT = Image.merge("RGBA", [*CORNERS.split(), Image.linear_gradient("L").resize(CORNERS.size)])
 CROP = (41, 1, 30, 1, -7, 2, 5, 1)  # Width, height and the center's offsets, as fractions.

@@ -9,7 +9,7 @@ import pytest
 from numpy.typing import NDArray
 from PIL import Image
 
-from .test_decoding import noise, pixels_of, saved
+from .helpers import noise, pixels_of, saved
 
 
 def bmp(rgba: NDArray[np.uint8]) -> bytes:

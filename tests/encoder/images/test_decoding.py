@@ -7,34 +7,17 @@ import struct
 import zlib
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 from edgecache.encoder.images.decoding import PIXELS_MAX, decode_image
 from edgecache.protocol.errors import ImageTooLarge, UndecodableImage, UnsupportedImage
-from numpy.typing import NDArray
 from PIL import Image, ImageOps, PngImagePlugin
 
 from ..conftest import PHOTOS
+from .helpers import noise, pixels_of, saved
 
 RED, BLUE, WHITE = (255, 0, 0), (0, 0, 255), (255, 255, 255)
-
-
-def saved(image: Image.Image, format: str = "PNG", **options: Any) -> bytes:
-    file = io.BytesIO()
-    image.save(file, format, **options)
-    return file.getvalue()
-
-
-def noise(height: int, width: int, channels: int = 3) -> NDArray[np.uint8]:
-    return np.random.default_rng(1).integers(0, 256, (height, width, channels), dtype=np.uint8)
-
-
-def pixels_of(data: bytes) -> NDArray[np.uint8]:
-    image = decode_image(data)
-    assert image.mode == "RGB"
-    return np.asarray(image)
 
 
 def png_with_declared_size(width: int, height: int) -> bytes:

@@ -9,7 +9,7 @@ from edgecache.encoder.images.decoding import decode_image
 from edgecache.protocol.errors import ImageTooLarge
 from PIL import Image
 
-from .test_decoding import noise, saved
+from .helpers import noise, saved
 
 SMOOTH = Image.fromarray(noise(6, 8)).resize((1607, 1207), Image.Resampling.BICUBIC)
 

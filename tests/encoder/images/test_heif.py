@@ -10,18 +10,10 @@ from edgecache.encoder.images.decoding import decode_image
 from edgecache.protocol.errors import ImageTooLarge, UndecodableImage, UnsupportedImage
 from PIL import Image, features
 
-from .test_decoding import saved
+from .helpers import CORNERS, file_of
 
 KINDS = ["HEIF", "AVIF"]
 BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"mif1", b"msf1", b"miaf", b"avif", b"avis", b"MiHB")
-
-# Four colors that distinguish all eight orientations.
-CORNERS = Image.fromarray(
-    np.kron(
-        np.array([[[220, 20, 30], [20, 30, 220]], [[20, 200, 40], [128, 128, 128]]], np.uint8),
-        np.ones((48, 64, 1), np.uint8),
-    )
-)
 TRANSPOSES = {  # How the stored pixels are transposed for each EXIF orientation.
     1: None,
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -32,16 +24,6 @@ TRANSPOSES = {  # How the stored pixels are transposed for each EXIF orientation
     7: Image.Transpose.TRANSVERSE,
     8: Image.Transpose.ROTATE_270,
 }
-
-
-def file_of(kind: str, image: Image.Image = CORNERS, orientation: int = 1) -> bytes:
-    if kind == "HEIF":
-        pytest.importorskip("pillow_heif").register_heif_opener()
-    elif not features.check("avif"):
-        pytest.skip("this Pillow was built without AVIF")
-    exif = Image.Exif()
-    exif[0x0112], exif[0x010F] = orientation, "a maker"
-    return saved(image, kind, quality=90, exif=exif.tobytes())
 
 
 def matches_corners(image: Image.Image) -> bool:

@@ -13,7 +13,7 @@ from edgecache.protocol.errors import UnsupportedImage
 from PIL import Image
 
 from ..tiffs import DEFLATE, tiff
-from .test_decoding import pixels_of, saved
+from .helpers import pixels_of, saved
 
 
 def levels(file: bytes) -> list[int]:

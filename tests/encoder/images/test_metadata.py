@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from .test_decoding import noise, pixels_of, saved
+from .helpers import noise, pixels_of, saved
 
 UPRIGHT = noise(8, 16)
 ROTATED = Image.fromarray(np.ascontiguousarray(np.rot90(UPRIGHT, 1)))

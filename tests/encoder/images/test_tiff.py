@@ -9,7 +9,7 @@ from edgecache.protocol.errors import ImageTooLarge, UnsupportedImage
 from PIL import Image, ImageCms
 
 from ..tiffs import tiff
-from .test_decoding import noise, pixels_of, saved
+from .helpers import noise, pixels_of, saved
 
 COLORS = Image.fromarray(noise(3, 4)).resize((64, 48), Image.Resampling.BICUBIC)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import pickle
 import shutil
@@ -13,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 from numpy.typing import NDArray
-from PIL import Image
 
 transformers = pytest.importorskip("transformers")
 
@@ -22,45 +20,7 @@ from edgecache.encoder.images.preprocessing import parse_preprocessing, preproce
 from edgecache.encoder.models import huggingface  # noqa: E402
 from edgecache.protocol.errors import InvalidValue, UndecodableImage  # noqa: E402
 
-SMALL = {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 2}
-VISION = {**SMALL, "image_size": 32, "patch_size": 8}
-TEXT = {**SMALL, "vocab_size": 64}
-SQUARE = {"height": 32, "width": 32}
-
-
-def saved(kind: str, directory: Path) -> Path:
-    """Save a model of the given kind with random weights, and its image processor, in `directory`."""
-    torch.manual_seed(0)
-    t: Any = transformers
-    model, processor = {
-        "clip": lambda: (
-            t.CLIPModel(t.CLIPConfig(text_config=TEXT, vision_config=VISION, projection_dim=16)),
-            t.CLIPImageProcessor(size={"shortest_edge": 32}, crop_size=SQUARE),
-        ),
-        "siglip": lambda: (
-            t.SiglipModel(t.SiglipConfig(text_config=TEXT, vision_config=VISION)),
-            t.SiglipImageProcessor(size=SQUARE),
-        ),
-        "dinov2": lambda: (
-            t.Dinov2Model(t.Dinov2Config(**VISION)),
-            t.BitImageProcessor(size={"shortest_edge": 40}, crop_size=SQUARE),
-        ),
-        "dinov2 with registers": lambda: (
-            t.Dinov2WithRegistersModel(t.Dinov2WithRegistersConfig(**VISION)),
-            t.BitImageProcessor(size={"shortest_edge": 40}, crop_size=SQUARE),
-        ),
-        "vit": lambda: (
-            t.ViTForImageClassification(t.ViTConfig(**VISION, num_labels=3)),
-            t.ViTImageProcessor(size=SQUARE),
-        ),
-        "deit": lambda: (
-            t.DeiTModel(t.DeiTConfig(**VISION)),
-            t.DeiTImageProcessor(size={"height": 36, "width": 40}, crop_size=SQUARE),
-        ),
-    }[kind]()
-    model.save_pretrained(directory)
-    processor.save_pretrained(directory)
-    return directory
+from .helpers import SQUARE, photograph, saved, update_config  # noqa: E402
 
 
 @pytest.fixture(scope="module")
@@ -73,13 +33,6 @@ def clip(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def clip_copy(clip: Path, tmp_path: Path) -> Path:
     """A copy that a test may modify."""
     return Path(shutil.copytree(clip, tmp_path / "clip"))
-
-
-def photograph() -> tuple[Image.Image, bytes]:
-    coarse = np.random.default_rng(0).integers(0, 256, (5, 8, 3), dtype=np.uint8)
-    pil_image, file = Image.fromarray(coarse).resize((80, 50), Image.Resampling.BICUBIC), io.BytesIO()
-    pil_image.save(file, "PNG")
-    return pil_image, file.getvalue()
 
 
 def encode_image(directory: Path, image: bytes) -> NDArray[np.float32]:
@@ -206,11 +159,6 @@ def test_the_identity_changes_only_with_weights_and_preprocessing(clip_copy: Pat
     safetensors.torch.save_file(weights, clip_copy / "model.safetensors", metadata={"format": "pt"})
     third = huggingface.load(str(clip_copy)).identity
     assert len({first.digest, second.digest, third.digest}) == 3
-
-
-def update_config(directory: Path, file: str, **changes: object) -> None:
-    config = json.loads((directory / file).read_text())
-    (directory / file).write_text(json.dumps(config | changes))
 
 
 def test_pickled_weights_are_refused_and_never_opened(clip_copy: Path, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from edgecache.encoder.models import preset_encoder
 from edgecache.encoder.presets import PRESETS
 from edgecache.encoder.workbench.cli import main
 
-from tests.encoder.models.test_huggingface import photograph, saved
+from .helpers import photograph, saved
 
 
 @pytest.fixture(autouse=True)

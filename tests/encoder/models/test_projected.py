@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -19,31 +17,8 @@ from edgecache.encoder.images.preprocessing import parse_preprocessing, preproce
 from edgecache.encoder.load import load_reference as load  # noqa: E402
 from edgecache.protocol.errors import ImageError, ImageTooLarge, InvalidValue, UnsupportedImage  # noqa: E402
 from edgecache.protocol.texts import wrap_text  # noqa: E402
-from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors  # noqa: E402
 
-from .test_huggingface import SMALL, VISION, photograph, saved  # noqa: E402
-
-WORDS = {"<pad>": 0, "<end>": 1, "?": 2, "a": 3, "photo": 4, "of": 5, "cat": 6, "dog": 7}
-
-
-def with_texts(kind: str, directory: Path) -> Path:
-    """Save a model with a vocabulary of a few words and a context of 8 tokens."""
-    saved(kind, directory)
-    text = {**SMALL, "vocab_size": 64, "max_position_embeddings": 8, "eos_token_id": 1, "bos_token_id": 2}
-    t: Any = transformers
-    torch.manual_seed(1)
-    if kind == "clip":
-        model = t.CLIPModel(t.CLIPConfig(text_config=text, vision_config=VISION, projection_dim=16))
-    else:
-        model = t.SiglipModel(t.SiglipConfig(text_config=text | {"projection_size": 32}, vision_config=VISION))
-    model.save_pretrained(directory)
-    tokenizer = Tokenizer(models.WordLevel(WORDS, unk_token="?"))
-    tokenizer.normalizer = normalizers.Lowercase()
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.post_processor = processors.TemplateProcessing(single="$A <end>", special_tokens=[("<end>", 1)])
-    tokenizer.save(str(directory / "tokenizer.json"))
-    (directory / "tokenizer_config.json").write_text(json.dumps({"pad_token": {"content": "<pad>"}}))
-    return directory
+from .helpers import photograph, saved, with_texts  # noqa: E402
 
 
 @pytest.fixture(scope="module", params=["clip", "siglip"])

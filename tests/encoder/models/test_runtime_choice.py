@@ -18,9 +18,9 @@ from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 from edgecache.protocol.texts import wrap_text
 
 from tests import forks
-from tests.encoder.models.test_huggingface import photograph, saved, update_config
-from tests.encoder.models.test_projected import with_texts
 from tests.spies import isolate
+
+from .helpers import photograph, saved, update_config, with_texts
 
 
 class Trials:

@@ -12,7 +12,7 @@ from edgecache.encoder.native import recipes
 from edgecache.encoder.native.load import load_tower
 from edgecache.protocol.errors import InvalidValue
 
-from tests.encoder.models.test_checkpoint import MODELS, saved
+from tests.encoder.models.checkpoints import MODELS, saved
 from tests.encoder.native.models import MIXED, SIZE, noise, save_model
 
 pytestmark = pytest.mark.usefixtures("one_thread")

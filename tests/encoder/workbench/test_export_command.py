@@ -44,7 +44,7 @@ def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: 
     ("arguments", "message"),
     [
         (["--encoder", "tensorrt:x"], "edgecache/tiny, hf:"),
-        (["--encoder", "module:tests.encoder.workbench.test_library:FakeEncoder"], "which torch runs"),
+        (["--encoder", "module:tests.system.probe:first"], "which torch runs"),
         (["--precision", "int8-static"], "--images"),
         (["--images", "/no/such/place"], "neither a directory"),
         (["--json", "rows.json"], "require real images"),

@@ -11,7 +11,7 @@ from edgecache.node.daemon.user_settings import config
 from edgecache.node.daemon.user_settings.resolve import resolve_settings
 from edgecache.node.tiers.identity import claim
 
-from tests.node.tiers.disk.test_disk_store import MIB, data, key
+from tests.node.tiers.disk.helpers import MIB, data, key
 from tests.spies import isolate
 
 

@@ -13,7 +13,7 @@ from edgecache.simulations.consistency.numbered import numbered_key, numbered_pa
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.simulations.consistency.helpers import TOKENS, delete, get, put
-from tests.simulations.consistency.test_uploads import fill, upload_from_another_site, uploaded
+from tests.simulations.consistency.uploads import fill, upload_from_another_site, uploaded
 
 RECOVERY_S = 80  # The longest cooldown of a circuit breaker, and the delay of a probe.
 

@@ -13,7 +13,7 @@ from edgecache.protocol import messages, payload
 from edgecache.protocol.messages import Await, Claim, Done, Found, Missing, Release
 
 from tests.fakes import FakeTier
-from tests.node.api.binary.test_responder import PEER, ResponderHarness, features
+from tests.node.api.binary.helpers import PEER, ResponderHarness, features
 
 LATE_MS = 20
 LONG_S = 10.0

@@ -15,6 +15,7 @@ from edgecache.simulations.consistency.numbered import values_in
 SERVER = 0
 BYSTANDER = 1_000_000  # The value of the first of the `bystanders`.
 TOKENS = EncoderIdentity.declared("tokens", "1")
+LIMIT = 16
 
 
 async def put(node, key, value, **options):
@@ -114,3 +115,16 @@ async def bystanders(fleet, *keys):
     for place, found in (await contents(fleet)).items():
         if place != "bucket" or fleet.has_cloud:
             assert numbers <= found, f"the {place} has lost an entry that was not deleted"
+
+
+async def overflow(node, first=1000, times=2):
+    for key in range(first, first + times * LIMIT):
+        await delete(node, key)
+    await asyncio.sleep(5)
+    assert len(node.order.tombstones) <= LIMIT
+
+
+async def store_on(node, numbers):
+    for number in numbers:
+        node.store.put(token_payload(number))
+        await node.store.flush()

@@ -11,17 +11,11 @@ from edgecache.simulations import cluster as clusters
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import SERVER, list_all, load, server_and_cameras, token_payload
+from .helpers import SERVER, list_all, load, server_and_cameras, store_on, token_payload
 
 
 async def missed_by(*members):
     return [(await list_all(node))[1] for node in members]
-
-
-async def store_on(node, numbers):
-    for number in numbers:
-        node.store.put(token_payload(number))
-        await node.store.flush()
 
 
 @pytest.mark.parametrize("how", ["kill", "shut_down"])

@@ -9,8 +9,7 @@ from edgecache.simulations.consistency.checker import numbered_key, numbered_pay
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import delete, get, put, put_everywhere, values
-from .test_overflow import LIMIT, overflow
+from .helpers import LIMIT, delete, get, overflow, put, put_everywhere, values
 
 BULK = EncoderIdentity.declared("bulk", "1")
 

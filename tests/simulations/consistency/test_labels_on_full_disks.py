@@ -9,8 +9,7 @@ from edgecache.protocol.labels import ImageLabel
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import load, token_payload
-from .test_absence_verdicts import store_on
+from .helpers import load, store_on, token_payload
 
 LABEL = ImageLabel("photo.jpg")
 NEEDED, ORPHAN = (pack_record(token_payload(number), [LABEL]) for number in (0, 1))

@@ -4,7 +4,6 @@ import asyncio
 import itertools
 
 import pytest
-from edgecache.common.objectstore import names
 from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.tiers import sweeps, tier
 from edgecache.node.tiers.disk import entry_table
@@ -20,21 +19,7 @@ from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .helpers import TOKENS, bystanders, delete, get, is_in_bucket, put
-
-
-async def fill(node, *numbers):
-    for number in numbers:
-        key = numbered_key(number)
-        await node.writes.put_many([PutEntry(key, numbered_payload(key, number), True, node.order.clock)])
-
-
-def upload_from_another_site(fleet, number, value, stamp=0):
-    key = numbered_key(number)
-    fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, value).with_stamp(stamp).data)
-
-
-def uploaded(fleet):
-    return [value for value in range(1, 100) if is_in_bucket(fleet, value)]
+from .uploads import fill, upload_from_another_site, uploaded
 
 
 @in_virtual_time

@@ -7,7 +7,7 @@ from edgecache.node.tiers.cloud.backlog import UploadBacklog
 from edgecache.simulations.machines.backlog_files import MemoryBacklogFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
-from tests.node.tiers.cloud.test_backlog import drain, fill
+from tests.node.tiers.cloud.helpers import drain, fill
 
 
 async def test_power_cut_keeps_what_the_last_successful_save_wrote():

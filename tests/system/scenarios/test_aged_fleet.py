@@ -10,7 +10,8 @@ import pytest
 from tests.system.scenarios.aging import switch_off
 from tests.system.scenarios.devices import ROOT, guide, models_in
 from tests.system.scenarios.models import PATCHES
-from tests.system.scenarios.test_first_month import node_with, start_fleet
+
+from .helpers import node_with, start_fleet
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -10,13 +10,12 @@ import signal
 import pytest
 
 from tests.system.nodes import until
-from tests.system.scenarios.aging import age, sizes_of
 from tests.system.scenarios.devices import finish, guide, models_in, read_lines, readme_example
 from tests.system.scenarios.models import FACES, PRODUCTS, SECONDS_VARIABLE
 
-pytestmark = pytest.mark.timeout(600)
+from .helpers import node_with, start_fleet
 
-JOIN = guide("quickstart.md", "edgecache-node --encoder dinov2-small --access-log access.csv --cluster-key")
+pytestmark = pytest.mark.timeout(600)
 KEY = "--cluster-key cluster.key"
 
 PROGRAM = """
@@ -32,27 +31,6 @@ for path in glob.glob("photos/all/*.jpg"):
     assert embed(path)[0] == int(sys.argv[1])
 print(edgecache.cache_info(embed).misses)
 """
-
-
-def node_with(model):
-    """Return step 3 of the quick start with another model, or with the flags in `model`."""
-    flags = f"--encoder {model}" if model.startswith("module:") else model
-    return JOIN.replace("--encoder dinov2-small", flags)
-
-
-def start_fleet(site, *commands, is_aged=False):
-    """Start a server and some cameras with these commands, and wait until they have found each other."""
-    devices = [site.add(f"camera-{number}" if number else "server") for number in range(len(commands))]
-    site.share_key()
-    for device, command in zip(devices, commands, strict=True):
-        device.environment[SECONDS_VARIABLE] = "0.1"
-        memory = "--memory 256MiB" if device.name == "server" else "--memory 32MiB"
-        device.start_node(f"{command} {sizes_of(device) if is_aged else memory}")
-    for device in devices:
-        device.wait_for_members(len(devices))
-    if is_aged:
-        age(site, devices)
-    return devices
 
 
 def assert_all_hits(devices, folder, count, model):

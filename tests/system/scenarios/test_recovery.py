@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.system.nodes import until
-from tests.system.test_mixed_releases import PREVIOUS, extract_release
+from tests.system.releases import PREVIOUS, extract_release
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 

@@ -9,10 +9,10 @@ from collections import Counter
 import pytest
 
 from tests.system.nodes import until
+from tests.system.releases import PREVIOUS, extract_release
 from tests.system.scenarios.aging import SIZES, age
 from tests.system.scenarios.devices import ROOT, finish
 from tests.system.scenarios.workers import add_folder, add_worker, count_encodes
-from tests.system.test_mixed_releases import PREVIOUS, extract_release
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 

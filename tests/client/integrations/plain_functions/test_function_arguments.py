@@ -22,9 +22,10 @@ from edgecache.client.integrations.plain_functions import keys as function_keys
 from PIL import Image
 
 from tests.client.integrations.fake_client import FakeClient, settled
-from tests.client.integrations.plain_functions.test_functions import bypasses, wrap
-from tests.client.integrations.plain_functions.test_functions import environment as environment
 from tests.spies import isolate
+
+from .helpers import bypasses, wrap
+from .helpers import environment as environment
 
 OPTIONS = {"name": "model", "version": "1"}
 

@@ -7,7 +7,6 @@ from pathlib import Path
 import edgecache
 import numpy as np
 import pytest
-from edgecache import SyncClient
 from edgecache.client.cli.main import main
 from edgecache.client.integrations.plain_functions.keys import TorchMode
 from edgecache.client.integrations.plain_functions.legacy_keys import hash_legacy_call
@@ -15,22 +14,11 @@ from edgecache.client.write_behind import WriteBehind
 from edgecache.protocol.keys import digest_of
 from PIL import Image
 
-from tests.client.test_pipeline import url as url
+from tests.client.shared_node import url as url
 from tests.spies import watch
 
-
-@pytest.fixture
-def cache(url):
-    with SyncClient(url) as client:
-        yield client
-
-
-@pytest.fixture
-def photos(tmp_path):
-    paths = [str(tmp_path / name) for name in ("a.png", "b.png")]
-    for path in paths:
-        Image.frombytes("RGB", (8, 8), os.urandom(192)).save(path)
-    return paths
+from .helpers import cache as cache
+from .helpers import photos as photos
 
 
 def define(cache, result=lambda: np.random.default_rng().random(8, np.float32), **options):

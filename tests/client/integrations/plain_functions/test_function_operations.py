@@ -8,9 +8,10 @@ import pickle
 import edgecache
 import pytest
 
-from tests.client.integrations.plain_functions.test_function_deletion import cache as cache
-from tests.client.integrations.plain_functions.test_function_deletion import photos as photos
-from tests.client.test_pipeline import url as url
+from tests.client.shared_node import url as url
+
+from .helpers import cache as cache
+from .helpers import photos as photos
 
 
 def decorator(client, **options):

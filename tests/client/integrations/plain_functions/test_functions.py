@@ -15,27 +15,8 @@ from PIL import Image
 
 from tests.client.integrations.fake_client import FakeClient, settled
 
-
-@pytest.fixture(autouse=True)
-def environment(monkeypatch, tmp_path):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("edgecache.client.read_through.FETCH_TIMEOUT_MIN_S", 30)
-    Path("frame.jpg").write_text("red")
-
-
-def wrap(function=lambda *_, **__: 1, **options):
-    """Return a cached `function` and the list of first arguments that it has computed."""
-    calls = []
-
-    def spy(image, *args, **kwargs):
-        calls.append(image)
-        return function(image, *args, **kwargs)
-
-    return edgecache.cached(spy, **{"name": "model", "version": "1", "client": FakeClient(), **options}), calls
-
-
-def bypasses(function):
-    return " ".join(edgecache.cache_info(function).bypasses)
+from .helpers import bypasses, wrap
+from .helpers import environment as environment
 
 
 @pytest.mark.parametrize(

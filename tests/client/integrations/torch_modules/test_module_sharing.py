@@ -19,9 +19,10 @@ from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import VISION_CONFIG
-from tests.client.integrations.torch_modules.test_modules import Net, images
-from tests.client.integrations.torch_modules.test_modules import inference as inference
 from tests.spies import watch
+
+from .helpers import Net, images
+from .helpers import inference as inference
 
 
 def hits(model, client, **options):

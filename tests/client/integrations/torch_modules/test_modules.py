@@ -23,30 +23,8 @@ from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, WORDS
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
 from tests.spies import isolate, watch
 
-
-@pytest.fixture(autouse=True)
-def inference(monkeypatch):
-    monkeypatch.setattr(statistics, "WINDOW", 1000)  # Tiny models may be faster than a lookup.
-    torch.set_num_threads(1)
-    torch.manual_seed(0)
-    with torch.no_grad():
-        yield
-
-
-def images(*seeds):
-    """Return images that, like most photographs, all have the same maximum."""
-    noise = [torch.rand(3, SIDE, SIDE, generator=torch.Generator().manual_seed(seed)) for seed in seeds]
-    return (3 * torch.stack(noise)).clamp(max=2)
-
-
-class Net(nn.Module):
-    def __init__(self, before=lambda x: x, after=lambda x: x):
-        super().__init__()
-        self.before, self.conv, self.after = before, nn.Conv2d(3, 4, 7, 7), after
-        self.eval()
-
-    def forward(self, pixel_values):
-        return self.after(self.conv(self.before(pixel_values)))
+from .helpers import Net, images
+from .helpers import inference as inference
 
 
 def cached_copy(model, client=None):

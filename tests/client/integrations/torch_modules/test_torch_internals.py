@@ -16,7 +16,8 @@ from torch.utils import _python_dispatch, _pytree
 
 from tests.client.forked import in_a_process
 from tests.client.integrations.fake_client import FakeClient, settled
-from tests.client.integrations.torch_modules.test_modules import Net, images
+
+from .helpers import Net, images
 
 
 @pytest.fixture(autouse=True)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import errno
 import io
 import itertools
-from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,31 +18,12 @@ from edgecache.client.video.capture.sources import parse_source
 from edgecache.client.video.capture.threaded_iterator import ThreadedIterator
 
 from tests.client.video.films import CORRIDOR, film
-from tests.client.video.web_camera import jpeg, web_camera
+from tests.client.video.web_camera import web_camera
+
+from .helpers import JPEG, Reader, read
 
 av = pytest.importorskip("av")
-
-JPEG = jpeg(CORRIDOR)
 BOUNDARY = b"--frame\r\n"
-
-
-class Reader:
-    """Records waits instead of sleeping."""
-
-    latest_only = is_closed = False
-
-    def __init__(self) -> None:
-        self.waits: list[float] = []
-
-    def wait(self, seconds: float) -> bool:
-        self.waits.append(seconds)
-        assert len(self.waits) < 50
-        return True
-
-
-def read(url: str, count: int, fps: float = 1000, reader: Any = None, **settings: Any) -> list[Any]:
-    with closing(camera.Camera(replace(parse_source(url), **settings), fps, reader or Reader()).read()) as frames:
-        return [next(frames) for _ in range(count)]
 
 
 def part(length: int = len(JPEG), data: bytes = JPEG) -> bytes:

@@ -18,11 +18,12 @@ from edgecache.client.video.capture.proxies import find_proxy
 from edgecache.protocol.errors import InvalidValue
 
 from tests.certificates import write_certificate
-from tests.client.video.capture.test_camera import JPEG, read
 from tests.client.video.films import CORRIDOR, STREET, film
+from tests.client.video.helpers import MINE, NOWHERE
 from tests.client.video.rtsp import RtspCamera
-from tests.client.video.test_watch import MINE, NOWHERE
 from tests.client.video.web_camera import REFUSING, web_camera
+
+from .helpers import JPEG, read
 
 av = pytest.importorskip("av")
 

@@ -12,9 +12,10 @@ from edgecache.client.video.capture import connector, liveness
 from edgecache.client.video.capture.camera import Camera
 from edgecache.client.video.capture.sources import parse_source
 
-from tests.client.video.capture.test_camera import Reader, read
 from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.web_camera import web_camera
+
+from .helpers import Reader, read
 
 av = pytest.importorskip("av")
 

@@ -13,13 +13,13 @@ from edgecache.client.video.capture.packet_decoder import PacketDecoder
 from edgecache.client.video.capture.recordings import read_video
 from edgecache.client.video.capture.sources import parse_source
 
-from tests.client.video.capture.test_camera import read
 from tests.client.video.films import CORRIDOR
 from tests.client.video.web_camera import web_camera
 
-from .test_damage import EDITS, QUICK, rewrite
-from .test_damage import read as read_digests
-from .test_damage import record as record_video
+from .damaged_videos import EDITS, QUICK, rewrite
+from .damaged_videos import read as read_digests
+from .damaged_videos import record as record_video
+from .helpers import read
 
 av = pytest.importorskip("av")
 

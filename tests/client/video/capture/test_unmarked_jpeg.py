@@ -6,7 +6,7 @@ from edgecache.client.video.capture.raw_frames import FileFrame
 from edgecache.client.video.frame_reuse.thumbnails import thumbnail_from_file
 from edgecache.client.video.frame_reuse.whole_frame import fit_into_crop
 
-from tests.common.test_jpeg import KINDS, save
+from tests.common.jpegs import KINDS, save
 
 
 @pytest.mark.parametrize("kind", KINDS)

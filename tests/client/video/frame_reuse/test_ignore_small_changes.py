@@ -9,9 +9,9 @@ from edgecache.client.cli.command_client import CommandClient
 from edgecache.client.cli.watch_config import read_cameras
 
 from benchmarks.scenes import draw_person, write_clip
-from tests.client.cli.test_watch_config import DEFAULTS, YARD, write_config
-from tests.client.video.frame_reuse.test_small_changes import BLIND, EMPTY
-from tests.client.video.frame_reuse.test_stream import NOWHERE
+from tests.client.cli.camera_configs import DEFAULTS, YARD, write_config
+
+from .helpers import BLIND, EMPTY, NOWHERE
 
 VISITS = [draw_person(EMPTY[0], 0.1, np.random.default_rng(seed)) for seed in range(80)]
 

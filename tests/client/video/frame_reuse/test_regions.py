@@ -13,7 +13,8 @@ from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
 from tests.client.video.films import CORRIDOR, STREET
-from tests.client.video.frame_reuse.test_stream import NOWHERE, capture
+
+from .helpers import NOWHERE, capture
 
 
 def encode(image: Any) -> Any:

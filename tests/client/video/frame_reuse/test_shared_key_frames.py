@@ -18,7 +18,8 @@ from edgecache.client.video.frame_reuse.shared_key_frames import (
 )
 
 from tests.client.video.films import CORRIDOR, STREET
-from tests.client.video.frame_reuse.test_stream import MINE, NOWHERE, capture, encode
+
+from .helpers import MINE, NOWHERE, capture, encode
 
 if TYPE_CHECKING:
     from edgecache.client.video.frame_reuse.stream import Stream

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,18 +12,15 @@ from edgecache.client.video.frame_reuse.local_motion import discount_motion
 from edgecache.client.video.frame_reuse.thumbnails import make_thumbnail, thumbnail_from_array
 from PIL import Image, ImageDraw, ImageFont
 
-from benchmarks.scenes import draw_counters, draw_person, expose, load_photo, shift, sway
+from benchmarks.scenes import draw_counters, draw_person, expose, shift, sway
 from tests.client.video.films import bmp
-from tests.client.video.frame_reuse.test_stream import NOWHERE
+
+from .helpers import BLIND, EMPTY, NOWHERE, SCENE
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Connect
-
-SCENE = load_photo(Path(__file__).parents[4] / "docs/photos/coffee.jpg", (480, 270))
-EMPTY = list(expose(SCENE, 10, np.random.default_rng(1)))
 VISITED = draw_person(EMPTY[-1], 0.05, np.random.default_rng(2))
-BLIND: Any = {"encode": lambda _: np.ones((2, 4), np.float32), "encoder": "blind", "version": "1"}
 
 
 async def differ(one: Any, other: Any) -> bool:

@@ -12,31 +12,13 @@ from edgecache.client import client as clients
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.features import Source
 
+from .helpers import CORRIDOR, MINE, NOWHERE, RNG, STREET, capture
+
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from numpy.typing import NDArray
-
     from tests.cluster import LocalNode
     from tests.fixtures import Connect, Serve
-
-NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
-RNG = np.random.default_rng(5)
-CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1))).astype(np.uint8) for _ in range(2))
-
-
-def capture(scene: NDArray[np.uint8], noise: int = 2) -> NDArray[np.uint8]:
-    """Return `scene` with fresh sensor noise."""
-    return np.clip(scene.astype(int) + RNG.integers(-noise, noise + 1, scene.shape), 0, 255).astype(np.uint8)
-
-
-def encode(image: Any) -> Any:
-    """Return features that depend on the scene and hardly on its noise."""
-    means = np.asarray(image).reshape(6, 20, 8, 20, 3).mean((1, 3)).reshape(6, 24)
-    return (means - 127).astype(np.float32)
-
-
-MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
 
 
 async def test_static_scene_is_encoded_only_initially_and_for_checks() -> None:

@@ -14,8 +14,8 @@ from edgecache.protocol.errors import InvalidValue, UndecodableImage
 from PIL import Image
 
 from tests.client.video.films import CORRIDOR, bmp
-from tests.client.video.frame_reuse.test_small_changes import BLIND
-from tests.client.video.frame_reuse.test_stream import NOWHERE
+
+from .helpers import BLIND, NOWHERE
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode

@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from hashlib import sha256
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from edgecache.node.api.binary import delegated as module
 from edgecache.node.api.binary.delegated import BUSY_RETRY_S, DelegationHandler
+from edgecache.node.lookup.results import Requester
 from edgecache.protocol.errors import RemoteProtocolError
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, QueryKey, SearchableKey, TextKey
 from edgecache.protocol.messages import Encode, EncodeEstimate, Missing, NotEncoded
+from edgecache.protocol.texts import wrap_text
+from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from benchmarks.shared_jobs_simulated import start_fleet
 from tests.fakes import OWN
 
 IMAGE = b"\xff\xd8\xff an image"
@@ -88,3 +94,74 @@ async def test_delegated_image_respects_the_senders_deadline(node, delegated) ->
     assert node.encoder.images == [b"mine"]
     node.encoder.gate.set()
     await mine
+
+
+async def offer_images(cluster, kinds, nbytes=10):
+    """Delegate a bulk image for each `b` and an interactive one for each `i`, and return those that were refused."""
+    handler, identity, tasks = cluster.nodes[0].responder.delegated, cluster.key(b"").encoder, []
+    for number, kind in enumerate(kinds):
+        image = (b"%s %d" % (kinds.encode()[:3], number)).ljust(nbytes)
+        digest = sha256(image).digest()
+        request = Encode(FeatureKey(digest, identity).packed, digest, 60_000, is_bulk=kind == "b")
+        tasks.append(asyncio.ensure_future(handler.encode("sender", request, memoryview(image))))
+    await asyncio.sleep(0.1)
+    room_bytes = handler.make_offer("sender", identity.digest).room_bytes
+    results = await asyncio.gather(*tasks)
+    assert handler.count == 0
+    return [number for number, result in enumerate(results) if isinstance(result, NotEncoded)], room_bytes
+
+
+@pytest.mark.parametrize(("kinds", "refused", "room_bytes"), [("bbbbbi", [4, 5], 0), ("iii", [2], 0), ("bbi", [], 10)])
+@in_virtual_time
+async def test_count_limits_interactive_images_and_size_limits_both_kinds(monkeypatch, kinds, refused, room_bytes):
+    monkeypatch.setattr(module, "IMAGES_MAX", 2)
+    monkeypatch.setitem(module.DelegationHandler.__init__.__kwdefaults__, "bytes_max", 40)
+    async with start_fleet(1) as cluster:
+        reasons = []
+        cluster.nodes[0].responder.delegated._find_queue(
+            cluster.key(b"").encoder.digest
+        ).record_refusal = reasons.append
+        assert await offer_images(cluster, kinds) == (refused, room_bytes)
+        assert len(reasons) == len(refused) + (not room_bytes)
+
+
+@in_virtual_time
+async def test_bulk_images_leave_room_for_interactive_ones(monkeypatch):
+    monkeypatch.setitem(module.DelegationHandler.__init__.__kwdefaults__, "bytes_max", 100)
+    async with start_fleet(1) as cluster:
+        assert await offer_images(cluster, "b" * 9 + "ii") == ([8], 0)
+
+
+@in_virtual_time
+async def test_node_that_declines_bulk_images_refuses_them_from_any_sender():
+    async with start_fleet(1, accepts_bulk=False) as cluster:
+        assert (await offer_images(cluster, "bi"))[0] == [0]
+
+
+@pytest.mark.parametrize(
+    ("image", "is_hidden", "flags", "key_type", "requester"),
+    [
+        (b"image", False, {}, SearchableKey, Requester.MEMBER),
+        (b"image", False, {"is_query": True, "is_leased": True}, QueryKey, Requester.LESSEE),
+        (b"image", True, {}, FeatureKey, Requester.MEMBER),
+        (wrap_text("a cat"), False, {}, TextKey, Requester.MEMBER),
+    ],
+)
+@in_virtual_time
+async def test_delegated_image_keeps_its_kind_and_its_senders_lease(image, is_hidden, flags, key_type, requester):
+    async with start_fleet(1) as cluster:
+        node, digest = cluster.nodes[0], sha256(image).digest()
+        node.lookup.find = AsyncMock()
+        key = FeatureKey(bytes(32) if is_hidden else digest, cluster.key(b"").encoder)
+        await node.responder.delegated.encode("sender", Encode(key.packed, digest, 1000, **flags), memoryview(image))
+        call = node.lookup.find.call_args
+        assert (type(call.args[0]), call.kwargs["requester"]) == (key_type, requester)
+
+
+@in_virtual_time
+async def test_offer_gives_the_measured_speed_in_milliseconds():
+    async with start_fleet(0.25) as cluster:
+        for image in b"1", b"2":
+            await cluster.nodes[0].lookup.get(cluster.key(image), image)
+        offer = cluster.nodes[0].responder.delegated.make_offer("sender", cluster.key(b"").encoder.digest)
+        assert (offer.encode_ms, offer.round_ms) == pytest.approx((250, 250), rel=0.3)  # The encoder has jitter.

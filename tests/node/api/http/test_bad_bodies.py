@@ -17,13 +17,13 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.tables import for_each
 
+from .helpers import ARRAY, DIGEST, MINE, PHOTO, URL, npy, problem, raw
+
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
-
-from .test_errors import ARRAY, DIGEST, MINE, PHOTO, URL, npy, problem, raw
 
 # -- 413 --------------------------------------------------------------------------------------------------------
 

@@ -1,9 +1,9 @@
 """POST /v1/features:batchPut."""
 
-import numpy as np
 import pytest
-from edgecache.protocol import messages, payload
-from edgecache.protocol.http import BATCH_HEAD_LENGTH, FENCE_HEADER, NAMESPACE_HEADER, UNBOUND_BATCH, UNBOUND_KEY
+from edgecache.protocol.http import FENCE_HEADER, NAMESPACE_HEADER, UNBOUND_BATCH
+
+from .batches import batch, features
 
 PATH = "/v1/features:batchPut?encoder=mine&version=1"
 HEADERS = {"Content-Type": UNBOUND_BATCH}
@@ -13,16 +13,6 @@ HEADERS = {"Content-Type": UNBOUND_BATCH}
 def _stop_quickly(monkeypatch):
     """A refused body never completes, and the server would wait for it when it stops."""
     monkeypatch.setattr("edgecache.node.api.http.server.SHUTDOWN_TIMEOUT_S", 0.05)
-
-
-def features(dim=8):
-    return bytes(payload.encode(np.ones((1, dim), np.float32), UNBOUND_KEY).data)
-
-
-def batch(*bodies):
-    items = [messages.PutItem(number.to_bytes(32, "big"), len(body)) for number, body in enumerate(bodies)]
-    head = messages.encode(messages.ClientPut(items))
-    return b"".join([BATCH_HEAD_LENGTH.pack(len(head)), head, *bodies])
 
 
 async def test_valid_items_share_a_stamp_and_the_others_get_no_copies(client, node):

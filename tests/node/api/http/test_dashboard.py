@@ -23,7 +23,8 @@ from tests.browser import CHROMIUM, DESKTOP, PHONE, launch, open_page
 from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 from tests.fixtures import Serve
-from tests.node.api.http.test_similar import report_unread
+
+from .searches import report_unread
 
 MARKUP = "<img src=x onerror=alert(1)>"
 PHOTOS = Path(__file__).parents[4] / "docs/photos"

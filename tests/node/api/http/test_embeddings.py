@@ -16,7 +16,7 @@ from tests.cluster import LocalNode
 from tests.fakes import features_of
 from tests.tables import for_each
 
-from .test_errors import npy
+from .helpers import npy
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import io
 import json
 import logging
 from typing import TYPE_CHECKING, Any
@@ -13,51 +11,18 @@ import pytest
 from edgecache.node.lookup.results import LookupOptions, Request
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EncoderUnavailable
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.fakes import FakeEncoder, features_of
 from tests.tables import for_each
+
+from .helpers import ARRAY, DIGEST, MINE, PHOTO, URL, npy, problem, raw
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
     from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
-
-PHOTO = b"\xff\xd8\xff a photograph"
-DIGEST = digest_of(PHOTO)
-URL = f"/v1/features/{DIGEST.hex()}"
-MINE = {"encoder": "mine", "version": "1"}
-ARRAY = np.linspace(-1, 1, 24, dtype=np.float32).reshape(3, 8)
-
-
-async def problem(response: Any, status: int) -> str:
-    """Check that `response` is an RFC 9457 problem with `status`, and return its detail."""
-    body = json.loads(await response.read())
-    assert (response.status, body["status"]) == (status, status), body
-    assert response.headers["Content-Type"] == "application/problem+json"
-    assert response.headers["X-Content-Type-Options"] == "nosniff"
-    assert set(body) >= {"type", "title", "status", "detail"}
-    assert body["detail"]
-    detail: str = body["detail"]
-    return detail
-
-
-async def raw(client: Client, request: bytes, *, until: bytes = b"\r\n\r\n") -> bytes:
-    """Send a request that no HTTP library would produce, and return the first bytes of the response."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", client.server.port)
-    try:
-        writer.write(request)
-        await writer.drain()
-        return await reader.readuntil(until)
-    finally:
-        writer.close()
-
-
-def npy(array: Any) -> bytes:
-    file = io.BytesIO()
-    np.save(file, array)
-    return file.getvalue()
 
 
 # -- 400 --------------------------------------------------------------------------------------------------------

@@ -21,6 +21,8 @@ from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeEncoder, FakeTier, features_of
 from tests.tables import for_each
 
+from .helpers import npy
+
 if TYPE_CHECKING:
     from tests.fixtures import Serve
 
@@ -32,12 +34,6 @@ DIGEST = digest_of(PHOTO)
 URL = f"/v1/features/{DIGEST.hex()}"
 MINE = EncoderIdentity.declared("mine", "1")
 ARRAY = np.linspace(-1, 1, 24, dtype=np.float32).reshape(3, 8)
-
-
-def npy(array: NDArray[Any]) -> bytes:
-    file = io.BytesIO()
-    np.save(file, array)
-    return file.getvalue()
 
 
 def stored(array: NDArray[np.float32] = ARRAY, encoder: EncoderIdentity = MINE) -> payloads.Payload:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.tables import for_each
 
-from .test_errors import MINE, PHOTO, URL, npy, problem
+from .helpers import MINE, PHOTO, URL, npy, problem
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode

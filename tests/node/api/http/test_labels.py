@@ -17,7 +17,7 @@ from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.probes import PROBE_DIGESTS
 from PIL import Image
 
-from tests.node.api.http.test_similar import NAMES, digest, payload
+from .searches import NAMES, digest, payload
 
 CAT, KITTEN, DOG, CAR = (digest(name).hex() for name in NAMES)
 

@@ -10,7 +10,7 @@ from edgecache.compat import aio
 from tests.cluster import LocalNode
 from tests.fixtures import Serve
 
-from .test_errors import PHOTO, URL, problem
+from .helpers import PHOTO, URL, problem
 
 
 async def test_excess_requests_get_503_with_retry_after(node: LocalNode, serve: Serve) -> None:

@@ -14,7 +14,7 @@ from edgecache.protocol.input_tensor import to_bfloat16
 from edgecache.protocol.tensor_files import TensorInfo, safetensors_header
 from numpy.typing import NDArray
 
-from .test_features import URL, npy
+from .helpers import URL, npy
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode

@@ -17,7 +17,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
 from tests.fakes import OWN
-from tests.node.test_several_encoders import THIRD, Model
+from tests.node.secondary_encoders import THIRD, Model
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import json
 import os
 import pty
 from typing import TYPE_CHECKING, Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -25,31 +25,14 @@ from tests import forks
 from tests.cluster import LocalNode
 from tests.fakes import OWN, FakeTier
 
+from .searches import NAMES, digest, features, payload, report_unread
+
 if TYPE_CHECKING:
     from pathlib import Path
-
-    from numpy.typing import NDArray
 
     from tests.fixtures import Connect, Run, Serve
 
     Client = Any  # aiohttp's TestClient
-
-NAMES = ["cat", "kitten", "dog", "car"]
-DIRECTIONS = {"cat": (1.0, 0.0), "kitten": (0.9, 0.3), "dog": (0.5, 0.8), "car": (-1.0, 0.2)}
-
-
-def digest(name: str) -> bytes:
-    return digest_of(name.encode())
-
-
-def features(name: str) -> NDArray[np.float32]:
-    """Four tokens around the direction of `name`."""
-    noise = np.array([[1], [-1], [2], [-2]], np.float32)
-    return np.array([*DIRECTIONS[name], *[0.01] * 6], np.float32) + noise * np.array([0.1] * 8, np.float32)
-
-
-def payload(name: str, kind: type[FeatureKey] = SearchableKey) -> payloads.Payload:
-    return payloads.encode(features(name), kind(digest(name), OWN), exact=True)
 
 
 @pytest.fixture(autouse=True)
@@ -301,13 +284,6 @@ async def test_presets_compare_the_pooled_output_by_default(
 async def test_unavailable_pooling_is_rejected(client: Client, pooling: str, message: str) -> None:
     response = await client.get(f"/v1/features/{digest('cat').hex()}/similar", params={"pooling": pooling})
     assert (response.status, message in await response.text()) == (400, True)
-
-
-def report_unread(node: LocalNode, *counts: int) -> AsyncMock:
-    """Make the next searches of `node` find a kitten and leave these numbers of images unread."""
-    results = [module.SimilarityResult([(digest("kitten"), 0.5)], 1, unread) for unread in counts]
-    node.similarity.index.search = AsyncMock(side_effect=results)
-    return node.similarity.index.search
 
 
 async def test_command_waits_for_an_index_with_progress_on_a_terminal(run: Run, node: LocalNode, monkeypatch) -> None:

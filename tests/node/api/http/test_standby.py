@@ -13,9 +13,9 @@ from edgecache.node.daemon.user_settings.config import Config
 from edgecache.node.encoders.standby import StandbyEncoder
 from edgecache.protocol.keys import EncoderIdentity, digest_of
 
-from tests.client.test_client import ARRAY
+from tests.client.helpers import ARRAY
 from tests.fakes import OWN, FakeEncoder
-from tests.node.test_several_encoders import SECOND, Model, broken
+from tests.node.secondary_encoders import SECOND, Model, broken
 from tests.spies import isolate
 
 PRESET = EncoderIdentity("dinov2-small", "1", sha256(b"preset").digest())

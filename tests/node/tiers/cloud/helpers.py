@@ -100,3 +100,11 @@ async def cloud(queue_bytes: int = PUTS_BYTES_MAX) -> AsyncIterator[tuple[CloudT
         yield tier, objects
     finally:
         await tier.close()
+
+
+def drain(backlog):
+    numbers = []
+    while (taken := backlog.take_oldest()) is not None:
+        backlog.finish(taken)
+        numbers.append(taken.stamp)
+    return numbers

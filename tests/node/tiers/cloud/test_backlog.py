@@ -13,15 +13,7 @@ from edgecache.node.tiers.cloud.backlog import (
     keys_max_for,
 )
 
-from .helpers import fill
-
-
-def drain(backlog):
-    numbers = []
-    while (taken := backlog.take_oldest()) is not None:
-        backlog.finish(taken)
-        numbers.append(taken.stamp)
-    return numbers
+from .helpers import drain, fill
 
 
 def test_full_backlog_drops_and_reports_the_oldest():

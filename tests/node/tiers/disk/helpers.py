@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 from hashlib import sha512
+from pathlib import Path
 from typing import Any
 
-from edgecache.node.tiers.disk.disk_store import DiskStore
-from edgecache.node.tiers.disk.executors import InlineExecutor
+from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
+from edgecache.node.tiers.disk.executors import InlineExecutor, ThreadedExecutor
+from edgecache.node.tiers.disk.files import RealDirectory
 from edgecache.protocol.errors import CorruptPayload
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
@@ -55,3 +57,12 @@ async def wait_until_written(store: DiskStore) -> None:
     """Wait for the write queue to drain without forcing a sync."""
     while store.queued_bytes:  # noqa: ASYNC110 (there is no event to wait for)
         await asyncio.sleep(0.01)
+
+
+async def open_real_store(path: Path, capacity_bytes: int = 16 * MIB) -> DiskStore:
+    store = DiskStore(
+        lambda: RealDirectory(path), capacity_bytes, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
+    )
+    store.start()
+    await store.ready()
+    return store

@@ -9,23 +9,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
-from edgecache.node.tiers.disk.executors import ThreadedExecutor
 from edgecache.node.tiers.disk.files import RealDirectory
 
 from tests import forks
 from tests.seeds import soaked
 
-from .helpers import MIB, data, get_if_intact, key
-
-
-async def opened(path: Path, capacity_bytes: int = 16 * MIB) -> DiskStore:
-    store = DiskStore(
-        lambda: RealDirectory(path), capacity_bytes, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
-    )
-    store.start()
-    await store.ready()
-    return store
+from .helpers import MIB, data, get_if_intact, key, open_real_store
 
 
 def on_disk_bytes(path: Path) -> int:
@@ -90,11 +79,11 @@ async def test_a_store_full_of_symlinks_works_around_them(tmp_path: Path) -> Non
     path.mkdir()
     for name in ("segment-00000000", "segment-00000001", "history", "history.new", "segment.corrupt"):
         (path / name).symlink_to(outside)
-    store = await opened(path)
+    store = await open_real_store(path)
     store.put(key(1), data(1))
     assert await store.flush(key(1))
     await store.close()
-    reopened = await opened(path)
+    reopened = await open_real_store(path)
     assert await reopened.get(key(1)) == data(1)
     await reopened.close()
     assert outside.read_bytes() == b"precious"
@@ -109,7 +98,7 @@ def test_a_fifo_does_not_block_the_start(tmp_path: Path) -> None:
 
 
 async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path) -> None:
-    store = await opened(tmp_path)
+    store = await open_real_store(tmp_path)
     for number in range(200):
         store.put(key(number), data(number, (964, 150_000, 300_000)[number % 3]))
         if number % 20 == 0:
@@ -119,7 +108,7 @@ async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path)
     store.check()
     stored_keys = list(store)
     await store.close()
-    reopened = await opened(tmp_path)
+    reopened = await open_real_store(tmp_path)
     assert sorted(reopened) == sorted(stored_keys)
     for stored_key in stored_keys:
         assert await reopened.get(stored_key) is not None
@@ -129,8 +118,8 @@ async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path)
 
 
 async def test_second_store_reports_locked_directory(tmp_path: Path) -> None:
-    first = await opened(tmp_path)
-    second = await opened(tmp_path)
+    first = await open_real_store(tmp_path)
+    second = await open_real_store(tmp_path)
     assert second.last_error == "the disk store cannot be opened: Resource temporarily unavailable"
     assert not second.put(key(1), data(1))
     await second.close()
@@ -152,12 +141,12 @@ def corrupt_files(path: Path, rng: random.Random) -> None:
 @pytest.mark.parametrize("seed", [*range(4), *soaked(range(4, 20))])
 async def test_flipped_bits_are_misses_and_never_wrong_features(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    store = await opened(tmp_path)
+    store = await open_real_store(tmp_path)
     for number in range(60):
         store.put(key(number), data(number, rng.choice((964, 150_000))))
     await store.close()
     corrupt_files(tmp_path, rng)
-    reopened = await opened(tmp_path)
+    reopened = await open_real_store(tmp_path)
     for number in range(60):
         found = await get_if_intact(reopened, key(number))
         assert found is None or found == data(number, len(found))
@@ -171,13 +160,12 @@ _FULL = """
 import asyncio, resource, signal, sys
 from pathlib import Path
 from edgecache.node.tiers.disk.disk_store import DiskStore
-from tests.node.tiers.disk.test_files import opened
-from tests.node.tiers.disk.test_disk_store import MIB, data, key
+from tests.node.tiers.disk.helpers import data, key, open_real_store
 
 async def main():
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
-    store = await opened(Path(sys.argv[1]))
+    store = await open_real_store(Path(sys.argv[1]))
     store.put(key(1), data(1))
     assert not await store.flush(key(1))
     print(store.last_error)
@@ -213,13 +201,13 @@ def unwritable(tmp_path: Path) -> Path:
 
 
 async def test_a_directory_without_write_permission_is_reported(unwritable: Path) -> None:
-    store = await opened(unwritable / "store")
+    store = await open_real_store(unwritable / "store")
     assert store.last_error == "the disk store cannot be opened: Permission denied"
     await store.close()
 
 
 async def test_a_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "store").write_text("a file")
-    store = await opened(tmp_path / "store")
+    store = await open_real_store(tmp_path / "store")
     assert store.last_error == f"the disk store cannot be opened: {os.strerror(errno.EEXIST)}"
     await store.close()
