@@ -29,20 +29,12 @@ from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.rtsp import RtspCamera
 from tests.client.video.web_camera import REFUSING
 
+from .helpers import MINE, NOWHERE, encode
+
 if TYPE_CHECKING:
     from tests.fixtures import Connect
 
 pytest.importorskip("av", reason="films need PyAV")
-
-NOWHERE = f"http://{REFUSING}"
-
-
-def encode(image: Any) -> Any:
-    """Return features that depend only on the scene."""
-    return np.asarray(image)[10::20, 10::20, :].reshape(6, -1).astype(np.float32) - 127
-
-
-MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
 
 
 @pytest.fixture
@@ -309,16 +301,16 @@ async def test_waits_for_an_unreachable_node(
     caplog.set_level(logging.WARNING)
     async with Client(NOWHERE, **MINE) as cache:
         stream, calls = cache.stream("door"), 0
-        original = stream._encode
+        original = stream.encode_lazily
 
-        async def sometimes(image: Any) -> Any:
+        async def sometimes(*arguments: Any, **options: Any) -> Any:
             nonlocal calls
             calls += 1
             if calls in (2, 3):
                 raise NoNodeAnswers("nobody there")
-            return await original(image)
+            return await original(*arguments, **options)
 
-        stream._encode = sometimes  # type: ignore[method-assign]
+        monkeypatch.setattr(stream, "encode_lazily", sometimes)
         assert len([frame async for frame in cache.watch(corridor, name="door")]) == 55
     assert caplog.text.count("nobody there; trying again") == 1
 

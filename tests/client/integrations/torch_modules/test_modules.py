@@ -14,37 +14,17 @@ from edgecache.client import single_flight
 from edgecache.client.integrations import statistics
 from edgecache.client.integrations.torch_modules import call as module_call
 from edgecache.client.integrations.torch_modules import inputs
+from edgecache.client.integrations.torch_modules.random_draws import RandomDraws
 from PIL import Image
 from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, WORDS
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
+from tests.spies import isolate, watch
 
-
-@pytest.fixture(autouse=True)
-def inference(monkeypatch):
-    monkeypatch.setattr(statistics, "WINDOW", 1000)  # Tiny models may be faster than a lookup.
-    torch.set_num_threads(1)
-    torch.manual_seed(0)
-    with torch.no_grad():
-        yield
-
-
-def images(*seeds):
-    """Return images that, like most photographs, all have the same maximum."""
-    noise = [torch.rand(3, SIDE, SIDE, generator=torch.Generator().manual_seed(seed)) for seed in seeds]
-    return (3 * torch.stack(noise)).clamp(max=2)
-
-
-class Net(nn.Module):
-    def __init__(self, before=lambda x: x, after=lambda x: x):
-        super().__init__()
-        self.before, self.conv, self.after = before, nn.Conv2d(3, 4, 7, 7), after
-        self.eval()
-
-    def forward(self, pixel_values):
-        return self.after(self.conv(self.before(pixel_values)))
+from .helpers import Net, images
+from .helpers import inference as inference
 
 
 def cached_copy(model, client=None):
@@ -237,9 +217,21 @@ def test_cached_result_is_not_baked_into_a_graph(convert):
     assert torch.equal(convert(model)(images(2)), plain(images(2)))
 
 
+def set_compute_time(monkeypatch, compute_s):
+    """Make every miss appear to take exactly `compute_s`."""
+    store = module_call.ModuleCall.store
+
+    def store_with_stopped_clock(call, result, started):
+        with monkeypatch.context() as patch:
+            isolate(patch, module_call, "time").perf_counter = lambda: started + compute_s
+            store(call, result, started)
+
+    monkeypatch.setattr(module_call.ModuleCall, "store", store_with_stopped_clock)
+
+
 def test_model_that_is_faster_than_a_lookup_is_still_cached(monkeypatch, caplog):
     monkeypatch.setattr(statistics, "WINDOW", 2)
-    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: 0.0)
+    set_compute_time(monkeypatch, 0.0)
     model = cached_copy(Net())
     for seed in 2 * [*range(5)]:
         model(images(seed))
@@ -247,7 +239,7 @@ def test_model_that_is_faster_than_a_lookup_is_still_cached(monkeypatch, caplog)
 
 
 def test_time_saved_comes_from_the_device_that_computed(monkeypatch):
-    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: 2000.0)
+    set_compute_time(monkeypatch, 2000.0)
     plain, client = Net(), FakeClient()
     cached_copy(plain, client)(images(1, 2))
     settled()
@@ -269,13 +261,13 @@ def test_misuse_is_reported():
 
 @pytest.mark.parametrize("is_layout_known", [False, True])
 def test_simultaneous_calls_run_the_model_once(monkeypatch, is_layout_known):
-    model, is_waiting, begin_wait = cached_copy(Net()), threading.Event(), single_flight.Flight._begin_wait
+    model, is_waiting = cached_copy(Net()), threading.Event()
     if is_layout_known:
         model(images(8, 9))
     for name in ("WAIT_MARGIN_S", "FIRST_LOCAL_WAIT_S"):
         monkeypatch.setattr(single_flight, name, 30)
-    monkeypatch.setattr(single_flight.Flight, "_begin_wait", lambda self: is_waiting.set() or begin_wait(self))
-    monkeypatch.setattr(module_call, "_elapsed_s", lambda *_: float(is_waiting.wait(30)))
+    watch(monkeypatch, single_flight.Flight, "wait").side_effect = lambda flight: is_waiting.set()
+    watch(monkeypatch, RandomDraws, "check").side_effect = lambda _: is_waiting.wait(30)  # The first call stays open.
     batch, before = images(1, 2), edgecache.cache_info(model).misses
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(torch.no_grad()(model), [batch, batch])
