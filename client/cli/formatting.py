@@ -157,12 +157,23 @@ def format_encoder_table(figures: Mapping[str, Any], title: str) -> list[str]:
         notes.append("The node is still counting its entries.")
     if (figures["counted_s_ago"] or 0) >= STALE_COUNT_S:
         notes.append(f"The entries were counted {figures['counted_s_ago']:,} s ago.")
-    table = (
-        format_table(rows, right_aligned=range(1, 5), whole=[0])
-        if is_terminal()
-        else format_columns(rows, numeric=True)
-    )
+    table = _fit_names(rows) if is_terminal() else format_columns(rows, numeric=True)
     return ["", *table, *map(escape_controls, notes)]
+
+
+def _fit_names(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Align rows of a name and its figures. As in `df`, a name that is too long gets a line of its own."""
+    figures = format_columns([("", *row[1:]) for row in rows], numeric=True)
+    names = [row[0] for row in rows]
+    available = line_width() - len(figures[0])
+    width = max((len(name) for name in names if len(name) <= available), default=0)
+    lines = []
+    for name, line in zip(names, figures, strict=True):
+        if len(name) <= width:
+            lines.append(name.ljust(width) + line)
+        else:
+            lines += [name, " " * width + line]
+    return lines
 
 
 def _format_health(node: Mapping[str, Any], fleet_issues: Iterable[Mapping[str, Any]], *, has_cloud: bool) -> list[str]:

@@ -305,7 +305,7 @@ def _add_run(commands: Commands) -> None:
         "--runtime",
         choices=("torch", "native"),
         default="torch",
-        help="what runs a vision tower on a miss; native is faster on a CPU, but differs slightly (default: torch)",
+        help="what runs a vision tower on a miss; native can be faster on a CPU, but differs slightly (default: torch)",
     )
     run.set_defaults(is_local=True)
 

@@ -14,7 +14,7 @@ _REWRITES = [
     (re.compile(r"needs Authorization: .*"), "needs it; pass --cluster-key FILE"),
     (
         re.compile(r"the Authorization header does not contain .*"),
-        "the node rejects the token; pass --cluster-key FILE",
+        "the node rejects the API token; set EDGECACHE_TOKEN to its text, or pass --cluster-key FILE",
     ),
     (re.compile(r"the token for the node's cluster key is (required|invalid)"), r"\g<0>; pass --cluster-key FILE"),
 ]

@@ -70,8 +70,8 @@ def cached(
         key: A function that takes the same arguments, and whose result identifies the call in their place.
         ignore: The parameters that do not affect the function's result.
         check_code: Warn if a result of the function was computed by other code with the same name and version.
-        runtime: What runs the vision tower of a transformers model on a miss. "native" is faster on a CPU. Its results
-            differ slightly from the model's own, so they have separate keys.
+        runtime: What runs the vision tower of a transformers model on a miss. "native" can be faster on a CPU. Results
+            differ slightly from the model's own, so they have separate cache keys.
 
     Raises:
         InvalidValue: If `model` is none of the above, or the options do not apply to it.

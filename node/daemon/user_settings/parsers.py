@@ -168,7 +168,7 @@ def parse_memory_size(value: object) -> int:
     """Parse an integer or a size such as `512MiB` into bytes, from `MEMORY_BYTES_MIN` to `MEMORY_BYTES_MAX`."""
     size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(parse_text(value))
     if size < MEMORY_BYTES_MIN:
-        raise InvalidValue(f"{value!a}: at least {MEMORY_BYTES_MIN} bytes")
+        raise InvalidValue(f"{value!a}: at least {MEMORY_BYTES_MIN} bytes; give a size such as 512MiB")
     if size > MEMORY_BYTES_MAX:
         raise InvalidValue(f"{value!a}: at most {MEMORY_BYTES_MAX} bytes")
     return size
