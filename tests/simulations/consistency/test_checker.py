@@ -92,7 +92,7 @@ WRONG_VALUE = "divergence|stale read"
         (Sweeper, "_is_superseded", lambda *_: False, "partition", 12, "stale read"),
         (SegmentFiles, "zero", lambda *_: None, "partition", 12, "not erased"),
         (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),
-        (WriteClock, "fence", lambda *_: None, "pause", 22, "stale read|lost write"),
+        (WriteClock, "fence", lambda *_: None, "pause", 54, "stale read|lost write"),
         (RecentRequests, "find", lambda *_: {}, "cloud outage", 10, "stale read|lost write"),
         (RecentRequests, "add_batch", lambda *_: None, "cloud outage", 46, "stale read|lost write"),
         (LocalWriter, "is_written_after", lambda *_: False, "partition", 0, r"stale read.*\(fill"),
