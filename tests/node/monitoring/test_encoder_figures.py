@@ -181,9 +181,8 @@ def test_terminal_shows_the_whole_name_of_a_torch_model_and_tells_its_weights_ap
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     row = {"entries": 4, "bytes": 2048, "hits": 4, "saved_seconds": 8.5}
     rows = [row | {"encoder": f"torch:SiglipVisionModel@m{'s' * 23}.{weights * 23}.fmgP6eGN6aYE"} for weights in "ab"]
-    first, second = format_encoder_table({"by_encoder": rows, "counted_s_ago": 0}, "ENCODER")[2:]
-    assert first.startswith("torch:SiglipVisionModel@")
-    assert first != second
+    lines = format_encoder_table({"by_encoder": rows, "counted_s_ago": 0}, "ENCODER")
+    assert lines[2::2] == [row["encoder"] for row in rows]
 
 
 async def test_large_store_is_counted_in_the_background_and_not_for_every_report(cluster, monkeypatch):

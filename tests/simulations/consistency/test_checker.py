@@ -127,6 +127,7 @@ async def purge_outdated_versions(self, *arguments, apply_current=Invalidator._a
 def repeat_each_clear(self, name, on_withdrawn=CloudRepair._on_withdrawn):
     on_withdrawn(self, name)
     if is_encoder_wide(name):
+        self._order.is_in_cloud = lambda *_: False
         self._order.outbox.add([(name, self._order.tombstones.get(name))])
 
 
