@@ -13,7 +13,7 @@ NOT_STORED, DID_NOT_FIT, NOWHERE, UNANSWERED = -1, -2, -3, -4  # Sentinels in Ba
 
 
 class ResumePoint(msgspec.Struct, frozen=True, array_like=True):
-    """Resumes a transfer: the requester has the first `size` bytes of the payload whose first 16 are `tag`."""
+    """Resumes a transfer: the requester already has `size` bytes of the payload that starts with `tag`."""
 
     size: Annotated[int, Meta(ge=1, lt=2**32)]
     tag: Annotated[bytes, Meta(min_length=16, max_length=16)]

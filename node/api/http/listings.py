@@ -40,7 +40,7 @@ def find_unanswered(node: Backend, page: Page) -> tuple[list[str], str]:
 
 
 async def resolve_path_digest(node: Backend, request: web.Request, query: FeatureQuery) -> bytes:
-    """Do what `parse_path_digest` does, but also accept a short digest."""
+    """Return the digest in the request path, expanding it if it is short."""
     text = request.match_info["digest"]
     if is_short_digest(text):
         return await expand_short_digest(node, text, query)
