@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from edgecache import SyncClient
 
-from tests.system.nodes import until
+from tests.system.nodes import edgecache, until
 
 from .releases import PREVIOUS, RELEASES, extract_release
 
@@ -201,6 +201,15 @@ def test_rolling_upgrade_of_a_full_cluster_keeps_what_a_rolling_restart_keeps(no
         while running:
             assert running.popitem()[1].terminate() == 0
 
+    def check_values(backup, numbers):
+        """Read the entries on a node with room. In the full cluster, a read that restores a replica evicts another."""
+        roomy = nodes.start("--no-encoder", "--no-mdns", "--memory", "256MiB")
+        edgecache("import", backup, url=roomy.url).check_returncode()
+        with SyncClient(roomy.url, **MINE) as cache:
+            for number in numbers:
+                assert np.allclose(cache.get(digest(number)).array, rows[number], atol=0.1)
+        assert roomy.terminate() == 0
+
     def roll(folder, environment):
         """Return the entries that remain once each device has restarted in `environment`."""
         shutil.copytree(nodes.directory / "full", nodes.directory / folder)
@@ -210,9 +219,10 @@ def test_rolling_upgrade_of_a_full_cluster_keeps_what_a_rolling_restart_keeps(no
             until(is_balanced, "rebalancing to finish", 0.5)
         with SyncClient(running["left"].url, **MINE) as cache:
             kept = {int(entry.digest[-64:], 16) for entry in cache.entries()}
-            for number in sorted(kept)[::20]:
-                assert np.allclose(cache.get(digest(number)).array, rows[number], atol=0.1)
+        backup = str(nodes.directory / folder / "backup")
+        edgecache("export", backup, url=running["left"].url).check_returncode()
         stop_all()
+        check_values(backup, kept)
         return kept
 
     for name in disks:

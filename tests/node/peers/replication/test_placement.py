@@ -71,3 +71,27 @@ async def test_disk_that_is_full_of_replicas_still_makes_a_spare_copy_durable(mo
         assert node.placement.role_of(payload.key.packed) is Role.SPARE
         await asyncio.sleep(placement.PIN_S + 1)
         assert node.placement.role_of(earlier.key.packed) is Role.SPARE
+
+
+@in_virtual_time
+async def test_read_in_an_overfull_cluster_displaces_a_replica_only_to_restore_another():
+    disks = {0: 1 << 20, 1: 1 << 20, 2: 2 << 20}
+    async with Fleet(3, disk_bytes=disks, memory_bytes=100_000).cluster as cluster:
+        reader = cluster.nodes[0]
+        stored = await load_slowly(cluster.nodes[2], range(250))
+        await asyncio.sleep(60)
+        kept = [each for each in stored if any(node.store.is_on_disk(each.key.packed) for node in cluster.nodes)]
+        local = [each for each in kept if reader.store.is_on_disk(each.key.packed)]
+        remote = [each for each in kept if each.key.packed not in reader.store]
+
+        async def list_displaced(payloads):
+            assert payloads
+            for payload in payloads:
+                assert await reader.lookup.get(payload.key)
+            await asyncio.sleep(10)
+            return [each for each in local if not reader.store.is_on_disk(each.key.packed)]
+
+        assert await list_displaced([each for each in remote if not is_replica(reader, each)]) == []
+        restored = next(each for each in remote if is_replica(reader, each))
+        assert await list_displaced([restored]) == local[:1]
+        assert reader.store.is_on_disk(restored.key.packed)
