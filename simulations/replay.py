@@ -124,8 +124,14 @@ def load_requests(scenario: Scenario) -> Requests:
 
 
 def _read_requests(scenario: Scenario) -> Requests:
-    log = select_site(_load_log(Path(scenario.workload)), scenario.site, scenario.sites)
+    whole_log = _load_log(Path(scenario.workload))
+    log = select_site(whole_log, scenario.site, scenario.sites)
     names, devices, warnings = log.device_names, scenario.devices, list(log.warnings)
+    if whole_log.sites is not None and "site" not in scenario.explicit:
+        warnings.append(
+            f"the log has {len(whole_log.site_names):,} sites, and the results are for {scenario.site[:40]!r}; "
+            "for another site, pass --site NAME"
+        )
     kept = int(np.searchsorted(log.times, scenario.hours * HOUR_S))
     if kept < len(log):
         warnings.append(f"dropped {len(log) - kept:,} of {len(log):,} requests after the first {scenario.hours:g} h")

@@ -59,10 +59,6 @@ def select_site(log: Requests, name: str, sites: int) -> Requests:
     shared_at = np.full(len(log.ids), np.inf)
     np.minimum.at(shared_at, log.images[is_other], times[is_other])
     used, devices = np.unique(log.devices[is_own], return_inverse=True)
-    warning = (
-        f"the log has {len(log.site_names):,} sites, and the results are for {log.site_names[own][:40]!r}; "
-        "for another site, pass --site NAME"
-    )
     return replace(
         log,
         times=times[is_own],
@@ -71,5 +67,4 @@ def select_site(log: Requests, name: str, sites: int) -> Requests:
         sites=None,
         device_names=[log.device_names[device] for device in used],
         shared_at=shared_at,
-        warnings=log.warnings if name else [*log.warnings, warning],
     )

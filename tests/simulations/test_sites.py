@@ -58,6 +58,8 @@ def test_busiest_site_is_simulated_unless_one_is_named():
         result = replay(*flags)
         scenario = result["scenario"]
         assert (scenario["site"], scenario["sites"], result["requests"], result["misses"]["elsewhere"]) == expected
+        is_warned = any("3 sites, and the results are for" in warning for warning in result["warnings"])
+        assert is_warned == ("--site" not in flags)
 
 
 def test_listed_library_is_served_and_not_uploaded():
