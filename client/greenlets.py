@@ -30,7 +30,7 @@ class ProcessLock:
 
 
 def run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """Run `loop` until it is stopped. Under gevent, it counts as running only in the calling greenlet.
+    """Run `loop` until it is stopped, then close it. Under gevent, it counts as running only in the calling greenlet.
 
     asyncio records one running loop per real thread. It would refuse to run a second client's loop or the program's
     own, and frameworks would take every request for async code.
@@ -43,6 +43,7 @@ def run_loop(loop: asyncio.AbstractEventLoop) -> None:
             greenlet.settrace(_switchers[hub])
         _switchers[hub].add(greenlet.getcurrent())
     loop.run_forever()
+    loop.close()
 
 
 class _LoopSwitcher:

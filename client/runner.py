@@ -12,7 +12,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, wait
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -55,6 +55,7 @@ class ClientRunner:
     """Owns a `Client`, the thread that runs its event loop, and its deferred writes. Any thread may use it.
 
     After a fork, `core`, `loop` and `writes` are still the parent's until `get_core` or `get_client` is called.
+    Once the interpreter is finalizing, the thread no longer runs, so the client counts as closed.
     """
 
     def __init__(self, create_client: Callable[[], Client]) -> None:
@@ -80,13 +81,15 @@ class ClientRunner:
         self._pid = _pid
         # If `close` is never called, clean up quietly on garbage collection or at exit.
         self._finalizer = weakref.finalize(
-            self, _close_abandoned, self._client, self.writes, self.loop, self._thread, self._pid
+            self, _close_abandoned, weakref.ref(self), self._client, self.writes, self.loop, self._thread, self._pid
         )
 
     def close(self) -> None:
         """Flush deferred writes, cancel other threads' calls and close all connections. This is idempotent."""
         if threading.current_thread() is self._thread:
             raise RuntimeError("a SyncClient cannot be closed by its own encode= coroutine")
+        if sys.is_finalizing():
+            return
         with self._lock:
             was_closed, self._is_closed = self._is_closed, True
         self._finalizer.detach()
@@ -96,7 +99,6 @@ class ClientRunner:
         asyncio.run_coroutine_threadsafe(self._shut_down(), self.loop).result()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
-        self.loop.close()
 
     async def _shut_down(self) -> None:
         """Cancel the calls in flight and close the async client."""
@@ -111,7 +113,7 @@ class ClientRunner:
 
         With `flush`, first wait for deferred writes, so that the next request is ordered after them.
         """
-        if self._is_closed:
+        if self._is_closed or sys.is_finalizing():
             raise RuntimeError("this client is closed")
         if self._pid != _pid:
             with _restart_lock.get():
@@ -137,7 +139,7 @@ class ClientRunner:
             call.close()
             raise RuntimeError("a SyncClient's own encode= coroutine cannot wait for it: make encode= a plain function")
         with self._lock:
-            if self._is_closed:
+            if self._is_closed or sys.is_finalizing():
                 call.close()
                 raise RuntimeError("this client is closed")
             caller = WaitingCaller(call, self.loop)
@@ -156,18 +158,29 @@ def _wait_for(loop: asyncio.AbstractEventLoop, call: Coroutine[Any, Any, _T]) ->
 
 
 def _close_abandoned(
-    client: Client, writes: WriteBehind, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int
+    runner: weakref.ref[ClientRunner],
+    client: Client,
+    writes: WriteBehind,
+    loop: asyncio.AbstractEventLoop,
+    thread: threading.Thread,
+    pid: int,
 ) -> None:
-    """Close the connections and stop the loop of a `SyncClient` that was garbage collected or left open at exit."""
+    """Close the connections of a `SyncClient` that was garbage collected or left open at exit.
+
+    At exit, the loop keeps running, because a later exit handler may still use or close the client.
+    """
     if pid != os.getpid() or not thread.is_alive():
         return
 
-    async def end() -> None:
+    async def disconnect() -> None:
         while writes.pending:  # noqa: ASYNC110 (another thread is sending them)
             await asyncio.sleep(LINGER_S)
         await client.close()
-        loop.stop()
 
-    asyncio.run_coroutine_threadsafe(end(), loop)
+    disconnected = asyncio.run_coroutine_threadsafe(disconnect(), loop)
+    if runner() is not None:
+        wait([disconnected], CLOSE_TIMEOUT_S)
+        return
+    disconnected.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
     if threading.current_thread() is not thread:  # The loop's own thread may have dropped the last reference.
         thread.join(CLOSE_TIMEOUT_S)

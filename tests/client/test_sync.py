@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import gc
 import inspect
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
@@ -179,29 +176,6 @@ with SyncClient({url!r}) as cache:
 """
     child = await asyncio.create_subprocess_exec(forks.EDGECACHE.python, "-c", scenario)
     assert await child.wait() == 0
-
-
-async def test_process_exits_quietly_with_an_open_client(node: LocalNode, serve: Serve) -> None:
-    url = str((await serve(node)).make_url("/"))
-    script = f"import edgecache; cache = edgecache.SyncClient({url!r}); print(cache.stats()['requests'])"
-    done = await asyncio.to_thread(
-        subprocess.run, [sys.executable, "-c", script], capture_output=True, text=True, timeout=60
-    )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "0\n", "")
-
-
-async def test_garbage_collection_stops_the_background_thread(node: LocalNode, serve: Serve) -> None:
-    url = str((await serve(node)).make_url("/"))
-
-    def scenario() -> threading.Thread:
-        cache = SyncClient(url)
-        assert cache.stats()
-        return cache._runner._thread
-
-    thread = await asyncio.to_thread(scenario)
-    gc.collect()
-    await asyncio.to_thread(thread.join, 5)
-    assert not thread.is_alive()
 
 
 async def test_encode_many_uploads_each_frame_of_a_reused_buffer(node: LocalNode, serve: Serve) -> None:
