@@ -65,6 +65,10 @@ def unstamped_version(*_, cls=coordinator.EntryVersion):
     return cls()
 
 
+def drop_only_for_clears(self, name, drop=Sweeper.drop_superseded):
+    return drop(self, name) if is_encoder_wide(name) else 0
+
+
 def stop_load_after_a_violation(monkeypatch):
     """Only the first violation is raised, so any further sessions and the time to settle would be wasted."""
     generate = Workload.generate
@@ -89,7 +93,7 @@ WRONG_VALUE = "divergence|stale read"
     [
         (WriteSync, "merge", lambda *_: None, "partition", 82, WRONG_VALUE),
         (Sweeper, "distrust", lambda *_: None, "burst", 44, WRONG_VALUE),
-        (Sweeper, "_is_superseded", lambda *_: False, "partition", 12, "stale read"),
+        (Sweeper, "drop_superseded", drop_only_for_clears, "partition", 12, "stale read"),
         (SegmentFiles, "zero", lambda *_: None, "partition", 12, "not erased"),
         (coordinator, "EntryVersion", unstamped_version, "partition", 0, "lost write|stale read"),
         (WriteClock, "fence", lambda *_: None, "pause", 54, "stale read|lost write"),
@@ -118,25 +122,29 @@ def delete_what_predates_a_clear(self, tier, is_servable, init=LowerTier.__init_
     init(self, tier, is_servable, **options)
 
 
-async def purge_outdated_versions(self, *arguments, apply_current=Invalidator._apply_current):
+async def purge_outdated_versions(self, *arguments, invalidate=Invalidator.invalidate, **options):
+    result = await invalidate(self, *arguments, **options)
     known = self._versions.registry.known()
     self._cloud.remove_encoders(each for each in known if not self._versions.table.is_current(each))
-    return await apply_current(self, *arguments)
+    return result
 
 
-def repeat_each_clear(self, name, on_withdrawn=CloudRepair._on_withdrawn):
-    on_withdrawn(self, name)
-    if is_encoder_wide(name):
-        self._order.is_in_cloud = lambda *_: False
-        self._order.outbox.add([(name, self._order.tombstones.get(name))])
+def repeat_each_clear(self, cloud, store, validity, *arguments, init=CloudRepair.__init__, **options):
+    def repeat(name):
+        if is_encoder_wide(name):
+            validity.order.is_in_cloud = lambda *_: False
+            validity.order.outbox.add([(name, validity.order.tombstones.get(name))])
+
+    init(self, cloud, store, validity, *arguments, **options)
+    cloud.cancellation_listeners.append(repeat)
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "sabotage", "violation"),
     [
         (LowerTier, "__init__", delete_what_predates_a_clear, "removed upload.* of shared"),
-        (Invalidator, "_apply_current", purge_outdated_versions, "removed upload.* of outdated"),
-        (CloudRepair, "_on_withdrawn", repeat_each_clear, "removed upload.* of shared"),
+        (Invalidator, "invalidate", purge_outdated_versions, "removed upload.* of outdated"),
+        (CloudRepair, "__init__", repeat_each_clear, "removed upload.* of shared"),
         (WriteOrder, "finished_clear", lambda *_: 0, "hidden upload"),
     ],
 )
