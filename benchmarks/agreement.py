@@ -39,6 +39,7 @@ from edgecache.simulations.record import Outcome, RunRecord
 from edgecache.simulations.replay import fit_to_log, load_requests
 from edgecache.simulations.results import measure
 from edgecache.simulations.scenario import Scenario, apply_overrides
+from edgecache.simulations.workloads.requests import Requests
 from edgecache.simulations.world import World, simulate
 from PIL import Image
 
@@ -76,6 +77,15 @@ class Side:
     by_tier_ms: dict[str, float]
 
 
+@dataclass(frozen=True)
+class Calibration:
+    """The median latencies of memory hits, peer hits and misses on idle real nodes."""
+
+    memory_s: float
+    peer_s: float
+    miss_s: float
+
+
 def scenario(seconds: float, seed: int, model: str) -> Scenario:
     """Return the scenario that both clusters run."""
     settings = {"workload": WORKLOAD, "devices": NODES, "hours": seconds / 3600, "memory": MEMORY, "policy": "lru",
@@ -102,12 +112,11 @@ def real(plan: Scenario, nodes: Nodes, images: int) -> tuple[RunRecord, list[str
     for node in running:
         node.until_members(plan.devices)
     ids = [node.get("/v1/cluster").json()["node"]["id"] for node in running]
-    return asyncio.run(_run_requests(plan, running, ids, images))
+    record, calibration = asyncio.run(_run_requests(plan, running, images))
+    return record, ids, fit_device(plan, record.requests, ids, calibration)
 
 
-async def _run_requests(
-    plan: Scenario, running: list[RunningNode], ids: list[str], images: int
-) -> tuple[RunRecord, list[str], DeviceProfile]:
+async def _run_requests(plan: Scenario, running: list[RunningNode], images: int) -> tuple[RunRecord, Calibration]:
     requests = load_requests(plan)
     count = int(requests.images.max()) + 1
     files = [photograph(number) for number in range(count + NODES + images)]
@@ -124,7 +133,7 @@ async def _run_requests(
 
         for node, file in zip(running, files[count:], strict=False):
             await send(node, file)  # Wait for the model to load.
-        device = await _calibrate(plan.model, running, send, files[count + NODES :])
+        calibration = await _calibrate(running, send, files[count + NODES :])
 
         async def request(number: int) -> None:
             node = running[int(requests.devices[number])]
@@ -137,11 +146,11 @@ async def _run_requests(
             await asyncio.sleep(max(0.0, started + at - time.perf_counter()))
             tasks.append(asyncio.ensure_future(request(number)))
         await asyncio.gather(*tasks)
-    return record, ids, device
+    return record, calibration
 
 
-async def _calibrate(model: str, running: list[RunningNode], send: Send, images: list[bytes]) -> DeviceProfile:
-    """Build a device profile from the median latencies of memory hits, peer hits and misses.
+async def _calibrate(running: list[RunningNode], send: Send, images: list[bytes]) -> Calibration:
+    """Time one request after another, for images that the workload does not contain.
 
     Requests are paced like the workload, because a CPU that never idles responds in half the time.
     """
@@ -158,17 +167,24 @@ async def _calibrate(model: str, running: list[RunningNode], send: Send, images:
                 await asyncio.sleep(PACE_S)
                 source, elapsed_s = await send(node, image)
                 (peer if source == "peer" else memory).append(elapsed_s)
-    response_s = statistics.median(memory)
+    return Calibration(statistics.median(memory), statistics.median(peer), statistics.median(encoder))
+
+
+def fit_device(plan: Scenario, requests: Requests, ids: list[str], calibration: Calibration) -> DeviceProfile:
+    """Return the profile with which idle simulated nodes have the latencies of `calibration`."""
     # A fetch is a request and a response, and each is processed at both ends.
-    message_s = max(0.0, statistics.median(peer) - response_s) / 4
-    encode_s = statistics.median(encoder) - response_s - 4 * message_s
-    return replace(DEVICES["x86-mini-pc"], name="this machine", encode_s={model: encode_s},
-                   answer_s=response_s, message_s=message_s, cores=1)  # fmt: skip
+    message_s = max(0.0, calibration.peer_s - calibration.memory_s) / 4
+    device = replace(DEVICES["x86-mini-pc"], name="this machine", encode_s={plan.model: calibration.miss_s},
+                     answer_s=calibration.memory_s, message_s=message_s, cores=1)  # fmt: skip
+    # A miss takes several round trips. The simulator adds those itself, so the encode time must exclude them.
+    one_by_one = replace(requests, times=np.arange(len(requests)) * (calibration.miss_s + PACE_S))
+    excess_s = side(simulated(plan, one_by_one, ids, device)).by_tier_ms["encoder"] / 1000 - calibration.miss_s
+    return replace(device, encode_s={plan.model: calibration.miss_s - excess_s})
 
 
-def simulated(record: RunRecord, ids: list[str], device: DeviceProfile) -> RunRecord:
+def simulated(plan: Scenario, requests: Requests, ids: list[str], device: DeviceProfile) -> RunRecord:
     """Replay the requests of a real run on simulated nodes."""
-    world = World(record.scenario, record.requests, device=device, ids=ids, delegate=DelegationPolicy.NEVER)
+    world = World(plan, requests, device=device, ids=ids, delegate=DelegationPolicy.NEVER)
     return virtual_time.run(world.run())
 
 
@@ -189,7 +205,7 @@ def compare(seconds: float, seed: int, directory: Path, images: int = 10, model:
         record, ids, device = real(plan, nodes, images)
     finally:
         nodes.kill_all()
-    return side(record), side(simulated(record, ids, device))
+    return side(record), side(simulated(plan, record.requests, ids, device))
 
 
 def compare_log(kind: str, seconds: float, seed: int, directory: Path, preset: str) -> tuple[float, float]:
