@@ -113,6 +113,11 @@ class DirectorySync:
         if member is not None and member.is_in_ring and self.directory.is_tracked(node, self._membership.size):
             self._enqueue_fetch(node)
 
+    async def refresh(self, node: NodeId) -> None:
+        """Update the key list of `node` without waiting for a probe, if this node has that list."""
+        if self.directory.version_of(node):
+            await self._request_keys(node)
+
     def _enqueue_fetch(self, node: NodeId) -> None:
         """Queue a fetch of the key list of `node`, unless one is pending or the queue is full."""
         if not self._is_fetch_pending(node) and len(self._fetch_queue) < TRACKED_MAX:
@@ -133,20 +138,23 @@ class DirectorySync:
     async def _fetch(self, node: NodeId) -> None:
         """Fetch and apply the key list of `node`, then start the next queued fetch."""
         try:
-            connection = await self._connections.connect(node, FETCH_TIMEOUT_S)
-            if connection is None:
-                return
-            request = messages.GetKeys(self.directory.version_of(node), messages.HOLDINGS_MAX)
-            response = await connection.request(request, FETCH_TIMEOUT_S)
-            if response is None or not isinstance(response.response, messages.Keys):
-                return
-            try:
-                self.directory.apply_response(node, response.response, response.blob)
-            except RemoteProtocolError as error:
-                self._connections.abort_with_error(connection, error)
+            await self._request_keys(node)
         finally:
             del self._fetching[node]
             self._fetch_next()
+
+    async def _request_keys(self, node: NodeId) -> None:
+        connection = await self._connections.connect(node, FETCH_TIMEOUT_S)
+        if connection is None:
+            return
+        request = messages.GetKeys(self.directory.version_of(node), messages.HOLDINGS_MAX)
+        response = await connection.request(request, FETCH_TIMEOUT_S)
+        if response is None or not isinstance(response.response, messages.Keys):
+            return
+        try:
+            self.directory.apply_response(node, response.response, response.blob)
+        except RemoteProtocolError as error:
+            self._connections.abort_with_error(connection, error)
 
     async def close(self) -> None:
         """Cancel all queued and running fetches."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
@@ -92,6 +93,12 @@ class FillWriter:
         unplaced = [payload for payload in payloads if not results[payload.key.packed].copies]
         if unplaced and self._order.horizon <= since:  # Otherwise, a write may have come and gone meanwhile.
             results |= await self._place(unplaced, batch, started, no_wait=False)
+        # Only the directory leads to an entry that all of its replicas have refused, and it lags by seconds.
+        substitutes = set()
+        for key, nodes in replicas.accepted.items():
+            if key not in stored and set(nodes).isdisjoint(self._selector.possible_holders(key)):
+                substitutes.update(nodes)
+        await asyncio.gather(*map(peers.refresh_key_list, sorted(substitutes)))
         return results
 
     async def _bind_fills(self, fills: Sequence[tuple[PutEntry, EntryVersion]], batch: Batch) -> list[Payload]:

@@ -1,12 +1,14 @@
 """Restores, restarts, fills and returning devices never lose or undo what a cluster holds."""
 
 import asyncio
+from itertools import count, islice
 
 import pytest
 from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.node.ordering.majority import UNCONFIRMED_S
 from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol import messages
+from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.listing import Cursor, join_frames
 from edgecache.simulations.consistency.fleet import Fleet
@@ -78,6 +80,18 @@ async def test_restore_works_at_once_after_the_server_died_and_revives_nothing(w
         assert result.stored > 10
         await asyncio.sleep(1)
         assert (await list_all(cluster.nodes[1]))[0] == set(range(5, 60))
+
+
+@in_virtual_time
+async def test_entry_whose_replicas_are_full_is_found_as_soon_as_it_is_imported():
+    async with server_and_cameras().cluster as cluster:
+        await settle(cluster)
+        server, camera = cluster.nodes[SERVER], cluster.nodes[1]
+        await load(server, range(60))
+        entries = map(token_payload, count(60))
+        for entry in islice((each for each in entries if server.id not in camera.ring().holders(each.key.packed)), 3):
+            assert (await restore(camera, [entry], camera.writes.clock())).stored == 1
+            assert await camera.lookup.locate(entry.key) == (Source.PEER, server.name)
 
 
 @in_virtual_time
