@@ -87,6 +87,19 @@ def test_tie_with_another_writer_does_not_use_up_an_attempt():
     assert count == ATTEMPTS + 1
 
 
+def test_tie_in_the_last_attempt_repeats_only_the_tied_keys():
+    order, tied, lost = new_order(1, has_cloud=True), KEY.packed, numbered_key(1).packed
+    attempts = WriteAttempts(order, RecentRequests(), lambda: 0.0, [tied, lost], None)
+    written = []
+    for count, write in enumerate(attempts, 1):
+        order.apply(write)
+        written.append(list(write.names))
+        later, rival = write.stamp + 1000, write.writer ^ 2
+        order.record([(tied, write.stamp if count == ATTEMPTS else later, rival), (lost, later, rival)])
+        attempts.observe(write, [Applied(0, later + 1, True, [], [tied, lost])])
+    assert written == [[tied, lost]] * ATTEMPTS + [[tied]]
+
+
 @pytest.mark.parametrize("is_replica", [False, True])
 @pytest.mark.parametrize("write", ["put", "delete"])
 @in_virtual_time

@@ -158,6 +158,13 @@ async def test_empty_body_is_rejected(client: Client) -> None:
     await problem(await client.post("/v1/features", data=b""), 422)
 
 
+@pytest.mark.parametrize("path", ["/v1/features:batchGet", "/v1/invalidations", "/v1/embeddings"])
+async def test_json_route_returns_415_for_another_media_type(client, path):
+    response = await client.post(path, data=b"{}", headers={"Content-Type": "image/png"})
+    assert response.status == 415
+    assert "'image/png': expected application/json" in await response.text()
+
+
 async def test_a_compressed_body_is_415(client: Client) -> None:
     response = await client.post("/v1/features", data=PHOTO, headers={"Content-Encoding": "gzip"})
     await problem(response, 415)
