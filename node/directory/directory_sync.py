@@ -114,7 +114,7 @@ class DirectorySync:
             self._enqueue_fetch(node)
 
     async def refresh(self, node: NodeId) -> None:
-        """Update the key list of `node` without waiting for a probe, if this node has that list."""
+        """Fetch the changes to the key list of `node` immediately. Do nothing if the list was never fetched."""
         if self.directory.version_of(node):
             await self._request_keys(node)
 
