@@ -6,6 +6,8 @@
 The disk starts full of an archive, two thirds of which have been read three times.
 
 recent   The share of the newest labeled images, half a disk of them, that are on disk with their labels.
+library  The part of a library of 75% of the disk that outlasts three disks of frames, also if it was evicted before.
+         Then the figure of `passes` for a library of twice the 80% that indexed files may keep.
 passes   The lowest hit ratio of any pass after the first, divided by the fraction of the data that the disk can hold.
 traces   The hit ratio of both tiers, with a disk that holds 10% and 30% of a trace's keys.
 """
@@ -22,8 +24,9 @@ from pathlib import Path
 
 import numpy as np
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.lookup.similarity.label_retention import LabelRetention
+from edgecache.node.library.retention import RetentionRules
 from edgecache.node.tiers.disk.disk_store import DiskStore
+from edgecache.node.tiers.disk.eviction_order import KEPT_SHARE
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.node.tiers.disk.records import HEADER_BYTES
 from edgecache.node.tiers.disk.slots import slot_bytes_for
@@ -51,7 +54,9 @@ REQUESTS_PER_S, REQUESTS_PER_PAUSE = 50, 5
 TRACE_REQUESTS = 100_000
 ENCODER = EncoderIdentity.declared("model", "1")
 LABELS = [ImageLabel(camera="door", time=1.7e9)]
+FILE_LABELS = [ImageLabel("photo.jpg", time=1.7e9)]
 ARCHIVE = 10**9
+LIBRARY = 10**8
 
 
 def key_of(image: int) -> FeatureKey:
@@ -101,12 +106,18 @@ class Cache:
         disk.start()
         memory = MemoryStore(self._memory_bytes, POLICIES["predictive-lru-k"](self._memory_bytes))
         labels = label_encoder(ENCODER.digest)
-        retention = LabelRetention({labels.digest: labels}.get, lambda key: key in self.store, lambda: True)
+        retention = RetentionRules(
+            find_encoder={labels.digest: labels}.get,
+            knows_encoders=lambda: True,
+            stamp_of=lambda key: 0,
+            may_be_held=lambda key: key in self.store,
+            is_file_label_held=lambda key: self.store.holds_file_label(key),
+        )
         self.store = new_store(memory, disk=disk, retention=retention)
         await warm_memory(self.store)
 
-    async def request(self, images: Sequence[int], *, is_labeled: bool = False) -> float:
-        """Request each image, store those that miss, and return the hit ratio."""
+    async def request(self, images: Sequence[int], *, is_labeled: bool = False, is_file: bool = False) -> float:
+        """Request each image, store those that miss, and return the hit ratio. A file is labeled as a node would."""
         store, hits = self.store, 0
         for count, key in enumerate(map(key_of, images)):
             if store.get(key.packed) or await store.get_from_disk(key.packed):
@@ -114,8 +125,10 @@ class Cache:
             else:
                 features = payloads.encode(self._features, key)
                 store.put(features, is_new=True)
-                if is_labeled:
-                    store.put(pack_record(features, LABELS), is_new=True)
+                if is_labeled or is_file:
+                    store.put(pack_record(features, FILE_LABELS if is_file else LABELS), is_new=True)
+                if is_file:
+                    store.protect(key.packed, is_new=True)
             if count % REQUESTS_PER_PAUSE == 0:
                 await asyncio.sleep(REQUESTS_PER_PAUSE / REQUESTS_PER_S)
             if count % REQUESTS_PER_S == 0:
@@ -141,16 +154,39 @@ async def measure_recent(cache: Cache, disks: float) -> float:
     return statistics.fmean(kept)
 
 
-async def measure_passes(cache: Cache, fraction: float, *, shuffles: bool, restarts: bool, passes: int) -> float:
+async def measure_library(cache: Cache, share: float, *, was_evicted: bool) -> float:
+    """Index files that take a `share` of the disk, and return the part that outlasts three disks of frames.
+
+    If the library `was_evicted`, it was stored without labels before, so that indexing it looks like a loop.
+    """
+    await cache.start_full(is_labeled=True)
+    fitting = cache.count_fitting(is_labeled=True)
+    files = range(LIBRARY, LIBRARY + int(share * fitting))
+    if was_evicted:
+        await cache.request(files)
+        await cache.request(range(3 * fitting, 5 * fitting), is_labeled=True)
+    await cache.request(files, is_file=True)
+    await cache.restart()
+    await cache.request(range(3 * fitting), is_labeled=True)
+    await cache.restart()
+    kept = [key.packed in cache.store and record_key(key).packed in cache.store for key in map(key_of, files)]
+    await cache.close()
+    return statistics.fmean(kept)
+
+
+async def measure_passes(
+    cache: Cache, fraction: float, *, shuffles: bool, restarts: bool, passes: int, is_file: bool = False
+) -> float:
     """Return the lowest hit ratio of the passes after the first, divided by the `fraction` of the data that fits."""
     await cache.start_full()
-    images, rng, ratios = list(range(round(cache.count_fitting() / fraction))), random.Random(0), []
+    fitting = KEPT_SHARE * cache.count_fitting(is_labeled=True) if is_file else cache.count_fitting()
+    images, rng, ratios = list(range(round(fitting / fraction))), random.Random(0), []
     for _ in range(passes):
         if restarts:
             await cache.restart()
         if shuffles:
             rng.shuffle(images)
-        ratios.append(await cache.request(images))
+        ratios.append(await cache.request(images, is_file=is_file))
     await cache.close()
     return min(ratios[1:]) / fraction
 
@@ -168,6 +204,19 @@ def print_recent(setups: dict[str, tuple[str, int, int]]) -> None:
     for name, setup in setups.items():
         rows.append([name, *(f"{run(measure_recent(Cache(*setup), disks)):.0%}" for disks in (3, 0.5))])
     print(report.Table("Kept with their labels", ("Entries, memory", "Frames", "Album"), rows).markdown(), flush=True)
+
+
+def print_library(setups: dict[str, tuple[str, int, int]], passes: int) -> None:
+    rows = []
+    for name, setup in setups.items():
+        kept = [run(measure_library(Cache(*setup), 0.75, was_evicted=each)) for each in (False, True)]
+        ratios = [
+            run(measure_passes(Cache(*setup), 0.5, shuffles=each, restarts=False, passes=passes, is_file=True))
+            for each in (False, True)
+        ]
+        rows.append([name, *(f"{share:.0%}" for share in kept), *(f"{ratio:.2f}" for ratio in ratios)])
+    headings = "Entries, memory", "Kept", "Kept, indexed again", "Passes in order", "Shuffled"
+    print(report.Table("Indexed files", headings, rows).markdown(), flush=True)
 
 
 def print_passes(setups: dict[str, tuple[str, int, int]], fractions: Sequence[float], passes: int) -> None:
@@ -193,7 +242,7 @@ def print_traces(paths: Sequence[Path], memory_shares: Sequence[int]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=["recent", "passes"])
+    parser.add_argument("--only", choices=["recent", "library", "passes"])
     parser.add_argument("--disk-mib", type=int, help="default: 64 for token entries and 4 for pooled ones")
     parser.add_argument("--entries", nargs="+", choices=SHAPES, default=list(SHAPES))
     parser.add_argument("--memory-share", nargs="+", type=int, default=[16, 4], help="the disk divided by the memory")
@@ -207,9 +256,11 @@ def main() -> None:
     setups = {}
     for kind, share in itertools.product(arguments.entries, arguments.memory_share):
         setups[f"{kind.title()}, 1/{share}"] = kind, (arguments.disk_mib or DISK_MIB[kind]) * MIB, share
-    if arguments.only != "passes":
+    if arguments.only in (None, "recent"):
         print_recent(setups)
-    if arguments.only != "recent":
+    if arguments.only in (None, "library"):
+        print_library(setups, arguments.passes)
+    if arguments.only in (None, "passes"):
         print_passes(setups, arguments.fractions, arguments.passes)
 
 

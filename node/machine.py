@@ -12,6 +12,7 @@ from ..common.discovery.address_book import AddressBook
 from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
+from .library.lost_files import LossFile
 from .ordering.retention import uptime_s
 from .tiers.cloud.backlog import BacklogFiles
 from .validity.versions.version_store import VersionStore
@@ -91,6 +92,7 @@ class Machine:
     """Quantizes the encoder's output. Simulations supply a function with a precomputed result."""
 
     address_book: AddressBook = field(default_factory=lambda: AddressBook(None))
-    """Peer addresses from the previous run. The next two fields hold the remaining persistent state."""
+    """Peer addresses from the previous run. The next three fields hold the remaining persistent state."""
     version_store: VersionStore = field(default_factory=lambda: VersionStore(None))
     write_log: WriteLog | None = None
+    loss_file: LossFile = field(default_factory=lambda: LossFile(None))

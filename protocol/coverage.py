@@ -20,6 +20,14 @@ def describe_gaps(compared: int, unread: int, asked: int, answered: int) -> str:
     return f"the results may be incomplete: {'; '.join(gaps)}" if gaps else ""
 
 
+def describe_losses(lost: int) -> str:
+    """Return a notice for a search that could not cover `lost` indexed files, or an empty string if there are none."""
+    if not lost:
+        return ""
+    subject = "1 indexed file is" if lost == 1 else f"{lost:,} indexed files are"
+    return f"{subject} lost and cannot be found; edgecache status has the remedy"
+
+
 def describe_unanswered(members: Iterable[str], remedy: str) -> str:
     """Return a warning for a listing that lacks the entries of `members`, or an empty string if there are none."""
     if not (names := sorted(members)):

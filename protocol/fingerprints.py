@@ -35,6 +35,11 @@ def fingerprint(key: bytes) -> int:
     return xxhash.xxh32_intdigest(key)
 
 
+def mark_of(label_key: bytes) -> bytes:
+    """Return what a key list has besides the packed key of a label record, if that record names a file."""
+    return label_key + b"file"
+
+
 def encode_list(fingerprints: Sequence[int]) -> bytes:
     """Serialize fingerprints as consecutive little-endian u32 values."""
     return struct.pack(f"<{len(fingerprints)}I", *fingerprints)

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from ...encoders.invalidator import Invalidator
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
+    from ...library.library import Library
     from ...lookup.access_log import AccessRecorder
     from ...lookup.listing.cluster_lister import ClusterLister
     from ...lookup.lookup import Lookup
@@ -42,6 +43,7 @@ class Backend(Protocol):
     similarity: ClusterSimilarity
     labels: LabelStore
     lister: ClusterLister
+    library: Library
 
     # Writes
     uploads: Uploads

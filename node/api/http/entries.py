@@ -38,6 +38,7 @@ from .responses import json_response, negotiate_media_type
 if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
     from ...lookup.listing.cluster_lister import Page
+    from ...lookup.listing.merging import ListedEntry
     from .backend import Backend
     from .features import FeaturesApi
 
@@ -100,25 +101,26 @@ class EntriesApi:
 
     def _describe(self, page: Page, encoders: list[EncoderIdentity], stamp: int) -> EntryPage:
         node, registry = self._node, self._node.versions.registry
-        entries = [
-            Entry(
-                format_digest(entry.key.digest),
-                entry.key.encoder.name,
-                registry.version_of(entry.key.encoder),
-                entry.size_bytes,
-                entry.labels,
-                entry.is_query,
-                entry.is_pruned,
-            )
-            for entry in page.entries
-        ]
+        entries = list(map(self._describe_entry, page.entries))
+        labels_only = list(map(self._describe_entry, page.labels_only))
         cursor, progress = None, 1.0
         if page.cursor is not None:
             done = sum(each.digest < page.cursor.encoder for each in encoders) + page.cursor.start / POSITION_END
             cursor, progress = page.cursor.format(), done / len(encoders)
         names = list(map(registry.display_name, encoders))
         unanswered, remedy = find_unanswered(node, page)
-        return EntryPage(entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy)
+        return EntryPage(entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy, labels_only)
+
+    def _describe_entry(self, entry: ListedEntry) -> Entry:
+        return Entry(
+            format_digest(entry.key.digest),
+            entry.key.encoder.name,
+            self._node.versions.registry.version_of(entry.key.encoder),
+            entry.size_bytes,
+            entry.labels,
+            entry.is_query,
+            entry.is_pruned,
+        )
 
     async def import_entries(self, request: web.Request) -> web.StreamResponse:
         """Store a batch of exported features with their labels."""

@@ -12,7 +12,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from ....protocol.messages import Purpose
-from .windows import read_window
+from .windows import read_window, split_indexed
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
@@ -42,7 +42,8 @@ class Handover:
         self._peers = peers
         self._deadline = deadline
         self._now = now
-        self._unusable: set[NodeId] = set()  # Full or unresponsive.
+        # The members that are unresponsive or full, for indexed files (True) and for other entries.
+        self._unusable: dict[bool, set[NodeId]] = {True: set(), False: set()}
         self._is_complete = store.disk_gate.is_readable
 
     async def run(self) -> bool:
@@ -52,16 +53,25 @@ class Handover:
         for is_first_pass in True, False:
             keys = chain.from_iterable(self._store.scan_keys())
             while batch := list(islice(keys, BATCH_KEYS)):
-                if self._now() >= self._deadline or self._unusable.issuperset(self._ring.nodes):
+                if self._now() >= self._deadline or self._is_refused_everywhere():
                     return False
                 if is_first_pass:
                     batch = [key for key in batch if not self._peers.reported_holders(key)]
                     placed.update(batch)
                 else:
                     batch = [key for key in batch if key not in placed]
-                await self._place(await self._find_unreplicated(batch))
+                for is_indexed, part in split_indexed(batch, self._store.is_indexed):
+                    if self._unusable[is_indexed].issuperset(self._ring.nodes):
+                        self._is_complete = False
+                    else:
+                        await self._place(await self._find_unreplicated(part), is_indexed)
                 await asyncio.sleep(0)
         return self._is_complete
+
+    def _is_refused_everywhere(self) -> bool:
+        disk = self._store.disk
+        has_files = disk is not None and disk.tier.protected_bytes > 0
+        return self._unusable[has_files].issuperset(self._ring.nodes)
 
     async def _find_unreplicated(self, batch: list[bytes]) -> list[bytes]:
         """Return the keys that none of their replicas has. Unresponsive members are removed from the ring."""
@@ -77,18 +87,19 @@ class Handover:
                 return [key for key in batch if key not in replicated]
             self._ring = self._ring.without(silent)
 
-    async def _place(self, keys: list[bytes]) -> None:
+    async def _place(self, keys: list[bytes], is_indexed: bool) -> None:
         """Send each key to the first member on the ring that takes it."""
         tried: set[NodeId] = set()
         while keys and self._now() < self._deadline:
             shares: dict[NodeId, deque[bytes]] = defaultdict(deque)
-            skipped = tried | self._unusable
+            skipped = tried | self._unusable[is_indexed]
             if skipped.issuperset(self._ring.nodes):
                 break
             for key in keys:
                 shares[next(node for node in self._ring.walk(key) if node not in skipped)].append(key)
             slots = asyncio.Semaphore(count := min(len(shares), REPLICAS_IN_FLIGHT))
-            sends = (self._send(node, share, slots, IN_FLIGHT_BYTES // count) for node, share in shares.items())
+            window_bytes = IN_FLIGHT_BYTES // count
+            sends = (self._send(node, share, slots, window_bytes, is_indexed) for node, share in shares.items())
             remaining = dict(zip(shares, await asyncio.gather(*sends), strict=True))
             tried.update(node for node, left in remaining.items() if left)
             keys = list(chain.from_iterable(remaining.values()))
@@ -96,21 +107,25 @@ class Handover:
             self._is_complete = False
 
     async def _send(
-        self, node: NodeId, waiting: deque[bytes], slots: asyncio.Semaphore, window_bytes: int
+        self, node: NodeId, waiting: deque[bytes], slots: asyncio.Semaphore, window_bytes: int, is_indexed: bool
     ) -> list[bytes]:
         """Send `node` the `waiting` keys until it is full, and return those that it has not taken."""
         rejected: list[bytes] = []
-        while waiting and node not in self._unusable:
+        while waiting and node not in self._unusable[is_indexed]:
             async with slots:
                 window = await read_window(waiting, self._read, window_bytes)
                 if not window:
                     break
                 response, timeout_s = None, min(PUT_TIMEOUT_S, self._deadline - self._now())
                 if timeout_s > 0 and self._peers.is_healthy(node):
-                    response = await self._peers.put_many(node, window, 0.0, timeout_s, purpose=Purpose.HANDOVER)
+                    response = await self._peers.put_many(
+                        node, window, 0.0, timeout_s, purpose=Purpose.HANDOVER, is_indexed=is_indexed
+                    )
             if response is None or response.is_full:
-                self._unusable.add(node)
+                self._unusable[is_indexed].add(node)
+                self._unusable[False].add(node)
             if response is None:
+                self._unusable[True].add(node)
                 rejected += [payload.key.packed for payload in window]
             else:
                 rejected += response.rejected

@@ -1,9 +1,10 @@
 """A small cache for replaying requests against the disk's eviction order."""
 
 from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
-from edgecache.node.tiers.disk.eviction_order import EvictionOrder
+from edgecache.node.tiers.disk.eviction_order import KEPT_SHARE, EvictionOrder, Usage
 from edgecache.node.tiers.disk.loop_detector import LoopDetector
 from edgecache.node.tiers.disk.slots import SlotLocation
+from edgecache.node.tiers.tier import Need
 from edgecache.protocol.payload import EntryVersion
 
 ENTRIES, SIZE = 500, 20_000
@@ -19,7 +20,7 @@ class Cache:
 
     def __init__(self):
         self.room = ENTRIES
-        self.table, self.loops, self.needed, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), set(), 0
+        self.table, self.loops, self.needs, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), {}, 0
         self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops)
         self.run_pass([*ARCHIVE, *3 * list(ARCHIVE[ENTRIES // 3 :])])
 
@@ -29,12 +30,20 @@ class Cache:
             self.order.record_hit(row, self._tick)
             return True
         while len(self.table) >= self.room:
-            if victim := self.order.try_evict(self.needed.__contains__, self.room * SIZE):
+            share = Usage(KEPT_SHARE * self.room * SIZE, KEPT_SHARE * self.room)
+            if victim := self.order.find_victim(self._need_of, share, spares_files=False):
+                self.order.evict(victim)
                 self.table.remove(victim)
         row = self.table.add(name)
         self.table.update(row, Entry(SlotLocation(0, 0), 1, self._tick, EntryVersion(0, 0)))
         self.order.admit(row)
         return False
+
+    def keep(self, numbers, need):
+        self.needs.update(dict.fromkeys(map(key, numbers), need))
+
+    def _need_of(self, name):
+        return self.needs.get(name, Need.NONE)
 
     def run_pass(self, numbers):
         hits = sum(self.request(key(number)) for number in numbers)
