@@ -10,6 +10,7 @@ import functools
 import logging
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import torch
@@ -56,6 +57,14 @@ def get_hooks(layer: nn.Module) -> tuple[Mapping[int, Any], Mapping[int, Any]]:
 def get_global_hooks() -> tuple[Mapping[int, Any], Mapping[int, Any]]:
     """Return the hooks that run before and after the `forward` of every module."""
     return nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks
+
+
+def register_step_hook(hook: Callable[..., None]) -> None:
+    """Call `hook` after each step of any optimizer. No result depends on it, so a torch without the API is tolerated."""
+    with suppress(ImportError):
+        from torch.optim.optimizer import register_optimizer_step_post_hook
+
+        register_optimizer_step_post_hook(hook)
 
 
 def is_tracing() -> bool:

@@ -1,6 +1,7 @@
 """A frozen tower is cached while the rest of its model trains, with the same gradients and without wasted entries."""
 
 import copy
+import sys
 
 import edgecache
 import pytest
@@ -161,14 +162,13 @@ def test_weights_that_last_or_hit_may_change_often(has_hits):
             churn.record_hit()
 
 
-@pytest.mark.parametrize("is_tower_training", [True, False])
-def test_storing_stops_without_hits_and_resumes_at_the_next(monkeypatch, caplog, is_tower_training):
+def test_storing_in_training_mode_stops_without_hits_and_resumes_at_the_next(monkeypatch, caplog):
     monkeypatch.setattr(training, "UNREAD_BYTES_MAX", 1)
     client = FakeClient()
     model = edgecache.cached(probe(), client=client)
 
     def count_entries(*indices, is_training=True):
-        model.train(is_training).vit.train(is_training and is_tower_training)
+        model.train(is_training)
         for index in indices:
             classify(model, [index])
         settled()
@@ -178,4 +178,140 @@ def test_storing_stops_without_hits_and_resumes_at_the_next(monkeypatch, caplog,
     assert count_entries(8, 9, 8, is_training=False) == 3  # Validation has no limit, and does not lift it.
     assert count_entries(3) == 3
     assert count_entries(0, 4, 5) == 4
+    assert count_entries(0, 6) == 4
     assert [training.NEVER_REPEATS in message for message in caplog.messages] == [True]
+
+
+class Recipe:
+    """Trains a head on a cached backbone in evaluation mode. The allowance holds `ALLOWED` images."""
+
+    ALLOWED = 6
+
+    def __init__(self):
+        self.client = FakeClient()
+        self.backbone = nn.Sequential(nn.Conv2d(3, 256, 1), nn.BatchNorm2d(256)).requires_grad_(False).eval()
+        edgecache.cached(self.backbone, client=self.client)
+        self.optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
+
+    def encode(self, images):
+        for image in images:
+            self.backbone(torch.full((1, 3, 4, 4), float(image)))
+            settled()
+
+    def train(self, steps):
+        """Encode the images of each step one by one, and return the number of entries."""
+        for images in steps:
+            self.encode(images)
+            self.optimizer.step()
+        return len(self.client.stored)
+
+
+@pytest.fixture
+def recipe(monkeypatch):
+    monkeypatch.setattr(training, "UNREAD_BYTES_MAX", Recipe.ALLOWED * 256 * 4 * 4 * 4)
+    return Recipe()
+
+
+@pytest.mark.parametrize(
+    "list_images",
+    [lambda step: [step], lambda step: [step, -1], lambda step: [step, step]],
+    ids=["alone", "with a constant image", "twice"],
+)
+def test_augmented_images_stop_being_stored_once_an_optimizer_steps(recipe, list_images):
+    entries = recipe.train(map(list_images, range(15)))
+    assert Recipe.ALLOWED < entries <= Recipe.ALLOWED + 3  # The first step precedes the optimizer's.
+    assert recipe.train(map(list_images, range(15, 30))) == entries
+    assert list(edgecache.cache_info(recipe.backbone).bypasses) == [training.NEVER_REPEATS]
+
+
+@pytest.mark.parametrize("encodes", [1, 2])
+def test_data_set_above_the_allowance_fills_in_over_the_epochs(recipe, encodes):
+    epoch = [[image] * encodes for image in range(19)]
+    assert [recipe.train(epoch) for _ in range(3)] == [7, 13, 19]
+
+
+def test_validation_after_each_epoch_does_not_keep_renewing_the_allowance(recipe):
+    validation, entries = [-1, -2], []
+    recipe.encode(validation)
+    for epoch in range(4):
+        entries.append(recipe.train([image] for image in range(10 * epoch, 10 * epoch + 10)))
+        recipe.encode(validation)
+    assert entries == [9, 15, 15, 15]
+
+
+def test_inference_after_training_has_no_limit(recipe):
+    entries = recipe.train([image] for image in range(10))
+    recipe.encode(range(100, 130))
+    assert len(recipe.client.stored) == entries + 30 - training.RECENT_CALLS_MIN
+
+
+def test_training_mode_suffices_if_torch_has_no_step_hooks(monkeypatch, request):
+    monkeypatch.delattr(sys.modules["torch.optim.optimizer"], "register_optimizer_step_post_hook")
+    training.watch_optimizers.cache_clear()
+    request.addfinalizer(training.watch_optimizers.cache_clear)
+    assert train_with_cache(probe(), classify) == (4, 4, {})
+
+
+def test_random_backbone_in_evaluation_mode_is_not_looked_up_in_training(recipe):
+    recipe.backbone.append(nn.FractionalMaxPool2d(2, output_size=2).eval())
+    recipe.train([image] for image in range(5))
+    gets = recipe.client.gets
+    assert recipe.train([image] for image in range(5, 10)) == 0
+    assert recipe.client.gets == gets
+
+
+def count_recent_calls(intervals):
+    """Return how many calls count as training in each interval between steps."""
+    steps, counts = training.StepCounter(), []
+    detector = training.TrainingDetector(steps)
+    for calls in intervals:
+        counts.append(0)
+        for _ in range(calls):
+            detector.record_call()
+            counts[-1] += detector.has_recent_step
+        steps.record_step()
+    return counts
+
+
+def test_step_stays_recent_throughout_gradient_accumulation():
+    assert count_recent_calls([500, 500, 500, 3, 700, 5000]) == [0, 8, 500, 3, 700, 1000]
+
+
+def test_step_is_not_recent_for_longer_after_a_validation_pass():
+    assert count_recent_calls([1, 1, 500, 1, 500]) == [0, 1, 8, 1, 8]
+    assert count_recent_calls([500, 500, *[1] * training.STEP_INTERVALS_MAX, 500])[-1] == 8
+
+
+def test_compiled_optimizer_is_noticed_and_compiled_once():
+    steps, graphs = training.watch_optimizers(), []
+    weight = nn.Parameter(torch.ones(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], 0.1)
+
+    def backend(graph, _inputs):
+        graphs.append(graph)
+        return graph.forward
+
+    step, first = torch.compile(lambda: optimizer.step(), backend=backend), steps.poll()
+    for count in range(1, 5):
+        step()
+        assert (steps.poll(), len(graphs)) == (first + count, 1)
+
+
+def test_entry_renews_the_allowance_once_however_many_others_hit(monkeypatch):
+    monkeypatch.setattr(training, "HIT_FILTER_BITS", 64)
+    budget, digests = training.StoreBudget(), [b"%d" % number for number in range(1000)]
+    budget.record_hits("1", digests)
+    budget.record_store("1", [b"augmented"], training.UNREAD_BYTES_MAX)
+    budget.record_hits("1", digests)
+    assert budget.is_spent
+
+
+def test_only_the_latest_entries_are_fresh():
+    budget, digests = training.StoreBudget(), [b"%d" % number for number in range(training.FRESH_ENTRIES_MAX + 1)]
+    budget.record_store("1", [b"large"], training.UNREAD_BYTES_MAX)
+    budget.record_store("1", digests, len(digests))
+    budget.record_hits("1", digests[1:])
+    assert budget.is_spent
+    budget.record_hits("1", digests[:1])
+    assert not budget.is_spent
