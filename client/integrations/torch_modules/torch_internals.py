@@ -60,7 +60,7 @@ def get_global_hooks() -> tuple[Mapping[int, Any], Mapping[int, Any]]:
 
 
 def register_step_hook(hook: Callable[..., None]) -> None:
-    """Call `hook` after each step of any optimizer. No result depends on it, so a torch without the API is tolerated."""
+    """Call `hook` after each step of any optimizer. No result depends on it, so torch may lack the API."""
     with suppress(ImportError):
         from torch.optim.optimizer import register_optimizer_step_post_hook
 
