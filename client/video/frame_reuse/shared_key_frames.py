@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 KEYS_MAX = 16  # Per record. Each RGB thumbnail takes 48 KiB.
 # How often a device reads and updates the record while it has frames to encode.
 SYNC_INTERVAL_S = 10.0
+# An update is a put, which every member logs. While no other device writes the record, the interval doubles up to this.
+PUBLISH_INTERVAL_MAX_S = 300.0
 _CLOSE_TIMEOUT_S = 0.5
 
 Record: TypeAlias = Mapping[str, object]
@@ -69,13 +71,16 @@ def merge_records(new: Record, older: Record) -> dict[str, object]:
 class SharedKeyFrames:
     """Publishes this device's key frames for a named stream and finds those of other devices."""
 
-    def __init__(self, name: str, store: KeyFrameStore) -> None:
+    def __init__(self, name: str, store: KeyFrameStore, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
         self._store = store
+        self._clock = clock
         self._encoder: EncoderIdentity | None = None
         self._record: Record = {}
         self._pending: dict[str, object] = {}
         self._read_at = self._published_at = -SYNC_INTERVAL_S
+        self._publish_interval_s = SYNC_INTERVAL_S
+        self._known_entries: set[str] = set()  # Those that the record had when this device last read or wrote it.
         self._publish_tasks: TaskSet[None] = TaskSet()
 
     def switch_encoder(self, features: Features) -> None:
@@ -85,6 +90,7 @@ class SharedKeyFrames:
         self._encoder = encoder if encoder.name != UNNAMED and features.converted_from is None else None
         self._record, self._pending = {}, {}
         self._read_at = self._published_at = -SYNC_INTERVAL_S
+        self._publish_interval_s = SYNC_INTERVAL_S
 
     async def take_nearest(
         self, thumbnail: Thumbnail, limit: float, *, ignore_small_changes: bool = False
@@ -95,7 +101,7 @@ class SharedKeyFrames:
         """
         if self._encoder is None or limit < 0:
             return None
-        if time.monotonic() - self._read_at >= SYNC_INTERVAL_S:
+        if self._clock() - self._read_at >= SYNC_INTERVAL_S:
             self._record = await self._fetch_record(self._encoder)
         while keys := select_comparable(self._record, thumbnail):
             others = [key.thumbnail for key in keys]
@@ -117,8 +123,9 @@ class SharedKeyFrames:
             self._pending = merge_records({entry_name(KeyFrame(digest, thumbnail)): thumbnail.pixels}, self._pending)
 
     def publish_if_due(self) -> None:
-        """Publish queued key frames in the background, at most once every `SYNC_INTERVAL_S` seconds."""
-        if self._pending and not len(self._publish_tasks) and time.monotonic() - self._published_at >= SYNC_INTERVAL_S:
+        """Publish queued key frames in the background, unless the last update is too recent."""
+        is_due = self._clock() - self._published_at >= self._publish_interval_s
+        if is_due and self._pending and not len(self._publish_tasks):
             self._publish_tasks.start(self._publish())
 
     async def close(self) -> None:
@@ -131,18 +138,23 @@ class SharedKeyFrames:
         """Store the queued thumbnails and merge their entries into the cluster's record."""
         if self._encoder is None or not self._pending:
             return
-        self._published_at = time.monotonic()
+        self._published_at = self._clock()
+        self._publish_interval_s = min(2 * self._publish_interval_s, PUBLISH_INTERVAL_MAX_S)
         new, encoder = self._pending, self._encoder
         put = self._store.put_thumbnail
         await asyncio.gather(*(put(_parse_entry_digest(name), encoder, name, pixels) for name, pixels in new.items()))
         self._record = merge_records(new, await self._fetch_record(encoder))
+        self._known_entries = set(self._record)
         await self._store.put_record(self._name, encoder, self._record)
         self._pending = {name: pixels for name, pixels in self._pending.items() if name not in new}
 
     async def _fetch_record(self, encoder: EncoderIdentity) -> Record:
         """Fetch and return the stream's record, downloading any thumbnails that are not cached locally."""
-        self._read_at = time.monotonic()
+        self._read_at = self._clock()
         listed = await self._store.get_record(self._name, encoder)
+        if not self._known_entries.issuperset(listed):  # Another device watches this stream too.
+            self._publish_interval_s = SYNC_INTERVAL_S
+        self._known_entries = set(listed)
         record = merge_records(
             {}, {name: self._record.get(name, listed[name]) for name in listed if KEY_FRAME_NAME.fullmatch(name)}
         )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,10 +14,12 @@ from edgecache.client.video.frame_reuse.distance import SIDE, Thumbnail
 from edgecache.client.video.frame_reuse.shared_key_frames import (
     KEYS_MAX,
     KeyFrame,
+    SharedKeyFrames,
     entry_name,
     merge_records,
     select_comparable,
 )
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.client.video.films import CORRIDOR, STREET
 
@@ -126,3 +130,51 @@ def test_record_keeps_the_newest_entries_and_ignores_malformed_ones() -> None:
         names[5]: np.zeros((32, 32, 3), np.uint8),  # From an earlier release: too coarse to show small changes.
     }  # fmt: skip
     assert select_comparable(nonsense, thumbnail()) == []
+
+
+class RecordStore:
+    """Holds one stream's record and no thumbnails, and has a clock that the test sets."""
+
+    def __init__(self) -> None:
+        self.now_s = 0
+        self.record: dict[str, str] = {}
+        self.put_times_s: list[int] = []
+
+    async def get_record(self, *_stream: object) -> dict[str, str]:
+        return self.record
+
+    async def put_record(self, _stream: str, _encoder: object, entries: list[str]) -> None:
+        self.record = dict.fromkeys(entries, "")
+        self.put_times_s.append(self.now_s)
+
+    async def get_thumbnail(self, *_entry: object) -> None:
+        return None
+
+    async def put_thumbnail(self, *_entry: object) -> None:
+        pass
+
+
+async def list_publications(seconds: int, other_writes_at_s: int | None = None) -> list[int]:
+    """Return when a stream writes its record, if it has a new key frame every 10 s."""
+    store: Any = RecordStore()
+    shared = SharedKeyFrames("door", store, lambda: store.now_s)
+    key = FeatureKey(bytes(32), EncoderIdentity.declared("model", "1"))
+    shared.switch_encoder(SimpleNamespace(key=key, converted_from=None))
+    for now_s in range(0, seconds, 10):
+        store.now_s = now_s
+        if now_s == other_writes_at_s:
+            store.record = {entry_name(KeyFrame(b"x" * 32, thumbnail())): "", **store.record}
+        await shared.take_nearest(thumbnail(channels=1), 0)
+        shared.add(now_s.to_bytes(32, "big"), thumbnail())
+        shared.publish_if_due()
+        for _ in range(10):  # The store never waits, so a publication takes only a few turns of the loop.
+            await asyncio.sleep(0)
+    return store.put_times_s
+
+
+async def test_lone_device_updates_the_record_ever_less_often() -> None:
+    assert await list_publications(1000) == [0, 20, 60, 140, 300, 600, 900]
+
+
+async def test_updates_speed_up_when_another_device_writes_the_record() -> None:
+    assert await list_publications(480, other_writes_at_s=400) == [0, 20, 60, 140, 300, 400, 420, 460]
