@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ...protocol.messages import LARGE_MEMBERS
 from ..discovery.node_id import NodeId
 from .ring import Ring
 
@@ -68,8 +69,8 @@ class RingHistory:
         """Return the current ring, rebuilding it if the membership has changed."""
         if self._ring_version != self._membership.version:
             self._ring_version = self._membership.version
-            ring = Ring(self._capacities(), self._ring.replicas)
-            if ring.virtual_nodes != self._ring.virtual_nodes:
+            ring = self._build_ring(self._capacities())
+            if not ring.has_same_placement(self._ring):
                 self._ring = ring
                 for listener in self.change_listeners:
                     listener(ring)
@@ -79,7 +80,10 @@ class RingHistory:
         """Return the ring that the other members will compute once this node has left."""
         capacities = self._capacities()
         del capacities[self._membership.me]
-        return Ring(capacities, self._ring.replicas)
+        return self._build_ring(capacities)
+
+    def _build_ring(self, capacities: Mapping[NodeId, int]) -> Ring:
+        return Ring(capacities, self._ring.replicas, allows_large=self._membership.all_support(LARGE_MEMBERS))
 
     def _capacities(self) -> dict[NodeId, int]:
         peers = {member.id: member.capacity_bytes for member in self._membership.in_ring()}
@@ -99,6 +103,18 @@ class RingHistory:
         if self._previous is not None and self._now() < self._previous_until:
             holders += self._previous.holders(key)
         return list(dict.fromkeys(holders))
+
+    def is_ahead(self, node: NodeId, key: bytes) -> bool:
+        """Return whether `node` comes before this node, clockwise from `key`, also for a member that lags behind.
+
+        Such a member still uses the ring of the last rebalance. The order on it differs only if the weights do.
+        """
+        ring, balanced, me = self.ring(), self._balanced, self._membership.me
+        if not ring.precedes(key, node, me):
+            return False
+        if balanced is None or balanced is ring or node not in balanced.virtual_nodes:
+            return True
+        return balanced.precedes(key, node, me)
 
     # Rebalancing
 
@@ -136,7 +152,7 @@ class RingHistory:
             restarted = [node for node, boot in boots.items() if self._balanced_boots.get(node, boot) != boot]
             before = self._balanced.without(restarted)
         change = RingChange(before, ring, boots, self._seen_version, self._repairs)
-        if ring.virtual_nodes != before.virtual_nodes or change.repairs:
+        if not ring.has_same_placement(before) or change.repairs:
             return change
         self.finish(change)
         return None
@@ -147,7 +163,7 @@ class RingHistory:
 
     def finish(self, change: RingChange) -> None:
         """Record that this node has finished rebalancing for `change`."""
-        if self._balanced is not None and self._balanced.virtual_nodes != change.after.virtual_nodes:
+        if self._balanced is not None and not self._balanced.has_same_placement(change.after):
             self._previous, self._previous_until = self._balanced, self._now() + PREVIOUS_RING_TTL_S
         self._balanced, self._balanced_boots, self._changed_at = change.after, change.boots, None
         self._repairs = frozenset()
