@@ -387,7 +387,7 @@ class World:
             await self.cluster.wait_until(self.cluster.membership_converged, CONVERGENCE_TIMEOUT_S)
         except TimeoutError:
             self._record_violation(f"members do not agree {CONVERGENCE_TIMEOUT_S:g} s after the last fault")
-        rings = {tuple(sorted(node.cluster()["ring"]["virtual_nodes"].items())) for node in self.cluster.nodes}
+        rings = {(tuple(node.ring().virtual_nodes.items()), node.ring().large_members) for node in self.cluster.nodes}
         if len(rings) != 1:
             self._record_violation(f"{len(rings)} different rings after the last fault")
         for node in self.cluster.nodes:
