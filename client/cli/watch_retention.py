@@ -62,7 +62,7 @@ async def describe_retention(cache: Client, features: Features, fps: float, *, i
     frame_bytes = estimate_frame_bytes(features.shape, features.codec, is_labeled=is_labeled)
     counts = [count_frames(stats, frame_bytes, entries_per_frame=1 + is_labeled) for stats in nodes]
     copies = cluster.get("ring", {}).get("copies", 1)
-    frames = max(counts) if len(counts) <= copies else sum(counts) / copies
+    frames = max(*counts, sum(counts) / copies)  # A member with more room than that is a replica of every frame.
     message = (
         f"the cache has room for about {format_period(frames / fps)} of frames at {fps:g} per second and "
         f"{format_size(frame_bytes)} each, or longer if frames are reused."

@@ -40,7 +40,9 @@ def test_small_frames_are_limited_by_the_disk_index():
     assert count_frames(node(GIB, 0), 1024, 2) == 1 << 20
 
 
-@pytest.mark.parametrize(("disks", "period"), [([4], "12 hours"), ([1, 4], "12 hours"), ([4] * 12, "3 days")])
+@pytest.mark.parametrize(
+    ("disks", "period"), [([4], "12 hours"), ([1, 4], "12 hours"), ([1, 1, 4], "12 hours"), ([4] * 12, "3 days")]
+)
 async def test_estimate_covers_the_cluster_and_its_replicas(disks, period):
     class Cache:
         async def members(self):
