@@ -18,9 +18,9 @@ from ...node.peers.inconclusive import InconclusiveMiss
 from ...protocol.keys import FeatureKey
 from ..machines import virtual_time
 from ..world import InvariantViolation
-from .fleet import DISK_BYTES, Fleet
+from .fleet import DISK_BYTES, Fleet, checked_network
 from .history import History
-from .history_faults import FAULTS, HistoryFaults
+from .history_faults import FAULTS, SMALL_TABLE, HistoryFaults
 from .injector import UNSYNCED_S
 from .numbered import NumberedEncoder, pack_exactly, values_in
 from .numbered import numbered_key as numbered_key
@@ -30,7 +30,7 @@ from .other_site import OtherSite
 from .workload import IDLE_KEYS, KEYS, MODEL, Workload
 
 SETTLE_S = 60.0
-SMALL_TABLE, SMALL_QUEUE = 24, 4
+SMALL_QUEUE = 4
 
 
 def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) -> dict[str, int]:
@@ -53,27 +53,28 @@ class HistoryChecker:
         self._seed = seed
         self._faults = faults
         self._rng = random.Random(f"{seed}:history")
-        self._devices = range(self._rng.randint(3, 5))
+        devices = range(self._rng.randint(3, 5))
         self._overflows = seed % 3 == 2
         limits: dict[str, Any] = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
         memory_bytes = self._rng.choice([30_000, 2_000_000])
-        encode_times_s = [0.05, *self._rng.choices([None, 0.001, 2.0], k=len(self._devices) - 1)]
+        encode_times_s = [0.05, *self._rng.choices([None, 0.001, 2.0], k=len(devices) - 1)]
         encoders = [None if time_s is None else NumberedEncoder(MODEL, time_s) for time_s in encode_times_s]
         self._fleet = Fleet(
-            len(self._devices),
+            len(devices),
             seed=seed,
             has_cloud=bool(seed % 2),
-            disk_bytes={self._rng.choice(self._devices): self._rng.choice([1, 8]) * DISK_BYTES},
+            disk_bytes={self._rng.choice(devices): self._rng.choice([1, 8]) * DISK_BYTES},
             remembers_peers=self._rng.random() < 0.75,
             memory_bytes=memory_bytes,
-            encoder=encoders.__getitem__,
+            encoder=dict(enumerate(encoders)).get,
             pack=lambda device: pack_exactly,
             is_secured=True,  # Otherwise, nodes do not delegate.
+            **checked_network(random.Random(f"{seed}:links")),
             **limits,
         )
         self._cluster = self._fleet.cluster
         if self._rng.random() < 0.5:  # Most guarantees must not depend on correct clocks.
-            self._cluster.clock_errors_s = {device: self._rng.uniform(-1e6, 1e6) for device in self._devices}
+            self._cluster.clock_errors_s = {device: self._rng.uniform(-1e6, 1e6) for device in devices}
         self._missed: dict[int, list[int]] = {}
 
     async def run(self, rounds: int) -> dict[str, int]:
@@ -83,9 +84,9 @@ class HistoryChecker:
         """
         async with self._cluster:
             workload = Workload(self._fleet, self._rng, deletes_images=self._rng.random() < 0.5)
-            workload.clocks_wrong_until = math.inf if self._cluster.clock_errors_s else 0.0
-            injector = HistoryFaults(self._fleet, workload, self._rng, self._create_destination)
-            other_site = OtherSite(self._fleet, workload, injector, self._rng)
+            faults = HistoryFaults(self._fleet, workload, self._rng)
+            names = faults.injector.applicable(self._faults)
+            other_site = OtherSite(self._fleet, workload, faults, self._rng)
             await asyncio.gather(*map(workload.put, [*IDLE_KEYS, *KEYS[::2]]))
             await asyncio.sleep(UNSYNCED_S)
             for _ in range(rounds):
@@ -94,25 +95,23 @@ class HistoryChecker:
                     await other_site.upload_after_a_clear()
                 load = asyncio.ensure_future(workload.generate())
                 await asyncio.sleep(3)
-                faults = self._rng.sample(self._faults, min(len(self._faults), self._rng.randint(1, 2)))
-                await asyncio.gather(*map(injector.inject, faults))
+                chosen = self._rng.sample(names, min(len(names), self._rng.randint(1, 2)))
+                await asyncio.gather(*map(faults.inject, chosen))
                 await asyncio.sleep(self._rng.uniform(0, 8))
                 load.cancel()
                 await workload.finish()
-                await asyncio.sleep(SETTLE_S)
+                await asyncio.sleep(SETTLE_S / 2)
+                for device in faults.injector.departed():
+                    await faults.injector.retire(device)
+                    workload.remove_device(device)
+                await asyncio.sleep(SETTLE_S / 2)
                 # Large tables discard nothing, so only what a device took to another site can have been discarded.
-                self._excuse_distrust(workload, first_write, math.inf if self._overflows else injector.moved_at)
+                self._excuse_distrust(workload, first_write, math.inf if self._overflows else faults.moved_at)
                 workload.mark_forks()
                 await self._check_settled(workload, other_site)
                 if workload.violations:
                     raise InvariantViolation(f"{workload.violations[0]} (seed {self._seed})")
         return dict(workload.events)
-
-    def _create_destination(self, size: int) -> Fleet:
-        """Create the cluster that a device moves to, with a small tombstone table and no access to the bucket."""
-        site = Fleet(size, seed=self._rng.getrandbits(32), has_cloud=self._fleet.has_cloud, tombstones_max=SMALL_TABLE)
-        site.bucket.is_down = True
-        return site
 
     def _excuse_distrust(self, workload: Workload, first_write: int, discardable_until: float) -> None:
         """Allow each device that distrusted its data to have lost the encoders whose writes it could have missed.
@@ -141,7 +140,7 @@ class HistoryChecker:
         await other_site.check_settled()
         current = {value for values in retainable for value in values}
         current.update(write.value for write in other_site.uploads.values())
-        for node in self._cluster.nodes:
+        for node in self._fleet.running_nodes():
             if node.store.sweeps.active:  # A test may have slowed the sweeps down.
                 await aio.wait_for(node.store.sweeps.wait_until_erased(), SETTLE_S)
         for name, content in self._fleet.files():
@@ -152,10 +151,10 @@ class HistoryChecker:
     async def _check_key(self, workload: Workload, key: FeatureKey) -> set[int | None]:
         """Check that all devices agree on a legal value for `key`, and return the values that may remain in storage."""
         history = workload.histories[key]
-        remembers_miss = [node.store.cloud.is_known_missing(key.packed) for node in self._cluster.nodes]
-        is_local = any(key.packed in node.store for node in self._cluster.nodes)
+        remembers_miss = [node.store.cloud.is_known_missing(key.packed) for node in self._fleet.running_nodes()]
+        is_local = any(key.packed in node.store for node in self._fleet.running_nodes())
         try:
-            values = [await workload.read(key, device) for device in self._devices]
+            values = [await workload.read(key, device) for device in self._fleet.running_devices()]
         except InconclusiveMiss as error:
             workload.report(key, f"no response from a healed cluster: {error}")
             return set()

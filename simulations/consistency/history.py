@@ -143,10 +143,13 @@ class Outage:
     started_at: float
     ended_at: float = math.inf
 
+    def separates(self, one: int, other: int) -> bool:
+        return (one in self.side) != (other in self.side)
+
 
 def find_reachable(
     device: int, devices: Iterable[int], outages: Iterable[Outage], started_at: float, ended_at: float
 ) -> set[int]:
     """Return those of `devices` that `device` could reach throughout a request."""
-    sides = [each.side for each in outages if each.started_at <= ended_at and started_at < each.ended_at + RECONNECT_S]
-    return {other for other in devices if all((device in side) == (other in side) for side in sides)}
+    recent = [each for each in outages if each.started_at <= ended_at and started_at < each.ended_at + RECONNECT_S]
+    return {other for other in devices if other == device or not any(each.separates(device, other) for each in recent)}

@@ -3,30 +3,44 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import math
+import random
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Any
 
 from ...compat import StrEnum
+from .fault_table import FAULT_TABLE, Target
+from .fleet import Fleet
 from .history import Outage
-
-if TYPE_CHECKING:
-    from .fleet import Fleet
 
 UNSYNCED_S = 5.0  # A crash may lose what a device stored this recently, unless the write was durable.
 DISK_RECOVERY_S = 35.0  # A node may take this long to notice that its disk works again.
-SLOW_LINK_S = 0.15
+SLOW_LINK_S = 0.3
+CLOCK_JUMPS_S = -1.8e9, -60.0, 60.0, 3e7
+RESTART_SPREAD_S = 6.0
+REMAINING_MIN = 2  # A device leaves only if this many stay.
 
 
 class FaultKind(StrEnum):
+    """An effect on the fleet. A fault of `FAULT_TABLE` consists of one or more of these."""
+
     SHUTDOWN = "shutdown"
     KILL = "kill"
     POWER_CUT = "power cut"
     PAUSE = "pause"
+    SUSPEND = "suspend"
+    CLOCK_JUMP = "clock jump"
+    JOIN = "join"
+    LEAVE = "leave"
+    MOVE = "move"
+    NEW_ADDRESS = "new address"
     PARTITION = "partition"
     CUT_PAIR = "cut pair"
+    ONE_WAY_CUT = "one-way cut"
     SLOW_LINK = "slow link"
     FULL_DISK = "full disk"
     FAILING_DISK = "failing disk"
@@ -34,11 +48,14 @@ class FaultKind(StrEnum):
     STALLED_ENCODER = "stalled encoder"
     CLOUD_OUTAGE = "cloud outage"
     FULL_BUCKET = "full bucket"
+    DENIED_DELETES = "denied deletes"
 
 
 CRASHES = FaultKind.KILL, FaultKind.POWER_CUT
 STOPS = FaultKind.SHUTDOWN, *CRASHES
-ABSENCES = *STOPS, FaultKind.PAUSE, FaultKind.PARTITION
+ABSENCES = *STOPS, FaultKind.PAUSE, FaultKind.SUSPEND, FaultKind.NEW_ADDRESS
+CUTS = FaultKind.PARTITION, FaultKind.CUT_PAIR, FaultKind.ONE_WAY_CUT
+DISK_FAULTS = FaultKind.FULL_DISK, FaultKind.FAILING_DISK
 CLOUD_FAULTS = FaultKind.CLOUD_OUTAGE, FaultKind.FULL_BUCKET
 
 
@@ -49,10 +66,12 @@ class Fault(Outage):
     kind: FaultKind
     handover_s: float = 0.0
     """How long a clean shutdown took."""
+    jump_s: float = 0.0
+    """How far a clock has jumped ahead."""
 
     def separates(self, one: int, other: int) -> bool:
         """Return whether this fault keeps two devices apart. A device that does not run cannot reach itself."""
-        if self.kind is FaultKind.CUT_PAIR:
+        if self.kind in (FaultKind.CUT_PAIR, FaultKind.ONE_WAY_CUT):
             return {one, other} == set(self.side)
         if self.kind is FaultKind.PARTITION:
             return (one in self.side) != (other in self.side)
@@ -64,16 +83,113 @@ class Fault(Outage):
 
 
 class FaultInjector:
-    """Applies faults, most of which last for a `with` block. Faults of different kinds may overlap."""
+    """Applies the faults of `FAULT_TABLE`, which may overlap.
 
-    def __init__(self, fleet: Fleet) -> None:
+    For example, this crashes a random device for 20 s:
+
+        await injector.inject("crash", injector.choose_devices("crash"), 20)
+    """
+
+    def __init__(self, fleet: Fleet, rng: random.Random, events: Counter[str], devices_max: int) -> None:
+        """`events` counts the injected faults by name. Devices can join until there are `devices_max`."""
         self.faults: list[Fault] = []
         self.listeners: list[Callable[[Fault], None]] = []
         """Called with each fault just before it takes effect."""
+        self.members = list(range(fleet.size))
+        """The devices that have joined and have not been retired."""
         self._fleet = fleet
         self._cluster = fleet.cluster
-        self._cuts: Counter[tuple[int, int]] = Counter()
+        self._rng = rng
+        self._events = events
+        self._devices_max = devices_max
         self._now = asyncio.get_running_loop().time
+
+    # The table
+
+    def applicable(self, names: Iterable[str]) -> list[str]:
+        """Return the faults among `names` that strike something that this fleet has."""
+        fleet = self._fleet
+        has = {Target.BUCKET: fleet.has_cloud, Target.DISK: fleet.has_disks, Target.DISKS: fleet.has_disks}
+        return [name for name in names if has.get(FAULT_TABLE[name].target, True)]
+
+    def choose_devices(self, name: str, candidates: Sequence[int] | None = None) -> list[int]:
+        """Return random victims for a fault, from two or more `candidates` or else from all devices."""
+        staying = self.staying()
+        devices = list(candidates or staying)
+        self._rng.shuffle(devices)
+        match FAULT_TABLE[name].target:
+            case Target.DEVICE | Target.DISK:
+                return devices[:1]
+            case Target.ENCODER:
+                return [device for device in devices if self._cluster.encoders[device] is not None][:1]
+            case Target.PAIR:
+                return devices[:2]
+            case Target.GROUP:
+                return devices[: self._rng.randint(1, len(staying) - 1)]
+            case Target.DISKS:
+                return devices[: self._rng.choice([1, len(staying) - 1, len(staying)])]
+            case Target.CLUSTER | Target.BUCKET:
+                return []
+
+    def can_inject(self, name: str, devices: Sequence[int]) -> bool:
+        """Return whether a fault can strike `devices` now. For example, a node that has stopped cannot crash."""
+        if name == "join":
+            return len(self._cluster.nodes) < self._devices_max
+        if name == "leave" and len(self.staying()) <= REMAINING_MIN:
+            return False
+        if FAULT_TABLE[name].target in (Target.DEVICE, Target.DISK, Target.ENCODER):
+            return bool(devices) and devices[0] in self._fleet.responsive_devices()
+        return True
+
+    async def inject(self, name: str, devices: Sequence[int], duration_s: float) -> None:
+        """Apply a fault for `duration_s`, if that is possible now."""
+        if self.can_inject(name, devices):
+            async with self.injected(name, devices):
+                await asyncio.sleep(duration_s)
+
+    @asynccontextmanager
+    async def injected(self, name: str, devices: Sequence[int]) -> AsyncIterator[None]:
+        """Apply a fault during the block. The caller has checked `can_inject`.
+
+        A full restart is over before the block starts. A join, a leave, a new address and denied deletes outlast it.
+        """
+        rng = self._rng
+        self._events[name] += 1
+        async with AsyncExitStack() as stack:
+            match name:
+                case "crash":
+                    await stack.enter_async_context(self.stopped(devices[0], rng.choice(CRASHES)))
+                case "shutdown":
+                    await stack.enter_async_context(self.stopped(devices[0], FaultKind.SHUTDOWN))
+                case "wiped disk":
+                    await stack.enter_async_context(self.stopped(devices[0], rng.choice(CRASHES)))
+                    self._wipe_disk(devices[0])
+                case "full restart":
+                    await self.restart_all(self.members, rng.choice([CRASHES, [rng.choice(STOPS)]]))
+                case "pause":
+                    stack.enter_context(self.lasting(FaultKind.PAUSE, *devices))
+                    stack.enter_context(self._fleet.paused(devices[0]))
+                case "suspend":
+                    stack.enter_context(self._suspended(devices[0]))
+                case "clock jump":
+                    stack.enter_context(self._wrong_clock(devices[0]))
+                case "join":
+                    await self._join()
+                case "leave":
+                    self._record_moment(FaultKind.LEAVE, devices[0])
+                    await self.stop(devices[0], FaultKind.SHUTDOWN)
+                case "move":
+                    await stack.enter_async_context(self._visiting(devices[0]))
+                case "new address":
+                    if rng.random() < 0.5:
+                        await stack.enter_async_context(self.stopped(devices[0], rng.choice(CRASHES)))
+                    self._change_address(devices[0])
+                case "denied deletes":
+                    self._begin(FaultKind.DENIED_DELETES, [])
+                    self._fleet.bucket.denies_deletes = True
+                case _:
+                    stack.enter_context(self.lasting(FaultKind(name), *devices))
+            yield
 
     # Queries
 
@@ -85,6 +201,14 @@ class FaultInjector:
     def are_connected(self, one: int, other: int, since: float) -> bool:
         """Return whether two devices have been running, and have been able to reach each other, ever `since`."""
         return not any(fault.ended_at >= since and fault.separates(one, other) for fault in self.faults)
+
+    def staying(self) -> list[int]:
+        """Return the members that have not left for good."""
+        return [device for device in self.members if device not in self.departed()]
+
+    def departed(self) -> list[int]:
+        """Return the members that have left for good, and have yet to be retired."""
+        return [device for device in self.members if self.find([FaultKind.LEAVE], 0.0, device)]
 
     # Processes
 
@@ -111,83 +235,125 @@ class FaultInjector:
             async with self.stopped(device, how):
                 await asyncio.sleep(downtime_s)
 
-    async def pause(self, device: int, duration_s: float) -> None:
-        with self.recorded(FaultKind.PAUSE, device):
-            await self._fleet.pause(device, duration_s)
-
-    # The network
+    async def restart_all(self, devices: Sequence[int], ways: Sequence[FaultKind]) -> None:
+        """Stop `devices` at once, each in one of these `ways`, and restart them in a random order."""
+        rng = self._rng
+        await asyncio.gather(
+            *(self.restart(device, rng.uniform(0, RESTART_SPREAD_S), rng.choice(ways)) for device in devices)
+        )
 
     @contextmanager
-    def partition(self, *side: int) -> Iterator[None]:
-        """Cut `side` off from the other devices, but not from the bucket."""
-        # The extra device is the next one to join.
-        others = [device for device in range(len(self._cluster.nodes) + 1) if device not in side]
-        with self.recorded(FaultKind.PARTITION, *side), self._cut(side, others):
+    def _suspended(self, device: int) -> Iterator[None]:
+        with self.lasting(FaultKind.SUSPEND, device), self._fleet.paused(device, is_suspended=True):
             yield
+            if self._rng.random() < 0.5:
+                self._change_address(device)
 
     @contextmanager
-    def cut_pair(self, one: int, other: int) -> Iterator[None]:
-        """Keep two devices from reaching each other, as Wi-Fi client isolation does."""
-        with self.recorded(FaultKind.CUT_PAIR, one, other), self._cut([one], [other]):
+    def _wrong_clock(self, device: int) -> Iterator[None]:
+        errors_s = self._cluster.clock_errors_s
+        with self.lasting(FaultKind.CLOCK_JUMP, device) as fault:
+            fault.jump_s = self._rng.choice(CLOCK_JUMPS_S)
+            errors_s[device] = errors_s.get(device, 0.0) + fault.jump_s
             yield
+            errors_s[device] -= fault.jump_s
 
-    @contextmanager
-    def slow_link(self, device: int) -> Iterator[None]:
-        with self.recorded(FaultKind.SLOW_LINK, device):
-            self._cluster.network.slow_down(f"n{device}", SLOW_LINK_S)
-            yield
-            self._cluster.network.slow_down(f"n{device}", 0.0)
+    def _change_address(self, device: int) -> None:
+        self._record_moment(FaultKind.NEW_ADDRESS, device)
+        self._cluster.change_address(device)
 
-    @contextmanager
-    def _cut(self, side: Sequence[int], others: Sequence[int]) -> Iterator[None]:
-        pairs = Counter((one, other) for one in side for other in others)
-        self._cuts += pairs
-        for one, other in pairs:
-            self._cluster.network.cut(f"n{one}", f"n{other}")
-        yield
-        self._cuts -= pairs
-        self._cluster.network.heal(remaining=[(f"n{one}", f"n{other}") for one, other in self._cuts])
-
-    # Storage
-
-    @contextmanager
-    def broken_disks(self, devices: Sequence[int], *, is_full: bool = False) -> Iterator[None]:
-        """Make the disks of `devices` refuse all writes or, with `is_full`, new files."""
-        with self.recorded(FaultKind.FULL_DISK if is_full else FaultKind.FAILING_DISK, *devices):
-            for device in devices:
-                self._fleet.set_disk(device, is_full=is_full, is_failing=not is_full)
-            yield
-            for device in devices:
-                self._fleet.set_disk(device)
-
-    def wipe_disk(self, device: int) -> None:
+    def _wipe_disk(self, device: int) -> None:
         """Delete the entries of a stopped device."""
-        with self.recorded(FaultKind.WIPED_DISK, device):
-            error = self._fleet.directories.pop((device, "features")).error
-            self._fleet.directories[device, "features"].error = error
+        self._record_moment(FaultKind.WIPED_DISK, device)
+        del self._fleet.directories[device, "features"]
+        self._apply(FaultKind.FAILING_DISK)
 
-    @contextmanager
-    def cloud_outage(self) -> Iterator[None]:
-        with self.recorded(FaultKind.CLOUD_OUTAGE):
-            self._fleet.bucket.is_down = True
-            yield
-            self._fleet.bucket.is_down = False
+    # Membership
 
-    @contextmanager
-    def full_bucket(self) -> Iterator[None]:
-        with self.recorded(FaultKind.FULL_BUCKET):
-            self._fleet.bucket.is_full = True
+    async def retire(self, device: int) -> None:
+        """Retire a device that has left, as its owner would."""
+        node = self._fleet.running_nodes()[0]
+        await node.roster.retire(self._cluster.nodes[device].id)
+        self.members.remove(device)
+
+    @asynccontextmanager
+    async def away(self, device: int, **options: Any) -> AsyncIterator[Fleet]:
+        """Shut `device` down during the block, and yield a running site that can admit it.
+
+        The site has no other device or two, and cannot reach the bucket. `options` are passed to its `Fleet`.
+        """
+        home, size, seed = self._fleet, self._rng.choice([0, 2]), self._rng.getrandbits(32)
+        site = Fleet(size, seed=seed, has_disks=home.has_disks, has_cloud=home.uses_cloud(device), **options)
+        site.bucket.is_down = True
+        async with self.stopped(device, FaultKind.SHUTDOWN):
+            with self.lasting(FaultKind.MOVE, device):
+                async with site.cluster:
+                    yield site
+
+    @asynccontextmanager
+    async def _visiting(self, device: int) -> AsyncIterator[None]:
+        async with self.away(device) as site:
+            visitor = await site.admit(self._fleet, device)
             yield
-            self._fleet.bucket.is_full = False
+            await site.shut_down(visitor)
+
+    async def _join(self) -> None:
+        device = len(self._cluster.nodes)
+        self._record_moment(FaultKind.JOIN, device)
+        await self._cluster.join()
+        self.members.append(device)
 
     # Records
 
     @contextmanager
-    def recorded(self, kind: FaultKind, *devices: int) -> Iterator[None]:
-        """Record a fault that the caller applies during the block."""
+    def lasting(self, kind: FaultKind, *devices: int) -> Iterator[Fault]:
+        """Record a fault during the block. If it affects the network, a disk, an encoder or the bucket, apply it."""
         fault = self._begin(kind, devices)
-        yield
+        self._apply(kind)
+        yield fault
         fault.ended_at = self._now()
+        self._apply(kind)
+
+    def _apply(self, kind: FaultKind) -> None:
+        """Derive the state that `kind` affects from all active faults, so that the end of one leaves the others."""
+        fleet, network = self._fleet, self._cluster.network
+        active = [fault for fault in self.faults if fault.ended_at == math.inf]
+        kinds = {fault.kind for fault in active}
+        struck = {(fault.kind, device) for fault in active for device in fault.side}
+        match kind:
+            case FaultKind.PARTITION | FaultKind.CUT_PAIR | FaultKind.ONE_WAY_CUT:
+                network.set_cuts(self._blocked_paths(active))
+            case FaultKind.SLOW_LINK:
+                for device in self.members:
+                    network.slow_down(f"n{device}", SLOW_LINK_S if (kind, device) in struck else 0.0)
+            case FaultKind.FULL_DISK | FaultKind.FAILING_DISK:
+                for device in self.members:
+                    is_full = (FaultKind.FULL_DISK, device) in struck
+                    fleet.set_disk(device, is_full=is_full, is_failing=(FaultKind.FAILING_DISK, device) in struck)
+            case FaultKind.STALLED_ENCODER:
+                for device, encoder in enumerate(self._cluster.encoders):
+                    if encoder is not None and (kind, device) in struck:
+                        encoder.is_running.clear()
+                    elif encoder is not None:
+                        encoder.is_running.set()
+            case FaultKind.CLOUD_OUTAGE:
+                fleet.bucket.is_down = kind in kinds
+            case FaultKind.FULL_BUCKET:
+                fleet.bucket.is_full = kind in kinds
+
+    def _blocked_paths(self, faults: Iterable[Fault]) -> Iterator[tuple[str, str]]:
+        """Yield the (source, target) hosts that `faults` cut, including those of devices that have yet to join."""
+        for fault in faults:
+            if fault.kind is FaultKind.ONE_WAY_CUT:
+                source, target = fault.side
+                yield f"n{source}", f"n{target}"
+            elif fault.kind in CUTS:
+                for source, target in itertools.permutations(range(self._devices_max), 2):
+                    if fault.separates(source, target):
+                        yield f"n{source}", f"n{target}"
+
+    def _record_moment(self, kind: FaultKind, device: int) -> None:
+        self._begin(kind, [device]).ended_at = self._now()
 
     def _begin(self, kind: FaultKind, devices: Sequence[int]) -> Fault:
         fault = Fault(devices, self._now(), kind=kind)

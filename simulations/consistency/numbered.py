@@ -11,10 +11,17 @@ from numpy.typing import NDArray
 
 from ...protocol import payload as payloads
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from ...protocol.quantization import CODE_MAX
 from ..machines.modeled import Description, SimulatedEncoder
 
 _ENCODER = EncoderIdentity.declared("numbered", "1")
 _VALUE = re.compile(rb"value=(\d{10})")
+
+CAMERA = EncoderIdentity.declared("camera", "1")
+"""The features of this encoder are frames (`frame_payload`)."""
+FRAME_SHAPE = 132, 256  # One frame is enough for a sample of a link's bandwidth.
+_SCENE = np.random.default_rng(0).normal(0, 24, FRAME_SHAPE).round().clip(-CODE_MAX, CODE_MAX).astype(np.float32)
+_SCENE[:, -1] = CODE_MAX  # Every token then has a scale of 1, so its INT8 codes equal its values.
 
 
 def numbered_key(number: int, encoder: EncoderIdentity = _ENCODER) -> FeatureKey:
@@ -41,6 +48,7 @@ class NumberedEncoder(SimulatedEncoder):
     async def encode(self, image: bytes) -> NDArray[np.float32]:
         self.on_start(int(image.removeprefix(b"value=")))
         await asyncio.sleep(self.encode_s)
+        await self.is_running.wait()
         return _to_array(image)
 
 
@@ -48,8 +56,17 @@ def pack_exactly(array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: f
     return payloads.encode(array, key, exact=True)
 
 
+def frame_payload(key: FeatureKey, value: int) -> payloads.Payload:
+    """Return INT8 features that spell `value`, and are large and similar enough for compression and deltas."""
+    array, text = _SCENE.copy(), numbered_image(value)
+    array[0, : len(text)] = np.frombuffer(text, np.uint8)
+    return payloads.encode(array, key, codec=payloads.Codec.INT8)
+
+
 def numbered_payload(key: FeatureKey, value: int) -> payloads.Payload:
     """Return features whose raw bytes spell `value`. Odd values have metadata, which selects payload format 2."""
+    if key.encoder == CAMERA:
+        return frame_payload(key, value)
     return payloads.encode(
         _to_array(numbered_image(value)), key, exact=True, note={"parity": "odd"} if value % 2 else {}
     )
@@ -57,6 +74,9 @@ def numbered_payload(key: FeatureKey, value: int) -> payloads.Payload:
 
 def value_of(payload: payloads.Payload) -> int:
     """Return the value that `numbered_payload` stored in `payload`."""
+    if payload.key.encoder == CAMERA:
+        (value,) = values_in(bytes(payload.data))
+        return value
     return int(payload.array().tobytes().removeprefix(b"value="))
 
 

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from ...node.node import Node
 
 
-async def read_one(node: Node, key: FeatureKey) -> FoundFeatures | None:
+async def read_one(node: Node, key: FeatureKey, stream: str = "") -> FoundFeatures | None:
     """Return the features of `key`, or None on a certain miss. Raises `InconclusiveMiss` on any other miss."""
-    result = await node.reads.get(key.digest, _query_for(key.encoder), "")
+    result = await node.reads.get(key.digest, _query_for(key.encoder), stream)
     if result.found is None and isinstance(result.error, InconclusiveMiss):
         raise result.error
     return result.found

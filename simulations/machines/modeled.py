@@ -238,6 +238,9 @@ class SimulatedEncoder(ABC):
         self.encode_s = encode_s
         self.encoded: list[bytes] = []
         """The image, or its digest, of each completed encode."""
+        self.is_running = asyncio.Event()
+        """While this is clear, the encoder is stalled and no encode finishes."""
+        self.is_running.set()
 
     @property
     def status(self) -> dict[str, str]:
@@ -274,6 +277,7 @@ class ModeledEncoder(SimulatedEncoder):
         if not image:
             raise UndecodableImage("the image is empty")
         await asyncio.sleep(self.encode_s)
+        await self.is_running.wait()
         self.encoded.append(image)
         generator = np.random.default_rng(int.from_bytes(digest_of(image)[:8], "little"))
         return generator.standard_normal(self.known.shape, dtype=np.float32)
@@ -320,6 +324,7 @@ class DeviceEncoder(SimulatedEncoder):
         try:
             async with self._free_lanes:
                 await self._compute(next(self._times_s))
+                await self.is_running.wait()
         finally:
             self._waiting -= 1
         self.encoded.append(self._digest(image))

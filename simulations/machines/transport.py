@@ -47,14 +47,17 @@ class InMemoryTransport(asyncio.Transport):
         self, host: StreamHost, remote: StreamHost, path: NetworkPath, protocol: asyncio.BaseProtocol, port: int
     ) -> None:
         """Create the end of a connection on `host`. `port` is the remote port."""
-        super().__init__({"sockname": (host.address, 0), "peername": (remote.address, port)})
+        self._loop = running_loop()
+        # If the real CPU time decided which frames are compressed, a seed would not determine the run.
+        super().__init__(
+            {"sockname": (host.address, 0), "peername": (remote.address, port), "cpu_clock": self._loop.time}
+        )
         self.number = next(_transport_ids)
         self.other: InMemoryTransport
         self._host = host
         self._remote = remote
         self._path = path
         self._protocol = cast(asyncio.BufferedProtocol, protocol)
-        self._loop = running_loop()
         self._network = host.network
         self._send_queue: deque[Callable[[], None] | Any] = deque()  # Buffers, followed by a close or reset callback.
         self._in_flight_bytes = 0

@@ -9,22 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Sequence
 
-from ..consistency.injector import CLOUD_FAULTS, CRASHES, STOPS, FaultKind
+from ..consistency.fault_table import Checker, faults_for
 from ..machines import virtual_time
 from ..world import InvariantViolation
 from .findings import Findings
 from .progress import RECOVERY_S
-from .retention import REPLICAS
-from .site import DEVICES_MAX, Site
+from .site import Site
 from .workload import Workload
 
-FAULTS = (
-    "crash", "shutdown", "full restart", "wiped disk", "pause", "join", "leave", "partition", "cut pair", "slow link",
-    "stalled encoder", "failing disk", "cloud outage", "full bucket",
-)  # fmt: skip
+FAULTS = faults_for(Checker.PROMISES)
 DURATIONS_S = 3.0, 20.0, 90.0
 DELAY_MIN_S, DELAY_MAX_S = 2.0, 6.0
 SETTLE_S = 120.0
@@ -49,10 +44,10 @@ class PromiseChecker:
     def __init__(self, seed: int, faults: Sequence[str]) -> None:
         self._seed = seed
         self._rng = random.Random(f"{seed}:promises")
-        self._site = Site(seed, self._rng)
-        self._fleet, self._injector = self._site.fleet, self._site.injector
-        self._faults = [fault for fault in faults if self._fleet.has_cloud or fault not in CLOUD_FAULTS]
         self._findings = Findings()
+        self._site = Site(seed, self._rng, self._findings.events)
+        self._fleet, self._injector = self._site.fleet, self._site.injector
+        self._faults = self._injector.applicable(faults)
         self._workload = Workload(self._site, self._findings, random.Random(f"{seed}:requests"))
 
     async def run(self, rounds: int) -> dict[str, int]:
@@ -75,12 +70,13 @@ class PromiseChecker:
         durations_s = rng.choices(DURATIONS_S, k=len(faults))
         injections, staying = [], list(site.members)
         for fault, duration_s in zip(faults, durations_s, strict=True):
-            victim, other = rng.sample(victims, 2)
-            if fault == "stalled encoder" and site.encoders[victim] is None:
-                victim, other = other, victim
-            if fault == "leave" and self._is_possible(fault, victim):
-                staying.remove(victim)
-            injections.append(self._inject(fault, duration_s, victim, other))
+            devices = self._injector.choose_devices(fault, victims)
+            if fault == "leave":
+                others = [device for device in staying if device not in devices]
+                if site.count_promised(others) < len(self._workload.images):
+                    continue
+                staying = others
+            injections.append(self._inject(fault, devices, duration_s))
         count = (site.count_promised(staying) - len(self._workload.images)) // remaining
         watching = asyncio.ensure_future(self._workload.health.run())
         load = self._workload.run(count, max(durations_s, default=0.0) + DELAY_MAX_S, victims[0])
@@ -93,11 +89,10 @@ class PromiseChecker:
         site = self._site
         await asyncio.sleep(SETTLE_S / 2)
         running = self._fleet.running_devices()
-        for device in set(site.members).difference(running):
+        for device in self._injector.departed():
             name = site.nodes[device].name
             was_away = any(name in issue for issue in self._workload.health.issues_of(running[0]))
-            await site.nodes[running[0]].roster.retire(name)
-            site.members.remove(device)
+            await self._injector.retire(device)
             self._workload.retention.record_retirement(device, was_away=was_away)
         await asyncio.sleep(SETTLE_S / 2)
         await self._check_settled()
@@ -112,64 +107,9 @@ class PromiseChecker:
             problems = "; ".join(f"{promise}: {problem}" for promise, problem in violations.items())
             raise InvariantViolation(f"{problems}; {self._site} (seed {self._seed})")
 
-    # Faults
-
-    async def _inject(self, fault: str, duration_s: float, victim: int, other: int) -> None:
-        rng, injector = self._rng, self._injector
-        await asyncio.sleep(rng.uniform(DELAY_MIN_S, DELAY_MAX_S))
-        if not self._is_possible(fault, victim):
-            return
-        self._findings.events[fault] += 1
-        match fault:
-            case "crash" | "shutdown" | "wiped disk":
-                async with injector.stopped(victim, FaultKind.SHUTDOWN if fault == "shutdown" else rng.choice(CRASHES)):
-                    if fault == "wiped disk":
-                        injector.wipe_disk(victim)
-                    await asyncio.gather(asyncio.sleep(duration_s), self._workload.list_anywhere())
-            case "full restart":
-                how = rng.choice(STOPS)
-                await asyncio.gather(*(injector.restart(each, rng.uniform(0, 6), how) for each in self._site.members))
-            case "pause":
-                await injector.pause(victim, duration_s)
-            case "join":
-                device = len(self._site.nodes)
-                await self._fleet.cluster.join()
-                self._site.members.append(device)
-                self._site.joined_at[device] = self._site.now()
-            case "leave":
-                await injector.stop(victim, FaultKind.SHUTDOWN)
-                await self._workload.list_anywhere()
-            case _:
-                with self._lasting_fault(fault, victim, other):
-                    await asyncio.sleep(duration_s)
-
-    def _is_possible(self, fault: str, victim: int) -> bool:
-        site = self._site
-        if victim not in self._fleet.responsive_devices():
-            return False
-        if fault == "join":
-            return len(site.nodes) < DEVICES_MAX
-        if fault == "leave":
-            others = [device for device in site.members if device != victim]
-            return len(others) >= REPLICAS and site.count_promised(others) >= len(self._workload.images)
-        return fault != "stalled encoder" or site.encoders[victim] is not None
-
-    def _lasting_fault(self, fault: str, victim: int, other: int) -> AbstractContextManager[None]:
-        return {
-            "partition": self._injector.partition(victim),
-            "cut pair": self._injector.cut_pair(victim, other),
-            "slow link": self._injector.slow_link(victim),
-            "stalled encoder": self._stalled_encoder(victim),
-            "failing disk": self._injector.broken_disks([victim]),
-            "cloud outage": self._injector.cloud_outage(),
-            "full bucket": self._injector.full_bucket(),
-        }[fault]
-
-    @contextmanager
-    def _stalled_encoder(self, device: int) -> Iterator[None]:
-        encoder = self._site.encoders[device]
-        assert encoder is not None
-        with self._injector.recorded(FaultKind.STALLED_ENCODER, device):
-            encoder.is_running.clear()
-            yield
-            encoder.is_running.set()
+    async def _inject(self, fault: str, devices: list[int], duration_s: float) -> None:
+        """Inject `fault` after a random delay, and list the entries before the nodes can have noticed it."""
+        await asyncio.sleep(self._rng.uniform(DELAY_MIN_S, DELAY_MAX_S))
+        if self._injector.can_inject(fault, devices):
+            async with self._injector.injected(fault, devices):
+                await asyncio.gather(asyncio.sleep(duration_s), self._workload.list_anywhere())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,9 +16,9 @@ from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN, slot_bytes_for
 from ...node.tiers.memory.memory_store import MemoryStore
 from ...protocol.keys import EncoderIdentity, FeatureKey
 from ...protocol.payload import Payload
-from ..consistency.fleet import Fleet
-from ..consistency.injector import FaultInjector
-from ..consistency.numbered import numbered_key, pack_exactly
+from ..consistency.fleet import Fleet, checked_network
+from ..consistency.injector import Fault, FaultInjector, FaultKind
+from ..consistency.numbered import FRAME_SHAPE, frame_payload, numbered_key
 from ..machines.modeled import Description, SimulatedEncoder
 
 DEVICES_MIN, DEVICES_MAX = 3, 6
@@ -25,11 +26,15 @@ DISK_BYTES = 12 * SEGMENT_BYTES_MIN
 MEMORY_BYTES = DISK_BYTES // 4
 MODEL = EncoderIdentity("model", "1", b"a" * 32)
 
-_FEATURES = np.random.default_rng(0).standard_normal((120, 64), dtype=np.float32)
+_FEATURES = np.zeros(FRAME_SHAPE, np.float32)  # Nodes replace these with `payload_for`.
 
 
 def payload_for(key: FeatureKey) -> Payload:
-    return pack_exactly(_FEATURES, key, min_fidelity=1)
+    return frame_payload(key, int.from_bytes(key.digest[:4], "little"))
+
+
+def _pack(array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float) -> Payload:
+    return payload_for(key)
 
 
 ENTRY_BYTES = slot_bytes_for(HEADER_BYTES + payload_for(numbered_key(0, MODEL)).nbytes)
@@ -39,9 +44,7 @@ class StallingEncoder(SimulatedEncoder):
     """Encodes one image at a time, and returns nothing while `is_running` is clear."""
 
     def __init__(self, encode_s: float) -> None:
-        super().__init__(Description(MODEL, (len(_FEATURES), _FEATURES.shape[1])), encode_s, lanes=1)
-        self.is_running = asyncio.Event()
-        self.is_running.set()
+        super().__init__(Description(MODEL, FRAME_SHAPE), encode_s, lanes=1)
         self.busy_since: float | None = None
         """When the current image started."""
         self._lane = asyncio.Lock()
@@ -60,7 +63,8 @@ class StallingEncoder(SimulatedEncoder):
 class Site:
     """A fleet and its fault injector. Devices beyond the initial ones can join, up to `DEVICES_MAX`."""
 
-    def __init__(self, seed: int, rng: random.Random) -> None:
+    def __init__(self, seed: int, rng: random.Random, events: Counter[str]) -> None:
+        """`events` counts the injected faults."""
         size, devices = rng.randint(DEVICES_MIN, DEVICES_MAX - 1), range(DEVICES_MAX)
         times_s = [0.2, *rng.choices([None, 0.05, 0.2, 1.0], k=DEVICES_MAX - 1)]
         self.encoders = [None if time_s is None else StallingEncoder(time_s) for time_s in times_s]
@@ -77,12 +81,14 @@ class Site:
             # An arena frees its slots when the garbage collector runs, which no seed determines.
             memory=lambda device: MemoryStore(MEMORY_BYTES, POLICIES[DEFAULT_POLICY](MEMORY_BYTES)),
             encoder=self.encoders.__getitem__,
-            pack=lambda device: pack_exactly,
+            pack=lambda device: _pack,
             is_secured=True,  # Otherwise, nodes do not share jobs.
+            **checked_network(random.Random(f"{seed}:links")),
         )
         self.nodes = self.fleet.cluster.nodes
-        self.injector = FaultInjector(self.fleet)
-        self.members = list(range(size))
+        self.injector = FaultInjector(self.fleet, rng, events, DEVICES_MAX)
+        self.injector.listeners.append(self._on_fault)
+        self.members = self.injector.members
         """The devices that have joined and have not been retired."""
         self.joined_at = dict.fromkeys(self.members, 0.0)
         self.now = asyncio.get_running_loop().time
@@ -99,6 +105,10 @@ class Site:
     def is_uploaded(self, key: bytes) -> bool:
         objects = self.fleet.bucket.objects
         return names.feature_name(key) in objects or names.feature_name_v2(key) in objects
+
+    def _on_fault(self, fault: Fault) -> None:
+        if fault.kind is FaultKind.JOIN:
+            self.joined_at.update(dict.fromkeys(fault.side, fault.started_at))
 
     def __str__(self) -> str:
         devices = []
