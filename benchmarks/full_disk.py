@@ -26,7 +26,6 @@ import numpy as np
 from edgecache.node.eviction.policies import POLICIES
 from edgecache.node.library.retention import RetentionRules
 from edgecache.node.tiers.disk.disk_store import DiskStore
-from edgecache.node.tiers.disk.eviction_order import KEPT_SHARE
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.node.tiers.disk.records import HEADER_BYTES
 from edgecache.node.tiers.disk.slots import slot_bytes_for
@@ -36,7 +35,7 @@ from edgecache.node.tiers.warm_start import warm_memory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.label_records import pack_record, record_key
-from edgecache.protocol.labels import ImageLabel
+from edgecache.protocol.labels import FILE_SHARE, ImageLabel
 from edgecache.protocol.links import label_encoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import run
@@ -179,7 +178,7 @@ async def measure_passes(
 ) -> float:
     """Return the lowest hit ratio of the passes after the first, divided by the `fraction` of the data that fits."""
     await cache.start_full()
-    fitting = KEPT_SHARE * cache.count_fitting(is_labeled=True) if is_file else cache.count_fitting()
+    fitting = FILE_SHARE * cache.count_fitting(is_labeled=True) if is_file else cache.count_fitting()
     images, rng, ratios = list(range(round(fitting / fraction))), random.Random(0), []
     for _ in range(passes):
         if restarts:

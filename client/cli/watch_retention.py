@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ...protocol.errors import EdgeCacheError
+from ...protocol.labels import FILE_SHARE
 from ...protocol.pooling import PRESET_NAMES
 from .formatting import format_size
 from .watch_status import message_prefix
@@ -83,7 +84,9 @@ def estimate_frame_bytes(shape: tuple[int, int], codec: str, *, is_labeled: bool
 def count_frames(stats: Mapping[str, Any], frame_bytes: float, entries_per_frame: int) -> float:
     """Return how many frames fit on the node with these `stats`. Its memory mostly holds copies of its disk."""
     memory_bytes: int = stats.get("given_bytes", stats["capacity_bytes"])
-    disk_bytes: int = stats.get("tiers", {}).get("disk", {}).get("capacity_bytes", 0)
+    disk = stats.get("tiers", {}).get("disk", {})
+    disk_bytes: float = disk.get("capacity_bytes", 0)
+    disk_bytes -= min(disk.get("protected_bytes", 0), FILE_SHARE * disk_bytes)  # Frames never displace those.
     indexed = memory_bytes / _MEMORY_BYTES_PER_DISK_ENTRY / entries_per_frame
     return max(memory_bytes / frame_bytes, min(disk_bytes / frame_bytes, indexed))
 

@@ -50,6 +50,8 @@ class LossDetector:
         locator: FileLocator,
         validity: ValidityChecker,
     ) -> None:
+        self.ignored_suspects = 0
+        """The number of suspects for which there was no room."""
         self._lost = lost
         self._store = store
         self._rules = rules
@@ -83,7 +85,10 @@ class LossDetector:
 
     def _suspect(self, key: bytes, entry_version: EntryVersion) -> None:
         """Suspect the file of `key`, which is that of its features or of its label record."""
-        if len(self._suspects) >= SUSPECTS_MAX or entry_version.stamp < self._validity.order.stamp_of_packed(key):
+        if entry_version.stamp < self._validity.order.stamp_of_packed(key):
+            return
+        if len(self._suspects) >= SUSPECTS_MAX:
+            self.ignored_suspects += 1
             return
         features = self._rules.labeled_key(key) or key
         self._suspects[features] = Loss(features, self._last_write_to(features), entry_version.created_s, LOSS_REPORT_S)

@@ -10,6 +10,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 
+from ...protocol.labels import FILE_SHARE
 from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
 from ..peers.inconclusive import list_names
 from ..peers.reachability import SWITCHED_OFF_REMEDY
@@ -172,7 +173,7 @@ def check_lost_files(counts: Mapping[str, int], *, is_estimate: bool) -> Issue |
     amount = f"{'about ' if is_estimate else ''}{total:,} indexed {'file' if total == 1 else 'files'}"
     cause = f"searches miss {amount} of {list_names(counts)}, whose features no member holds"
     remedy = (
-        "If the library needs more than 80% of the disks, raise --disk first. "
+        f"If the library needs more than {FILE_SHARE:.0%} of the disks, raise --disk first. "
         "Then index each folder again: edgecache put --label --prune DIR"
     )
     return make_issue("files", "Indexed files are lost", cause, remedy)

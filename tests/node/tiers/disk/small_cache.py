@@ -1,10 +1,11 @@
 """A small cache for replaying requests against the disk's eviction order."""
 
 from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
-from edgecache.node.tiers.disk.eviction_order import KEPT_SHARE, EvictionOrder, Usage
+from edgecache.node.tiers.disk.eviction_order import EvictionOrder, Usage
 from edgecache.node.tiers.disk.loop_detector import LoopDetector
 from edgecache.node.tiers.disk.slots import SlotLocation
 from edgecache.node.tiers.tier import Need
+from edgecache.protocol.labels import FILE_SHARE
 from edgecache.protocol.payload import EntryVersion
 
 ENTRIES, SIZE = 500, 20_000
@@ -30,7 +31,7 @@ class Cache:
             self.order.record_hit(row, self._tick)
             return True
         while len(self.table) >= self.room:
-            share = Usage(KEPT_SHARE * self.room * SIZE, KEPT_SHARE * self.room)
+            share = Usage(FILE_SHARE * self.room * SIZE, FILE_SHARE * self.room)
             if victim := self.order.find_victim(self._need_of, share, spares_files=False):
                 self.order.evict(victim)
                 self.table.remove(victim)

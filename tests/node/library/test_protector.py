@@ -1,0 +1,221 @@
+"""Indexed files outlast other entries on whichever device has them, until their label is removed."""
+
+import asyncio
+
+import pytest
+from edgecache.node.directory.directory_sync import DirectorySync
+from edgecache.node.library import protector
+from edgecache.node.library.protector import FileProtector
+from edgecache.protocol.label_records import pack_pruned_record, pack_record, record_key
+from edgecache.protocol.listing import join_frames
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import (
+    DISK_BYTES,
+    DISK_IMAGES,
+    NOTICE_S,
+    features_of,
+    film,
+    index,
+    key_of,
+    label_of,
+    reported,
+    restart_all,
+    running,
+    select_gone,
+    select_kept,
+    store,
+)
+
+FILES = list(range(60))
+
+
+def select_protected(fleet, numbers):
+    return [n for n in numbers if any(node.store.is_protected(key_of(n).packed) for node in fleet.running_nodes())]
+
+
+async def label_as_an_earlier_release(node, numbers):
+    """Store the label records without telling the holders of the features."""
+    await store(node, numbers)
+    for number in numbers:
+        await node.writes.put(pack_record(features_of(number), [label_of(number)]), is_fill=True)
+
+
+@pytest.mark.parametrize(("size", "spares_disk"), [(1, False), (1, True), (3, False)])
+@in_virtual_time
+async def test_files_outlast_frames(size, spares_disk):
+    async with running(size, spares_disk=spares_disk) as fleet:
+        await index(fleet.cluster.nodes[0], FILES)
+        frames = await film(fleet.cluster.nodes[-1], 2 * DISK_IMAGES)
+        await asyncio.sleep(NOTICE_S)
+        assert select_kept(fleet, FILES, min(size, 2)) == FILES
+        assert spares_disk or select_kept(fleet, frames[-15:]) == frames[-15:]
+        assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
+
+
+@pytest.mark.parametrize("how", ["shut_down", "kill"])
+@in_virtual_time
+async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch):
+    async with running(3) as fleet:
+        await index(fleet.cluster.nodes[0], FILES)
+        await asyncio.sleep(10)
+        monkeypatch.setattr(DirectorySync, "apply_update", lambda *arguments, **options: None)
+        await restart_all(fleet, how)
+        await asyncio.sleep(3)
+        frames = await film(fleet.cluster.nodes[0], 2 * DISK_IMAGES)
+        await asyncio.sleep(NOTICE_S)
+        assert all(node.peers.unsynced_peers() for node in fleet.cluster.nodes)
+        assert select_kept(fleet, FILES, 2) == FILES
+        assert select_kept(fleet, frames[-15:]) == frames[-15:]
+        assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
+
+
+@in_virtual_time
+async def test_device_that_joins_under_camera_traffic_gets_its_files():
+    async with running(2) as fleet:
+        await index(fleet.cluster.nodes[0], FILES)
+        newcomer = await fleet.cluster.join()
+        await asyncio.sleep(1)
+        frames = await film(fleet.cluster.nodes[0], 2 * DISK_IMAGES)  # Its disk is full before rebalancing starts.
+        await asyncio.sleep(NOTICE_S)
+        frames += await film(fleet.cluster.nodes[0], DISK_IMAGES)
+        keys = [key.packed for number in FILES for key in (key_of(number), record_key(key_of(number)))]
+        assigned = [key for key in keys if newcomer.id in newcomer.ring().holders(key)]
+        assert assigned
+        assert all(map(newcomer.store.is_protected, assigned))
+        assert (select_kept(fleet, FILES, 2), select_protected(fleet, frames)) == (FILES, [])
+
+
+@in_virtual_time
+async def test_handover_displaces_frames_but_not_other_files():
+    async with running(2, copies=1) as fleet:
+        await index(fleet.cluster.nodes[0], FILES)
+        await film(fleet.cluster.nodes[0], 3 * DISK_IMAGES)
+        await fleet.shut_down(0)
+        await asyncio.sleep(2)
+        assert select_kept(fleet, FILES) == FILES
+
+        await fleet.cluster.restart(0)
+        await asyncio.sleep(NOTICE_S)
+        await index(fleet.cluster.nodes[0], range(100, 160))
+        await asyncio.sleep(NOTICE_S)
+        staying = fleet.cluster.nodes[1]
+        own = list(filter(staying.store.is_protected, staying.store.keys()))
+        await fleet.shut_down(0)
+        await asyncio.sleep(2)
+        assert all(map(staying.store.is_protected, own))
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@in_virtual_time
+async def test_indexing_again_restores_evicted_images_in_one_pass(size):
+    async with running(size) as fleet:
+        node = fleet.cluster.nodes[0]
+        await store(node, FILES)
+        await film(node, 2 * DISK_IMAGES)
+        assert select_gone(fleet, FILES) == FILES
+        for number in FILES:  # Another write comes between each image and its label.
+            await store(node, [number])
+            await film(node, 1)
+            await asyncio.sleep(0.2)
+            await node.labels.add(features_of(number), label_of(number))
+        await film(node, DISK_IMAGES)
+        assert select_kept(fleet, FILES, min(size, 2)) == FILES
+
+
+@pytest.mark.parametrize("how", ["unlabel", "prune", "earlier release", "overwrite", "while away", "too many"])
+@in_virtual_time
+async def test_removing_the_label_ends_the_protection(how, monkeypatch):
+    if how == "too many":
+        monkeypatch.setattr(protector, "DOUBTS_MAX", 4)
+    async with running(3) as fleet:
+        node, ended = fleet.cluster.nodes[0], FILES[:10]
+        await index(node, FILES[:20])
+        await asyncio.sleep(10)
+        if how == "while away":
+            await fleet.kill(2)
+        for number in ended:
+            if how == "overwrite":
+                await node.writes.put(features_of(number))
+            elif how == "earlier release":
+                await node.writes.put(pack_pruned_record(key_of(number), 0))
+            else:
+                await node.labels.remove(key_of(number), label_of(number), prune=how == "prune")
+        if how == "while away":
+            await fleet.cluster.restart(2)
+        await asyncio.sleep(2 * NOTICE_S)
+        assert select_protected(fleet, FILES[:20]) == FILES[10:20]
+        await film(node, 2 * DISK_IMAGES)
+        await asyncio.sleep(NOTICE_S)
+        assert (select_gone(fleet, FILES[:20]), reported(fleet)) == (ended, {0})
+
+
+@in_virtual_time
+async def test_image_stays_protected_while_it_has_another_file():
+    async with running(2) as fleet:
+        node = fleet.cluster.nodes[0]
+        await index(node, [0])
+        await node.labels.add(features_of(0), label_of(1))
+        await node.labels.remove(key_of(0), label_of(0), prune=True)
+        await asyncio.sleep(NOTICE_S)
+        assert all(each.store.is_protected(key_of(0).packed) for each in fleet.cluster.nodes)
+
+
+@in_virtual_time
+async def test_files_that_an_earlier_release_indexed_are_protected_without_a_rescan():
+    async with running(3) as fleet:
+        await label_as_an_earlier_release(fleet.cluster.nodes[0], FILES)
+        await asyncio.gather(*map(fleet.shut_down, range(3)))
+        for device in range(3):
+            fleet.directories[device, "features"].remove("order")  # The earlier format has no protection.
+            await fleet.cluster.restart(device)
+        await asyncio.sleep(NOTICE_S)
+        assert select_protected(fleet, FILES) == FILES
+        await film(fleet.cluster.nodes[0], 2 * DISK_IMAGES)
+        assert select_kept(fleet, FILES, 2) == FILES
+
+
+@in_virtual_time
+async def test_mark_protects_a_file_that_no_scan_has_reached(monkeypatch):
+    monkeypatch.setattr(FileProtector, "check_features", lambda self, keys: None)
+    async with running(3) as fleet:
+        await label_as_an_earlier_release(fleet.cluster.nodes[0], FILES)
+        await asyncio.sleep(10)
+        assert select_protected(fleet, FILES) == []
+        await film(fleet.cluster.nodes[0], 2 * DISK_IMAGES)
+        assert select_kept(fleet, FILES, 2) == FILES
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+@in_virtual_time
+async def test_import_into_a_full_cluster_is_protected_on_both_replicas(overwrite):
+    async with running(3) as fleet:
+        node = fleet.cluster.nodes[0]
+        await film(node, 2 * DISK_IMAGES)
+        for start in range(0, len(FILES), 10):
+            features = list(map(features_of, FILES[start : start + 10]))
+            records = [pack_record(each, [label_of(0)]) for each in features]
+            body = join_frames(each.data for each in features + records)
+            assert (await node.imports.store(body, node.writes.clock(), overwrite=overwrite)).stored == 10
+        await film(node, 2 * DISK_IMAGES)
+        assert select_kept(fleet, FILES, 2) == FILES
+
+
+@in_virtual_time
+async def test_large_entries_never_displace_files_within_their_share():
+    async with running(1, disk_bytes={0: 4 * DISK_BYTES}) as fleet:
+        node, files = fleet.cluster.nodes[0], list(range(330))
+        await index(node, files)
+        for number in range(3):
+            assert node.store.disk.tier.put(key_of(-1 - number).packed, memoryview(bytes(4_000_000)))
+            await node.store.flush()
+        assert select_kept(fleet, files) == files
+
+
+@in_virtual_time
+async def test_files_outlast_frames_in_memory_without_a_disk():
+    async with running(1, has_disks=False) as fleet:
+        node = fleet.cluster.nodes[0]
+        await index(node, FILES[:2])
+        await film(node, 30)
+        assert select_gone(fleet, FILES[:2]) == []
