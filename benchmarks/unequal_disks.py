@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
-import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -26,10 +25,10 @@ from edgecache.simulations.machines.virtual_time import run
 
 from .report import Table
 
-SMALL_DISK_BYTES = 4 << 20
+SMALL_DISK_BYTES = 2 << 20
 MEMORY_SHARE = 16
 FEATURES = np.random.default_rng(0).standard_normal((64, 384), np.float32)
-WRITES_PER_CHECK, WRITES_PER_S = 20, 100
+WRITES_PER_S = 200
 
 
 class Fill(NamedTuple):
@@ -55,25 +54,26 @@ async def measure_first_loss(devices: int, ratio: int, seed: int, *, has_rule: b
         keys: list[bytes] = []
         stored_bytes = 0
         writers = itertools.cycle(small)
+        writes_per_check = disk_bytes[0] // FEATURES.size // 100  # About 1% of the server's disk.
         while all(any(key in node.store for node in cluster.nodes) for key in keys):
-            for writer in itertools.islice(writers, WRITES_PER_CHECK):
+            for writer in itertools.islice(writers, writes_per_check):
                 payload = payloads.encode(FEATURES, numbered_key(len(keys)))
                 await writer.writes.put(payload, is_fill=True)
                 keys.append(payload.key.packed)
                 stored_bytes += payload.nbytes
-            await asyncio.sleep(WRITES_PER_CHECK / WRITES_PER_S)
+                await asyncio.sleep(1 / WRITES_PER_S)
         return Fill(server.store.disk.tier.used_bytes / disk_bytes[0], stored_bytes / sum(disk_bytes))
 
 
 def format_shares(shares: Sequence[float]) -> str:
-    """Format the median and, unless it rounds to one figure, the range."""
-    lowest, median, highest = (f"{share:.0%}" for share in (min(shares), statistics.median(shares), max(shares)))
-    return median if lowest == highest else f"{median} ({lowest} to {highest})"
+    """Format the range of `shares`, or one figure if they all round to it."""
+    lowest, highest = f"{min(shares):.0%}", f"{max(shares):.0%}"
+    return lowest if lowest == highest else f"{lowest} to {highest}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=3, metavar="N", help="each draws other node IDs (default: 3)")
+    parser.add_argument("--seeds", type=int, default=2, metavar="N", help="each draws other node IDs (default: 2)")
     seeds = range(parser.parse_args().seeds)
     rows = []
     for devices, ratio in itertools.product([3, 8], [10, 50]):
