@@ -1,10 +1,11 @@
-"""Five real nodes upgrade their encoder one by one under continuous load."""
+"""Real nodes are upgraded one by one: to a new encoder under load, and to this release with full disks."""
 
 from __future__ import annotations
 
 import errno
 import http.client
 import random
+import shutil
 import socket
 import threading
 import time
@@ -15,13 +16,18 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from edgecache import SyncClient
+from edgecache.node.ring.ring_history import REBALANCE_DELAY_S
 from edgecache.protocol import conversion
 
 from tests.system import versioned
 from tests.system.nodes import Nodes, Response, RunningNode, edgecache, photo, until
+from tests.system.releases import PREVIOUS, extract_release
 
 PHOTOS = [photo(number) for number in range(12)]
 CLIENT_THREADS = 2
+MINE = {"encoder": "mine", "version": "1"}
+SERVER_AND_THREE = {"server": "112MiB", "left": "16MiB", "middle": "16MiB", "right": "16MiB"}
 ROOT = Path(__file__).parents[2]  # where the workers find the encoder
 
 
@@ -179,3 +185,79 @@ def test_conversion_serves_old_features_after_an_upgrade(nodes: Nodes, tmp_path:
     assert "edgecache-converted-from" not in real.headers
     assert np.abs(real.array() - versioned.features(PHOTOS[0], "2")).max() < 2
     assert "edgecache-converted-from" not in second.get(by_hash).headers
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("disks", "count", "has_room"),
+    [
+        pytest.param({"server": "48MiB", "left": "24MiB", "right": "24MiB"}, 6000, False, id="similar devices"),
+        pytest.param(SERVER_AND_THREE, 7000, False, id="full server"),
+        pytest.param(SERVER_AND_THREE, 4000, True, id="server with room"),
+    ],
+)
+def test_rolling_upgrade_of_full_devices_keeps_what_a_rolling_restart_keeps(nodes, tmp_path, disks, count, has_room):
+    older, running = extract_release(PREVIOUS, tmp_path), {}
+    rows = np.random.default_rng(0).standard_normal((count, 32, 768), np.float32)
+
+    def restart(folder, name, environment):
+        if name in running:
+            assert running.pop(name).terminate() == 0
+        flags = ["--no-encoder", "--no-mdns", "--memory", "16MiB", "--disk", disks[name]]
+        flags += ["--data-dir", str(nodes.directory / folder / name)]
+        flags += [f"--seed={node.peer}" for node in running.values()]
+        program = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
+        running[name] = nodes.start(*flags, environment=environment, program=program)
+        for node in running.values():
+            node.until_members(len(running))
+
+    def is_balanced():
+        reports = [node.get("/v1/cluster").json()["node"] for node in running.values()]
+        return all(report["replicas"]["rebalancing"] == "idle" for report in reports)
+
+    def read_disk_stats(name):
+        return running[name].get("/v1/stats").json()["tiers"]["disk"]
+
+    def stop_all():
+        while running:
+            assert running.popitem()[1].terminate() == 0
+
+    def check_values(backup, numbers):
+        """Read the entries on a node with room. In the full cluster, a read that restores a replica evicts another."""
+        roomy = nodes.start("--no-encoder", "--no-mdns", "--memory", "256MiB")
+        edgecache("import", backup, url=roomy.url).check_returncode()
+        with SyncClient(roomy.url, **MINE) as cache:
+            for number in numbers:
+                assert np.allclose(cache.get(f"{number:064x}").array, rows[number], atol=0.1)
+        assert roomy.terminate() == 0
+
+    def roll(folder, environment):
+        """Return the entries that remain once each device has restarted in `environment`."""
+        shutil.copytree(nodes.directory / "full", nodes.directory / folder)
+        for step in older, environment:
+            for name in disks:
+                restart(folder, name, step)
+            time.sleep(REBALANCE_DELAY_S + 2)  # A node reports no pending pass for a member that has only restarted.
+            until(is_balanced, "rebalancing to finish", 0.5)
+        with SyncClient(running["left"].url, **MINE) as cache:
+            kept = {int(entry.digest[-64:], 16) for entry in cache.entries()}
+        if has_room and environment is not older:
+            until(lambda: read_disk_stats("server")["items"] == len(kept), "the server to hold everything", 0.5)
+        backup = str(nodes.directory / folder / "backup")
+        edgecache("export", backup, url=running["left"].url).check_returncode()
+        stop_all()
+        check_values(backup, kept)
+        return kept
+
+    for name in disks:
+        restart("full", name, older)
+    with SyncClient(running["left"].url, **MINE) as cache:
+        for first in range(0, count, 100):
+            cache.put_many((f"{number:064x}", rows[number]) for number in range(first, first + 100))
+    assert {name for name in disks if not read_disk_stats(name)["evictions"]} == ({"server"} if has_room else set())
+    stop_all()
+    restarted, upgraded = roll("restarted", older), roll("upgraded", None)
+    print(f"Of {count}, a restart kept {len(restarted)}, an upgrade {len(upgraded)}, both {len(restarted & upgraded)}.")
+    assert count / 5 < len(restarted) < count
+    assert len(restarted - upgraded) <= len(restarted) / 100  # The timing of rebalancing decides a few evictions.
