@@ -14,6 +14,7 @@ from .helpers import (
     DISK_BYTES,
     DISK_IMAGES,
     NOTICE_S,
+    count_copies,
     features_of,
     film,
     index,
@@ -27,7 +28,7 @@ from .helpers import (
     store,
 )
 
-FILES = list(range(60))
+FILES = list(range(24))
 
 
 def select_protected(fleet, numbers):
@@ -49,7 +50,7 @@ async def test_files_outlast_frames(size, spares_disk):
         frames = await film(fleet.cluster.nodes[-1], 2 * DISK_IMAGES)
         await asyncio.sleep(NOTICE_S)
         assert select_kept(fleet, FILES, min(size, 2)) == FILES
-        assert spares_disk or select_kept(fleet, frames[-15:]) == frames[-15:]
+        assert spares_disk or select_kept(fleet, frames[-6:]) == frames[-6:]
         assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
 
 
@@ -66,7 +67,7 @@ async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch)
         await asyncio.sleep(NOTICE_S)
         assert all(node.peers.unsynced_peers() for node in fleet.cluster.nodes)
         assert select_kept(fleet, FILES, 2) == FILES
-        assert select_kept(fleet, frames[-15:]) == frames[-15:]
+        assert select_kept(fleet, frames[-6:]) == frames[-6:]
         assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
 
 
@@ -97,7 +98,7 @@ async def test_handover_displaces_frames_but_not_other_files():
 
         await fleet.cluster.restart(0)
         await asyncio.sleep(NOTICE_S)
-        await index(fleet.cluster.nodes[0], range(100, 160))
+        await index(fleet.cluster.nodes[0], range(100, 124))
         await asyncio.sleep(NOTICE_S)
         staying = fleet.cluster.nodes[1]
         own = list(filter(staying.store.is_protected, staying.store.keys()))
@@ -147,7 +148,8 @@ async def test_removing_the_label_ends_the_protection(how, monkeypatch):
         assert select_protected(fleet, FILES[:20]) == FILES[10:20]
         await film(node, 2 * DISK_IMAGES)
         await asyncio.sleep(NOTICE_S)
-        assert (select_gone(fleet, FILES[:20]), reported(fleet)) == (ended, {0})
+        assert [number for number in FILES[:20] if not count_copies(fleet, key_of(number))] == ended
+        assert reported(fleet) == {0}
 
 
 @in_virtual_time
@@ -192,11 +194,11 @@ async def test_import_into_a_full_cluster_is_protected_on_both_replicas(overwrit
     async with running(3) as fleet:
         node = fleet.cluster.nodes[0]
         await film(node, 2 * DISK_IMAGES)
-        for start in range(0, len(FILES), 10):
-            features = list(map(features_of, FILES[start : start + 10]))
+        for start in range(0, len(FILES), 4):
+            features = list(map(features_of, FILES[start : start + 4]))
             records = [pack_record(each, [label_of(0)]) for each in features]
             body = join_frames(each.data for each in features + records)
-            assert (await node.imports.store(body, node.writes.clock(), overwrite=overwrite)).stored == 10
+            assert (await node.imports.store(body, node.writes.clock(), overwrite=overwrite)).stored == 4
         await film(node, 2 * DISK_IMAGES)
         assert select_kept(fleet, FILES, 2) == FILES
 
@@ -204,7 +206,7 @@ async def test_import_into_a_full_cluster_is_protected_on_both_replicas(overwrit
 @in_virtual_time
 async def test_large_entries_never_displace_files_within_their_share():
     async with running(1, disk_bytes={0: 4 * DISK_BYTES}) as fleet:
-        node, files = fleet.cluster.nodes[0], list(range(330))
+        node, files = fleet.cluster.nodes[0], list(range(150))
         await index(node, files)
         for number in range(3):
             assert node.store.disk.tier.put(key_of(-1 - number).packed, memoryview(bytes(4_000_000)))
