@@ -202,6 +202,10 @@ class FaultInjector:
         """Return whether two devices have been running, and have been able to reach each other, ever `since`."""
         return not any(fault.ended_at >= since and fault.separates(one, other) for fault in self.faults)
 
+    def is_out_of_space(self, device: int) -> bool:
+        """Return whether `device` may be evicting old entries for new ones, because its file system has been full."""
+        return bool(self.find([FaultKind.FULL_DISK], self._now() - DISK_RECOVERY_S, device))
+
     def staying(self) -> list[int]:
         """Return the members that have not left for good."""
         return [device for device in self.members if device not in self.departed()]
