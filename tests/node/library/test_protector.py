@@ -215,6 +215,17 @@ async def test_large_entries_never_displace_files_within_their_share():
 
 
 @in_virtual_time
+async def test_full_file_system_does_not_reduce_the_share_of_files():
+    async with running(1) as fleet:
+        node = fleet.cluster.nodes[0]
+        await index(node, FILES)
+        await asyncio.sleep(1)
+        fleet.set_disk(0, is_full=True)
+        await film(node, DISK_IMAGES)
+        assert select_kept(fleet, FILES) == FILES
+
+
+@in_virtual_time
 async def test_files_outlast_frames_in_memory_without_a_disk():
     async with running(1, has_disks=False) as fleet:
         node = fleet.cluster.nodes[0]

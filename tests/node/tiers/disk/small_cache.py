@@ -1,7 +1,7 @@
 """A small cache for replaying requests against the disk's eviction order."""
 
 from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
-from edgecache.node.tiers.disk.eviction_order import EvictionOrder, Usage
+from edgecache.node.tiers.disk.eviction_order import EvictionOrder, Shares, Usage
 from edgecache.node.tiers.disk.loop_detector import LoopDetector
 from edgecache.node.tiers.disk.slots import SlotLocation
 from edgecache.node.tiers.tier import Need
@@ -32,7 +32,7 @@ class Cache:
             return True
         while len(self.table) >= self.room:
             share = Usage(FILE_SHARE * self.room * SIZE, FILE_SHARE * self.room)
-            if victim := self.order.find_victim(self._need_of, share, spares_files=False):
+            if victim := self.order.find_victim(self._need_of, Shares(share, share), spares_files=False):
                 self.order.evict(victim)
                 self.table.remove(victim)
         row = self.table.add(name)
