@@ -64,6 +64,11 @@ class LossDetector:
     def has_suspects(self) -> bool:
         return bool(self._suspects)
 
+    @property
+    def changes(self) -> tuple[int, int]:
+        """Differs whenever a `snapshot` is worth saving. Suspects that are cleared at once never are."""
+        return self._lost.changes, len(self._suspects)
+
     def restore(self, saved: SavedLosses) -> None:
         self._lost.merge(saved.losses, saved.sampled_share)
         self._suspects.update((loss.key, loss) for loss in saved.suspects[:SUSPECTS_MAX])

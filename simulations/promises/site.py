@@ -102,6 +102,10 @@ class Site:
         has_joined = max(self.joined_at[one], self.joined_at[other]) <= since
         return has_joined and self.injector.are_connected(one, other, since)
 
+    def issues_of(self, device: int) -> list[str]:
+        issues = self.nodes[device].cluster()["node"]["issues"]
+        return [f"{issue['component']}: {issue['summary']}: {issue['cause']}" for issue in issues]
+
     def is_uploaded(self, key: bytes) -> bool:
         objects = self.fleet.bucket.objects
         return names.feature_name(key) in objects or names.feature_name_v2(key) in objects
