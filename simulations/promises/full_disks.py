@@ -15,9 +15,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from ...node.ring.ring import Ring
 from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN
 from ...protocol.errors import EdgeCacheError
-from ...protocol.keys import FeatureKey, SearchableKey, digest_of
+from ...protocol.keys import DIGEST_BYTES, FeatureKey, SearchableKey, digest_of
 from ...protocol.label_records import packed_record_key, record_key
 from ...protocol.labels import FILE_SHARE, ImageLabel
 from ..consistency.fault_table import Checker, faults_for
@@ -35,6 +36,7 @@ UNSAVED_S = 15.0  # A crash this soon after an eviction may come before the node
 LABELED_FRAME_SHARE = 0.25
 UNHURRIED_S = 10.0  # The length of a load without faults.
 
+_FEATURES = payload_for(SearchableKey(bytes(DIGEST_BYTES), MODEL))
 _FAILURES = Limit.UNSYNCED, Limit.SECOND_FAILURE, Limit.RETIRED
 
 
@@ -64,11 +66,14 @@ class FileRetentionCheck(RetentionCheck):
         super().__init__(site, findings)
         self.files: list[bytes] = []
         """The keys of the features of every file that has been or is being indexed."""
+        self._shares: dict[tuple[int, Ring], tuple[int, int]] = {}  # The files counted, and the device's among them.
 
     def is_overfull(self, device: int) -> bool:
         node = self._site.nodes[device]
         ring = node.ring()
-        share = sum(node.id in ring.holders(key) for key in self.files)
+        counted, share = self._shares.get((device, ring), (0, 0))
+        share += sum(node.id in ring.holders(key) for key in self.files[counted:])
+        self._shares[device, ring] = len(self.files), share
         return share >= count_fitting_files(self._site.fleet.disk_bytes[device])
 
 
@@ -93,10 +98,11 @@ class FullDiskChecker:
                 plan = self._rounds.plan(is_enough=lambda devices: len(devices) > REPLICAS)
                 injections = [self._rounds.inject(each, partial(asyncio.sleep, 0)) for each in plan.injections]
                 files = self._create_fitting_files(0.9 * number / rounds)
-                await asyncio.gather(self._load(files, plan.duration_s), *injections)
+                await asyncio.gather(self._load(files, self._count_disk_entries(), plan.duration_s), *injections)
                 await self._rounds.settle(self._retention)
                 self._check()
-            await self._load([self._create_key() for _ in range(self._count_disk_entries())], UNHURRIED_S)
+            room = self._count_disk_entries() - len(self._retention.files)
+            await self._load([self._create_key() for _ in range(room)], self._count_disk_entries() // 4, UNHURRIED_S)
             await asyncio.sleep(NOTICE_S)
             self._check()
         return dict(self._findings.events)
@@ -123,10 +129,10 @@ class FullDiskChecker:
         sizes = [self._site.fleet.disk_bytes[device] for device in self._site.members]
         return max(*sizes, sum(sizes) // REPLICAS) // ENTRY_BYTES
 
-    async def _load(self, files: Sequence[FeatureKey], duration_s: float) -> None:
-        """Index `files` in the first half of `duration_s`, and store a full cluster of frames throughout."""
+    async def _load(self, files: Sequence[FeatureKey], frames: int, duration_s: float) -> None:
+        """Index `files` in the first half of `duration_s`, and store a number of `frames` throughout."""
         requests = [self._send(partial(self._index, key), duration_s / 2) for key in files]
-        requests += [self._send(self._store_frame, duration_s) for _ in range(self._count_disk_entries())]
+        requests += [self._send(self._store_frame, duration_s) for _ in range(frames)]
         await asyncio.gather(*requests)
 
     async def _send(self, request: Callable[[int], Awaitable[None]], delay_s_max: float) -> None:
@@ -160,7 +166,7 @@ class FullDiskChecker:
         node = self._site.nodes[device]
         for encoder in MODEL, record_key(key).encoder:
             await node.encoders.announce(encoder)
-        stored = await node.writes.put(payload_for(key), is_fill=True)
+        stored = await node.writes.put(_FEATURES.with_key(key), is_fill=True)
         return stored.copies > 0 and label is not None and await node.labels.add(stored.payload, label)
 
     # The checks
