@@ -143,7 +143,8 @@ class HistoryChecker:
         for node in self._fleet.running_nodes():
             if node.store.sweeps.active:  # A test may have slowed the sweeps down.
                 await aio.wait_for(node.store.sweeps.wait_until_erased(), SETTLE_S)
-        for name, content in self._fleet.files():
+        retired = set(range(len(self._cluster.nodes))).difference(self._fleet.running_devices())
+        for name, content in self._fleet.files(without=retired):
             if replaced := values_in(content) - current:
                 write = next(write for write in workload.all_writes() if write.value in replaced)
                 workload.report(None, f"not erased: {name} still contains ({write})")
