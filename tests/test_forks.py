@@ -73,3 +73,43 @@ def test_fork_dies_with_its_launcher():
         pid = int(launcher.stdout.readline())
         launcher.kill()
     until(lambda: not Path(f"/proc/{pid}").exists(), "the fork exits")
+
+
+# Prints the launcher and the ID of the server, which is the parent of the fork's supervisor, after each line of input.
+USER = """
+import subprocess, sys, threading
+from tests.forks import ForkServer
+server = ForkServer()
+thread = threading.Thread(target=lambda: server.python)
+thread.start()
+thread.join()
+program = "import os; print(open(f'/proc/{os.getppid()}/stat').read().split()[3])"
+for _ in sys.stdin:
+    print(server.python, int(subprocess.check_output([server.python, "-c", program])), flush=True)
+"""
+
+
+def test_workers_share_a_server_that_outlives_its_starter_and_ends_with_the_last(tmp_path):
+    def start_worker():
+        return subprocess.Popen(
+            [sys.executable, "-c", USER],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            cwd=Path(__file__).parents[1],
+            env=os.environ | {"PYTEST_XDIST_TESTRUNUID": f"{os.getpid()} {tmp_path}"},
+        )
+
+    def find_server(worker):
+        print(file=worker.stdin, flush=True)
+        launcher, pid = worker.stdout.readline().split()
+        return Path(launcher), pid
+
+    with start_worker() as first:
+        launcher, pid = find_server(first)
+        with start_worker() as second:
+            assert find_server(second) == (launcher, pid)
+            first.kill()
+            first.wait()
+            assert find_server(second) == (launcher, pid)
+    until(lambda: not launcher.parent.exists(), "the server removes its directory")
