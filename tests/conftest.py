@@ -14,7 +14,7 @@ from collections import Counter
 import pytest
 from hypothesis import settings
 
-from tests import prerequisites
+from tests import parts, prerequisites
 
 # Tests may import these runtimes before `edgecache.encoder` has opted out.
 os.environ.update(ORT_DISABLE_TELEMETRY="1", OPENVINO_TELEMETRY_OPTOUT="1", HF_HUB_DISABLE_TELEMETRY="1")
@@ -47,7 +47,7 @@ settings.load_profile("quick")
 # Parallel workers take whole files in this order. Long files go first, so that all workers finish together.
 FIRST = (
     "simulations/consistency",
-    "test_wheel.py",
+    "system/test_wheel.py",
     "system/test_extra_installs.py",
     "system",
     "encoder",
@@ -85,6 +85,15 @@ def dinov2_small():
         load("dinov2-small")
     except EncoderUnavailable as error:
         prerequisites.report_missing("hub", str(error))
+
+
+def pytest_addoption(parser):
+    parser.addoption("--part", choices=["first", "rest"], help="run the tests of `make test`, or all the others")
+
+
+def pytest_configure(config):
+    if part := parts.choose_part(config):
+        config.pluginmanager.register(part)
 
 
 def pytest_sessionstart(session):

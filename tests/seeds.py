@@ -1,11 +1,11 @@
-"""Divides the repetitions of a randomized test between `make test` and `make soak`."""
+"""Divides the repetitions of a randomized test between `make test-all` and `make soak`."""
 
 import pytest
 from hypothesis import settings
 
 
 def soaked(seeds):
-    """Return parameters that run only in `make soak`. Every such test keeps at least one seed in `make test`."""
+    """Return parameters that run only in `make soak`. Every such test keeps a seed in `make test-all`."""
     return [pytest.param(seed, marks=pytest.mark.soak) for seed in seeds]
 
 

@@ -1,4 +1,4 @@
-"""The development tools match the project: the constraints, `make test-fast` and the layout of the tests."""
+"""The development tools match the project: the constraints and the layout of the tests."""
 
 import re
 from pathlib import Path
@@ -29,11 +29,6 @@ def test_constraints_pin_every_development_requirement():
     torch = re.search(r"^TORCH := (.*)", MAKEFILE, re.M)[1]
     for requirement in list_requirements([*PYPROJECT["project"]["dependencies"], "edgecache[dev]", torch]):
         assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
-
-
-def test_fast_tests_exist():
-    patterns = re.search(r"^FAST_TESTS := (.*)", MAKEFILE, re.M)[1].split()
-    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
 
 
 def test_no_test_file_is_imported():

@@ -23,7 +23,7 @@ jobs:
           - target: test-pythons
             user: root
             require: browser,extensions,history,hub,namespaces
-          - target: test
+          - target: test-all
             user: runner
             require: browser,extensions,history,hub
     steps:

@@ -7,6 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from tests import forks
 from tests.system.nodes import Nodes, edgecache, photo, until
@@ -18,6 +19,7 @@ def path_of(image: bytes) -> str:
     return f"/v1/features/{sha256(image).hexdigest()}"
 
 
+@pytest.mark.smoke
 def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> None:
     nodes.workers = forks.TORCH
     first, *others = nodes.start_cluster(3)
