@@ -16,10 +16,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests import forks
 from tests.prerequisites import report_missing
-from tests.system.nodes import photo
+from tests.system.nodes import photo, with_forked_children
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 PACKAGES = ("compat", "protocol", "common", "client", "node", "encoder", "simulations")
 SUFFIXES = (".py", ".pyi", ".html", ".css", ".js", ".svg", ".safetensors", ".json", ".npz", ".typed")
 SUFFIX, ABI = ".abi3.so", "cp311-abi3"
@@ -40,10 +41,14 @@ def git(*words: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A wheel whose extensions are barely optimized, because that would take most of this file's time."""
+    """A wheel whose extensions are barely optimized and lack most x86 kernels, which take long to compile."""
     directory = tmp_path_factory.mktemp("wheel")
     compiler = directory / "cc"  # CFLAGS would precede the -O3 of setup.py.
-    compiler.write_text(f'#!/bin/sh\nexec {sysconfig.get_config_var("CC")} "$@" -Og -g0\n')
+    compiler.write_text(
+        "#!/bin/sh\n"
+        'case "$*" in *c/kernel_avx512*|*c/kernel_avx_vnni*|*_amd.c*) exit 1;; esac\n'
+        f'exec {sysconfig.get_config_var("CC")} "$@" -Og -g0\n'
+    )
     compiler.chmod(0o755)
     return build_wheel(directory, CC=str(compiler))
 
@@ -76,12 +81,18 @@ def wheel_paths(files: Iterable[str]) -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def repository() -> str:
-    """The URL from which pip installs this commit."""
-    # pip makes a partial clone. From a shallow repository, git 2.39 then starts fetches without end.
-    if git("rev-parse", "--is-shallow-repository") != ["false"]:
-        report_missing("history", "Installing from a git URL needs git and a full clone.")
-    return f"git+file://{ROOT}"
+def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The URL from which pip installs the files of this commit. It has no history, which would be slow to clone."""
+    if not (tree := git("rev-parse", "HEAD^{tree}")):
+        report_missing("history", "Installing from a git URL needs git and a clone.")
+    bare = str(tmp_path_factory.mktemp("repository"))
+    git("init", "--bare", bare)
+    objects = " ".join(git("rev-parse", "--git-path", "objects"))
+    Path(bare, "objects/info/alternates").write_text(str(ROOT / objects))
+    author = ("-c", "user.name=Test", "-c", "user.email=test@example.com")
+    (commit,) = git("-C", bare, *author, "commit-tree", "-m", "Files", *tree)
+    git("-C", bare, "update-ref", "HEAD", commit)
+    return f"git+file://{bare}"
 
 
 @pytest.fixture(scope="module")
@@ -129,23 +140,24 @@ def test_install_from_git_contains_every_file(wheel_from_git: Path) -> None:
     assert files_in(wheel_from_git) == wheel_paths(git("ls-tree", "-r", "--name-only", "HEAD"))
 
 
-def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_path: Path) -> None:
+def test_installed_wheel_shares_features_between_three_nodes(
+    wheel: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     location, photos = tmp_path / "packages", tmp_path / "photos"
     command = [*PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", location, wheel]
     subprocess.run(command, check=True, capture_output=True)
     photos.mkdir()
     (photos / "photo.jpg").write_bytes(photo(1))
+    monkeypatch.setenv("PYTHONPATH", str(location))
+    server = forks.ForkServer("edgecache.node.daemon.process", "edgecache.encoder.load", "edgecache.client.client")
 
-    def run(*words: str) -> str:
-        return subprocess.run(
-            [sys.executable, *words],
-            cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(location)}, capture_output=True, text=True, check=True,
-        ).stdout  # fmt: skip
+    def run(program: str, *words: str) -> str:
+        command = [server.python, "-c", with_forked_children(program, server), *words]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
 
-    # This also writes the bytecode, which each node would otherwise compile for itself.
-    imported = run("-c", "import edgecache.node.daemon.process as module; print(module.__file__)")
+    imported = run("import edgecache.node.daemon.process as module; print(module.__file__)")
     assert Path(imported).is_relative_to(location)
-    shown = run("-m", "edgecache.client.cli.demo", "--exit", "--photos", str(photos))
+    shown = run("from edgecache.client.cli.demo import main; sys.exit(main())", "--exit", "--photos", str(photos))
     assert "2 of 2 lookups by digest returned bit-identical features" in shown
 
 
