@@ -38,7 +38,12 @@ def intercept(encoder, before):
 
 @pytest.mark.parametrize(
     ("encode_s", "lanes", "count", "speedup_min"),
-    [([1] * 4, 1, 64, 3.6), ([1] * 8, 4, 500, 6.5), ([0.2, 1, 1, 1], 1, 240, 7.5), ([1, 0.2, 1, 1], 1, 240, 7.4)],
+    [
+        ([1] * 4, 1, 64, 3.6),
+        ([0.2, 1, 1, 1], 1, 240, 7.5),
+        ([1, 0.2, 1, 1], 1, 240, 7.4),
+        pytest.param([1] * 8, 4, 500, 6.5, marks=pytest.mark.soak),  # The next two tests also have four lanes.
+    ],
 )
 def test_every_device_shortens_a_folder(encode_s, lanes, count, speedup_min):
     speedup, encodes = run(measure_speedup(encode_s, lanes, count))

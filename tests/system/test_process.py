@@ -17,6 +17,7 @@ from edgecache.compat import parse_toml
 from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 
 from tests import forks
+from tests.seeds import soaked
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, RunningNode, photo, until
 
 SIMULATION = "from edgecache.simulations.cli import main; raise SystemExit(main())"
@@ -127,7 +128,7 @@ def is_open(port: int) -> bool:
 
 
 @pytest.mark.parametrize("command", [CLIENT, SIMULATION])
-@pytest.mark.parametrize("redirected", [">&-", "2>&-", ">&- 2>&- <&-"])
+@pytest.mark.parametrize("redirected", [">&-", "2>&-", *soaked([">&- 2>&- <&-"])])
 def test_a_command_without_standard_streams_leaves_no_traceback(command: str, redirected: str) -> None:
     arguments = ["key", "token", "/nowhere"] if command == CLIENT else ["policies", "--trace", "/nowhere"]
     shell = ["sh", "-c", f'exec "$@" {redirected}', "sh", sys.executable, "-c", command, *arguments]

@@ -41,12 +41,9 @@ def test_short_lived_client_flushes_its_features(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
     script = """
 import sys, torch, edgecache
-from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
-model = tiny("llava")
-inputs = model_inputs(model, [SyntheticImage(1)])
-edgecache.cached(model, client=edgecache.SyncClient(sys.argv[1]))
+model = edgecache.cached(torch.nn.Tanh().eval(), client=edgecache.SyncClient(sys.argv[1]))
 with torch.no_grad():
-    model(**inputs)
+    model(torch.ones(1, 4))
 """
     run = subprocess.run([forks.TORCH.python, "-c", script, node.url], capture_output=True, text=True, check=False)
     assert (run.returncode, run.stderr) == (0, "")

@@ -16,6 +16,8 @@ from tests.system.nodes import CLIENT, Nodes
 # The forked child is terminated, as the model process of `transformers serve` is. The hit comes first, because
 # after a miss, a lookup gets only the little time that so small a model justifies.
 SERVER = """
+import gc
+gc.disable()  # Collections slow down these imports.
 import os, random, signal, sys, numpy, torch, transformers
 torch.set_num_threads(1)
 torch.set_grad_enabled(False)
@@ -38,6 +40,8 @@ sys.exit(7)
 """
 # The test process may have patched transformers or changed the settings of torch, which are part of the key.
 STORE = """
+import gc
+gc.disable()
 import sys, edgecache, torch, transformers
 with edgecache.SyncClient(sys.argv[1], namespace=sys.argv[2]) as client, torch.no_grad():
     model = edgecache.cached(transformers.ViTModel.from_pretrained("vision"), client=client)
@@ -82,7 +86,7 @@ def test_program_shares_entries_with_cached_and_a_terminated_child_is_counted(ru
     transformers.ViTModel(transformers.ViTConfig(**sizes, image_size=16)).save_pretrained(tmp_path / "vision")
     secret = "a-secret-that-is-long-enough"
     (tmp_path / "secret").write_text(secret)
-    expected = json.loads(subprocess.check_output([sys.executable, "-c", STORE, url, secret], cwd=tmp_path))
+    expected = json.loads(subprocess.check_output([forks.TORCH.python, "-c", STORE, url, secret], cwd=tmp_path))
     done = run("--url", url, "--namespace", "secret", sys.executable, "-c", SERVER, tmp_path)
     assert done.returncode == 7, done.stderr
     assert json.loads(done.stdout) == expected

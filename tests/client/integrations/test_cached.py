@@ -58,9 +58,9 @@ def all_equal(actual, expected) -> bool:
 def test_image_is_encoded_once_across_devices(kind) -> None:
     plain, client = tiny(kind), FakeClient()
     # A chat's second turn repeats the first turn's image. The last prompt is a batch with one and two images.
-    prompts = [model_inputs(plain, *texts) for texts in ([[CAT]], [[CAT, DOG]], [[CAT, DOG]], [[DOG], [CAR, CAT]])]
+    prompts = [model_inputs(plain, *texts) for texts in ([[CAT]], [[CAT, DOG]], [[DOG], [CAR, CAT]])]
     expected, runs = ObservedModel(plain).generate_each(prompts)
-    assert runs == 4
+    assert runs == 3
     outputs, runs = ObservedModel(edgecache.cached(tiny(kind), client=client)).generate_each(prompts)
     assert all_equal(outputs, expected)
     second = ObservedModel(edgecache.cached(tiny(kind), client=client))

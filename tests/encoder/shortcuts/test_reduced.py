@@ -13,6 +13,8 @@ from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.protocol.errors import InvalidValue
 
+from tests.seeds import soaked
+
 PLAIN = VitShape(stem=(), dim=24, depth=4, heads=3, class_tokens=1, registers=2, classes=0)
 SHAPES = [PLAIN, replace(PLAIN, class_tokens=0, registers=0, stem=(4, 6, 8))]
 SHORTCUTS = [
@@ -45,18 +47,38 @@ def test_default_shortcuts_match_baseline(shape: VitShape) -> None:
             assert torch.equal(ReducedVit(model, no_op)(pixels), model(pixels))
 
 
-@pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("shortcuts", SHORTCUTS, ids=str)
-def test_features_keep_their_shape_and_export(shape: VitShape, shortcuts: Shortcuts) -> None:
+def make_reduced(shape: VitShape, shortcuts: Shortcuts) -> ReducedVit:
     if not shortcuts.skip:  # Blocks are slow to export, and further ones would repeat the same steps.
         shape = replace(shape, depth=max(2, len(shortcuts.prune)))
-    model, pixels = make_model(shape), torch.randn(2, 3, 32, 32)
-    reduced = ReducedVit(model, shortcuts).eval()
+    reduced = ReducedVit(make_model(shape), shortcuts).eval()
     reduced.bridge = torch.nn.Linear(24, 24)
+    return reduced
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shortcuts", SHORTCUTS, ids=str)
+def test_features_keep_their_shape(shape: VitShape, shortcuts: Shortcuts) -> None:
+    reduced = make_reduced(shape, shortcuts)
+    pixels = torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
         both, one = reduced(pixels), reduced(pixels[1:])
     assert both.shape == (2, 64 + shape.extra_tokens, 24)
     assert torch.allclose(both[1:], one, atol=1e-5)  # An image's features do not depend on the rest of the batch.
+
+
+# Together, these take every kind of shortcut. `make soak` also exports the other combinations.
+EXPORTED = [
+    Shortcuts(side=24, merge=4),
+    Shortcuts(prune=(0.5,), prune_by="norm"),
+    Shortcuts(side=16, prune=(0.75, 0.5), skip=(1,)),
+]
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shortcuts", EXPORTED + soaked(each for each in SHORTCUTS if each not in EXPORTED), ids=str)
+def test_export_gives_the_same_features(shape: VitShape, shortcuts: Shortcuts) -> None:
+    reduced = make_reduced(shape, shortcuts)
+    pixels = torch.randn(2, 3, 32, 32)
     graph = open_graph(Runtime.ONNX, export_onnx(reduced, [pixels[:1]], ["features"]), 1)
     verify_export(reduced, graph, [pixels[1:].numpy()])
 

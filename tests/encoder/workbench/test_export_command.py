@@ -19,7 +19,7 @@ def _few_images(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(export_command, "VERIFIED_IMAGES", 2)
 
 
-@pytest.mark.parametrize("precision", ["float32", "int8", "int8-static"])
+@pytest.mark.parametrize("precision", ["float32", "int8-static", pytest.param("int8", marks=pytest.mark.soak)])
 def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "tiny.onnx"
     rows = tmp_path / "rows.json"

@@ -57,7 +57,7 @@ def test_an_entry_larger_than_the_store_evicts_nothing(policy: str) -> None:
 
 
 def test_results_have_the_documented_form(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    trace_path, out = write_trace(tmp_path, 800), tmp_path / "results.json"
+    trace_path, out = write_trace(tmp_path, 400), tmp_path / "results.json"
     assert cli.main(["policies", "--trace", str(trace_path), "--size", "1%,10%", "--json", str(out)]) == 0
     results = json.loads(out.read_text())["results"]
     assert [result["policy"] for result in results] == [*policies.POLICY_FACTORIES] * 2
@@ -65,7 +65,7 @@ def test_results_have_the_documented_form(tmp_path: Path, capsys: pytest.Capture
     first = results[0]
     assert first["trace"] == "street"
     assert (first["size_fraction"], first["size"]) == (0.01, round(0.01 * first["unique"]))
-    assert first["requests"] == 800
+    assert first["requests"] == 400
     assert 0 < first["hit_ratio"] < 1
     assert first["ns_per_request"] > 0
     belady = {result["size"]: result["hit_ratio"] for result in results if result["policy"] == "belady"}

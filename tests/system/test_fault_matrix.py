@@ -11,6 +11,7 @@ import signal
 import sys
 import time
 from contextlib import contextmanager
+from itertools import product
 from typing import NamedTuple
 from urllib.request import urlopen
 
@@ -21,11 +22,14 @@ from edgecache import Client, NoNodeAnswers, Refused, SyncClient
 from edgecache.protocol.keys import digest_of
 
 from tests.client.integrations.fake_client import settled
+from tests.client.shared_node import ENCODER, limit_transports
+from tests.seeds import soaked
 from tests.system.nodes import NODE, Nodes, until
 from tests.system.relay import Relay
 
-from .shared_node import ENCODER, limit_transports
-
+# Both clients run the same core, so two pairs cover each client and each transport. `make soak` adds the others.
+CLIENTS = ["sync over shared memory", "async over http"]
+OTHER_CLIENTS = ["sync over http", "async over shared memory"]
 FLAGS = "--no-encoder", "--no-mdns"
 # Shorter waits keep the matrix quick. A hung peer is never declared dead, so its keys stay unanswered.
 CONSTANTS = {
@@ -113,13 +117,6 @@ def site(request, tmp_path_factory):
         nodes.kill_all()
 
 
-@pytest.fixture(params=["shared memory", "http"])
-def transport(request, monkeypatch):
-    if request.param == "shared memory" and sys.platform != "linux":
-        pytest.skip("shared memory requires Linux")
-    limit_transports(monkeypatch, request.param)
-
-
 class Workload:
     """Fresh images, a model for them, and the change in the node's counters."""
 
@@ -152,9 +149,13 @@ async def resolve(result):
     return await result if inspect.isawaitable(result) else result
 
 
-@pytest.fixture(params=[SyncClient, Client])
-async def client(request, site, transport):
-    client = request.param(site.url, **ENCODER)
+@pytest.fixture(params=CLIENTS + soaked(OTHER_CLIENTS))
+async def client(request, site, monkeypatch):
+    kind, _, transport = request.param.partition(" over ")
+    if transport == "shared memory" and sys.platform != "linux":
+        pytest.skip("shared memory requires Linux")
+    limit_transports(monkeypatch, transport)
+    client = {"sync": SyncClient, "async": Client}[kind](site.url, **ENCODER)
     await resolve(client.stats())
     core = client._runner.core if isinstance(client, SyncClient) else client._core
     while not core.http.current_node._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
@@ -229,8 +230,11 @@ def build_encoder(way, client, workload, name):
 
 @pytest.mark.parametrize(
     ("way", "client"),
-    [(way, kind) for way in ("encode", "encode_many") for kind in (SyncClient, Client)]
-    + [(way, SyncClient) for way in ("cached", "cached async", "cached batch")],
+    [
+        *product(["encode", "encode_many"], CLIENTS),
+        *(pytest.param(*case, marks=pytest.mark.soak) for case in product(["encode", "encode_many"], OTHER_CLIENTS)),
+        *product(["cached", "cached async", "cached batch"], ["sync over shared memory", "sync over http"]),
+    ],
     indirect=["client"],
 )
 async def test_read_through_callers_agree(site, client, way, monkeypatch):
