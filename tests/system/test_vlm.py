@@ -41,6 +41,8 @@ def test_short_lived_client_flushes_its_features(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
     script = """
 import sys, torch, edgecache
+from edgecache.client import write_behind
+write_behind.LINGER_S = 0.2  # The program ends before its features are sent.
 model = edgecache.cached(torch.nn.Tanh().eval(), client=edgecache.SyncClient(sys.argv[1]))
 with torch.no_grad():
     model(torch.ones(1, 4))
