@@ -17,7 +17,7 @@ import asyncio
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from ...protocol.keys import DIGEST_BYTES
+from ...protocol.keys import DIGEST_BYTES, FeatureKey
 from ...protocol.label_records import packed_record_key
 from ...protocol.messages import LOSS_REPORT_S, Loss
 from ..tiers.sweeps import PAUSE_S
@@ -136,8 +136,10 @@ class LossDetector:
         """Return whether the file would be gone anyway, or its label has changed since."""
         versions = self._validity.versions
         encoder = versions.registry.get(loss.key[DIGEST_BYTES:])
-        if encoder is not None and not versions.table.is_current(encoder):
-            return True
+        if encoder is not None:
+            self._validity.order.stamp_of(FeatureKey(loss.key[:DIGEST_BYTES], encoder))  # Lets its clears count.
+            if not versions.table.is_current(encoder):
+                return True
         return self._last_write_to(loss.key) > loss.stamp or self._validity.retention.is_expired(loss.created_s)
 
     def _last_write_to(self, key: bytes) -> int:

@@ -165,18 +165,20 @@ def check_write_log(error: str | None) -> Issue | None:
     return None if error is None else make_issue("disk", "Deletes cannot be saved", error, remedy)
 
 
-def check_lost_files(counts: Mapping[str, int], *, is_estimate: bool) -> Issue | None:
+def check_lost_files(counts: Mapping[str, int], default_encoder: str | None, *, is_estimate: bool) -> Issue | None:
     """Return an issue for the indexed files that no member holds. `counts` has their number by encoder."""
     if not counts:
         return None
     total = sum(counts.values())
     amount = f"{'about ' if is_estimate else ''}{total:,} indexed {'file' if total == 1 else 'files'}"
     cause = f"searches miss {amount} of {list_names(counts)}, whose features no member holds"
+    worst = max(counts, key=counts.__getitem__)
+    flag = "" if worst == default_encoder else f" --encoder {shlex.quote(worst)}"
     remedy = (
         f"If the library needs more than {FILE_SHARE:.0%} of the disks, raise --disk first. "
-        "Then index each folder again: edgecache put --label --prune DIR"
+        f"Then index each folder again: edgecache put --label --prune{flag} DIR"
     )
-    return make_issue("files", "Indexed files are lost", cause, remedy)
+    return make_issue("files", "Indexed files are lost", cause, remedy[:TEXT_CHARS_MAX])
 
 
 def check_members(dead: Sequence[str]) -> Issue | None:
