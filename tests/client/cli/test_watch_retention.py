@@ -56,3 +56,10 @@ async def test_estimate_covers_the_cluster_and_its_replicas(disks, period):
     message = await describe_retention(Cache(), features, 1, is_labeled=False)
     assert f"room for about {period} of frames" in message
     assert "'dinov2-small?output=pooled'" in message
+
+
+@pytest.mark.parametrize(("library_share", "frame_share"), [(0.25, 0.75), (0.95, 0.2)])
+def test_frames_get_the_part_of_the_disk_that_indexed_files_leave(library_share, frame_share):
+    stats = node(GIB // 4, 4 * GIB)
+    stats["tiers"]["disk"]["protected_bytes"] = library_share * 4 * GIB
+    assert count_frames(stats, 1 << 20, 2) == pytest.approx(frame_share * 4096)

@@ -25,7 +25,9 @@ class Node:
     def __init__(self, name: str, boot: int = 0) -> None:
         self.name = name
         self.stored: set[bytes] = set()
-        self.directory = Directory(name, Journal(f"{name} {boot}", self.stored.__contains__))
+        self.file_labels: set[bytes] = set()
+        journal = Journal(f"{name} {boot}", self.stored.__contains__, self.file_labels.__contains__)
+        self.directory = Directory(name, journal)
 
     def put(self, *numbers: int) -> None:
         for number in numbers:

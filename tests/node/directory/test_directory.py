@@ -393,3 +393,21 @@ def test_key_that_is_still_uncovered_spares_a_check_of_the_whole_list(monkeypatc
     version, checks = peer.directory.journal.flush(), watch(monkeypatch, Journal, "select_missing")
     assert [node.directory.check_coverage("b", version, []) for _ in range(2)] == [False, False]
     assert len(checks.call_args.args[1]) == 1
+
+
+def test_mark_follows_a_file_label_and_counts_only_while_its_holder_is_present():
+    local, remote = Node("a"), Node("b")
+
+    def find_marked():
+        local.probe_peer(remote)
+        return [number for number in range(4) if local.directory.lists_file_label(key(number))]
+
+    remote.file_labels.update(map(key, range(3)))
+    remote.put(0, 1, 2, 3)
+    assert find_marked() == [0, 1, 2]
+    remote.file_labels.remove(key(0))
+    remote.put(0)
+    remote.remove(1)
+    assert (find_marked(), len(remote.directory.journal)) == ([2], 4)
+    local.directory.remove_peer("b")
+    assert (local.directory.lists_file_label(key(2)), local.directory.is_held_by_departed(key(2))) == (False, True)
