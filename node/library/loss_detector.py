@@ -4,7 +4,7 @@ No node can tell at the moment of an eviction:
 
 1. Two replicas with equal disks evict the features of a file together.
 2. Each key list still shows the other's copy, so neither knows that it was the last.
-3. Both then evict the label, which no longer has features. Nothing is left to show the loss.
+3. If there is no room for it, both then evict the label too. Nothing is left to show the loss.
 
 The eviction of a protected entry therefore makes its file a *suspect*, which is lost once every member has denied
 holding it (`test_equal_replicas_that_evict_together_report_the_loss`). A file label that has no features in any key

@@ -74,7 +74,7 @@ class RetentionRules:
         """Return why `key` must stay. `is_protected` is what the disk remembers about it."""
         if (features := self.labeled_key(key)) is not None:
             if not self._may_be_held(features):
-                return Need.NONE
+                return Need.LOST_LABEL if is_protected else Need.NONE
             return Need.FILE_LABEL if is_protected else Need.LABEL
         if is_protected or self.has_file_label(key):
             return Need.FILE

@@ -153,6 +153,17 @@ async def test_removing_the_label_ends_the_protection(how, monkeypatch):
 
 
 @in_virtual_time
+async def test_spare_copies_do_not_count_as_part_of_the_library():
+    async with running(3) as fleet:
+        node = fleet.cluster.nodes[0]
+        await index(node, FILES[:12])
+        await asyncio.sleep(NOTICE_S)
+        keys = [key_of(number).packed for number in FILES[:12]]
+        replicas = [key for key in keys if node.id in node.ring().holders(key)]
+        assert list(filter(node.store.is_protected, keys)) == replicas != list(filter(node.store.is_on_disk, keys))
+
+
+@in_virtual_time
 async def test_image_stays_protected_while_it_has_another_file():
     async with running(2) as fleet:
         node = fleet.cluster.nodes[0]

@@ -30,7 +30,8 @@ def create_rules(*, is_held=True, is_marked=False, stamp=0):
         (FEATURES, True, {"is_held": False}, Need.FILE),
         (LABEL, False, {}, Need.LABEL),
         (LABEL, True, {}, Need.FILE_LABEL),
-        (LABEL, True, {"is_held": False}, Need.NONE),
+        (LABEL, True, {"is_held": False}, Need.LOST_LABEL),
+        (LABEL, False, {"is_held": False}, Need.NONE),
     ],
 )
 def test_need(key, is_protected, cluster, need):

@@ -32,7 +32,9 @@ class Cache:
             return True
         while len(self.table) >= self.room:
             share = Usage(FILE_SHARE * self.room * SIZE, FILE_SHARE * self.room)
-            if victim := self.order.find_victim(self._need_of, Shares(share, share), spares_files=False):
+            if victim := self.order.find_victim(
+                self._need_of, Shares(share, share, Usage(10 * SIZE, 10)), spares_files=False
+            ):
                 self.order.evict(victim)
                 self.table.remove(victim)
         row = self.table.add(name)
