@@ -69,12 +69,21 @@ class FileRetentionCheck(RetentionCheck):
         self._shares: dict[tuple[int, Ring], tuple[int, int]] = {}  # The files counted, and the device's among them.
 
     def is_overfull(self, device: int) -> bool:
+        """Return whether the files of `device` exceed its share, with the last copies that overfull members left it."""
+        room = self._count_room(device)
+        if room > 0 and any(self._count_room(other) <= 0 for other in self._site.members):
+            node = self._site.nodes[device]
+            last_copies = (key for key in self.files if self.copies[key].keys() == {device})
+            room -= sum(node.id not in node.ring().holders(key) for key in last_copies)
+        return room <= 0
+
+    def _count_room(self, device: int) -> int:
         node = self._site.nodes[device]
         ring = node.ring()
         counted, share = self._shares.get((device, ring), (0, 0))
         share += sum(node.id in ring.holders(key) for key in self.files[counted:])
         self._shares[device, ring] = len(self.files), share
-        return share >= count_fitting_files(self._site.fleet.disk_bytes[device])
+        return count_fitting_files(self._site.fleet.disk_bytes[device]) - share
 
 
 class FullDiskChecker:

@@ -88,6 +88,21 @@ async def test_device_that_joins_under_camera_traffic_gets_its_files():
 
 
 @in_virtual_time
+async def test_scans_restore_missing_replicas_a_few_at_a_time(monkeypatch):
+    monkeypatch.setattr(protector, "REPAIRS_MAX", 4)
+    async with running(2) as fleet:
+        node = fleet.cluster.nodes[0]
+        await index(node, FILES[:5])
+        await asyncio.sleep(NOTICE_S)
+        for number in FILES[:5]:
+            for key in key_of(number), record_key(key_of(number)):
+                node.store.evict(key.packed)
+        await film(node, 2 * DISK_IMAGES)
+        await asyncio.sleep(2 * NOTICE_S)
+        assert select_kept(fleet, FILES[:5], 2) == FILES[:5]
+
+
+@in_virtual_time
 async def test_handover_displaces_frames_but_not_other_files():
     async with running(2, copies=1) as fleet:
         await index(fleet.cluster.nodes[0], FILES)
