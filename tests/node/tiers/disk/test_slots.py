@@ -90,7 +90,8 @@ def test_a_segment_is_drained_once_its_entries_fit_elsewhere() -> None:
     slots.free(SlotLocation(1, 0))
     assert slots.find_drainable(1024) == 0
     assert slots.find_drainable(256 * 1024) is None, "draining does not help the segment's own slot size"
-    assert slots.find_drainable(1024, exclude={0}) is None
+    assert slots.find_drainable(1024, exclude={0}) == 1, "or evictions would go on until another segment is emptier"
+    assert slots.find_drainable(1024, exclude={0, 1}) is None
 
 
 def test_invariants_hold_after_random_operations() -> None:
