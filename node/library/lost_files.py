@@ -42,7 +42,7 @@ class LostFiles:
         self.sampled_share = 1.0
         """The list has every loss whose hash, as a fraction of all hashes, is below this."""
         self.revision = 0
-        """Counts the losses that this node has detected itself."""
+        """Incremented for each locally detected loss, so that peers are sent only the new ones."""
         self.changes = 0
         self._now = now
         self._entries: dict[bytes, _Entry] = {}

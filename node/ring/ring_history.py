@@ -105,9 +105,9 @@ class RingHistory:
         return list(dict.fromkeys(holders))
 
     def is_ahead(self, node: NodeId, key: bytes) -> bool:
-        """Return whether `node` comes before this node, clockwise from `key`, also for a member that lags behind.
+        """Return whether `node` comes before this node, clockwise from `key`, on the current and previous rings.
 
-        Such a member still uses the ring of the last rebalance. The order on it differs only if the weights do.
+        A lagging member still uses the ring of the last rebalance, whose order differs only if the weights do.
         """
         ring, balanced, me = self.ring(), self._balanced, self._membership.me
         if not ring.precedes(key, node, me):

@@ -149,7 +149,7 @@ class FaultInjector:
 
     @asynccontextmanager
     async def injected(self, name: str, devices: Sequence[int]) -> AsyncIterator[None]:
-        """Apply a fault during the block. The caller has checked `can_inject`.
+        """Inject a fault until the context exits. Check `can_inject` first.
 
         A full restart is over before the block starts. A join, a leave, a new address and denied deletes outlast it.
         """
@@ -267,7 +267,7 @@ class FaultInjector:
         self._cluster.change_address(device)
 
     def _wipe_disk(self, device: int) -> None:
-        """Delete the entries of a stopped device."""
+        """Wipe the disk tier of a stopped device."""
         self._record_moment(FaultKind.WIPED_DISK, device)
         del self._fleet.directories[device, "features"]
         self._apply(FaultKind.FAILING_DISK)

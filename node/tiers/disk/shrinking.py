@@ -66,7 +66,7 @@ def _rows_by_last_use(index: DiskIndex) -> Rows:
 
 
 def _drop_files_beyond(share_bytes: float, index: DiskIndex) -> list[Eviction]:
-    """Drop the least recently used indexed files until the others fit. Their labels may be overwritten."""
+    """Drop the least recently used indexed files until the rest fit in `share_bytes`, and return the evictions."""
     label_encoders = {label_encoder(encoder).digest for encoder in index.entries.counts}
     rows = _rows_by_last_use(index)
     evictions = []
