@@ -34,8 +34,13 @@ class RecentRequests:
 
     def add_batch(self, request: int, names: Sequence[bytes], dot: int) -> None:
         """Record a write that has won `names`. This is compact, so that a bulk load displaces no other request."""
-        self._batches.setdefault(request, []).append((dot, array("q", map(hash, names))))
-        self._batched_names += len(names) + _BATCH_OVERHEAD
+        parts = self._batches.setdefault(request, [])
+        added = set(map(hash, names))
+        for earlier_dot, hashes in parts:  # An overwrite reaches a replica in two messages that overlap.
+            if earlier_dot == dot:
+                added.difference_update(hashes)
+        parts.append((dot, array("q", added)))
+        self._batched_names += len(added) + _BATCH_OVERHEAD
         while self._batched_names > BATCHED_NAMES_MAX:
             _, oldest = self._batches.popitem(last=False)
             self._batched_names -= sum(len(hashes) + _BATCH_OVERHEAD for _, hashes in oldest)
