@@ -54,6 +54,24 @@ async def test_files_outlast_frames(size, spares_disk):
         assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
 
 
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("is_deleted", [False, True])
+@in_virtual_time
+async def test_label_restores_features_that_were_evicted_before_it_arrived_unless_they_were_deleted(size, is_deleted):
+    async with running(size) as fleet:
+        node, key = fleet.cluster.nodes[0], key_of(1).packed
+        await store(node, [1])
+        found = await node.lookup.get(key_of(1))
+        features = found.payload.with_buffer(memoryview(bytes(found.payload.data)))
+        for each in fleet.running_nodes():
+            each.store.evict(key)
+        if is_deleted:
+            await node.writes.delete([key])
+        assert await node.labels.add(features, label_of(1))
+        await film(node, 2 * DISK_IMAGES)
+        assert count_copies(fleet, key_of(1)) == (0 if is_deleted else min(size, 2))
+
+
 @pytest.mark.parametrize("how", ["shut_down", "kill"])
 @in_virtual_time
 async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch):
