@@ -33,6 +33,7 @@ from .site import ENTRY_BYTES, MODEL, Site, payload_for
 FAULTS = faults_for(Checker.PROMISES)
 NOTICE_S = 60.0  # The time within which docs/storage.md says that a loss appears.
 UNSAVED_S = 15.0  # A crash this soon after an eviction may come before the node has saved its list of lost files.
+UNLISTED_S = 2.0  # The time until a replica's key list shows a new entry.
 LABELED_FRAME_SHARE = 0.25
 UNHURRIED_S = 10.0  # The length of a load without faults.
 
@@ -69,13 +70,21 @@ class FileRetentionCheck(RetentionCheck):
         self._shares: dict[tuple[int, Ring], tuple[int, int]] = {}  # The files counted, and the device's among them.
 
     def is_overfull(self, device: int) -> bool:
-        """Return whether the files of `device` exceed its share, with the last copies that overfull members left it."""
+        """Return whether the files of `device` exceed its share, with those that it must keep for overfull members."""
         room = self._count_room(device)
         if room > 0 and any(self._count_room(other) <= 0 for other in self._site.members):
             node = self._site.nodes[device]
-            last_copies = (key for key in self.files if self.copies[key].keys() == {device})
-            room -= sum(node.id not in node.ring().holders(key) for key in last_copies)
+            kept = (key for key in self.files if self._may_be_last_copy(device, key))
+            room -= sum(node.id not in node.ring().holders(key) for key in kept)
         return room <= 0
+
+    def _may_be_last_copy(self, device: int, key: bytes) -> bool:
+        """Return whether `device` has the only copy, or one so new that no key list can have shown it another."""
+        holders = self.copies[key]
+        if device not in holders:
+            return False
+        is_new = min(holders.values()) > self._site.now() - UNLISTED_S
+        return len(holders) == 1 or (is_new and self._site.nodes[device].store.is_on_disk(key))
 
     def _count_room(self, device: int) -> int:
         node = self._site.nodes[device]
