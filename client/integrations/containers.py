@@ -73,9 +73,12 @@ def take_apart(value: Any) -> tuple[Container, list[Any]] | None:
     items = dict(value.items()) if isinstance(value, dict) else {}
     fields = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
     fields += _PYDANTIC_SLOTS if _is_pydantic(cls) else ()
-    attributes = {name: getattr(value, name) for name in fields if hasattr(value, name)} | getattr(
-        value, "__dict__", {}
-    )
+    own = getattr(value, "__dict__", {})
+    attributes = {}
+    for name in fields:
+        if name in own or hasattr(value, name):  # Reading a field through its class may compute it.
+            attributes[name] = own[name] if name in own else getattr(value, name)
+    attributes |= own
     # A transformers output exposes each field both as an item and as an attribute.
     mirrored = [name for name in fields if name in items and items[name] is attributes.get(name)]
     names = [name for name in attributes if name not in mirrored]

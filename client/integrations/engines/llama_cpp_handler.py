@@ -11,6 +11,7 @@ import os
 import re
 import time
 from collections import Counter, defaultdict
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -20,6 +21,7 @@ from ....protocol.errors import InvalidValue
 from ....protocol.input_tensor import InputTensor
 from ....protocol.monitoring import compute_note, read_compute_s
 from ...read_through import AdaptiveTimeout
+from ..failures import contain_failures
 from ..hashing import Unhashable, hash_value
 
 if TYPE_CHECKING:
@@ -94,6 +96,15 @@ class MtmdProxy:
 
     def mtmd_init_from_file(self, file: bytes, model: Any, options: Any) -> Any:
         """Load the vision tower in `file`, and derive the encoder version from its weights, options and release."""
+        self._version = ""
+        with self._contain_failures():
+            self._version = self._derive_version(file, model, options)
+        return self.library.mtmd_init_from_file(file, model, options)
+
+    def _contain_failures(self) -> AbstractContextManager[None]:
+        return contain_failures(self._cache.statistics.record_bypass)
+
+    def _derive_version(self, file: bytes, model: Any, options: Any) -> str:
         import llama_cpp
 
         self._width = llama_cpp.llama_model_n_embd_inp(model)
@@ -104,31 +115,29 @@ class MtmdProxy:
         }
         with open(os.fsdecode(file), "rb") as tower:
             weights = file_sha256(tower)
-        try:
-            self._version = hash_value([llama_cpp.__version__, self._width, chosen, weights]).hex()
-        except Unhashable as reason:
-            self._version = ""
-            self._cache.statistics.record_bypass(str(reason))
-        return self.library.mtmd_init_from_file(file, model, options)
+        return hash_value([llama_cpp.__version__, self._width, chosen, weights]).hex()
 
     def mtmd_tokenize(self, context: Any, chunks: Any, text: Any, bitmaps: Any, count: int) -> int:
         """Tokenize a prompt into `chunks`, prefetch the features of its image tiles and return llama.cpp's status."""
         status: int = self.library.mtmd_tokenize(context, chunks, text, bitmaps, count)
         self._digests, self._features = {}, {}
-        if status == 0 and count and self._version and self._cache.probe_node():
-            self._digests, tokens = self._hash_tiles(chunks, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
-            digests = list(dict.fromkeys(self._digests.values()))
-            if not digests:
-                self._cache.statistics.record_bypass("llama.cpp does not identify this prompt's media as image files")
-                return status
-            started = time.perf_counter()
-            found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
-            self._features = {digest: features.array for digest, features in found.items()}
-            lookup_s = time.perf_counter() - started
-            compute_s = sum(read_compute_s(features.note) or 0.0 for features in found.values())
-            self._cache.statistics.record_hits(len(found), compute_s - lookup_s)
-            self._break_even.record_lookup(1, lookup_s / len(digests))
+        with self._contain_failures():
+            if status == 0 and count and self._version and self._cache.probe_node():
+                self._prefetch(chunks, bitmaps)
         return status
+
+    def _prefetch(self, chunks: Any, bitmaps: Any) -> None:
+        self._digests, tokens = self._hash_tiles(chunks, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
+        digests = list(dict.fromkeys(self._digests.values()))
+        if not digests:
+            raise Unhashable("llama.cpp does not identify this prompt's media as image files")
+        started = time.perf_counter()
+        found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
+        self._features = {digest: features.array for digest, features in found.items()}
+        lookup_s = time.perf_counter() - started
+        compute_s = sum(read_compute_s(features.note) or 0.0 for features in found.values())
+        self._cache.statistics.record_hits(len(found), compute_s - lookup_s)
+        self._break_even.record_lookup(1, lookup_s / len(digests))
 
     def _hash_tiles(self, chunks: Any, occurrences: Counter[bytes | None]) -> tuple[dict[int, bytes], int]:
         """Return the digest of each image tile in `chunks`, by address, and the tiles' total number of tokens.
@@ -172,13 +181,14 @@ class MtmdProxy:
             if status := self.library.mtmd_encode_chunk(context, chunk):
                 return status
             compute_s = time.perf_counter() - started
-            self._timeout.record(shape[0], compute_s)
-            self._break_even.record_compute(1, compute_s)
-            self._cache.statistics.record_misses(1)
             values = np.ctypeslib.as_array(self.library.mtmd_get_output_embd(context), shape).copy()
             self._features[digest] = values
-            note = compute_note(compute_s)
-            self._cache.put({digest: InputTensor.from_array(values)}, ENCODER, self._version, note)
+            with self._contain_failures():
+                self._timeout.record(shape[0], compute_s)
+                self._break_even.record_compute(1, compute_s)
+                self._cache.statistics.record_misses(1)
+                note = compute_note(compute_s)
+                self._cache.put({digest: InputTensor.from_array(values)}, ENCODER, self._version, note)
         pointer = np.ascontiguousarray(values).ctypes.data_as(ctypes.POINTER(ctypes.c_float))
         null_callback = self.library.mtmd_helper_post_decode_callback()
         return self.library.mtmd_helper_decode_image_chunk(

@@ -24,6 +24,8 @@ class CallPolicy:
 
     name = "complete"
     needs_stress_test = True
+    omitted_fields: tuple[str, ...] = ()
+    """The fields that `trim` may remove."""
 
     def split(self, arguments: Arguments) -> Batch | None:
         return split_rows(arguments)
@@ -53,6 +55,7 @@ class ImageTokenPolicy(CallPolicy):
 
     name = "image tokens"
     needs_stress_test = False
+    omitted_fields = ("hidden_states", "attentions", "last_hidden_state")
 
     def __init__(self, config: object) -> None:
         self._config = config
@@ -71,7 +74,9 @@ class ImageTokenPolicy(CallPolicy):
     def trim(self, result: Any) -> Any:
         if not hasattr(result, "pooler_output") or (parts := take_apart(result)) is None:
             return result
-        unread = ["hidden_states", "attentions"] + ["last_hidden_state"] * (result.pooler_output is not None)
+        unread = set(self.omitted_fields)
+        if result.pooler_output is None:
+            unread.remove("last_hidden_state")
         container, children = parts
         fields = dict(zip([*container.keys, *container.attributes], children, strict=True))
         keys = [name for name in container.keys if name not in unread]

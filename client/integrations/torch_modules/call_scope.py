@@ -61,5 +61,8 @@ class UncachedCallHook:
         self.cache = cache
 
     def __call__(self, _layer: nn.Module, args: tuple[object, ...]) -> None:
-        if not is_recording_graph(args) and current_scope.get() is None:
-            self.cache.statistics.record_bypass(_OUTSIDE_CACHE)
+        try:
+            if not is_recording_graph(args) and current_scope.get() is None:
+                self.cache.statistics.record_bypass(_OUTSIDE_CACHE)
+        except Exception:  # This runs within the program's own call.
+            pass

@@ -109,6 +109,7 @@ def _define_dispatch_mode() -> Any:
     from torch.utils._python_dispatch import TorchDispatchMode
 
     class Observer(TorchDispatchMode):  # type: ignore[no-untyped-call]
+        supports_higher_order_operators = True  # Otherwise, flex attention would raise in this mode.
         observe: Callable[[Any, Any, Any], None]
 
         def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import venv
@@ -110,6 +111,53 @@ def test_chat_handlers_reach_the_cache(run, url):
     assert summary["notes"] == ["--runtime native does not apply to llama.cpp"]
 
 
+@pytest.mark.parametrize("prefix", [[], ["env", "PYTHONPATH=elsewhere"]])
+@pytest.mark.parametrize("flags", [[], ["-E"]])
+def test_hook_is_installed_once_whatever_happens_to_pythonpath(run, url, prefix, flags):
+    done = run("--json", "--url", url, *prefix, sys.executable, *flags, "-c", CHAT)
+    assert json.loads(done.stderr.splitlines()[-1])["models"] == 2
+
+
+def test_path_file_imports_nothing_outside_run():
+    program = "import sys; print([name for name in sys.modules if 'edgecache_hook' in name], len(sys.meta_path))"
+    variables = os.environ | {"_EDGECACHE_RUN_DIRECTORY": os.devnull}  # As the command of 0.4.0 sets it.
+    outputs = {subprocess.check_output([sys.executable, "-c", program], env=each) for each in (None, variables)}
+    assert len(outputs) == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "is_replaced"),
+    [
+        ([], {}, False),
+        (["--exec"], {}, True),
+        ([], {"NOTIFY_SOCKET": "@manager"}, True),
+        ([], {"LISTEN_PID": "1"}, True),
+        (["--json"], {"LISTEN_PID": "1"}, False),
+    ],
+)
+def test_service_keeps_the_process_id_and_default_signals_and_leaves_no_files(
+    options, variables, is_replaced, tmp_path
+):
+    program = "sh", "-c", "echo $$; kill -PIPE $$"
+    with subprocess.Popen(
+        [sys.executable, "-c", CLIENT, "run", *options, *program],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        env=os.environ | variables | {"TMPDIR": str(tmp_path)},
+    ) as process:
+        output, errors = process.communicate()
+    assert (int(output) == process.pid, process.returncode) == (is_replaced, -signal.SIGPIPE)
+    [line] = errors.splitlines()
+    assert ("see `edgecache status`" in line, list(tmp_path.iterdir())) == (is_replaced, [])
+
+
+def test_program_that_replaces_the_command_still_reaches_the_cache(run, url):
+    done = run("--exec", "--url", url, sys.executable, "-c", CHAT)
+    assert (done.returncode, done.stdout) == (0, "answered\n")
+    assert "Derived encodes every image" in done.stderr
+
+
 def test_environment_without_edgecache_says_so_once_and_runs(run, tmp_path):
     venv.create(tmp_path / "bare", symlinks=True)
     python = tmp_path / "bare" / "bin" / "python"
@@ -136,6 +184,10 @@ def test_failure_to_cache_does_not_fail_the_program(run, url):
         (["--cluster-key", "gone", "echo"], 2, "gone"),
         (["--url", "ftp://", "echo"], 2, "ftp://"),
         (["--timeout", "1", "echo"], 2, "--timeout does not apply"),
+        ([""], 127, "expected the name of a program"),
+        (["--exec", "no-such-program"], 127, "cannot run 'no-such-program'"),
+        (["--exec", "llama_cpp/__init__.py"], 126, "edgecache run python llama_cpp/__init__.py"),
+        (["--exec", "--json", "echo"], 2, "--json does not apply"),
         (["false"], 1, "started no Python"),
     ],
 )

@@ -100,6 +100,35 @@ def test_forward_shares_entries_with_generate(kind) -> None:
     assert not calls
 
 
+@pytest.mark.parametrize("family", ["Sam", "SamHQ", "Sam2"])
+def test_segmenter_encodes_an_image_once_for_all_clicks(family) -> None:
+    sizes = {"hidden_size": 32, "image_size": 64}
+    vision = sizes | {"num_hidden_layers": 1, "num_attention_heads": 1, "patch_size": 16, "mlp_dim": 8}
+    vision |= {"output_channels": 32, "num_pos_feats": 16, "global_attn_indexes": [0], "initializer_range": 0.2}
+    if family == "Sam2":
+        backbone = {"image_size": [64, 64], "blocks_per_stage": [1] * 4, "global_attention_blocks": [0]}
+        backbone["model_type"] = "sam2_hiera_det_model"
+        vision = {
+            "backbone_config": backbone,
+            "fpn_hidden_size": 32,
+            "backbone_feature_sizes": [[16, 16], [8, 8], [4, 4]],
+        }
+    decoder = {"hidden_size": 32, "mlp_dim": 8, "vit_dim": 32}
+    config = getattr(transformers, f"{family}Config")(
+        vision_config=vision, prompt_encoder_config=sizes, mask_decoder_config=decoder
+    )
+    plain = getattr(transformers, f"{family}Model")(config).eval()
+    model = edgecache.cached(copy.deepcopy(plain), client=FakeClient())
+    pixels = CAT.pixels(1, 3, 64, 64)
+    with torch.no_grad():
+        for x in 5.0, 25.0, 45.0:
+            click = {"pixel_values": pixels, "input_points": torch.tensor([[[[x, 9.0]]]])}
+            assert torch.equal(model(**click).pred_masks, plain(**click).pred_masks)
+        model.get_image_embeddings(pixels)
+    assert edgecache.cache_info(model).misses == 1
+    assert edgecache.cache_info(model).hits == 3
+
+
 def test_language_model_is_not_part_of_the_key() -> None:
     model = ObservedModel(edgecache.cached(tiny("llava"), client=FakeClient()))
     prompt = model_inputs(model.model, [CAT])

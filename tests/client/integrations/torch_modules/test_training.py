@@ -113,6 +113,34 @@ def test_checkpoints_around_a_tower_get_their_gradients(case):
     assert bypasses if case in ("dropout", "node fails") else hits >= 4
 
 
+@pytest.mark.parametrize(
+    ("is_training", "field"), [(False, "attentions"), (True, "attentions"), (False, "hidden_states")]
+)
+def test_logit_has_a_gradient_with_respect_to_an_intermediate_output(is_training, field):
+    plain = probe(attn_implementation="eager").requires_grad_(False).train(is_training)
+    model = edgecache.cached(copy.deepcopy(plain), client=FakeClient())
+
+    def relevance(each):
+        outputs = each(PIXELS[:1], **{f"output_{field}": True})
+        return torch.autograd.grad(outputs.logits[0, 0], outputs[field][-1])
+
+    for each in plain, model:
+        each.enable_input_require_grads()
+    for _ in range(2):
+        torch.testing.assert_close(relevance(model), relevance(plain))
+
+
+def test_tower_in_evaluation_mode_whose_inputs_require_gradients_is_cached_once_an_optimizer_has_stepped():
+    model = probe().eval()
+    model.enable_input_require_grads()
+    edgecache.cached(model, client=FakeClient())
+    optimizer = torch.optim.SGD(model.classifier.parameters(), 0.1)
+    for _ in range(3):
+        model(PIXELS[:1]).logits.sum().backward()
+        optimizer.step()
+    assert edgecache.cache_info(model).hits == 1
+
+
 def test_trainable_pooler_gets_its_gradients():
     model = t.ViTModel(t.ViTConfig(**VISION_CONFIG)).requires_grad_(False)
     model.pooler.requires_grad_()
