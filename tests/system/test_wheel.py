@@ -28,6 +28,7 @@ if sys.version_info < (3, 11) or "t" in sys.abiflags:
     _PYTHON = f"cp3{sys.version_info.minor}"
     SUFFIX, ABI = EXTENSION_SUFFIXES[0], f"{_PYTHON}-{_PYTHON}{sys.abiflags}"
 NATIVE = {f"edgecache/protocol/_native{SUFFIX}", f"edgecache/encoder/native/_vit{SUFFIX}"}  # These need a C compiler.
+PATH_FILE = "edgecache_run.pth"
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 WITHOUT_INDEX = ("--no-index", "--no-deps", "--no-build-isolation")
 
@@ -77,7 +78,7 @@ def files_in(wheel: Path) -> set[str]:
 def wheel_paths(files: Iterable[str]) -> set[str]:
     """Return the wheel's path for each of `files` that belongs in it."""
     parts = (file for file in files if file.startswith(tuple(f"{name}/" for name in PACKAGES)) or "/" not in file)
-    return {f"edgecache/{file}" for file in parts if file.endswith(SUFFIXES) and file != "setup.py"}
+    return {PATH_FILE} | {f"edgecache/{file}" for file in parts if file.endswith(SUFFIXES) and file != "setup.py"}
 
 
 @pytest.fixture(scope="module")
@@ -131,9 +132,9 @@ def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
     (source,) = tmp_path.glob("*.tar.gz")
     with tarfile.open(source) as files:
         archived = {name.partition("/")[2] for name in files.getnames()}
-    needed = {name.removeprefix("edgecache/") for name in files_in(wheel) - NATIVE}
+    needed = {name.removeprefix("edgecache/") for name in files_in(wheel) - NATIVE - {PATH_FILE}}
     in_c = {str(path.relative_to(ROOT)) for name in PACKAGES for path in (ROOT / name).rglob("*.[ch]")}
-    assert archived >= needed | in_c | {"pyproject.toml", "setup.py"}
+    assert archived >= needed | in_c | {"pyproject.toml", "setup.py", f"packaging/{PATH_FILE}"}
 
 
 def test_install_from_git_contains_every_file(wheel_from_git: Path) -> None:
