@@ -28,7 +28,7 @@ _COLLECTIVE: Final = re.compile(r"(all_\w+|barrier|batch_isend_irecv|broadcast\w
 
 def has_other_processes() -> bool:
     distributed = torch.distributed
-    return distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1
+    return bool(distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1)
 
 
 class ExchangeCheck:

@@ -29,7 +29,8 @@ class FieldUnavailable(RuntimeError):
 
 def defer_fields(output: Any, names: Sequence[str], compute: Callable[[], Any] | None) -> Any:
     """Return a copy of a transformers `output` that takes its fields `names` from `compute()` when one is read."""
-    deferred = _copy_as(_derive_class(type(output), tuple(names)), output)
+    cls: Any = type(output)
+    deferred = _copy_as(_derive_class(cls, tuple(names)), output)
     vars(deferred).update({**dict.fromkeys(names), _COMPUTE: compute, _IS_READY: True})
     return deferred
 
