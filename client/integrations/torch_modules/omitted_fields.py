@@ -14,7 +14,7 @@ from typing import Any, Final
 
 _COMPUTE: Final = "_edgecache_compute"
 _IS_READY: Final = "_edgecache_is_ready"
-_REBUILT: Final = "the output has been moved, rebuilt or saved"
+_REBUILT: Final = "the output has been moved or converted, as mixed precision does"
 
 
 class FieldUnavailable(RuntimeError):
@@ -23,7 +23,7 @@ class FieldUnavailable(RuntimeError):
     def __init__(self, cause: str) -> None:
         super().__init__(
             f"edgecache served these image features without the vision tower's hidden states, and cannot compute "
-            f"them now because {cause}. Read them right after the call, or pass output_hidden_states=True to it."
+            f"them now because {cause}. Get them from model.get_image_features(), or do not use edgecache run."
         )
 
 
@@ -81,6 +81,10 @@ class _DeferredOutput(OrderedDict[str, Any]):
         else:  # The omitted fields shift the positions of the others.
             self.complete_fields()
         return self.original_class.__getitem__(self, key)
+
+    def to_tuple(self) -> tuple[Any, ...]:
+        self.complete_fields()
+        return tuple(self.values())
 
     def __contains__(self, key: object) -> bool:
         self.complete_field(key)

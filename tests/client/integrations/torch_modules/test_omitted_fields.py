@@ -8,6 +8,7 @@ import pickle
 import pytest
 import torch
 from edgecache.client.integrations.model_cache import ModelCache
+from edgecache.client.integrations.torch_modules import cached_method
 from edgecache.client.integrations.torch_modules.methods import cache_module
 from edgecache.client.integrations.torch_modules.omitted_fields import FieldUnavailable
 from torch.utils._pytree import tree_map
@@ -68,6 +69,7 @@ def test_miss_has_every_field_and_a_hit_computes_them_only_when_they_are_read(ki
         lambda output: output["hidden_states"],
         lambda output: output.get("last_hidden_state"),
         lambda output: output[0],
+        lambda output: output.to_tuple()[0],
         lambda output: "hidden_states" in output,
         lambda output: copy.copy(output).last_hidden_state,
         lambda output: copy.deepcopy(output).last_hidden_state,
@@ -83,7 +85,7 @@ def test_iterating_copying_and_moving_compute_nothing():
     program = Program()
     hit = program.call()
     with program.watch_tower() as calls:
-        list(hit.items()), hit.to_tuple(), repr(hit), copy.copy(hit), copy.deepcopy(hit)
+        list(hit.items()), repr(hit), copy.copy(hit), copy.deepcopy(hit)
         moved = [tree_map(torch.clone, hit), type(hit)(dict(hit.items()))]  # The second is how accelerate does it.
         moved.append(reload(moved[0]))
     assert not calls
@@ -92,6 +94,14 @@ def test_iterating_copying_and_moving_compute_nothing():
         assert_same(output.pooler_output, program.expected.pooler_output)
         with pytest.raises(FieldUnavailable, match="has been moved"):
             getattr(output, "last_hidden_state", None)
+
+
+def test_hit_has_every_field_with_several_processes_which_may_gather_their_outputs(monkeypatch):
+    monkeypatch.setattr(cached_method, "has_other_processes", lambda: True)
+    program = Program()
+    with program.watch_tower() as calls:
+        assert_same(dict(program.call()), dict(program.expected))
+    assert not calls
 
 
 def test_saved_output_loads_without_edgecache():
