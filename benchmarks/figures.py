@@ -41,7 +41,8 @@ async def time_count(store: TieredStore, entries: int) -> str:
     registry = Versions(count_entries=store.count_of).registry
     for encoder in ENCODERS:
         registry.register(encoder)
-    reporter = EncoderReporter(store, registry, RequestMeter(store.peek).savings, time.monotonic)
+    meter = RequestMeter(store.peek)
+    reporter = EncoderReporter(store, registry, meter.savings, time.monotonic, meter.reuse)
     turns_s = []
     while True:
         reporting = asyncio.ensure_future(reporter.report())

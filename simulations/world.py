@@ -39,7 +39,7 @@ from .machines.models import get_model
 from .machines.network import Host
 from .machines.process_memory import freeze_heap, reduce_gc_frequency, use_mmap_for_buffers
 from .presence import PresenceTracker
-from .record import Meter, Outcome, RunRecord
+from .record import Meter, Outcome, RunRecord, find_warmup_s
 from .replay import load_requests
 from .scenario import Scenario
 from .workloads.requests import HOUR_S, Requests
@@ -131,7 +131,7 @@ class World:
         self._models: dict[str, FeatureModel] = {}
         self._versions = ["1"] * self.devices
         self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed, scenario.cloud_ms)
-        self._disks = [ModeledDisk(scenario.disk_bytes, profile, self._bodies) for profile in profiles]
+        self._disks = [ModeledDisk(scenario.disk_of(index), each, self._bodies) for index, each in enumerate(profiles)]
         self.cluster = Cluster(
             self.devices,
             ids=ids,
@@ -142,7 +142,7 @@ class World:
             memory=lambda index: CompactMemoryStore(
                 scenario.memory_of(index), POLICIES[scenario.policy](scenario.memory_of(index)), self._bodies
             ),
-            disk=lambda index: self._disks[index] if scenario.disk_bytes else None,
+            disk=lambda index: self._disks[index] if scenario.disk_of(index) else None,
             cloud=lambda index: self._create_cloud_tier(index) if scenario.cloud else None,
             pack=lambda index: self._model(self._versions[index]).pack,
             delegate=delegate,
@@ -191,12 +191,15 @@ class World:
         loop = asyncio.get_running_loop()
         times = self._requests.times.tolist()
         in_flight: TaskSet[None] = TaskSet()
+        first_warm = int(np.searchsorted(self._requests.times, find_warmup_s(self._requests.times)))
         for index, at in enumerate(times):
             wait_s = self._started_at + at - loop.time()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
             if self._violation is not None:
                 raise self._violation
+            if index == first_warm:
+                self.record.warmup_meter = self._measure_usage()
             in_flight.start(self._send_request(index))
             self._sent += 1
             if index % 256 == 0:
@@ -284,18 +287,19 @@ class World:
 
     def _read_meter(self) -> None:
         """Append the current resource usage totals to the record."""
+        self.record.meters.append(self._measure_usage())
+
+    def _measure_usage(self) -> Meter:
         hosts = self._hosts()
-        self.record.meters.append(
-            Meter(
-                encodes=sum(self._encode_counts()),
-                helper_encodes=sum(self._encode_counts()[self._scenario.devices :]),
-                lan_sent=sum(host.bytes_sent for host in hosts),
-                lan_received=sum(host.bytes_received for host in hosts),
-                uplink_up=self.site.bytes_up,
-                uplink_down=self.site.bytes_down,
-                store_usd=self.site.store_cost_usd(),
-                stored_bytes=self.site.bytes_stored,
-            )
+        return Meter(
+            encodes=sum(self._encode_counts()),
+            helper_encodes=sum(self._encode_counts()[self._scenario.devices :]),
+            lan_sent=sum(host.bytes_sent for host in hosts),
+            lan_received=sum(host.bytes_received for host in hosts),
+            uplink_up=self.site.bytes_up,
+            uplink_down=self.site.bytes_down,
+            store_usd=self.site.store_cost_usd(),
+            stored_bytes=self.site.bytes_stored,
         )
 
     def _hosts(self) -> list[Host]:

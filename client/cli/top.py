@@ -47,6 +47,7 @@ NAME_CHARS_MAX = 24
 _RATES = {
     "requests_per_s": "requests",
     "misses_per_s": "misses",
+    "reused_frames_per_s": "reused_frames",
     "encodes_per_s": "encodes",
     "evictions_per_s": "evictions",
     "bytes_in_per_s": "bytes_in",
@@ -123,7 +124,7 @@ def _compute_member_rates(member: Mapping[str, Any], before: ClusterSnapshot, af
         row |= dict.fromkeys(_RATES) | {"hits_per_s": dict.fromkeys(SOURCES), "hit_ratio": None}
         return row
     for rate, counter in _RATES.items():
-        row[rate] = None if None in (new[counter], old[counter]) else (new[counter] - old[counter]) / seconds
+        row[rate] = None if None in (new.get(counter), old.get(counter)) else (new[counter] - old[counter]) / seconds
     hits = {source: (new["hits"].get(source, 0) - old["hits"].get(source, 0)) / seconds for source in SOURCES}
     return row | {"hits_per_s": hits, "hit_ratio": _ratio(sum(hits.values()), row["misses_per_s"])}
 
@@ -156,6 +157,8 @@ def _ratio(hits: float, misses: float) -> float | None:
 def _format_row(member: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the table cells for one member, in the order of `_HEADER`."""
     ratio = member["hit_ratio"]
+    if reused := member["reused_frames_per_s"]:
+        ratio = _ratio(sum(member["hits_per_s"].values()) + reused, member["misses_per_s"])
     return (
         _truncate(escape_controls(str(member["name"]))),
         escape_controls(str(member["state"])),

@@ -23,10 +23,9 @@ from pathlib import Path
 from ...common.escaping import csv_cell
 from ...protocol.function_encoders import holds_calls
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity
-from ...protocol.links import is_pseudo_encoder
 from ...protocol.payload import PAYLOAD_BYTES_MAX, Payload
 from ..tiers.memory import arena
-from .bookkeeping import is_bookkeeping
+from .bookkeeping import is_request
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 """About 400,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
@@ -68,8 +67,8 @@ class AccessRecorder:
         self._bookkeeping: deque[int] = deque(maxlen=MISSED_MAX)  # Sizes that no row includes yet.
 
     def record_requests(self, digests: Iterable[bytes], encoder: EncoderIdentity) -> None:
-        """Record that a client requested the features of these images. Thumbnails and labels involve no inference."""
-        if not is_pseudo_encoder(encoder):
+        """Record that a client requested the features of these images."""
+        if is_request(encoder, None):
             for digest in digests:
                 self._log.add_row(digest, encoder, self._find_size(digest + encoder.digest))
 
@@ -107,9 +106,11 @@ class AccessRecorder:
         A new secret gets no row. Its memory is added to the size of the next result, so that a replay accounts for it.
         """
         key = payload.key
-        if is_bookkeeping(payload):
+        if not holds_calls(key.encoder):
+            return
+        if not is_request(key.encoder, payload):
             self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)
-        elif holds_calls(key.encoder):
+        else:
             nbytes = payload.nbytes + (self._bookkeeping.popleft() if self._bookkeeping else 0)
             self._log.add_row(key.digest, key.encoder, _EntrySize(min(nbytes, PAYLOAD_BYTES_MAX)))
 

@@ -30,11 +30,17 @@ CPU_SHARE = 0.01  # A count is reused for long enough to keep counting below thi
 
 
 class EncoderReporter:
-    """Combines a census of the store with the hits that `savings` has recorded."""
+    """Combines a census of the store with the hits that `savings` has recorded, and the frames in `reuse`."""
 
     def __init__(
-        self, store: TieredStore, registry: EncoderRegistry, savings: SavingsMeter, now: Callable[[], float]
+        self,
+        store: TieredStore,
+        registry: EncoderRegistry,
+        savings: SavingsMeter,
+        now: Callable[[], float],
+        reuse: SavingsMeter,
     ) -> None:
+        self._reuse = reuse
         self._store = store
         self._registry = registry
         self._savings = savings
@@ -54,6 +60,12 @@ class EncoderReporter:
                 hits[name] += total.hits
                 saved_s[name] += total.saved_s
                 unpriced[name] += total.hits > 0 and not total.is_priced
+        frames, reused_s = defaultdict[str, float](float), defaultdict[str, float](float)
+        self._reuse.settle()
+        for digest, total in self._reuse.totals.items():
+            if (name := self._name_of(digest)) is not None:
+                frames[name] += total.hits
+                reused_s[name] += total.saved_s
         running = filter(None, map(self._registry.public_name, self._registry.local))
         rows = [
             EncoderFigures(
@@ -61,8 +73,10 @@ class EncoderReporter:
                 contents.get(name, Contents()),
                 round(hits[name]),
                 None if unpriced[name] and not saved_s[name] else saved_s[name],
+                round(frames[name]),
+                reused_s[name],
             )
-            for name in sorted([*dict.fromkeys([*contents, *running, *hits])][:ENCODER_ROWS_MAX])
+            for name in sorted([*dict.fromkeys([*contents, *running, *hits, *frames])][:ENCODER_ROWS_MAX])
         ]
         return EncoderReport(rows, None if self._contents is None else int(self._now() - self._counted_at))
 

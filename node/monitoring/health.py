@@ -214,6 +214,13 @@ def check_lone_node(now: float, other_keys: Mapping[str, float], *, is_keyed_on_
     return make_issue("members", "This node is alone", cause, remedy)
 
 
+def describe_confinement() -> Issue:
+    """Return the issue of a node that was asked to listen on the network, but has no cluster key."""
+    cause = "it listens only on loopback instead of the requested address, because it has no cluster key"
+    remedy = "Create one with edgecache key new cluster.key, and restart every node with --cluster-key cluster.key"
+    return make_issue("members", "Other devices cannot reach this node", cause, remedy)
+
+
 def make_issue(component: str, summary: str, cause: str, remedy: str) -> Issue:
     """Return an issue whose `cause` fits in a report."""
     cause = cause.encode(errors="backslashreplace").decode()  # A path in an error may not be valid UTF-8.

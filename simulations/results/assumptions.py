@@ -1,7 +1,8 @@
-"""States the memory, disk and cloud that a report's figures depend on."""
+"""States the memory, disk, cloud and shared files that a report's figures depend on."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -9,6 +10,9 @@ from ...common.escaping import escape_controls
 from ..library import parse_share
 from ..machines.cloud import default_latency_ms
 from ..machines.links import LINKS
+from ..workloads.catalog import IDENTICAL_FILES
+
+_LOGGED_FILES = "the images that have the same digest or name in the log"
 
 
 def describe_assumptions(runs: Sequence[Mapping[str, Any]]) -> str:
@@ -19,7 +23,14 @@ def describe_assumptions(runs: Sequence[Mapping[str, Any]]) -> str:
     sites = _list_choices(f"{run['sites'] - 1:,}" for run in runs)
     others = {"0": "no other site", "1": "1 other site"}.get(sites, f"{sites} other sites")
     library = _list_choices(describe_library(run["library"]) for run in runs)
-    return f"Assumed: {memory} of memory and {disk} per device; a cloud {cloud}, with {others} and {library}"
+    helper = _list_choices(_describe_helper(run["helper_numbers"]) for run in runs)
+    return f"Assumed: {memory} of memory and {disk} per device{helper}; a cloud {cloud}, with {others} and {library}"
+
+
+def describe_identical_files(runs: Sequence[Mapping[str, Any]]) -> str:
+    """Return what the workloads of `runs` suppose that devices share, on which every hit from a peer depends."""
+    files = _list_choices(IDENTICAL_FILES.get(run["workload"], _LOGGED_FILES) for run in runs)
+    return f"Assumed identical across devices: {files}. Live frames never are, even if two cameras see one scene."
 
 
 def describe_library(library: str) -> str:
@@ -27,6 +38,14 @@ def describe_library(library: str) -> str:
     if library == "none":
         return "no library"
     return f"the library {escape_controls(library)}" if parse_share(library) is None else f"a {library} library"
+
+
+def _describe_helper(numbers: Mapping[str, Any] | str) -> str:
+    """Return the helper's own capacity, if it has any. A sweep's rows hold `numbers` as JSON."""
+    own = json.loads(numbers) if isinstance(numbers, str) else numbers
+    sizes = [f"{format_capacity(own['memory'])} of memory"] if "memory" in own else []
+    sizes += [_describe_disk(own["disk"])] if "disk" in own else []
+    return f" ({' and '.join(sizes)} on the helper)" if sizes else ""
 
 
 def _describe_distance(run: Mapping[str, Any]) -> str:

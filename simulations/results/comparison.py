@@ -79,9 +79,9 @@ def estimate_elapsed_s(scenario: Scenario, requests: int, jobs: int | None) -> f
     return _estimate_run_s(scenario, requests) * max(1.0, CLUSTER_RUNS / cores)
 
 
-def added_monthly_usd(totals: Mapping[str, Any]) -> float:
-    """Return what the cloud tier adds to a site's monthly cost, given the totals of each setup."""
-    added: float = totals["cluster_cloud"]["monthly_usd"]["all"] - totals["cluster"]["monthly_usd"]["all"]
+def added_monthly_usd(totals: Mapping[str, Any], cost: str = "monthly_usd") -> float:
+    """Return what the cloud tier adds to a site's monthly `cost`, given the totals of each setup."""
+    added: float = totals["cluster_cloud"][cost]["all"] - totals["cluster"][cost]["all"]
     return round(added, 6)
 
 
@@ -100,7 +100,7 @@ def summarize(scenario: Scenario, records: Records) -> dict[str, Any]:
         "comparison": totals,
         "misses": count_misses(records["cluster"]),
         "conclusion": withhold_verdict(scenario.workload, len(requests), requests.active_devices)
-        or conclude(scores, has_helper=bool(scenario.helper), cloud_usd=added_monthly_usd(totals)),
+        or conclude(scores, has_helper=bool(scenario.helper), cloud_usd=added_monthly_usd(totals, "monthly_usd_warm")),
     }
 
 

@@ -32,12 +32,12 @@ def estimate_with_cache(scenario: Scenario, meter: Meter) -> dict[str, Any]:
     }
 
 
-def estimate_month(scenario: Scenario, meter: Meter, library_bytes: float) -> dict[str, float]:
-    """Return what one site would pay in USD if the run repeated for a month.
+def estimate_month(scenario: Scenario, meter: Meter, library_bytes: float, hours: float = 0.0) -> dict[str, float]:
+    """Return what one site would pay in USD if the usage of `hours`, by default the whole run, went on for a month.
 
     The bucket keeps a month of the site's uploads, and the sites split the library's storage.
     """
-    runs = MONTH_HOURS / scenario.hours
+    runs = MONTH_HOURS / (hours or scenario.hours)
     prices = estimate_with_cache(scenario, meter)["price_usd"]
     stored_bytes = runs * meter.stored_bytes + (library_bytes / scenario.sites if scenario.cloud else 0)
     usage = {name: runs * price for name, price in prices.items() if name != "all"}

@@ -31,6 +31,20 @@ WORKLOADS: Mapping[str, type[Any]] = MappingProxyType(
         "chat": Chat,
     }
 )
+IDENTICAL_FILES: Mapping[str, str] = MappingProxyType(
+    {
+        "retail": "the product photographs, and the stored key frames of scenes",
+        "warehouse": "the stored images of a map, which the robots look up",
+        "street": "the stored crop of each vehicle, which one camera hands to the next",
+        "kiosks": "the files of the catalog",
+        "flash-crowd": "the files of the catalog and of the spike",
+        "drones": "the stored tiles of a map, which the drones look up",
+        "video": "no files, except replayed recordings if novel is below 1",
+        "cameras": "the stored crop or key frame of each object, which a tracker looks up",
+        "chat": "the files that several users attach",
+    }
+)
+"""The files that each workload's devices request byte for byte."""
 WITH_CATALOG = tuple(name for name, workload in WORKLOADS.items() if hasattr(workload, "catalog_ids"))
 """The workloads with images that other sites and a library can have. The rest see only their own surroundings."""
 _FRACTIONS = ("overlap", "novel", "still", "regulars", "changed", "returns")

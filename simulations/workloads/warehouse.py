@@ -11,7 +11,7 @@ from .requests import HOUR_S, Requests, check_request_count, pack_ids, sort_requ
 
 @dataclass(frozen=True)
 class Warehouse:
-    """Robots follow each other around a loop and request the features of each waypoint's key frame.
+    """Robots follow each other around a loop and look up each waypoint's key frame in a stored map.
 
     A robot reaches a waypoint every `step_s` (2 m at 0.7 m/s). A fraction `overlap` of its route consists of main
     aisles that all robots share. As pallets move, each view cycles through `looks` states, changing every `changes_h`

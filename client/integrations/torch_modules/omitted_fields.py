@@ -8,9 +8,12 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+
+from ..bytecode import package_of
 
 _COMPUTE: Final = "_edgecache_compute"
 _IS_READY: Final = "_edgecache_is_ready"
@@ -83,7 +86,9 @@ class _DeferredOutput(OrderedDict[str, Any]):
         return self.original_class.__getitem__(self, key)
 
     def to_tuple(self) -> tuple[Any, ...]:
-        self.complete_fields()
+        # In every forward pass, transformers indexes an enclosing output, which converts this one and discards it.
+        if package_of(sys._getframe(1).f_globals.get("__name__")) != "transformers":  # noqa: SLF001
+            self.complete_fields()
         return tuple(self.values())
 
     def __contains__(self, key: object) -> bool:

@@ -18,13 +18,21 @@ from ....protocol.input_tensor import InputTensor
 from ....protocol.keys import UNNAMED
 from ....protocol.links import thumbnail_identity
 from ... import tensors
-from ...requests import LocateRequest
+from ...requests import GetRequest, LocateRequest
 
 if TYPE_CHECKING:
     from ....protocol.features import Features
     from ....protocol.keys import EncoderIdentity
     from ...models import RequestOptions
     from ...pipeline import RequestPipeline
+    from ...transports.shared_memory import SharedMemoryTransport
+
+
+class _RecordRequest(GetRequest):
+    """Avoids shared memory, whose reads a node examines later. It would take an overwritten record for features."""
+
+    def read_memory(self, memory: SharedMemoryTransport) -> bool:
+        return False
 
 
 class KeyFrameStore:
@@ -43,8 +51,14 @@ class KeyFrameStore:
 
     async def get_record(self, stream: str, encoder: EncoderIdentity) -> Mapping[str, object]:
         """Return the entries of a stream, newest first. Records from older clients have thumbnails as values."""
-        record = await self._get(_digest_of_record(stream, encoder), UNNAMED, None)
-        return {} if record is None else record.note
+        digest = _digest_of_record(stream, encoder)
+        if not await self._exists(digest, UNNAMED, no_wait=True):
+            return {}
+        with suppress(EdgeCacheError):
+            request = _RecordRequest(digest, self._options(UNNAMED, None, None), no_wait=True)
+            if (record := await self._calls.run(request, strict=True)) is not None:
+                return record.note
+        return {}
 
     async def put_record(self, stream: str, encoder: EncoderIdentity, entries: Iterable[str]) -> None:
         """Replace the list of a stream's key frames with `entries`."""
@@ -61,16 +75,17 @@ class KeyFrameStore:
         """Store a thumbnail, unless its frame has been deleted since it was encoded."""
         thumbnail_encoder = thumbnail_identity(encoder)
         options = self._options(thumbnail_encoder.name, thumbnail_encoder.version, None)
-        if not await self._has_features(digest):
+        if not await self._exists(digest):
             return
         await self._put(digest, options, {entry: pixels}, fill=True)
-        if not await self._has_features(digest):  # A delete overtook the put.
+        if not await self._exists(digest):  # A delete overtook the put.
             await self._put(digest, options, {}, fill=False)
 
-    async def _has_features(self, digest: bytes) -> bool:
-        """Return whether a key frame is cached. Reading it would count as a hit that saved an inference."""
+    async def _exists(self, digest: bytes, encoder: str | None = None, *, no_wait: bool = False) -> bool:
+        """Return whether an entry is cached. Reading it would count as a hit or a miss."""
         with suppress(EdgeCacheError):
-            return await self._calls.run(LocateRequest(digest, self._options(None, None, None))) is not None
+            request = LocateRequest(digest, self._options(encoder, None, None), no_wait=no_wait)
+            return await self._calls.run(request) is not None
         return False
 
     async def _get(self, digest: bytes, encoder: str | None, version: str | None) -> Features | None:

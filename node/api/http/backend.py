@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from ...lookup.similarity.cluster_search import ClusterSimilarity
     from ...lookup.similarity.label_store import LabelStore
     from ...monitoring.encoder_figures import EncoderReporter
+    from ...monitoring.monitor import Monitor
     from ...ordering.write_order import WriteOrder
     from ...peers.reachability import Reachability
     from ...peers.roster import Roster
@@ -63,6 +64,7 @@ class Backend(Protocol):
     roster: Roster
     reachability: Reachability
     observer: RequestObserver
+    monitor: Monitor
     access_log: AccessRecorder | None
     encoder_reporter: EncoderReporter
 

@@ -207,6 +207,17 @@ def document() -> _Json:
             "/v1/stats": _get_path(
                 "getStats", "Get the counters", _ok_json("The counters", _ref(api.Stats))
             ),
+            "/v1/stats/reused": {
+                "post": {
+                    "operationId": "reportReuse",
+                    "summary": "Count the frames that a stream has served from an earlier frame's features",
+                    "requestBody": {
+                        "required": True,
+                        "content": {"application/json": {"schema": _ref(api.ReusedFrames)}},
+                    },
+                    "responses": {"204": {"description": "Counted"}} | _problem_refs((400, 401, 403, 413, 415, 503)),
+                }
+            },
             "/healthz": _get_path("isAlive", "Check liveness", _ok_json("The node is alive", _OBJECT), ()),
             "/readyz": _get_path(
                 "isServing", "Check readiness", _ok_json("Serving or degraded", _ref(api.Readiness)), (401, 503)
@@ -413,7 +424,8 @@ _PARAMETERS: _Json = {
 _REF_TEMPLATE = "#/components/schemas/{name}"
 _BODIES = (
     api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
-    api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.Similar, api.Stats, api.Stored, api.StoredBatch,
+    api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.ReusedFrames, api.Similar, api.Stats, api.Stored,
+    api.StoredBatch,
     EntryPage, ImportResult,
 )  # fmt: skip
 

@@ -14,11 +14,29 @@ from .helpers import FEATURES, PACKED_KEY, RESULT, SECRET
 @pytest.mark.parametrize(
     ("payload", "source", "follows_miss", "counts", "events"),
     [
-        (FEATURES, Source.DISK, False, (1, 1, 0), [call.on_latency(Source.DISK, 2.0), call.on_hit(FEATURES)]),
-        (RESULT, Source.PEER, False, (1, 1, 0), [call.on_latency(Source.PEER, 2.0), call.on_hit(RESULT)]),
+        (
+            FEATURES,
+            Source.DISK,
+            False,
+            (1, 1, 0),
+            [call.on_latency(Source.DISK, 2.0), call.on_hit(FEATURES, Source.DISK)],
+        ),
+        (RESULT, Source.PEER, False, (1, 1, 0), [call.on_latency(Source.PEER, 2.0), call.on_hit(RESULT, Source.PEER)]),
         (SECRET, Source.DISK, False, (0, 0, 0), []),
-        (FEATURES, Source.ENCODER, False, (1, 0, 1), [call.on_latency(Source.ENCODER, 2.0), call.on_encoded()]),
-        (FEATURES, Source.ENCODER, True, (0, 0, 0), [call.on_latency(Source.ENCODER, 2.0), call.on_encoded()]),
+        (
+            FEATURES,
+            Source.ENCODER,
+            False,
+            (1, 0, 1),
+            [call.on_latency(Source.ENCODER, 2.0), call.on_encoded(PACKED_KEY)],
+        ),
+        (
+            FEATURES,
+            Source.ENCODER,
+            True,
+            (0, 0, 0),
+            [call.on_latency(Source.ENCODER, 2.0), call.on_encoded(PACKED_KEY)],
+        ),
         (None, None, False, (1, 0, 1), [call.on_latency("miss", 2.0), call.on_miss(PACKED_KEY)]),
         (None, None, True, (0, 0, 0), [call.on_latency("miss", 2.0)]),
     ],
@@ -26,5 +44,5 @@ from .helpers import FEATURES, PACKED_KEY, RESULT, SECRET
 def test_request_counts_as_one_hit_or_one_miss(payload, source, follows_miss, counts, events):
     stats, observer = Stats(), Mock()
     found = None if payload is None else FoundFeatures(payload, source, "node")
-    RequestCounter(stats, observer).record(PACKED_KEY, found, 2.0, follows_miss=follows_miss)
+    RequestCounter(stats, observer).record(PACKED_KEY, FEATURES.key.encoder, found, 2.0, follows_miss=follows_miss)
     assert ((stats.requests, sum(stats.hits.values()), stats.misses), observer.mock_calls) == (counts, events)

@@ -10,6 +10,7 @@ import pytest
 from edgecache.node.monitoring.meter import FILL_S_MAX, MISSES_MAX, RequestMeter
 from edgecache.node.monitoring.monitor import Monitor
 from edgecache.node.monitoring.savings import BACKLOG_MAX
+from edgecache.protocol.features import Source
 from edgecache.protocol.monitoring import ENCODER_ROWS_MAX, INFERENCE_TIMES_MAX, read_compute_s
 
 from tests.cluster import LocalNode
@@ -21,7 +22,7 @@ def test_each_hit_saves_the_time_stored_with_its_entry() -> None:
     meter = RequestMeter({}.get)
     meter.times.adopt({MINE: 99})
     for payload in (entry(1, 0.5), entry(2, 4), entry(3, 0.25, "other"), entry(4, encoder="reuse/links")):
-        meter.on_hit(payload)
+        meter.on_hit(payload, Source.DISK)
     assert (meter.savings.settle(), meter.savings.unsettled) == (4.75, set())
 
 
@@ -35,12 +36,12 @@ def test_sampled_hits_are_divided_among_their_models() -> None:
 
 def test_hits_are_credited_once_their_time_is_known_and_never_repriced() -> None:
     meter = RequestMeter({}.get)
-    meter.on_hit(entry(1))
+    meter.on_hit(entry(1), Source.DISK)
     assert meter.savings.settle() == 0
     meter.times.adopt({MINE: 2})
     assert meter.savings.settle() == 2
     meter.times.record(MINE, 0, 0.5)
-    meter.on_hit(entry(1))
+    meter.on_hit(entry(1), Source.DISK)
     assert meter.savings.settle() == 2.5
 
 
@@ -55,7 +56,7 @@ def test_fills_of_a_batch_share_its_time(filled_at: float, expected_s: float | N
 
 
 async def test_borrowed_time_follows_the_member_that_measures_it(node: LocalNode, bare_node: LocalNode) -> None:
-    bare_node.monitor.meter.on_hit(entry(1))
+    bare_node.monitor.meter.on_hit(entry(1), Source.DISK)
     for started, ended, mean_s in ((0, 9, 9), (10, 11, 5)):
         node.monitor.meter.times.record(MINE, started, ended)
         bare_node.monitor.learn_from(await node.activities())
@@ -95,5 +96,5 @@ async def test_inference_times_survive_a_restart_and_replace_a_corrupt_file(node
     monitor.meter.times.record(MINE, 0, 0.25)
     await monitor.close()
     restarted = Monitor(node.stats, node.store, time.monotonic, stalled_s=lambda encoder: 0.0, path=path, **options)
-    restarted.meter.on_hit(entry(1))
+    restarted.meter.on_hit(entry(1), Source.DISK)
     assert restarted.report().saved_ms == 250
