@@ -18,7 +18,13 @@ import msgspec
 
 from ...common import system
 from ...common.files import load_small_file, replace_small_file
-from ...common.hardware import DirectoryOrigin, HardwareFingerprint, detect_origin, read_hardware_fingerprint
+from ...common.hardware import (
+    DirectoryOrigin,
+    HardwareFingerprint,
+    detect_origin,
+    explain_new_id,
+    read_hardware_fingerprint,
+)
 from ...common.private_node import default_data_root
 
 DEVICES_MAX = 256  # The oldest is dropped.
@@ -73,6 +79,8 @@ def _register(root: Path) -> None:
     devices, marks, inode = _load(root), read_hardware_fingerprint(), root.stat().st_ino
     before = msgspec.json.encode(devices)
     if (own := _select_own(devices, marks, inode)) is None:
+        if devices and (hint := explain_new_id(marks)):
+            _log.warning("This device has a new ID, so --prune ignores the labels that it made before.%s", hint)
         devices.append(_Device(secrets.token_hex(8), marks, inode))
     else:
         own.marks, own.inode = marks.fill_from(own.marks), inode
@@ -85,7 +93,10 @@ def _load(root: Path) -> list[_Device]:
 
 
 def _select_own(devices: list[_Device], marks: HardwareFingerprint, inode: int) -> _Device | None:
-    for device in reversed(devices):  # On a clone, the earlier IDs are those of its ancestors.
+    # The newest comes first, because the earlier IDs on a clone are those of its ancestors. Machines that share a home
+    # may have one serial number, and then only their addresses tell them apart.
+    newest_first = devices[::-1]
+    for device in sorted(newest_first, key=lambda device: not device.marks.shares_card(marks)):
         origin = detect_origin(device.marks, marks)
         is_recreated_container = origin is DirectoryOrigin.UNSURE and device.inode == inode
         if origin is DirectoryOrigin.HERE or is_recreated_container:

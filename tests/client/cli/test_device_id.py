@@ -25,6 +25,19 @@ def test_each_machine_that_sees_a_disk_has_its_own_id(claim, monkeypatch):
     assert len({first, clone, claim(cards=("c",)), claim(cards=("a",))}) == 4
 
 
+def test_board_that_invents_its_address_keeps_the_newest_id_that_0_4_0_gave_it(claim):
+    ids = [claim(serials=("board",), cards=(address,)) for address in "ab"]
+    assert ids[0] != ids[1] == claim(serials=("board",), cards=("c",), invented=("c",))
+    assert claim(serials=("board",), cards=("d",), invented=("d",)) == ids[1]
+
+
+def test_new_id_without_a_serial_number_comes_with_advice(claim, caplog):
+    first = claim(cards=("a",), invented=("a",))
+    assert not caplog.text
+    assert claim(cards=("b",), invented=("b",)) != first
+    assert "set a fixed address" in caplog.text
+
+
 def test_recreated_container_keeps_its_id_unless_its_volume_is_a_copy(claim, tmp_path):
     first = claim(virtual=("a",))
     shutil.copytree(tmp_path / "home", tmp_path / "copy")
