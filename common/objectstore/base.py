@@ -43,13 +43,12 @@ class RequestRejected(ObjectStoreError):
 
 
 class AccessDenied(RequestRejected):
-    """The credentials are valid but lack permission for the operation."""
+    """The credentials are valid but lack permission for the operation. Some stores report a full quota this way."""
 
-    def __init__(self, message: str, *, permission: str = "", has_own_reason: bool = False) -> None:
-        """`permission` is the missing permission, if the provider reported it. See `Diagnosis.has_own_reason`."""
+    def __init__(self, message: str, *, permission: str = "") -> None:
+        """`permission` is the missing permission, if the provider reported it."""
         super().__init__(message)
         self.permission = permission
-        self.has_own_reason = has_own_reason
 
 
 class ObjectChanged(ObjectStoreError):

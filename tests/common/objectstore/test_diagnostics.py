@@ -27,7 +27,7 @@ def connection_error(cause: str) -> str:
         (
             response_error("403 Forbidden", "AccessDenied", "Access Denied"),
             FailureKind.PERMISSION,
-            "AccessDenied: these credentials",
+            "AccessDenied: Access Denied",
         ),
         (
             response_error("403 Forbidden", "RequestTimeTooSkewed", "…"),

@@ -41,7 +41,7 @@ async def test_gcs_denials_are_handled_like_s3_denials(
     assert await objects.size("features/a") == 8
     with pytest.raises(AccessDenied, match=r"storage\.objects\.list is missing"):
         [name async for name in objects.list("packs/a/")]
-    assert "lack storage.objects.list" in caplog.text
+    assert "storage.objects.list is missing" in caplog.text
     await objects.delete(["features/a"])
     assert s3.names() == [f"prefix/{MARKER}"]
 
@@ -54,7 +54,8 @@ async def test_each_missing_permission_is_logged_once(
         with pytest.raises(AccessDenied, match="s3:ListBucket is missing"):
             [name async for name in objects.list("packs/a/")]
     assert [record.getMessage() for record in caplog.records] == [
-        "the cloud credentials lack s3:ListBucket: reads and writes work, but features in packs cannot be found"
+        "the cloud refuses to list, so features in packs cannot be found: "
+        "AccessDenied: Access Denied (if this is about permissions, s3:ListBucket is missing)"
     ]
 
 
@@ -128,7 +129,49 @@ async def test_archived_object_is_a_miss(s3: S3, objects: ObjectStore) -> None:
     assert await download(objects, "features/a", bytes_max=9) is None
 
 
-async def test_quota_with_status_403_is_not_reported_as_a_missing_permission(s3: S3, objects: ObjectStore) -> None:
-    s3.refuses = Refusal(403, "QuotaExceeded", "The bucket is full.")
-    with pytest.raises(AccessDenied, match=r"^QuotaExceeded: The bucket is full"):
+@pytest.mark.parametrize("code", ["QuotaExceeded", "AccessDenied"])
+async def test_quota_with_status_403_is_reported_in_the_words_of_the_store(s3, objects, code):
+    s3.refuses = Refusal(403, code, "The bucket is full.")
+    with pytest.raises(AccessDenied, match=f"^{code}: The bucket is full"):
         await objects.put("features/a", b"features")
+
+
+async def test_refusal_just_after_a_hit_is_not_a_miss(s3, objects):
+    await objects.put("features/a", b"features")
+    assert await download(objects, "features/a", bytes_max=9) == b"features"
+    s3.refuses = Refusal(403, "AccessDenied", "Download cap exceeded.")
+    for read in (objects.size, objects.open, objects.list_folders):
+        with pytest.raises(RequestRejected, match="Download cap exceeded") as caught:
+            await read("features/a")
+        assert not isinstance(caught.value, AccessDenied), "callers take that for a missing list permission"
+    s3.refuses = None
+    assert (await objects.size("features/a"), await objects.size("features/b")) == (8, None)
+
+
+class PartlyForbidden:
+    """A store with one readable object, which denies `features/a` a number of times."""
+
+    def __init__(self, denials, for_absent=None):
+        self.denials, self.for_absent = denials, for_absent
+
+    async def open(self, name, *_):
+        if name == "features/a" and self.denials:
+            self.denials -= 1
+            raise AccessDenied("no", permission="s3:GetObject")
+        if name in (MARKER, "features/a"):
+            return name
+        if self.for_absent is not None:
+            raise AccessDenied("no", permission=self.for_absent)
+
+
+@pytest.mark.parametrize("for_absent", [None, "s3:ListBucket", ""])
+async def test_forbidden_object_is_not_a_miss_if_missing_objects_get_another_answer(for_absent):
+    store = permissions.PermissionAwareStore(PartlyForbidden(99, for_absent), "s3")
+    for _ in range(2):
+        assert await store.open("features/b") is None
+        with pytest.raises(RequestRejected, match="s3:GetObject is missing"):
+            await store.open("features/a")
+
+
+async def test_refusal_that_ends_before_the_check_is_not_a_miss():
+    assert await permissions.PermissionAwareStore(PartlyForbidden(1), "s3").open("features/a") == "features/a"
