@@ -45,6 +45,25 @@ def test_samples_use_conventional_range_or_min_max(samples: Any, expected: list[
     assert levels(saved(Image.fromarray(samples[None]), "TIFF")) == expected
 
 
+@pytest.mark.parametrize(
+    ("samples", "no_data", "expected"),
+    [
+        (np.array([np.finfo("f").min, 300, 450, 600], np.float32), "-3.40282e+038", [0, 0, 128, 255]),
+        (np.array([np.finfo("f").min, 300, 450, 600], np.float32), "-1.7976931348623157e+308", [0, 0, 128, 255]),
+        (np.array([np.finfo("f").max, 300, 450, 600], np.float32), "3.4028234663852886e+38", [0, 0, 128, 255]),
+        (np.array([-9999.9, 0.25, 0.5, 1], np.float32), "-9999.9", [0, 64, 128, 255]),
+        (np.array([-32768, 300, 450, 600], np.int32), "-32768", [0, 0, 128, 255]),
+        (np.array([0, 7300, 7750, 8200], np.uint16), "0", [0, 0, 128, 255]),
+        (np.array([-9999, -9999], np.float32), "-9999", [0, 0]),
+        (np.array([65535, 257, 514], np.uint16), "65535", [255, 1, 2]),  # Not stretched, so unchanged.
+        (np.array([-100, 0, 100], np.int32), "nan", [0, 128, 255]),
+        (np.array([-100, 0, 100], np.int32), "none", [0, 128, 255]),
+    ],
+)
+def test_no_data_value_does_not_set_the_stretch(samples, no_data, expected):
+    assert levels(saved(Image.fromarray(samples[None]), "TIFF", tiffinfo={42113: no_data})) == expected
+
+
 def png_of_16_bits(row: list[list[int]]) -> bytes:
     """Return a PNG with one row of pixels of one to four channels. Pillow writes only grayscale at this depth."""
     header = struct.pack(">IIBB3x", len(row), 1, 16, (0, 4, 2, 6)[len(row[0]) - 1])
