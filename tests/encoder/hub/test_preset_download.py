@@ -105,6 +105,20 @@ def test_full_disk_is_reported_before_the_download(monkeypatch, link):
     assert link.starts == []
 
 
+def test_lock_file_of_another_user_does_not_block_the_download(tmp_path, monkeypatch):
+    (lock := tmp_path / "cache/.locks/models--org--model/edgecache.lock").parent.mkdir(parents=True)
+    lock.touch()
+    real_open = type(lock).open
+
+    def open_as_another_user(path, mode="r", *arguments, **options):
+        if path == lock and mode != "rb":
+            raise PermissionError
+        return real_open(path, mode, *arguments, **options)
+
+    monkeypatch.setattr(type(lock), "open", open_as_another_user)
+    assert (fetch_preset(PRESET) / FILE.name).read_bytes() == WEIGHTS
+
+
 def test_download_continues_for_as_long_as_it_makes_progress(link, model):
     link.faults = [f"drop {PART}", "status 503", "status 429"] * 7
     assert (fetch_preset(PRESET) / FILE.name).read_bytes() == WEIGHTS

@@ -158,10 +158,14 @@ def test_another_program_does_not_update_a_model(source, downloaded, tmp_path, m
     assert resolve_model(source).version == MAIN
 
 
-def test_lost_weights_are_downloaded_from_the_pinned_commit(tmp_path):
-    (resolve_model("org/model").directory / "model.safetensors").unlink()
+@pytest.mark.parametrize("leaves_link", [False, True])
+def test_lost_weights_are_downloaded_from_the_pinned_commit(tmp_path, leaves_link):
+    (weights := resolve_model("org/model").directory / "model.safetensors").unlink()
+    if leaves_link:
+        weights.symlink_to("../../blobs/left-behind")
     _push(tmp_path, UNUSED)
     assert resolve_model("org/model").version == MAIN
+    assert weights.is_file()
 
 
 def test_owner_updates_a_model_by_naming_a_commit_or_removing_it(tmp_path):
