@@ -72,6 +72,12 @@ def load_credentials(
     return [key.token for key in keys], keys
 
 
+def find_key_file(cluster_key: str | Path | None = None) -> Path | None:
+    """Return the absolute path of the file from which `load_credentials` takes its keys, if it takes any."""
+    file = get_variable(CLUSTER_KEY) if cluster_key is None else cluster_key
+    return None if file is None else Path(file).absolute()
+
+
 def _trim_token(token: str) -> str:
     """Remove the byte-order mark and final newline of a token that came from a file. The transport validates it."""
     return token.removeprefix("\ufeff").strip() if isinstance(token, str) else token

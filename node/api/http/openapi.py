@@ -45,7 +45,7 @@ VERSION = "1.0.0"
 _PROBLEMS = {
     400: "A digest, query or body is invalid",
     401: "The request comes from another machine and lacks the cluster key's token",
-    403: "The Host or Origin header names another site, the token is read-only, or HTTPS is required",
+    403: "The Host or Origin header names another site, the token does not permit this, or HTTPS is required",
     404: "No node holds the features, or the encoder is unknown",
     406: "The Accept header matches no supported media type",
     409: "Another encoder version is current, or the feature dimension does not match",

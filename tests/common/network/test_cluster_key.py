@@ -59,6 +59,7 @@ def test_new_key_never_overwrites_file_or_follows_symlink(tmp_path: Path) -> Non
 def test_rotation_keeps_previous_key_until_retired(tmp_path: Path) -> None:
     path, link = tmp_path / "key", tmp_path / "link"
     path.write_text(LINE)
+    path.chmod(0o600)
     link.symlink_to(path)
     with pytest.raises(InvalidValue, match="there is no previous key to retire"):
         retire(path)
@@ -73,6 +74,30 @@ def test_rotation_keeps_previous_key_until_retired(tmp_path: Path) -> None:
     assert link.is_symlink()
     assert path.stat().st_mode & 0o777 == 0o600
     assert sorted(tmp_path.iterdir()) == [path, link]
+
+
+@pytest.mark.parametrize(("mode", "kept"), [(0o600, 0o600), (0o400, 0o400), (0o640, 0o640), (0o666, 0o640)])
+def test_rotation_keeps_the_owner_and_group_and_a_safe_mode(tmp_path, mode, kept):
+    (path := tmp_path / "key").write_text(LINE)
+    owner = (65534, 7440) if os.geteuid() == 0 else (os.geteuid(), [os.getegid(), *os.getgroups()][-1])
+    os.chown(path, *owner)
+    path.chmod(mode)
+    for step in (rotate, retire):
+        step(path)
+        assert (path.stat().st_uid, path.stat().st_gid, path.stat().st_mode & 0o777) == (*owner, kept)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs another owner")
+def test_rotation_that_would_lock_the_owner_out_changes_nothing(tmp_path, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError
+
+    (path := tmp_path / "key").write_text(LINE)
+    os.chown(path, 65534, 7440)
+    monkeypatch.setattr(os, "chown", refuse)
+    with pytest.raises(PermissionError, match="sudo"):
+        rotate(path)
+    assert (path.read_text(), list(tmp_path.iterdir())) == (LINE, [path])
 
 
 def test_failed_write_leaves_key_file_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
