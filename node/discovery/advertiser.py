@@ -4,6 +4,9 @@ A node that listens on a wildcard host does not know which of its addresses peer
 leaves the host empty, and each peer uses the address of their connection. For all other nodes, it gossips an address at
 which some peer has reached it. That is either a local address or, with port forwarding, the gateway's. When the address
 changes, the node advertises the new one so that peers do not have to search for it.
+
+Not every member can use that one address if the device is also on a VPN. With a cluster key, the node therefore adds a
+list of its addresses (`announced_addresses.py`). Without one, anyone on the LAN could read it.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ class AdvertisedAddresses:
 
     peer: Address
     http: Address
+    address_list: messages.AddressList | None = None
 
 
 class Advertiser:
@@ -44,6 +48,7 @@ class Advertiser:
         capacity_bytes: int,
         capabilities: int,
         advertise: Address | None = None,
+        is_secured: bool = False,
     ) -> None:
         """Store the fields of the `Hello`.
 
@@ -60,6 +65,7 @@ class Advertiser:
         self._capacity_bytes = capacity_bytes
         self._capabilities = capabilities
         self._advertise = advertise
+        self._is_secured = is_secured
         self._listen_address = ("", 0)
         self._local = LocalAddresses()
         self._host = ""
@@ -87,7 +93,9 @@ class Advertiser:
             capacity_bytes=self._capacity_bytes,
             capabilities=self._capabilities,
             version=VERSION,
+            address_list=messages.AddressList(1, ()) if self._is_secured else None,
         )
+        self.update_address_list()
 
     def hello(self) -> messages.Hello:
         """Return the handshake message for inbound and outbound connections. Requires `set_listen_address`."""
@@ -111,6 +119,16 @@ class Advertiser:
         self._is_host_confirmed |= before != ""
         return before != "" and self._external_address is None
 
+    def update_address_list(self) -> bool:
+        """List the addresses from `update_local_addresses`, and return whether the list has changed."""
+        if self._hello is None or self._hello.peer_host or (before := self._hello.address_list) is None:
+            return False
+        addresses = tuple((host, self._hello.peer_port) for host in self._local.select(messages.ADDRESSES_MAX))
+        if not addresses or addresses == before.addresses:  # A network that is down usually returns unchanged.
+            return False
+        self._hello = replace(self._hello, address_list=messages.AddressList(before.version + 1, addresses))
+        return True
+
     def record_observed_address(self, address: Address) -> bool:
         """Record that a peer reached this node at `address`. Return whether it replaces another external address."""
         host, port = address
@@ -129,7 +147,7 @@ class Advertiser:
         peer = hello.peer_host, hello.peer_port
         if not hello.peer_host:
             peer = self._external_address or (self._host if self._is_host_confirmed else "", hello.peer_port)
-        return AdvertisedAddresses(peer, (hello.http_host or peer[0], hello.http_port))
+        return AdvertisedAddresses(peer, (hello.http_host or peer[0], hello.http_port), hello.address_list)
 
     def display_addresses(self) -> AdvertisedAddresses:
         """Return the advertised addresses for display, substituting a local address for an unknown host."""

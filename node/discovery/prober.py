@@ -257,9 +257,9 @@ class Prober:
         if member is None:
             return [*actions, PushPull(address, probe.sender, b"")]
         # Use only the host, because NAT rewrites the source port.
-        has_moved = address[0] != member.peer[0] and self._membership.add_alternate_address(
-            member, (address[0], member.peer[1])
-        )
+        source = address[0], member.peer[1]
+        member.announced.retry(source)
+        has_moved = self._membership.add_alternate_address(member, source)
         if not member.is_in_ring:
             return [*actions, PushPull(member.peer, probe.sender, b"")]
         if probe.digest and probe.digest != digest:

@@ -68,7 +68,6 @@ class HistoryChecker:
             memory_bytes=memory_bytes,
             encoder=dict(enumerate(encoders)).get,
             pack=lambda device: pack_exactly,
-            is_secured=True,  # Otherwise, nodes do not delegate.
             **checked_network(random.Random(f"{seed}:links")),
             **limits,
         )

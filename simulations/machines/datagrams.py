@@ -21,7 +21,7 @@ class DatagramNetwork(Protocol):
     bytes_sent: int
     is_healthy: bool
 
-    def host_at(self, address: str) -> DatagramHost | None: ...
+    def host_at(self, address: str, source: str = "") -> DatagramHost | None: ...
     def is_cut(self, source: str, target: str) -> bool: ...
     def is_frozen(self, host: str) -> bool: ...
 
@@ -31,6 +31,7 @@ class DatagramHost(Protocol):
 
     name: str
     address: str
+    tunnel_address: str
     access: AccessLink
     sockets: dict[int, InMemoryDatagrams]
     bytes_sent: int
@@ -66,16 +67,17 @@ class InMemoryDatagrams:
         network.bytes_sent += size
         source.bytes_sent += size
         source.datagrams_sent += 1
-        target = network.host_at(address[0])
+        target = network.host_at(address[0], source.name)
         if target is None:
             return
         arrives_at = source.access.transmit_packet(self._loop.time(), size + IP_HEADERS_BYTES, target.access, self._rng)
         if arrives_at is not None:
-            self._loop.post_at(arrives_at, self._deliver, data, target, address[1])
+            self._loop.post_at(arrives_at, self._deliver, data, target, address)
 
-    def _deliver(self, data: bytes, target: DatagramHost, port: int) -> None:
+    def _deliver(self, data: bytes, target: DatagramHost, address: Address) -> None:
         """Deliver a datagram to `target`. Buffer it if the process is frozen, and drop it if the path is cut."""
-        socket = target.sockets.get(port)
+        socket = target.sockets.get(address[1])
+        source = self._host.tunnel_address if address[0] == target.tunnel_address else self._host.address
         if socket is None:
             return
         network = self._network
@@ -83,10 +85,10 @@ class InMemoryDatagrams:
             if network.is_cut(self._host.name, target.name):
                 return
             if network.is_frozen(target.name):
-                socket.buffer(data, (self._host.address, self._port))
+                socket.buffer(data, (source, self._port))
                 return
         target.bytes_received += len(data)
-        socket.receive(data, (self._host.address, self._port))
+        socket.receive(data, (source, self._port))
 
     def buffer(self, data: bytes, address: Address) -> None:
         """Keep a datagram until the frozen process resumes, unless the buffer is full."""

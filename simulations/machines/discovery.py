@@ -34,7 +34,7 @@ class InMemoryDiscovery:
 
 
 class Lan:
-    """Passes announcements between the nodes of one network."""
+    """Passes announcements between nodes. At another site, one has the tunnel's address, as a seed would."""
 
     def __init__(self) -> None:
         self._announcements: dict[str, tuple[PeerCandidate, Callable[[PeerCandidate], None]]] = {}
@@ -44,8 +44,9 @@ class Lan:
         loop = asyncio.get_running_loop()
         for name, (other, notify) in self._announcements.items():
             if name != host.name:
-                loop.call_later(InMemoryDiscovery.DELAY_S, on_discovered, other)
-                loop.call_later(InMemoryDiscovery.DELAY_S, notify, announcement)
+                other_host = host.network.host(name)
+                loop.call_later(InMemoryDiscovery.DELAY_S, on_discovered, _as_heard(other, other_host, host))
+                loop.call_later(InMemoryDiscovery.DELAY_S, notify, _as_heard(announcement, host, other_host))
         self._announcements[host.name] = (announcement, on_discovered)
 
     def reannounce(self, host: Host) -> None:
@@ -57,3 +58,9 @@ class Lan:
     def leave(self, host: Host) -> None:
         """Stop announcing `host`."""
         self._announcements.pop(host.name, None)
+
+
+def _as_heard(announcement: PeerCandidate, sender: Host, listener: Host) -> PeerCandidate:
+    if sender.site == listener.site:
+        return announcement
+    return replace(announcement, address=(sender.tunnel_address, announcement.address[1]))

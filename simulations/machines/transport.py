@@ -29,6 +29,7 @@ class StreamHost(Protocol):
 
     name: str
     address: str
+    tunnel_address: str
     transports: dict[int, InMemoryTransport]
     bytes_sent: int
     bytes_received: int
@@ -44,14 +45,20 @@ class InMemoryTransport(asyncio.Transport):
     """
 
     def __init__(
-        self, host: StreamHost, remote: StreamHost, path: NetworkPath, protocol: asyncio.BaseProtocol, port: int
+        self,
+        host: StreamHost,
+        remote: StreamHost,
+        path: NetworkPath,
+        protocol: asyncio.BaseProtocol,
+        port: int,
+        *,
+        is_tunneled: bool = False,
     ) -> None:
         """Create the end of a connection on `host`. `port` is the remote port."""
         self._loop = running_loop()
+        here, there = (end.tunnel_address if is_tunneled else end.address for end in (host, remote))
         # If the real CPU time decided which frames are compressed, a seed would not determine the run.
-        super().__init__(
-            {"sockname": (host.address, 0), "peername": (remote.address, port), "cpu_clock": self._loop.time}
-        )
+        super().__init__({"sockname": (here, 0), "peername": (there, port), "cpu_clock": self._loop.time})
         self.number = next(_transport_ids)
         self.other: InMemoryTransport
         self._host = host

@@ -82,7 +82,6 @@ class Site:
             memory=lambda device: MemoryStore(MEMORY_BYTES, POLICIES[DEFAULT_POLICY](MEMORY_BYTES)),
             encoder=self.encoders.__getitem__,
             pack=lambda device: _pack,
-            is_secured=True,  # Otherwise, nodes do not share jobs.
             **checked_network(random.Random(f"{seed}:links")),
         )
         self.nodes = self.fleet.cluster.nodes

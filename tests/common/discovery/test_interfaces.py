@@ -9,7 +9,6 @@ import pytest
 from edgecache.common.discovery import interfaces
 from edgecache.common.discovery.interfaces import (
     InterfaceAddress,
-    LocalAddresses,
     addresses_to_announce,
     get_local_addresses,
     is_host_local,
@@ -100,7 +99,9 @@ def test_local_addresses_are_ordered_by_reachability(
 ) -> None:
     patch_adapters(monkeypatch, *pairs)
     addresses = get_local_addresses("::")
-    assert addresses == LocalAddresses(tuple(lan), frozenset(host for _, host in pairs))
+    assert (addresses.lan, addresses.all) == (tuple(lan), {host for _, host in pairs})
+    tunnels = [host for name, host in pairs if name.startswith(("tun", "wg", "tailscale"))]
+    assert addresses.select(4) == [host for host in (*lan, *tunnels) if host != "172.17.0.1"]
     assert addresses.preferred == (lan[0] if lan else "")
 
 
