@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from ...protocol.fences import STAMPS_PER_S, Fence, FenceExpired
+from ...protocol.fences import STAMP_MARGIN, STAMPS_PER_S, Fence, FenceExpired
 from ...protocol.payload import ORDERED_STAMP_MIN, STAMP_MAX
 
 # The wall clock only decides between writes that cannot see each other. Capping it leaves half of the range of stamps,
@@ -16,7 +16,8 @@ FLOOR_MAX = WALL_S_MAX * STAMPS_PER_S + STAMP_MAX // 32
 # allows 65,000 writes a second, and includes a random step. That step averages half of the time since the last write,
 # so any lead on the wall clock shrinks. When there is no lead, it is at most 4 ms.
 LANES = 16
-STEP_MAX, STEP_MAX_ON_TIME = STAMPS_PER_S // 16, STAMPS_PER_S // 256
+STEP_MAX = STAMP_MARGIN - 2 * LANES
+STEP_MAX_ON_TIME = STAMPS_PER_S // 256
 
 
 class StampClock:
@@ -52,7 +53,7 @@ class StampClock:
 
     def issue(self, writer: int, wall_s: float, fence: Fence | None = None) -> int:
         """Return the stamp for a new write by `writer`. Raises `FenceExpired` if `fence` does not allow one."""
-        now, uptime_s = self.check(fence, wall_s, STEP_MAX + 2 * LANES), self._uptime()
+        now, uptime_s = self.check(fence, wall_s, STAMP_MARGIN), self._uptime()
         idle = (uptime_s - self._advanced_at) * STAMPS_PER_S
         step = int(self._rng.random() * min(idle, STEP_MAX_ON_TIME if now > self.latest else STEP_MAX))
         stamp = now + step + 1

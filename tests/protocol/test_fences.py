@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from edgecache.node.ordering.stamp_clock import StampClock
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.fences import STAMPS_PER_S, WINDOW_S, Fence, WriteClock
 from edgecache.protocol.payload import STAMP_MAX
@@ -39,6 +40,17 @@ def test_repeated_cancellations_do_not_gain_a_window_each():
         clock.abandon(fence := clock.fence(1, 100.0))
         clock.record_clock(fence.ceiling + 1, 100.0)
     assert fence.ceiling - NOW < 4 * WINDOW_S * STAMPS_PER_S
+
+
+@pytest.mark.parametrize("lead", range(STAMPS_PER_S // 16 - 40, STAMPS_PER_S // 16 + 40, 8))
+def test_second_attempt_succeeds_wherever_the_nodes_clock_is_above_the_floor(lead):
+    client, node = WriteClock(random.Random(0)), StampClock(random.Random(0), lambda: 0.0)
+    client.record_clock(node.latest, 0.0)
+    client.abandon(abandoned := client.fence(1, 0.0))
+    node.observe(abandoned.ceiling + lead)
+    client.record_clock(node.latest, 0.0)
+    fence = client.fence(2, 0.0)
+    assert fence.floor < node.issue(0, 0.0, fence) <= fence.ceiling
 
 
 def test_header_round_trips():
