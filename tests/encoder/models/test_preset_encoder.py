@@ -18,7 +18,7 @@ def _small_preset(tmp_path, monkeypatch):
     preset, directory = PRESETS["dinov2-small"], saved("dinov2", tmp_path / "model")
     preprocessing = replace(preset.preprocessing, height=32, width=32)
     monkeypatch.setitem(PRESETS, preset.name, replace(preset, preprocessing=preprocessing, shape=(17, 32)))
-    monkeypatch.setattr(preset_encoder, "fetch_preset", lambda *_: directory)
+    monkeypatch.setattr(preset_encoder, "fetch_sealed_preset", lambda *_: directory)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
 
