@@ -1,6 +1,8 @@
 """`cached(model, runtime="native")` stays close to torch, follows the weights, and keeps its results apart."""
 
 import copy
+import errno
+import os
 import pickle
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +14,7 @@ import pytest
 import torch
 import transformers as t
 from edgecache.client.integrations import statistics
-from edgecache.client.integrations.torch_modules import native_packing, native_runtime
+from edgecache.client.integrations.torch_modules import native_packing, native_runtime, tower_files
 from edgecache.encoder.models.agreement import compute_worst_cosine
 from edgecache.encoder.native.calibration import draw_images
 from PIL import Image
@@ -25,19 +27,21 @@ from tests.system.real_models import PHOTOS
 
 PIXELS = SyntheticImage(1).pixels(3, 3, SIDE, SIDE)
 ONE, OTHER = PIXELS[:1], PIXELS[1:2]
+pack_tower = native_packing.pack_tower
 draw_once = cache(draw_images)
 
 
 @pytest.fixture(autouse=True)
-def packs(monkeypatch):
+def packs(monkeypatch, tmp_path):
     """Counts how often a tower is packed."""
     monkeypatch.setattr(statistics, "WINDOW", 1000)  # Tiny models may be faster than a lookup.
     monkeypatch.setattr(native_runtime, "is_accelerated", lambda: True)
     monkeypatch.setattr(native_packing, "draw_images", draw_once)
-    monkeypatch.setattr(native_runtime, "pack_tower", mock.Mock(wraps=native_packing.pack_tower))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(native_packing, "pack_tower", mock.Mock(wraps=pack_tower))
     torch.set_num_threads(1)
     with torch.no_grad():
-        yield native_runtime.pack_tower
+        yield native_packing.pack_tower
     torch.set_num_threads(1)
 
 
@@ -127,15 +131,68 @@ def test_untraced_write_replaces_the_pack(identity, packs):
     assert_native(model(PIXELS[2:])[0], plain(PIXELS[2:])[0])
 
 
-def test_pack_is_discarded_if_weights_change_meanwhile(packs):
+def test_pack_is_discarded_if_weights_change_meanwhile(packs, tmp_path):
     def pack_then_train(found):
-        blocks = native_packing.pack_tower(found)
+        blocks = pack_tower(found)
         for each in (plain, model):
             part(each, "fc1").weight.neg_()
         return blocks
 
     plain, model, packs.side_effect = tower(), native(tower()), pack_then_train
     assert torch.equal(model(ONE)[0], plain(ONE)[0])
+    assert not list(tmp_path.rglob("*.vit"))
+
+
+def run_new_program(edit=lambda model: None):
+    """Return the features of a newly loaded tower, which no node has cached."""
+    edit(model := tower())
+    return native(model, FakeClient())(ONE)[0]
+
+
+def negate(model):
+    part(model, "fc1").weight.data.neg_()
+
+
+def test_later_program_maps_a_private_file_unless_the_weights_differ(packs, tmp_path):
+    first = run_new_program()
+    assert torch.equal(run_new_program(), first)
+    (file,) = tmp_path.rglob("*.vit")
+    assert (packs.call_count, file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (1, 0o600, 0o700)
+    assert not torch.equal(run_new_program(negate), first)
+    assert packs.call_count == 2
+
+
+@pytest.mark.parametrize("fault", ["flipped bit", "truncated", "shared directory", "full disk", "too large"])
+def test_unusable_file_costs_only_time(fault, packs, tmp_path, monkeypatch, caplog):
+    first = run_new_program()
+    (file,) = tmp_path.rglob("*.vit")
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 1
+    file.unlink()  # The first program still has it mapped.
+    if fault in ("flipped bit", "truncated"):
+        file.write_bytes(content[:100] if fault == "truncated" else content)
+    elif fault == "shared directory":
+        file.parent.chmod(0o777)
+    elif fault == "full disk":
+        monkeypatch.setattr(os, "fsync", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    else:
+        monkeypatch.setattr(tower_files, "BYTES_MAX", 100)
+    assert torch.equal(run_new_program(), first)
+    assert (packs.call_count, caplog.text) == (2, "")
+    assert list(file.parent.iterdir()) == ([file] if fault in ("flipped bit", "truncated") else [])
+
+
+def test_least_recently_used_file_makes_room(packs, tmp_path, monkeypatch):
+    run_new_program()
+    (first,) = tmp_path.rglob("*.vit")
+    monkeypatch.setattr(tower_files, "BYTES_MAX", int(2.5 * first.stat().st_size))
+    run_new_program(negate)
+    (second,) = set(tmp_path.rglob("*.vit")) - {first}
+    for age, file in enumerate((first, second)):
+        os.utime(file, (age, age))
+    run_new_program()
+    run_new_program(lambda model: part(model, "fc2").weight.data.neg_())
+    assert (first.exists(), second.exists(), len(list(first.parent.iterdir()))) == (True, False, 2)
 
 
 def test_active_lora_adapters_are_packed():
@@ -180,7 +237,7 @@ def test_only_one_block_is_in_float32_at_a_time(monkeypatch):
     block_type = type(part(model, "layers.0"))
     native(model)(ONE)  # This adds the wrappers, which refer back to their blocks.
     monkeypatch.setattr(block_type, "float", convert)
-    native_packing.pack_tower(*native_runtime.find_towers(model))
+    pack_tower(*native_runtime.find_towers(model))
     assert counts == [1, 1]
 
 
