@@ -102,6 +102,9 @@ def measure(size: int, rounds: int) -> Iterator[list[str]]:
         def put_many(keys: Sequence[bytes]) -> None:
             assert all(isinstance(n, int) and n >= 2 for n in writer.put_many(zip(keys, _ROWS, strict=False)))
 
+        def fill(keys: Sequence[bytes]) -> None:
+            writer.put(keys[0], _ROWS[0], fill=True)
+
         def set_many(keys: Sequence[bytes]) -> None:
             primary.mset({key: row.tobytes() for key, row in zip(keys, _ROWS, strict=False)})
             assert primary.wait(1, 5000) == 1
@@ -125,6 +128,7 @@ def measure(size: int, rounds: int) -> Iterator[list[str]]:
 
         cases: list[tuple[str, Operation, Operation, int, int, Callable[[int], list[bytes]]]] = [
             ("`put`", lambda keys: writer.put(keys[0], _ROWS[0]), set_many, 1, SINGLES_PER_ROUND, _new_keys),
+            ("`put(fill=True)`", fill, set_many, 1, SINGLES_PER_ROUND, _new_keys),
             (f"`put_many` of {PUT_BATCH}", put_many, set_many, PUT_BATCH, ENTRIES_PER_ROUND, _new_keys),
             (f"`get_many` of {GET_BATCH} from peers", get_many, mget, GET_BATCH, ENTRIES_PER_ROUND, store_on_peers),
         ]

@@ -17,6 +17,7 @@ from edgecache.protocol.compression import (
     REPORTED_BELOW_BYTES_PER_S,
     SAMPLE_BYTES,
     SAMPLES_MIN,
+    UNMEASURED_DELTAS_MAX,
     AdaptiveCompressor,
     BandwidthMeter,
     decompress,
@@ -117,6 +118,20 @@ def test_meter_reports_initial_and_changed_bandwidth() -> None:
     assert all(meter.record(SAMPLE_BYTES, 0.001) is None for _ in range(100))
     reported = [bandwidth for _ in range(50) if (bandwidth := meter.record(SAMPLE_BYTES, 0.1)) is not None]
     assert reported == [pytest.approx(SAMPLE_BYTES / 0.1, rel=0.01)]
+
+
+@pytest.mark.parametrize(("seconds", "reports"), [(1e-5, 1), (0.1, 0)], ids=["recovered", "still slow"])
+def test_meter_measures_afresh_if_only_small_deltas_follow_a_slow_spell(seconds, reports):
+    meter = BandwidthMeter()
+    for _ in range(3 * UNMEASURED_DELTAS_MAX):
+        meter.record(SAMPLE_BYTES, 0.1)
+        meter.record_delta_request()
+    assert meter.bandwidth == SAMPLE_BYTES / 0.1
+    for _ in range(UNMEASURED_DELTAS_MAX):
+        meter.record_delta_request()
+    assert meter.bandwidth is None
+    assert sum(meter.record(SAMPLE_BYTES, seconds) is not None for _ in range(SAMPLES_MIN)) == reports
+    assert meter.bandwidth == SAMPLE_BYTES / seconds
 
 
 def test_meter_ignores_event_loop_stalls() -> None:

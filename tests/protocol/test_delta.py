@@ -49,6 +49,15 @@ def test_dissimilar_payloads_yield_no_delta(base: Payload) -> None:
     assert delta.encode_delta(base, frame(1)) is None
 
 
+def test_unrelated_image_is_rejected_from_a_sample(monkeypatch):
+    key, rng = FeatureKey(bytes(32), EncoderIdentity("vit", "1", bytes(32))), np.random.default_rng(0)
+    base, other = (encode(rng.standard_normal((196, 768), np.float32), key) for _ in range(2))
+    sizes, compress = [], delta.compress
+    monkeypatch.setattr(delta, "compress", lambda data: sizes.append(data.nbytes) or compress(data))
+    assert delta.encode_delta(base, other) is None
+    assert sizes == [16 * 768]
+
+
 def test_compressed_payloads_yield_no_delta() -> None:
     blank = encode(np.ones(SHAPE, np.float32), FeatureKey(b"b" * 32, ENCODER), codec=Codec.INT8)
     assert not delta.may_be_base(blank)
