@@ -17,7 +17,7 @@ from .version import VERSION
 
 USAGE_ERROR = 2
 # These belong to no task, so the help lists them last unless they are in a group.
-_GENERAL_OPTIONS = ("-h", "--version", "--json", "--quiet", "--jobs")
+_GENERAL_OPTIONS = ("-h", "--help-all", "--version", "--json", "--quiet", "--jobs")
 
 
 class OneLineParser(argparse.ArgumentParser):
@@ -35,6 +35,9 @@ class OneLineParser(argparse.ArgumentParser):
         """The subcommands by task, in the order of the help."""
         self.other_programs: Mapping[str, str] = {}
         """The program that a user means by each of these words, which are not subcommands."""
+        self.folded: Sequence[str] = ()
+        """The options and subcommands that `--help` only names. See `fold`."""
+        self.short_epilog: str | None = None
         # Shared with subparsers, because an option may appear both before and after the subcommand.
         self.given = {} if given is None else given
         for action in (None, "store"):
@@ -65,11 +68,23 @@ class OneLineParser(argparse.ArgumentParser):
 
     def _get_option_tuples(self, option_string: str) -> Any:
         """Return the options that `option_string` may abbreviate."""
-        is_excluded = option_string.partition("=")[0] in self.never_abbreviations
-        return [] if is_excluded else super()._get_option_tuples(option_string)
+        if option_string.partition("=")[0] in self.never_abbreviations:
+            return []
+        matches = super()._get_option_tuples(option_string)
+        return [match for match in matches if match[1] != "--help-all"]  # Otherwise --hel would be ambiguous.
 
-    def format_help(self) -> str:
+    def fold(self, names: Sequence[str], short_epilog: str | None = None) -> None:
+        """Make `--help` only name these options or subcommands, and add `--help-all`, which explains them.
+
+        `--help` shows `short_epilog` in place of the epilog, if there is one.
+        """
+        self.folded = names
+        self.short_epilog = short_epilog
+        self.add_argument("--help-all", action=_HelpAllAction, help="show the complete help and exit")
+
+    def format_help(self, *, is_complete: bool = False) -> str:
         """Return the help, followed by the examples. They are not wrapped, so that they can be copied."""
+        folded = () if is_complete else self.folded
         formatter = self._get_formatter()
         formatter._prog = f"{self.prog} [OPTIONS]"  # noqa: SLF001
         required = [action for action in self._actions if action.required or not action.option_strings]
@@ -77,11 +92,16 @@ class OneLineParser(argparse.ArgumentParser):
         formatter.add_text(self.description)
         for title, actions in self._list_sections():
             formatter.start_section(title)
-            formatter.add_arguments(actions)
+            formatter.add_arguments([action for action in actions if _name_action(action) not in folded])
             formatter.end_section()
-        formatter.add_text(self.epilog)
-        examples = "".join(f"  {example}\n" for example in self.examples)
-        return formatter.format_help() + (f"\nExamples:\n{examples}" if examples else "")
+        formatter.add_text(self.short_epilog if folded and self.short_epilog else self.epilog)
+        text = formatter.format_help()
+        if self.examples:
+            text += "\nExamples:\n" + "".join(f"  {example}\n" for example in self.examples)
+        if folded:
+            names = textwrap.wrap(", ".join(folded), line_width() - 2, break_on_hyphens=False)
+            text += "\n--help-all also explains:\n" + "".join(f"  {line}\n" for line in names)
+        return text
 
     def _list_sections(self) -> list[tuple[str | None, list[argparse.Action]]]:
         """Return the title and entries of each section of the help: commands, then options, with general ones last."""
@@ -151,6 +171,11 @@ def suggest_closest(word: object, choices: Iterable[str]) -> str:
     return f"; did you mean {by_name[matches[0]]}?" if matches else ""
 
 
+def _name_action(action: argparse.Action) -> str:
+    """Return an option's long name, or the name of a subcommand."""
+    return action.option_strings[-1] if action.option_strings else action.dest
+
+
 def _iter_options(parser: argparse.ArgumentParser) -> Iterator[str]:
     """Yield the option strings of `parser` and of all its subcommands."""
     for action in parser._actions:  # noqa: SLF001
@@ -185,6 +210,18 @@ class _StoreAction(argparse.Action):
                 value = [*previous, *(item for item in value if item not in previous)]
         parser.given[self.dest] = value
         setattr(namespace, self.dest, value)
+
+
+class _HelpAllAction(argparse.Action):
+    """Prints the help with nothing folded, and exits."""
+
+    def __init__(self, option_strings: list[str], dest: str, help: str) -> None:
+        super().__init__(option_strings, argparse.SUPPRESS, nargs=0, help=help)
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
+        assert isinstance(parser, OneLineParser)
+        parser._print_message(parser.format_help(is_complete=True), sys.stdout)  # noqa: SLF001
+        parser.exit()
 
 
 class _VersionAction(argparse.Action):

@@ -31,6 +31,7 @@ def build_parser() -> OneLineParser:
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     for add in (_add_download, _add_export, _add_fit, _add_bench, _add_tune, _add_train, _add_library):
         add(commands)
+    parser.fold(("fit", "train"))
     return parser
 
 

@@ -15,10 +15,11 @@ _T = TypeVar("_T")
 
 _EXAMPLES = [
     "edgecache-node --encoder dinov2-small",
-    "edgecache-node --encoder siglip2-base --encoder dinov2-small",
     "edgecache-node --cluster-key cluster.key --listen 0.0.0.0:7440",
     "edgecache-node --no-encoder --memory 256MiB --cloud s3://my-bucket/edgecache",
 ]
+# `--help` explains these and the group START, and only names the other flags.
+_COMMON_FLAGS = ("--name", "--seed", "--data-dir", "--max-age", "--cloud", "--no-encoder", "--device", "--config")
 
 
 class Group(Enum):
@@ -90,10 +91,14 @@ def build_flag_parser(settings: Iterable[Setting]) -> argparse.ArgumentParser:
     )
     parser.add_version()
     groups = {group: parser.add_argument_group(group.value) for group in Group}
+    folded = []
     for each in settings:
         options: dict[str, Any] = {"action": "store_true"}
         if each.metavar is not None:
             options = {"action": "append" if each.repeats else None, "metavar": each.metavar}
         flag = "--" + each.key.replace("_", "-")
         groups[each.group].add_argument(flag, default=None, help=each.help.replace("%", "%%"), **options)
+        if each.group is not Group.START and flag not in _COMMON_FLAGS:
+            folded.append(flag)
+    parser.fold(folded)
     return parser

@@ -19,7 +19,7 @@ TEXT = (Path(__file__).parents[3] / "docs" / "simulations.md").read_text()
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_each_parameter_of_a_workload_is_in_the_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        cli.main(["cluster", "--help"])
+        cli.main(["cluster", "--help-all"])
     section = capsys.readouterr().out.partition("\nWorkloads")[2]
     row = re.search(rf"^  {name} .*(\n   .*)*", section, re.M)[0]
     assert re.findall(r"(\w+)=([^,\s]+)", row) == [(each.name, repr(each.default)) for each in fields(WORKLOADS[name])]
