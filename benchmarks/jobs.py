@@ -1,4 +1,4 @@
-"""Measures whole jobs in wall time, each beside its alternatives in the same run. Writes docs/benchmarks.md.
+"""Measures whole jobs in wall time, each beside its alternatives in the same run. Writes benchmarks/README.md.
 
     python -m benchmarks.jobs [--quick] [--print] [--clip CLIP]
 
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from . import jobs_files, report
 
-DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
+DOCUMENT = Path(__file__).with_name("README.md")
 WRITER = "python -m benchmarks.jobs"
 HEADINGS = ("Job", "edgecache", "Alternative", "Its result", "edgecache ÷ alternative")
 PACKAGES = ("numpy", "Pillow", "joblib")

@@ -3,6 +3,10 @@
     python examples/nightly_backup.py /var/backups/edgecache --keep 7
 
 The node is the one in EDGECACHE_URL, or else the one on this machine. Set EDGECACHE_CLUSTER_KEY if it has a key.
+
+An older backup is deleted only if a newer one reached all of its members and has at least 90% as many entries, so the
+last complete one stays. If the export fails, nothing is deleted. Each backup's nightly.json lists the absent members as
+`unanswered`; they do not change the exit status.
 """
 
 import argparse

@@ -2,7 +2,7 @@
 
     python examples/own_model.py docs/photos/*.jpg
 
-It needs the `hf` extra, and uses the node at EDGECACHE_URL or else the one on this device. See docs/own-model.md.
+It needs the `hf` extra, and uses the node at EDGECACHE_URL or else the one on this device. See docs/functions.md.
 """
 
 import argparse

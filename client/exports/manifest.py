@@ -76,7 +76,7 @@ def read_manifest(directory: Path) -> Manifest:
     if not directory.is_dir():
         raise DamagedExport(
             f"{directory}: expected the directory that edgecache export wrote, not a single file. "
-            "To store embeddings of your own, call put_many in Python (docs/backup.md)."
+            "To store embeddings of your own, call put_many in Python (docs/python.md)."
         )
     if not path.exists():
         raise DamagedExport(

@@ -1,7 +1,7 @@
 """Deterministic writers for uncompressed BMP, TIFF and npy files, whose hashes serve as the digests of raw pixels.
 
 This module writes every byte itself, so equal pixels have the same digest on every machine and with every library
-version, which no compressor guarantees. docs/images.md explains how to reproduce the bytes.
+version, which no compressor guarantees. contributing/images.md explains how to reproduce the bytes.
 
 Files are generated in chunks so that hashing needs no second copy of the image. Packing and hashing a 12-megapixel
 array takes 38 ms this way, compared with 49 ms as a single 36 MB buffer.

@@ -1,4 +1,4 @@
-"""Runs a site through rounds of load and faults, and checks the promises in docs/consistency.md.
+"""Runs a site through rounds of load and faults, and checks the promises in docs/limits.md.
 
 Each round adds entries while one or two faults are active, and then leaves the cluster idle until it has settled.
 By the last round, two replicas of everything fill half of the disks, and copies of what the devices have read fill

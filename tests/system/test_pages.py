@@ -56,14 +56,7 @@ PRELUDE = """
 import edgecache, numpy
 from PIL import Image
 image = Image.open("photo.jpg")
-features = array = numpy.load("features.npy")
-digest = "ec7f5595c6ced2dddd077dc1578e3c7d6bb6a362d3b4181a4985a64f932969d7"
-earlier = digest[::-1]
-def embed(path): return numpy.asarray(Image.open(path).resize((8, 8)), "f4").reshape(64, 3)
 """
-
-NEEDS_CACHED_FEATURES = {"storage"}
-"""Pages whose code expects cached features, even if the commands of other pages have deleted them."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```\n", re.M | re.S)
 _UNIT = re.compile(r"\b(?:B|[KMG]iB)\b")
@@ -180,8 +173,6 @@ def test_documented_commands_run(page: Path, running: Running, folder: Path) -> 
 
 @pytest.mark.parametrize("page", [page for page in PAGES[1:] if CODE[page]], ids=lambda page: page.stem)
 def test_documented_python_runs(page: Path, running: Running, folder: Path) -> None:
-    if page.stem in NEEDS_CACHED_FEATURES:
-        running.nodes.running[0].request("POST", "/v1/features", (folder / "photo.jpg").read_bytes())
     blocks = [(block.line, block.text.replace(URL, running.url)) for block in CODE[page]]
     (folder / "blocks.json").write_text(json.dumps({"name": page.name, "given": PRELUDE, "blocks": blocks}))
     outputs = _run(["run-blocks", "blocks.json"], running, folder).split("\036")
@@ -232,7 +223,8 @@ isolate()
 
 def test_documented_metrics_exist(running: Running) -> None:
     exported = re.findall(r"^# TYPE (\w+)", running.nodes.running[0].get("/metrics").body.decode(), re.M)
-    documented = {name for page in PAGES for name in re.findall(r"\bedgecache_[a-z_]+[a-z]\b", page.read_text())}
+    files = [*PAGES, ROOT / "contributing/cluster.md", ROOT / "packaging/alerts.yaml"]
+    documented = {name for file in files for name in re.findall(r"\bedgecache_[a-z_]+[a-z]\b", file.read_text())}
     assert {name for name in documented if not any(metric.startswith(name) for metric in exported)} == set()
 
 

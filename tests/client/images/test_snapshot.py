@@ -314,7 +314,7 @@ async def test_masked_values_are_rejected(for_node: bool) -> None:
 
 async def test_digests_match_the_documented_recipe() -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
-    page = (Path(__file__).parents[3] / "docs/images.md").read_text()
+    page = (Path(__file__).parents[3] / "contributing/images.md").read_text()
     recipe: dict[str, Any] = {}
     exec(page.rpartition("```python\n")[2].partition("```")[0], recipe)  # noqa: S102
     assert recipe["of_rgb"](image.fromarray(pixels(6, 5, 3))) == (await digest(pixels(6, 5, 3))).hex()

@@ -2,7 +2,7 @@
 
     server, camera = site.add("server"), site.add("camera")
     site.share_key()
-    server.start_node(guide("own-model.md", "edgecache-node"))
+    server.start_node(guide("functions.md", "edgecache-node"))
     assert camera.run("edgecache peers").returncode == 0
 
 Unlike loopback, these devices need the cluster key to reach each other.

@@ -6,7 +6,7 @@ from .aging import age, sizes_of
 from .devices import guide
 from .models import SECONDS_VARIABLE
 
-JOIN = guide("quickstart.md", "edgecache-node --encoder dinov2-small --access-log access.csv --cluster-key")
+JOIN = guide("quickstart.md", "edgecache-node --encoder dinov2-small --cluster-key")
 
 
 def node_with(model):

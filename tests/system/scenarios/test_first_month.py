@@ -112,7 +112,7 @@ def test_default_model_changes(site):
 
 @pytest.mark.soak
 def test_three_versions_of_a_function_roll_out(site):
-    devices = start_fleet(site, *[guide("own-model.md", "edgecache-node")] * 3, is_aged=True)
+    devices = start_fleet(site, *[guide("functions.md", "edgecache-node")] * 3, is_aged=True)
     server, camera, other = devices
     site.add_photos("all", 5)
 
@@ -122,7 +122,7 @@ def test_three_versions_of_a_function_roll_out(site):
 
     assert [misses(camera, 1), misses(other, 1), misses(camera, 2), misses(other, 1)] == [5, 0, 5, 0]
     other.stop_node()
-    free_version_1 = guide("own-model.md", "edgecache clear")
+    free_version_1 = guide("functions.md", "edgecache clear")
     server.succeed(f"{free_version_1} --yes")
     other.start_node()
     other.wait_for_members(3)
