@@ -1,4 +1,4 @@
-"""The help lists every workload parameter, and docs/simulations.md the names that scenarios accept."""
+"""The help lists every workload parameter, and contributing/simulator.md the names that scenarios accept."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from edgecache.simulations.machines.devices import DEVICES, MEASUREMENTS, MODELS
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.workloads.catalog import WORKLOADS
 
-TEXT = (Path(__file__).parents[3] / "docs" / "simulations.md").read_text()
+TEXT = (Path(__file__).parents[3] / "contributing" / "simulator.md").read_text()
 
 
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_each_parameter_of_a_workload_is_in_the_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        cli.main(["cluster", "--help"])
+        cli.main(["cluster", "--help-all"])
     section = capsys.readouterr().out.partition("\nWorkloads")[2]
     row = re.search(rf"^  {name} .*(\n   .*)*", section, re.M)[0]
     assert re.findall(r"(\w+)=([^,\s]+)", row) == [(each.name, repr(each.default)) for each in fields(WORKLOADS[name])]
