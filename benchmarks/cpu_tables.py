@@ -16,6 +16,7 @@ from . import report
 
 ROOT = Path(__file__).parents[1]
 DOCUMENT = ROOT / "docs" / "benchmarks.md"
+FURTHER = ROOT / "benchmarks" / "README.md"
 UNMEASURED = "Not measured"
 
 Column = Mapping[str, str]
@@ -32,7 +33,8 @@ def publish(writer: str, title: str, figures: Column, packages: Sequence[str], *
     machine = name_machine(report.processor(), choose_kernel(), cpu_count())
     print(report.Table(title, ["", machine], list(column.items())).markdown())
     if is_written:
-        write_column(DOCUMENT, writer, title, machine, column)
+        is_further = f"written by `{writer}`" in FURTHER.read_text(encoding="utf-8")
+        write_column(FURTHER if is_further else DOCUMENT, writer, title, machine, column)
 
 
 def name_machine(processor: str, kernel: str, cores: int) -> str:

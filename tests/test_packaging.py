@@ -110,6 +110,7 @@ def test_container_build_copies_all_sources() -> None:
         "README.md",
         "LICENSE",
         "py.typed",
+        "packaging/edgecache_run.pth",
     }
 
 

@@ -12,24 +12,18 @@ from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 from io import FileIO
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from huggingface_hub import HfApi, constants, get_session, hf_hub_url
 from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
 
+from .model_files import HubFile
 from .retries import TransferFailed, Unreachable, call_with_retries, explain_failure
 
 LISTING_PAGES_MAX = 100
 
 _CHUNK_BYTES = 1 << 14
-
-
-class HubFile(NamedTuple):
-    name: str
-    size_bytes: int
-    sha256: str
-    """Empty if unknown. The Hub lists it only for large files."""
 
 
 class _LargeFile(msgspec.Struct):

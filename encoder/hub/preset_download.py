@@ -8,29 +8,28 @@ from dataclasses import replace
 from pathlib import Path
 
 from ...protocol.errors import EncoderUnavailable, InvalidValue
-from ..native.seals import seal_file
+from ..native.block_checksums import verify_on_read
 from ..presets import PRESETS, Preset, PresetFile, ProgressCallback
 from .cache import CachedModel
-from .client import HubFile
 from .download_progress import report_downloads
-from .model_files import get_cache_directory
+from .model_files import HubFile, get_cache_directory
 from .retries import Unreachable
 
 _log = logging.getLogger(__name__)
 
 
-def fetch_sealed_preset(preset: Preset, on_progress: ProgressCallback | None = None, *, rehash: bool = False) -> Path:
-    """Like `fetch_preset`, for the native runtime. Weights that have a seal are verified only as that reads them."""
+def fetch_native_preset(preset: Preset, on_progress: ProgressCallback | None = None, *, rehash: bool = False) -> Path:
+    """Like `fetch_preset`, for the native runtime. Weights that were hashed once are verified as that reads them."""
     snapshot = CachedModel(preset.repository).get_snapshot(preset.commit)
 
-    def seal(file: PresetFile) -> bool:
-        return seal_file(snapshot / file.name, file.size_bytes, file.sha256, get_cache_directory(), rehash=rehash)
+    def check(file: PresetFile) -> bool:
+        return verify_on_read(snapshot / file.name, file.size_bytes, file.sha256, get_cache_directory(), rehash=rehash)
 
     weights = [file for file in preset.files if file.name.endswith(".safetensors")]
-    sealed = list(filter(seal, weights))
-    fetch_preset(replace(preset, files=tuple(file for file in preset.files if file not in sealed)), on_progress)
+    checked = list(filter(check, weights))
+    fetch_preset(replace(preset, files=tuple(file for file in preset.files if file not in checked)), on_progress)
     for file in weights:
-        if file not in sealed and not seal(file):
+        if file not in checked and not check(file):
             raise EncoderUnavailable(f"{snapshot / file.name} was damaged right after its download; check the disk")
     return snapshot
 

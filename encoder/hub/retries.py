@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 import msgspec
 from huggingface_hub import constants
-from huggingface_hub.errors import HfHubHTTPError
 
 from .download_progress import report_wait
 
@@ -68,6 +67,8 @@ class _Refused(TransferFailed):
 
 def explain_failure(error: Exception, *, has_response: bool = False) -> TransferFailed:
     """Translate an exception of the Hub client, whose HTTP library differs between major versions."""
+    from huggingface_hub.errors import HfHubHTTPError  # This imports that library, which only a download needs.
+
     if isinstance(error, HfHubHTTPError):
         return _Refused(error.response)
     if isinstance(error, json.JSONDecodeError | msgspec.DecodeError):

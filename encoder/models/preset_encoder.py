@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from ...protocol.pooling import TEXT_PRESET_NAMES
-from ..hub.preset_download import fetch_sealed_preset, fetch_sentencepiece
-from ..native.seals import DamagedWeights
+from ..hub.preset_download import fetch_native_preset, fetch_sentencepiece
+from ..native.block_checksums import DamagedWeights
 from ..presets import Preset, ProgressCallback
 from .embedding_encoder import EmbeddingEncoder
 from .image_encoder import ImageEncoder
@@ -22,7 +22,7 @@ def load(
     preset: Preset, threads: int, on_progress: ProgressCallback | None = None, *, is_pooled: bool = False
 ) -> ImageEncoder:
     """Download the preset if necessary and load it. Errors are as for `fetch_preset`."""
-    directory = fetch_sealed_preset(preset, on_progress)
+    directory = fetch_native_preset(preset, on_progress)
     if preset.sentencepiece is not None and find_spec("sentencepiece"):
         # A device with an older offline copy must not wait for the network at every start.
         threading.Thread(target=fetch_sentencepiece, args=(preset,), name="fetches-tokenizer", daemon=True).start()
@@ -30,7 +30,7 @@ def load(
         return _open(preset, directory, threads, is_pooled=is_pooled)
     except DamagedWeights as error:
         _log.warning("%s; verifying the whole file", error)
-    return _open(preset, fetch_sealed_preset(preset, on_progress, rehash=True), threads, is_pooled=is_pooled)
+    return _open(preset, fetch_native_preset(preset, on_progress, rehash=True), threads, is_pooled=is_pooled)
 
 
 def _open(preset: Preset, directory: Path, threads: int, *, is_pooled: bool) -> ImageEncoder:

@@ -1,6 +1,8 @@
 """Tests for pooling and benchmarking a preset, with a small model in its place."""
 
 import json
+import subprocess
+import sys
 from dataclasses import replace
 
 import numpy as np
@@ -18,7 +20,7 @@ def _small_preset(tmp_path, monkeypatch):
     preset, directory = PRESETS["dinov2-small"], saved("dinov2", tmp_path / "model")
     preprocessing = replace(preset.preprocessing, height=32, width=32)
     monkeypatch.setitem(PRESETS, preset.name, replace(preset, preprocessing=preprocessing, shape=(17, 32)))
-    monkeypatch.setattr(preset_encoder, "fetch_sealed_preset", lambda *_: directory)
+    monkeypatch.setattr(preset_encoder, "fetch_native_preset", lambda *_: directory)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
 
@@ -27,6 +29,12 @@ def test_result_can_be_passed_to_the_simulator(tmp_path, capsys):
     result = json.loads((tmp_path / "out.json").read_text())
     assert (result["images"], result["runtime"]) == (5, load("dinov2-small").runtime)
     assert f"--encode-ms {result['encode_ms']:.0f} " in capsys.readouterr().out
+
+
+def test_worker_imports_no_http_library_until_it_downloads():
+    modules = "edgecache.encoder.worker.worker_main, edgecache.encoder.models.preset_encoder"
+    imported = subprocess.check_output([sys.executable, "-c", f"import sys, {modules}; print(*sys.modules)"], text=True)
+    assert not [name for name in imported.split() if name.startswith(("httpx", "requests", "aiohttp"))]
 
 
 def test_unreadable_images_are_skipped(tmp_path, capsys):

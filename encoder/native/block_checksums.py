@@ -1,7 +1,7 @@
 """Verifies the parts of a checkpoint that are read, so that a start need not hash all of it.
 
-A *seal* lists the XXH3 of each block of a file whose SHA-256 was correct. It is named after that SHA-256, so it does
-not depend on the file's path or timestamps. A restart reads little more than the pooling head, because the towers come
+A list has the XXH3 of each block of a file whose SHA-256 was correct. It is named after that SHA-256, so it does not
+depend on the file's path or timestamps. A restart reads little more than the pooling head, because the towers come
 from packed files, and a query needs only the embeddings of its own words.
 """
 
@@ -19,14 +19,14 @@ from ...protocol.errors import EncoderUnavailable
 BLOCK_BYTES = 64 * 1024
 _CHECKSUM_BYTES = 8
 
-_seals: dict[Path, _Seal] = {}
+_checksums: dict[Path, _Checksums] = {}
 
 
 class DamagedWeights(EncoderUnavailable):
-    """A block differs from its seal. The seal has been deleted, so the next load verifies the whole file."""
+    """A block differs from its checksum. The list has been deleted, so the next load verifies the whole file."""
 
 
-class _Seal:
+class _Checksums:
     def __init__(self, saved_at: Path, checksums: bytes) -> None:
         self._saved_at = saved_at
         self._checksums = checksums
@@ -48,12 +48,12 @@ class _Seal:
         return data
 
 
-def seal_file(path: Path, size_bytes: int, sha256: str, cache_directory: Path, *, rehash: bool = False) -> bool:
-    """Make `read_sealed` verify `path` from now on. Return False if the file is missing or known to be damaged.
+def verify_on_read(path: Path, size_bytes: int, sha256: str, cache_directory: Path, *, rehash: bool = False) -> bool:
+    """Make `read_verified` verify `path` from now on. Return False if the file is missing or known to be damaged.
 
-    The file is hashed only with `rehash`, or if `cache_directory` has no seal for it.
+    The file is hashed only with `rehash`, or if `cache_directory` has no list for it.
     """
-    saved_at = cache_directory / f"{sha256}.seal"
+    saved_at = cache_directory / f"{sha256}.blocks"
     try:
         if path.stat().st_size != size_bytes:
             return False
@@ -64,14 +64,14 @@ def seal_file(path: Path, size_bytes: int, sha256: str, cache_directory: Path, *
             _save(saved_at, checksums)
     except OSError:
         return False
-    _seals[path.resolve()] = _Seal(saved_at, checksums)
+    _checksums[path.resolve()] = _Checksums(saved_at, checksums)
     return True
 
 
-def read_sealed(path: Path, offset: int, nbytes: int) -> bytearray | None:
-    """Return a verified range of a sealed file, or None for another file. Raises `DamagedWeights` or `OSError`."""
-    seal = _seals.get(path.resolve()) if _seals else None
-    return None if seal is None else seal.read(path, offset, nbytes)
+def read_verified(path: Path, offset: int, nbytes: int) -> bytearray | None:
+    """Return a verified range of a file, or None without `verify_on_read`. Raises `DamagedWeights` or `OSError`."""
+    checksums = _checksums.get(path.resolve()) if _checksums else None
+    return None if checksums is None else checksums.read(path, offset, nbytes)
 
 
 def _compute(path: Path, sha256: str) -> bytes | None:
@@ -85,7 +85,7 @@ def _compute(path: Path, sha256: str) -> bytes | None:
 
 
 def _load(saved_at: Path, nbytes: int) -> bytes | None:
-    """Return a saved seal. Damage to it looks like damage to the weights, and is repaired in the same way."""
+    """Return a saved list. Damage to it looks like damage to the weights, and is repaired in the same way."""
     with suppress(OSError):
         if saved_at.stat().st_size == nbytes:
             return saved_at.read_bytes()

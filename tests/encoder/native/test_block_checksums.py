@@ -8,7 +8,7 @@ import pytest
 from edgecache.encoder.hub import retries
 from edgecache.encoder.hub.cache import CachedModel
 from edgecache.encoder.models import preset_encoder
-from edgecache.encoder.native import seals
+from edgecache.encoder.native import block_checksums
 from edgecache.encoder.native.tensor_file import index_tensors
 from edgecache.encoder.presets import PRESETS, PresetFile
 from huggingface_hub import constants
@@ -20,8 +20,8 @@ from tests.encoder.small_hub import Link, serving, use_hub
 
 @pytest.fixture(autouse=True)
 def _small_blocks(tmp_path, monkeypatch):
-    monkeypatch.setattr(seals, "BLOCK_BYTES", 256)
-    monkeypatch.setattr(seals, "_seals", {})
+    monkeypatch.setattr(block_checksums, "BLOCK_BYTES", 256)
+    monkeypatch.setattr(block_checksums, "_checksums", {})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
 
@@ -34,19 +34,19 @@ def flip(path, offset):
 def test_only_the_rows_that_are_read_are_verified(tmp_path):
     words = np.arange(100 * 33, dtype=np.float32).reshape(100, 33)
     save_file({"words": words}, path := tmp_path / "model.safetensors", metadata={"format": "pt"})
-    facts, unsealed = (path, path.stat().st_size, sha256(path.read_bytes()).hexdigest(), tmp_path), index_tensors(path)
-    assert seals.seal_file(*facts)
-    assert index_tensors(path) == unsealed
-    np.testing.assert_array_equal(unsealed["words"].read(), words)
+    facts, plain = (path, path.stat().st_size, sha256(path.read_bytes()).hexdigest(), tmp_path), index_tensors(path)
+    assert block_checksums.verify_on_read(*facts)
+    assert index_tensors(path) == plain
+    np.testing.assert_array_equal(plain["words"].read(), words)
     flip(path, -1)
-    assert seals.seal_file(*facts), "a restart does not read the file"
-    np.testing.assert_array_equal(unsealed["words"].select_row(50).read(), words[50])
-    with pytest.raises(seals.DamagedWeights):
-        unsealed["words"].select_row(99).read()
-    assert not seals.seal_file(*facts)
+    assert block_checksums.verify_on_read(*facts), "a restart does not read the file"
+    np.testing.assert_array_equal(plain["words"].select_row(50).read(), words[50])
+    with pytest.raises(block_checksums.DamagedWeights):
+        plain["words"].select_row(99).read()
+    assert not block_checksums.verify_on_read(*facts)
 
 
-@pytest.mark.parametrize("damaged", ["nothing", "header", "head", "block", "seal"])
+@pytest.mark.parametrize("damaged", ["nothing", "header", "head", "block", "checksums"])
 def test_restart_gives_the_same_bits_whatever_is_damaged(damaged, tmp_path, monkeypatch):
     preset = PRESETS["siglip-base"]
     hub = saved("siglip", tmp_path / "hub/org/model" / preset.commit)
@@ -69,9 +69,9 @@ def test_restart_gives_the_same_bits_whatever_is_damaged(damaged, tmp_path, monk
         use_hub(url, monkeypatch)
         expected, tensors = start(), index_tensors(weights)
         if damaged == "nothing":
-            monkeypatch.delattr(seals, "_compute")
-        elif damaged == "seal":
-            flip(*tmp_path.rglob("*.seal"), 0)
+            monkeypatch.delattr(block_checksums, "_compute")
+        elif damaged == "checksums":
+            flip(*tmp_path.rglob("*.blocks"), 0)
         elif damaged == "header":
             flip(weights, 20)
         else:
