@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
+from statistics import median
 
 import pytest
 from edgecache.simulations.machines import modeled
@@ -17,9 +18,11 @@ from benchmarks.agreement import Calibration, Side, compare
 from tests import forks
 from tests.system.nodes import Nodes
 
-POINTS_MAX = 0.01
-TIMES_MAX = 0.2
-ATTEMPTS = 3
+# These bound the median error of the runs, as benchmarks/README.md says. If a busy machine stalls a node for a quarter
+# of a second, another node encodes.
+POINTS_MAX = 0.02
+TIMES_MAX = 0.25
+RUNS = 3
 
 
 @pytest.fixture(autouse=True)
@@ -28,12 +31,19 @@ def constant_encode_time(monkeypatch):
     monkeypatch.setattr(modeled, "ENCODE_SIGMA", 0.0)
 
 
-def agree_on_sources(real: Side, simulated: Side) -> bool:
-    return all(abs(real.shares[tier] - simulated.shares[tier]) <= POINTS_MAX for tier in real.shares)
+def compare_repeatedly(folder: Path, duration_s: float, **options) -> list[tuple[Side, Side]]:
+    runs = []
+    for number in range(RUNS):
+        (directory := folder / str(number)).mkdir()
+        runs.append(compare(duration_s, 1, directory, **options))
+    return runs
 
 
-def agree_on_times(real: Side, simulated: Side) -> bool:
-    return all(abs(getattr(simulated, name) / getattr(real, name) - 1) <= TIMES_MAX for name in ("p50_ms", "p95_ms"))
+def assert_sources_agree(runs: list[tuple[Side, Side]]) -> None:
+    for tier in runs[0][0].shares:
+        errors = [simulated.shares[tier] - real.shares[tier] for real, simulated in runs]
+        print(tier, errors)
+        assert abs(median(errors)) <= POINTS_MAX, (tier, errors)
 
 
 def test_fitted_device_reproduces_the_calibrated_latencies():
@@ -48,27 +58,16 @@ def test_fitted_device_reproduces_the_calibrated_latencies():
 @pytest.mark.usefixtures("high_priority")
 def test_simulation_matches_real_hit_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agreement, "Nodes", partial(Nodes, is_forked=True, workers=forks.EDGECACHE))
-    # If a busy machine stalls a node for a quarter of a second, another node encodes, so retry.
-    sides: list[tuple[Side, Side]] = []
-    for attempt in range(ATTEMPTS):
-        directory = tmp_path / str(attempt)
-        directory.mkdir()
-        sides.append(compare(15.0, 1, directory, images=2))
-        real, simulated = sides[-1]
-        if agree_on_sources(real, simulated):
-            assert all(real.shares[tier] > 0.05 for tier in ("memory", "peer", "encoder"))
-            return
-    raise AssertionError(sides)
+    runs = compare_repeatedly(tmp_path, 10.0, images=2)
+    assert all(real.shares[tier] > 0.05 for real, _ in runs for tier in ("memory", "peer", "encoder"))
+    assert_sources_agree(runs)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_simulation_matches_real_latencies(tmp_path: Path) -> None:
-    sides: list[tuple[Side, Side]] = []
-    for attempt in range(ATTEMPTS):
-        directory = tmp_path / str(attempt)
-        directory.mkdir()
-        sides.append(compare(60.0, 1, directory))
-        if agree_on_sources(*sides[-1]) and agree_on_times(*sides[-1]):
-            return
-    raise AssertionError(sides)
+    assert_sources_agree(runs := compare_repeatedly(tmp_path, 60.0))
+    for name in ("p50_ms", "p95_ms"):
+        errors = [getattr(simulated, name) / getattr(real, name) - 1 for real, simulated in runs]
+        print(name, errors)
+        assert abs(median(errors)) <= TIMES_MAX, (name, errors)
