@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from .hashing import Unhashable
+from ..call_keys.hashing import Unhashable
 
 _PENDING: Final = object()
 

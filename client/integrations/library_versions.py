@@ -6,7 +6,7 @@ import re
 import sys
 from typing import Any, Final
 
-from .bytecode import package_of
+from ..call_keys.bytecode import package_of
 
 VERSIONS_MIN: Final = {
     "torch": (2, 4),  # Earlier releases cannot report the autocast settings of a given device type.

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from edgecache.client.call_keys.legacy_keys import hash_legacy_calls_of_file
 from edgecache.client.images.snapshot import hash_pixels
-from edgecache.client.integrations.plain_functions.legacy_keys import hash_legacy_calls_of_file
 from edgecache.protocol.keys import digest_of
 from PIL import Image
 

@@ -20,9 +20,9 @@ from ....compat import file_sha256
 from ....protocol.errors import InvalidValue
 from ....protocol.input_tensor import InputTensor
 from ....protocol.monitoring import compute_note, read_compute_s
+from ...call_keys.hashing import Unhashable, hash_value
 from ...read_through import AdaptiveTimeout
 from ..failures import contain_failures
-from ..hashing import Unhashable, hash_value
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -22,8 +22,8 @@ import numpy as np
 from ....protocol.errors import InvalidValue
 from ....protocol.input_tensor import FloatType, InputTensor
 from ....protocol.monitoring import compute_note
+from ...call_keys.hashing import Unhashable, hash_value
 from ...read_through import AdaptiveTimeout
-from ..hashing import Unhashable, hash_value
 from ..model_cache import ModelCache
 from .mlx_keys import ImageKey, TowerFingerprint, install_image_keys
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 import xxhash
 
-from ..hashing import Unhashable, hash_value, sort_keys
+from ...call_keys.hashing import Unhashable, hash_value, sort_keys
 
 # Code from these packages is identified by its name and their releases.
 _KNOWN_PACKAGES: Final = {"mlx", "mlx_lm", "mlx_vlm"}

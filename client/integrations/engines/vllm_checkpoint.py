@@ -13,7 +13,7 @@ import numpy as np
 from transformers import PretrainedConfig
 
 from ....common.hub_snapshots import find_snapshot
-from ..hashing import Unhashable, hash_value, sort_keys
+from ...call_keys.hashing import Unhashable, hash_value, sort_keys
 
 # The language model's layers do not affect image features. All other weights are hashed, including unfamiliar ones and
 # the token embeddings, in which some models look up image tokens.

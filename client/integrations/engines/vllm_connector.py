@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from ....protocol.errors import InvalidValue
+from ...call_keys.hashing import Unhashable, hash_value, sort_keys
 from ...sync import SyncClient
-from ..hashing import Unhashable, hash_value, sort_keys
 from ..model_cache import TIMEOUT_S, ModelCache
 from .vllm_checkpoint import fingerprint_checkpoint
 

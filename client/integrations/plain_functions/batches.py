@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ..containers import take_apart
+from ...call_keys.containers import take_apart
 
 
 class BatchError(Exception):

@@ -13,21 +13,19 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ....compat import object_state
-from ..bytecode import is_library, package_of
-from ..containers import take_apart
-from ..hashing import DEPTH_MAX, Unhashable, hash_value, is_inert
-from .image_arguments import Source, identify_object, identify_path
+from ...call_keys.bytecode import is_library, package_of
+from ...call_keys.containers import take_apart
+from ...call_keys.hashing import DEPTH_MAX, Unhashable, hash_value, is_inert
+from ...call_keys.image_arguments import MEDIA_SUFFIX, Source, identify_object, identify_path
+from ...call_keys.torch_mode import TorchMode
 
 # A word that names a directory with more entries than this bypasses the cache.
 DIRECTORY_ENTRIES_MAX: Final = 10_000
 WARNINGS_MAX: Final = 64
 
-MEDIA_SUFFIX: Final = re.compile(
-    r"\.(jpe?g|png|webp|gif|bmp|tiff?|hei[cf]|avif|jxl|p[bgp]m|dcm|dng|pdf|np[yz]|mp4|mkv|mov|avi)", re.IGNORECASE
-)
 _URL: Final = re.compile(r"[a-z][a-z0-9+.-]{1,20}://", re.IGNORECASE)
 _SCALARS: Final = frozenset({type(None), bool, int, float})
 # Their image transforms and processors are fingerprinted like models.
@@ -36,28 +34,6 @@ _REMEDY: Final = "pass key= or ignore= to cached(), or, if it is a method's inst
 
 _log = logging.getLogger(__name__)
 _tokens: dict[int, bytes] = {}  # By the ID of a live object.
-
-
-class TorchMode(NamedTuple):
-    """The thread-local torch settings that affect a result. The defaults also apply if torch is not imported."""
-
-    is_grad_enabled: bool = True
-    autocast: tuple[str, ...] = ()
-
-    @classmethod
-    def current(cls) -> TorchMode:
-        if (torch := sys.modules.get("torch")) is None:
-            return cls()
-        autocast = []
-        for device in ("cpu", "cuda", "mps", "xpu"):
-            try:
-                if torch.is_autocast_enabled(device):
-                    autocast.append(f"{device} {torch.get_autocast_dtype(device)}")
-            except RuntimeError:  # This release has no autocast for the device.
-                continue
-            except TypeError:
-                raise Unhashable(f"cannot read the autocast state of torch {torch.__version__}; upgrade it") from None
-        return cls(torch.is_grad_enabled(), tuple(autocast))
 
 
 class ArgumentKey:

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from ..containers import take_apart
-from ..hashing import DEPTH_MAX
-from ..standard_values import STANDARD_TYPES
+from ...call_keys.containers import take_apart
+from ...call_keys.hashing import DEPTH_MAX
+from ...call_keys.standard_values import STANDARD_TYPES
 
 # A larger array of integers is a mask or a list of tokens, which contains most small numbers by chance.
 IDS_MAX: Final = 64

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from torch import nn
 
-from ..bytecode import find_references, is_library, package_of
-from ..hashing import Unhashable
+from ...call_keys.bytecode import find_references, is_library, package_of
+from ...call_keys.hashing import Unhashable
 from .guards import MISSING, Guards
 
 _SETTING: Final = "_attn_implementation"

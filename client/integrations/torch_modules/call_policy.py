@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ..containers import take_apart
+from ...call_keys.containers import take_apart
 from .inputs import Arguments, Batch, split_images, split_rows, strip_padding
 
 # Arguments that select among the tower's outputs. They default to the model's configuration.

@@ -14,8 +14,8 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from ..bytecode import find_references, package_of
-from ..hashing import Unhashable
+from ...call_keys.bytecode import find_references, package_of
+from ...call_keys.hashing import Unhashable
 from .guards import Guards
 from .object_graph import ObjectGraph
 

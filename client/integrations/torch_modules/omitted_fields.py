@@ -13,7 +13,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from ..bytecode import package_of
+from ...call_keys.bytecode import package_of
 
 _COMPUTE: Final = "_edgecache_compute"
 _IS_READY: Final = "_edgecache_is_ready"

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from ..containers import take_apart
+from ...call_keys.containers import take_apart
 from .inputs import Batch
 
 Layout: TypeAlias = list[Any]

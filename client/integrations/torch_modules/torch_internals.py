@@ -16,7 +16,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from ..hashing import Unhashable
+from ...call_keys.hashing import Unhashable
 
 LAYER_STATE: Final = frozenset({"training", "_parameters", "_buffers", "_modules"})
 """The attributes of every `nn.Module` that affect its output, other than hooks."""

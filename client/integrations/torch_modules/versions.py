@@ -7,7 +7,7 @@ from base64 import urlsafe_b64encode
 from collections.abc import Mapping
 from typing import Final
 
-from ..hashing import hash_value
+from ...call_keys.hashing import hash_value
 
 # The structure covers the libraries and Python, whose short hashes only serve to explain a difference.
 _VERSION: Final = re.compile(r"m([\w-]{23})\.([\w-]{23})\.([\w-]{3})([\w-]{3})([\w-]{3})([\w-]{3})", re.ASCII)

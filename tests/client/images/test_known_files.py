@@ -11,10 +11,10 @@ from pathlib import Path
 import edgecache
 import numpy as np
 import pytest
+from edgecache.client.call_keys import image_arguments as sources
 from edgecache.client.cli import image_files
 from edgecache.client.images import digest_table, known_files, snapshot
 from edgecache.client.images.digest_table import FileRecord, FileState
-from edgecache.client.integrations.plain_functions import image_arguments as sources
 from edgecache.common import file_systems
 from edgecache.protocol.keys import digest_of
 from PIL import Image

@@ -9,8 +9,8 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+from edgecache.client.call_keys.hashing import hash_value
 from edgecache.client.integrations import packing
-from edgecache.client.integrations.hashing import hash_value
 from edgecache.client.integrations.packing import CachedResult, PackingError, pack, unpack
 
 Point = namedtuple("Point", "x y")

@@ -13,8 +13,8 @@ import edgecache
 import numpy as np
 import pytest
 import torch
+from edgecache.client.call_keys.hashing import Unhashable
 from edgecache.client.integrations import statistics
-from edgecache.client.integrations.hashing import Unhashable
 from edgecache.client.integrations.torch_modules import object_graph, weights
 from edgecache.client.integrations.torch_modules.call_scope import enter_scope
 from edgecache.client.integrations.torch_modules.fingerprint import Fingerprinter

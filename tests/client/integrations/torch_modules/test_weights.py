@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from edgecache.client.integrations.hashing import hash_value
+from edgecache.client.call_keys.hashing import hash_value
 from edgecache.client.integrations.torch_modules import weights
 
 

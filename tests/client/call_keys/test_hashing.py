@@ -10,7 +10,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 import torch
-from edgecache.client.integrations.hashing import DEPTH_MAX, Unhashable, hash_value, sort_keys
+from edgecache.client.call_keys.hashing import DEPTH_MAX, Unhashable, hash_value, sort_keys
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
@@ -118,7 +118,7 @@ def test_sort_keys_removes_the_order_of_nested_dicts():
 
 def test_digests_are_the_same_in_a_process_without_torch():
     program = (
-        "import sys; from edgecache.client.integrations.hashing import hash_value;"
+        "import sys; from edgecache.client.call_keys.hashing import hash_value;"
         "print(hash_value([set('abcdef'), 0.5]).hex(), 'torch' in sys.modules)"
     )
     output = subprocess.check_output([sys.executable, "-c", program], text=True)

@@ -10,10 +10,10 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
-from ..containers import take_apart
-from ..hashing import DEPTH_MAX, Unhashable, hash_value
-from .image_arguments import describe_exif_edits, identify_path, is_pending, read_all
-from .keys import MEDIA_SUFFIX, TorchMode
+from .containers import take_apart
+from .hashing import DEPTH_MAX, Unhashable, hash_value
+from .image_arguments import MEDIA_SUFFIX, describe_exif_edits, identify_path, is_pending, read_all
+from .torch_mode import TorchMode
 
 
 def hash_legacy_call(inputs: list[Any], options: list[Any], mode: TorchMode) -> list[bytes]:
