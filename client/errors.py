@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from ..protocol.errors import EdgeCacheError, UndecodableImage
+from ..protocol.problems import ProblemCode, get_general_code
 
 NO_DETAILS = "no details"
 
@@ -16,20 +19,40 @@ class InconclusiveMiss(NoNodeAnswers):
 
 
 class Refused(EdgeCacheError):
-    """A node rejected the request. Carries the HTTP `status`, the node's `detail` and any Retry-After delay."""
+    """A node rejected the request. Carries the HTTP `status`, the node's `detail` and any Retry-After delay.
 
-    def __init__(self, status: int, detail: str, retry_after_s: float | None = None) -> None:
+    Branch on `code`, a string such as "unknown_encoder", because the wording of `detail` may change. If the node does
+    not know a query parameter or a JSON field, `parameter` is its name.
+    """
+
+    def __init__(
+        self,
+        status: int,
+        detail: str,
+        retry_after_s: float | None = None,
+        *,
+        code: ProblemCode | None = None,
+        parameter: str = "",
+    ) -> None:
         super().__init__(f"{detail} ({status})")
         self.status = status
         self.detail = detail
         self.retry_after_s = retry_after_s
+        self.code = code or get_general_code(status)
+        self.parameter = parameter
+
+    def __setstate__(self, state: dict[str, Any] | None) -> None:
+        """Restore the attributes. The pickles of releases up to 0.4.0 lack `code` and `parameter`."""
+        vars(self).update(state or {})
+        vars(self).setdefault("code", get_general_code(self.status))
+        vars(self).setdefault("parameter", "")
 
 
 class CorruptImage(Refused, UndecodableImage):
     """An image is damaged or in an unknown format, whether this process or a node tried to decode it."""
 
-    def __init__(self, detail: str, status: int = 422) -> None:
-        super().__init__(status, detail)
+    def __init__(self, detail: str, status: int = 422, *, code: ProblemCode | None = None) -> None:
+        super().__init__(status, detail, code=code)
 
 
 class ModelGone(EdgeCacheError):

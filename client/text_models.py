@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..protocol.errors import EdgeCacheError
 from ..protocol.pooling import DINOV2_SMALL
+from ..protocol.problems import ProblemCode
 from .errors import CorruptImage, Refused
 from .member_models import list_running_models
 
@@ -52,7 +53,8 @@ async def encode_text(encode: EncodeText, fetch_fleet: Callable[[], Awaitable[di
                 results[model] = await encode(model.name, model.version)
     if len(results) > 1:
         names = " and ".join(sorted(map(str, results)))
-        raise Refused(400, f"the default model cannot read text, but {names} can: add encoder=NAME")
+        detail = f"the default model cannot read text, but {names} can: add encoder=NAME"
+        raise Refused(400, detail, code=ProblemCode.AMBIGUOUS_ENCODER)
     if not results:
         raise failure
     return results.popitem()[1]

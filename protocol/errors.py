@@ -30,6 +30,10 @@ class InvalidValue(EdgeCacheError, ValueError):
     """An argument or setting is invalid."""
 
 
+class NotSearchable(InvalidValue):
+    """An entry that no search can return was given a label."""
+
+
 class RemoteProtocolError(EdgeCacheError):
     """A peer violated the protocol. The node closes that connection, counts the error and continues."""
 

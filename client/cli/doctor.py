@@ -36,6 +36,7 @@ from ...encoder.native.kernels import diagnose_kernels
 from ...protocol.api import ClusterInfo, NodeInfo, Readiness
 from ...protocol.errors import EdgeCacheError
 from ..member_models import list_models
+from ..older_nodes import find_degraded_parts
 from ..transports.http import HttpTransport
 from ..transports.http_sender import describe_connection_error
 from ..transports.socket import detect_transport
@@ -206,11 +207,7 @@ def check_health(cluster: ClusterInfo | str, readiness: Readiness | str) -> list
     if isinstance(cluster, ClusterInfo) and cluster.node.issues is not None:
         return [Check(issue.component, False, issue.cause, issue.remedy) for issue in cluster.node.issues]
     parts = {} if isinstance(readiness, str) else readiness.parts
-    return [
-        Check(part, False, parts.get(f"{part}_trouble") or state.removeprefix("degraded: "), "see the node's log")
-        for part, state in parts.items()
-        if state.startswith("degraded")
-    ]
+    return [Check(part, False, cause, "see the node's log") for part, cause in find_degraded_parts(parts).items()]
 
 
 def check_encoders(cluster: ClusterInfo | str) -> list[Check]:

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from ...common.escaping import echo, escape_controls
 from ...common.progress import ProgressBar
 from ...protocol.errors import EdgeCacheError
+from ...protocol.monitoring import LOAD_FAILED
 from ...protocol.name_hints import can_have_name, mentions
+from ...protocol.phases import Phase
 from ..errors import ModelStalled, NoNodeAnswers, Refused
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ class Loading(NamedTuple):
 
     node: str
     encoder: str
+    phase: str
     state: str
 
     def __str__(self) -> str:
@@ -53,10 +56,12 @@ def find_loading(fleet: Mapping[str, Any], name: str | None) -> Loading | None:
         if _may_serve(state, name, fleet.get("encoders", ()))
     ]
     own = [(member, state) for member, state in states if member["id"] == fleet["node"]["id"]]
-    loading = [Loading(member["name"], state["encoder"], state["state"]) for member, state in own or states]
-    if any(each.state == "ready" for each in loading):
+    loading = [
+        Loading(member["name"], state["encoder"], state["phase"], state["state"]) for member, state in own or states
+    ]
+    if any(each.phase == Phase.READY for each in loading):
         return None
-    return next((each for each in loading if each.state.startswith(("downloading", "loading"))), None)
+    return next((each for each in loading if each.phase in (Phase.DOWNLOADING, Phase.LOADING)), None)
 
 
 def _may_serve(state: Mapping[str, Any], name: str | None, known: Iterable[str]) -> bool:
@@ -71,8 +76,8 @@ def _may_serve(state: Mapping[str, Any], name: str | None, known: Iterable[str])
 
 def _find_failure(fleet: Mapping[str, Any], node: str) -> str:
     """Return why an encoder of `node` last failed to load, or an empty string."""
-    issues = [issue for issue in fleet.get("issues", ()) if issue["node"] == node and issue["component"] == "encoder"]
-    return next((issue["cause"].rstrip(".") for issue in issues if issue["summary"].endswith("has failed")), "")
+    issues = [issue for issue in fleet.get("issues", ()) if issue["node"] == node]
+    return next((issue["cause"].rstrip(".") for issue in issues if issue.get("code") == LOAD_FAILED), "")
 
 
 class ModelWait:
@@ -116,7 +121,7 @@ class ModelWait:
     def _check_progress(self, now: float) -> None:
         if (loading := self._loading) is None:
             return
-        timeouts_max = LOAD_TIMEOUTS_MAX if loading.state == "loading" else DOWNLOAD_TIMEOUTS_MAX
+        timeouts_max = LOAD_TIMEOUTS_MAX if loading.phase == Phase.LOADING else DOWNLOAD_TIMEOUTS_MAX
         if (waited_s := now - self._advanced_at) >= max(STALL_S_MIN, timeouts_max * self._cache.timeout_s):
             cause = f" Its last attempt failed: {self._failure}." if self._failure else ""
             raise ModelStalled(

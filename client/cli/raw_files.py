@@ -10,6 +10,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
+from ...protocol.problems import ProblemCode
 from ..errors import Refused
 from ..images.files import RAW_SUFFIXES
 
@@ -47,8 +48,8 @@ class RawFileFilter:
         try:
             return await self._encode(path)
         except Refused as refusal:
-            # The node itself refuses a body that is no image at all, which says nothing about the other files.
-            if refusal.status != 415 or refusal.detail.startswith("the body is "):
+            # A file that is no image at all has another code, because it says nothing about the other files.
+            if refusal.code is not ProblemCode.UNSUPPORTED_FORMAT:
                 raise
         return None
 

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import re
 
+from ...protocol.problems import ProblemCode
 from ..errors import Refused
 
+_MESSAGES = {
+    ProblemCode.TOKEN_REQUIRED: (
+        "this node has a cluster key: a request from another machine needs it; pass --cluster-key FILE"
+    ),
+    ProblemCode.TOKEN_INVALID: (
+        "the node rejects the API token; set EDGECACHE_TOKEN to its text, or pass --cluster-key FILE"
+    ),
+}
+
+# These respell a remedy within a sentence that has details of its own. Without a match, the user reads the original.
 _REWRITES = [
     (re.compile(r"(?<![\w?&-])(encoder|version)=(?=\S)"), r"--\1 "),
     (re.compile(r" \(over HTTP, [^)]*\)"), ""),
     (re.compile(r"\(GET /v1/cluster has all\)"), "(edgecache status lists all)"),
     (re.compile(r"The body must be the image file itself: curl .*"), "Pass an image file."),
-    (re.compile(r"needs Authorization: .*"), "needs it; pass --cluster-key FILE"),
-    (
-        re.compile(r"the Authorization header does not contain .*"),
-        "the node rejects the API token; set EDGECACHE_TOKEN to its text, or pass --cluster-key FILE",
-    ),
-    (re.compile(r"the token for the node's cluster key is (required|invalid)"), r"\g<0>; pass --cluster-key FILE"),
 ]
 
 
@@ -30,4 +35,5 @@ def describe_error(error: Exception) -> str:
     """Return the message of `error` as the command prints it."""
     if not isinstance(error, Refused):
         return str(error)
-    return f"{reword(error.detail)} ({error.status})"
+    message = _MESSAGES.get(error.code) or reword(error.detail)
+    return f"{message} ({error.status})"

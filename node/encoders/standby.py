@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...protocol.monitoring import STANDBY
+from ...protocol.phases import Phase, describe_phase
 
 if TYPE_CHECKING:
     import numpy as np
@@ -35,8 +35,8 @@ class StandbyEncoder:
     def status(self) -> dict[str, str]:
         if self.is_active:
             return self._encoder.status
-        state = f"{STANDBY}: {self.identity.name} starts on the first image if no member runs a model"
-        return {"state": state, "runtime": "", "device": ""}
+        details = f"{self.identity.name} starts on the first image if no member runs a model"
+        return describe_phase(Phase.STANDBY, details) | {"runtime": "", "device": ""}
 
     @property
     def lanes(self) -> int:

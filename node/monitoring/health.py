@@ -11,7 +11,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from ...protocol.labels import FILE_SHARE
-from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
+from ...protocol.monitoring import LOAD_FAILED, TEXT_CHARS_MAX, Issue
+from ...protocol.phases import Phase
 from ..peers.inconclusive import list_names
 from ..peers.reachability import SWITCHED_OFF_REMEDY
 
@@ -44,6 +45,7 @@ class EncoderHealth:
         self._downloaded_mb = 0
         self._encode_error = ""
         self._failures = 0
+        self._phase: Phase | None = None
         self._state = ""
         self._state_since = self._state_s = 0.0
         self._unready_at = -math.inf
@@ -51,16 +53,17 @@ class EncoderHealth:
         self._refusal = ""
         self._refusing_since = self._refused_at = -math.inf
 
-    def record_state(self, state: str, now: float = 0.0) -> None:
+    def record_state(self, phase: Phase, state: str, now: float = 0.0) -> None:
         """Record the worker's state. A failure lasts through the attempts to reload, so that alerts do not flap."""
+        self._phase = phase
         if state != self._state:
             self._state, self._state_since = state, now
         self._state_s = now - self._state_since
         if now - self._refused_at > REFUSING_GAP_S:
             self._refusal = ""
-        if state.startswith("failed: "):
+        if phase is Phase.FAILED:
             self._load_error = state.removeprefix("failed: ")
-        elif state in ("ready", "unloaded"):
+        elif phase in (Phase.READY, Phase.UNLOADED):
             self._load_error, self._download_error = None, ""
         elif refused := _DOWNLOAD_REFUSED.fullmatch(state):
             self._download_error = refused[1]
@@ -69,7 +72,7 @@ class EncoderHealth:
 
     def record_stall(self, stalled_s: float, now: float) -> None:
         """Record how long images have waited without any result. The time spent loading the model does not count."""
-        if self._state != "ready":
+        if self._phase is not Phase.READY:
             self._unready_at = now
         self._stalled_s = min(stalled_s, now - self._unready_at)
 
@@ -91,11 +94,11 @@ class EncoderHealth:
                 "The node retries downloads by itself. Otherwise, fix the model or --encoder, then restart the node. "
                 "Cached features are still served."
             )
-            return make_issue("encoder", f"{self._subject} has failed", self._load_error, remedy)
+            return make_issue("encoder", f"{self._subject} has failed", self._load_error, remedy, LOAD_FAILED)
         if self._download_error:
             remedy = "The node retries by itself. If this lasts, check HF_ENDPOINT, HF_TOKEN and the proxy."
             return make_issue("encoder", f"{self._subject} cannot be downloaded", self._download_error, remedy)
-        if self._state.startswith("downloading") and self._state_s >= DOWNLOAD_STALL_S:
+        if self._phase is Phase.DOWNLOADING and self._state_s >= DOWNLOAD_STALL_S:
             remedy = "Check the uplink, the proxy and HF_ENDPOINT. The node resumes the download by itself."
             cause = f"{self._state}, with no progress for {self._state_s:.0f} s"
             return make_issue("encoder", f"{self._subject} has stopped downloading", cause, remedy)
@@ -221,7 +224,7 @@ def describe_confinement() -> Issue:
     return make_issue("members", "Other devices cannot reach this node", cause, remedy)
 
 
-def make_issue(component: str, summary: str, cause: str, remedy: str) -> Issue:
+def make_issue(component: str, summary: str, cause: str, remedy: str, code: str = "") -> Issue:
     """Return an issue whose `cause` fits in a report."""
     cause = cause.encode(errors="backslashreplace").decode()  # A path in an error may not be valid UTF-8.
-    return Issue(component, summary, cause[:TEXT_CHARS_MAX], remedy)
+    return Issue(component, summary, cause[:TEXT_CHARS_MAX], remedy, code)

@@ -31,6 +31,7 @@ from ...protocol import shared_memory
 from ...protocol.errors import EncoderBusy, UndecodableImage
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Codec, EntryVersion, Payload, read_entry_version
+from ...protocol.phases import Phase, describe_phase
 from ...protocol.quantization import CODE_MAX
 from .lanes import slowdown
 
@@ -244,7 +245,7 @@ class SimulatedEncoder(ABC):
 
     @property
     def status(self) -> dict[str, str]:
-        return {"state": "ready"}
+        return describe_phase(Phase.READY)
 
     @property
     def is_finishing(self) -> bool:

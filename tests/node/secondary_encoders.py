@@ -7,6 +7,7 @@ from hashlib import sha256
 
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity
+from edgecache.protocol.phases import Phase, describe_phase
 
 from tests.fakes import FakeEncoder
 
@@ -36,10 +37,12 @@ class Model(FakeEncoder):
         return await super().encode(image)
 
     def unload(self):
-        self.idle_for_s, self.status["state"] = 0.0, "unloaded"
+        self.idle_for_s = 0.0
+        self.status |= describe_phase(Phase.UNLOADED)
 
 
 def broken(identity=SECOND):
     model = Model(identity, is_loaded=False)
-    model.load_error, model.status["state"] = EncoderUnavailable("no weights"), "failed: no weights"
+    model.load_error = EncoderUnavailable("no weights")
+    model.status |= describe_phase(Phase.FAILED, "no weights")
     return model

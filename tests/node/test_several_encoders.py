@@ -15,6 +15,7 @@ from edgecache.protocol import messages
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.monitoring import ISSUES_MAX
+from edgecache.protocol.phases import Phase, describe_phase
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster, wait_until
@@ -132,7 +133,7 @@ async def test_encoder_that_hangs_while_loading_delays_only_its_own_images():
 async def test_misspelled_name_does_not_wait_for_a_model_that_is_loading(is_alone):
     async with LocalCluster() as cluster:
         stuck = Model(is_loaded=False)
-        stuck.status["state"] = "loading"
+        stuck.status |= describe_phase(Phase.LOADING)
         node = await cluster.start(**{"encoder": stuck} if is_alone else {"secondary": [stuck, broken(THIRD)]})
         await asyncio.sleep(IDENTIFY_WAIT_S + 2)
         waiting, started = asyncio.ensure_future(encode(node, b"a", "second")), now()

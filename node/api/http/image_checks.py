@@ -7,6 +7,7 @@ import re
 from aiohttp import web
 
 from ....common.netpbm import NETPBM_MAGIC
+from ....protocol.problems import ProblemCode
 from .bodies import GENERIC_TYPES
 from .problems import Problem
 
@@ -67,7 +68,7 @@ def check_image_body(image: bytes, request: web.Request) -> None:
     beginning = image[:_SNIFF_BYTES]
     for pattern, name in () if _is_jpeg(image) or NETPBM_MAGIC.match(image) else _MISTAKE_PATTERNS:
         if pattern.match(beginning):
-            raise Problem(415, f"the body is {name}. {_upload_hint(request)}")
+            raise Problem(415, f"the body is {name}. {_upload_hint(request)}", code=ProblemCode.NOT_AN_IMAGE)
 
 
 def _is_jpeg(image: bytes) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from ....protocol.coverage import describe_unanswered
 from ....protocol.links import is_pseudo_encoder
 from ....protocol.listing import PAGE_ENTRIES_MAX, Cursor
+from ....protocol.problems import ProblemCode
 from ....protocol.short_digests import IN_NAMESPACE, Expansion, Outcome, ShortDigestMatcher, is_short_digest
 from ...lookup.query import FeatureQuery, deadline
 from ...peers.inconclusive import RETRY_S
@@ -55,7 +56,7 @@ async def expand_short_digest(node: Backend, short: str, query: FeatureQuery) ->
         return bytes.fromhex(expansion.digest)
     detail = f"{short}: {expansion.problem}"
     if expansion.outcome is Outcome.INCONCLUSIVE:
-        raise Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
+        raise Problem(504, detail, code=ProblemCode.INCONCLUSIVE_MISS, headers={"Retry-After": str(math.ceil(RETRY_S))})
     raise Problem(404 if expansion.outcome is Outcome.MISSING else 400, detail)
 
 

@@ -21,15 +21,17 @@ from ....protocol.errors import (
     EncoderUnavailable,
     ImageTooLarge,
     InvalidValue,
+    NotSearchable,
     StaysHere,
     UndecodableImage,
     UnsupportedImage,
 )
 from ....protocol.fences import FenceExpired
 from ....protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
+from ....protocol.problems import ProblemCode, get_general_code
 from ...lookup.query import RequestTimeout
 from ...peers.inconclusive import RETRY_S, InconclusiveMiss
-from ...validity.versions.errors import DimensionMismatch, StaleVersion, UnknownEncoder
+from ...validity.versions.errors import AmbiguousEncoder, DimensionMismatch, StaleVersion, UnknownEncoder
 from ...writes.errors import NotSaved
 from ..operations.uploads import InvalidUpload, NoSpace
 
@@ -44,47 +46,56 @@ COMMON_HEADERS: Mapping[str, str] = MappingProxyType(
     }
 )
 
+_PARAMETER_CHARS_MAX = 80
+
 _log = logging.getLogger(__name__)
 _DIGEST_DIGITS = re.compile(r"([0-9a-fA-F]{8})[0-9a-fA-F]{56}")
 
-_STATUS_BY_ERROR: dict[type[Exception], int] = {
-    InvalidValue: 400,
-    UnknownEncoder: 404,
-    StaleVersion: 409,
-    DimensionMismatch: 409,
-    FenceExpired: 412,
-    ImageTooLarge: 413,
-    UnsupportedImage: 415,
-    UndecodableImage: 422,
-    InvalidUpload: 422,
-    EncoderUnavailable: 503,
-    NoSpace: 507,
-    NotSaved: 507,
+# The first match counts, so a subclass precedes its base.
+_PROBLEM_BY_ERROR: dict[type[Exception], tuple[int, ProblemCode]] = {
+    AmbiguousEncoder: (400, ProblemCode.AMBIGUOUS_ENCODER),
+    NotSearchable: (400, ProblemCode.NOT_SEARCHABLE),
+    InvalidValue: (400, ProblemCode.INVALID_REQUEST),
+    UnknownEncoder: (404, ProblemCode.UNKNOWN_ENCODER),
+    StaleVersion: (409, ProblemCode.STALE_VERSION),
+    DimensionMismatch: (409, ProblemCode.DIMENSION_MISMATCH),
+    FenceExpired: (412, ProblemCode.FENCE_EXPIRED),
+    ImageTooLarge: (413, ProblemCode.TOO_LARGE),
+    UnsupportedImage: (415, ProblemCode.UNSUPPORTED_FORMAT),
+    UndecodableImage: (422, ProblemCode.CORRUPT_DATA),
+    InvalidUpload: (422, ProblemCode.CORRUPT_DATA),
+    NoSpace: (507, ProblemCode.NOT_STORED),
+    NotSaved: (507, ProblemCode.NOT_STORED),
 }
 
 
 class Problem(Exception):
-    """An HTTP error. `detail` is the human-readable message, and `extensions` are extra fields of the body."""
+    """An HTTP error. `detail` is for people and `code` for programs, and `extensions` are extra fields of the body.
+
+    Without a `code`, the problem has the general one of its status.
+    """
 
     def __init__(
         self,
         status: int,
         detail: str,
         *,
+        code: ProblemCode | None = None,
         headers: Mapping[str, str] | None = None,
         extensions: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(detail)
         self.status = status
         self.detail = detail
+        self.code = code or get_general_code(status)
         self.headers = dict(headers or {})
         self.extensions = dict(extensions or {})
 
     def to_response(self) -> web.Response:
         """Return the error as an `application/problem+json` response."""
         # RFC 9457, 4.2.1: about:blank means that the status code identifies the problem type.
-        problem = api.Problem("about:blank", HTTPStatus(self.status).phrase, self.status, self.detail)
-        body = msgspec.structs.asdict(problem) | self.extensions
+        problem = api.Problem("about:blank", HTTPStatus(self.status).phrase, self.status, self.detail, self.code)
+        body = msgspec.to_builtins(problem) | self.extensions
         return web.Response(
             status=self.status, body=json.dumps(body).encode(), content_type=PROBLEM_TYPE, headers=self.headers
         )
@@ -92,8 +103,13 @@ class Problem(Exception):
     def to_openai_response(self) -> web.Response:
         """Return the error as a response in OpenAI's format."""
         kind = "invalid_request_error" if self.status < 500 else "server_error"
-        body = msgspec.to_builtins(api.OpenAiError(api.OpenAiErrorDetail(self.detail, kind)))
+        body = msgspec.to_builtins(api.OpenAiError(api.OpenAiErrorDetail(self.detail, kind, code=self.code)))
         return web.json_response(body, status=self.status, headers=self.headers)
+
+
+def unknown_name_error(code: ProblemCode, name: str, detail: str) -> Problem:
+    """Build the 400 error for an unknown parameter or field, whose `name` lets a newer client retry without it."""
+    return Problem(400, detail, code=code, extensions={"parameter": name[:_PARAMETER_CHARS_MAX]})
 
 
 def to_problem(error: Exception) -> Problem | None:
@@ -103,18 +119,21 @@ def to_problem(error: Exception) -> Problem | None:
     if isinstance(error, EncoderUnavailable):
         seconds = max(1, math.ceil(error.retry_after_s))
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
-        return Problem(503, str(error), headers={"Retry-After": str(seconds), **headers})
+        headers["Retry-After"] = str(seconds)
+        return Problem(503, str(error), code=ProblemCode.ENCODER_UNAVAILABLE, headers=headers)
     if isinstance(error, InconclusiveMiss | RequestTimeout):
-        detail = error.detail if isinstance(error, InconclusiveMiss) else str(error)
-        return Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
-    for kind, status in _STATUS_BY_ERROR.items():
+        headers = {"Retry-After": str(math.ceil(RETRY_S))}
+        if isinstance(error, InconclusiveMiss):
+            return Problem(504, error.detail, code=ProblemCode.INCONCLUSIVE_MISS, headers=headers)
+        return Problem(504, str(error), headers=headers)
+    for kind, (status, code) in _PROBLEM_BY_ERROR.items():
         if isinstance(error, kind):
-            return Problem(status, str(error))
+            return Problem(status, str(error), code=code)
     if isinstance(error, web.HTTPMethodNotAllowed):
         allowed = ", ".join(sorted(error.allowed_methods))
         return Problem(405, f"this path only supports {allowed}", headers={"Allow": allowed})
     if isinstance(error, web.HTTPNotFound):
-        return Problem(404, "no such path; /openapi.json lists them all")
+        return Problem(404, "no such path; /openapi.json lists them all", code=ProblemCode.UNKNOWN_PATH)
     if isinstance(error, web.HTTPException):
         return Problem(error.status, error.reason)
     if isinstance(error, HttpProcessingError | ClientPayloadError):

@@ -26,8 +26,10 @@ from ....protocol.http import (
 from ....protocol.keys import format_digest, parse_digest, parse_encoder
 from ....protocol.names import is_name
 from ....protocol.namespaces import Namespace
+from ....protocol.problems import ProblemCode
 from ...lookup.query import TIMEOUT_S, FeatureQuery
 from ...lookup.results import LookupScope
+from .problems import unknown_name_error
 
 STREAM_CHARS_MAX = 64
 # The part of `timeout_ms` reserved for sending the response that names the unresponsive nodes.
@@ -46,11 +48,12 @@ _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASC
 
 
 def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> FeatureQuery:
-    """Parse the query. Raises `InvalidValue` if a parameter is unknown, repeated or out of range."""
+    """Parse the query. Raises `Problem` (400) for an unknown parameter, and `InvalidValue` for an invalid one."""
     query, headers = request.query, request.headers
     for name in query:
         if name not in allowed:
-            raise InvalidValue(f"query {_quote(name)}: expected {', '.join(allowed)}")
+            detail = f"query {_quote(name)}: expected {', '.join(allowed)}"
+            raise unknown_name_error(ProblemCode.UNKNOWN_PARAMETER, name, detail)
         if len(query.getall(name)) > 1:
             raise InvalidValue(f"query {name}: given {len(query.getall(name))} times, expected once")
     encoder, version = parse_encoder(query.get("encoder"), query.get("version"))

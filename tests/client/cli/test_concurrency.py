@@ -11,6 +11,7 @@ import pytest
 from edgecache.client.cli.concurrency import SETTLING_S, RetryPolicy
 from edgecache.client.cli.model_wait import find_loading
 from edgecache.client.errors import ModelStalled, NoNodeAnswers, Refused
+from edgecache.protocol.phases import Phase, describe_phase
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 if TYPE_CHECKING:
@@ -130,7 +131,8 @@ async def test_refusal_is_repeated_only_briefly_while_every_member_is_there(caps
 
 @pytest.mark.parametrize(("name", "waits"), [("colors", True), ("known", True), ("colrs", False), (None, False)])
 def test_model_without_a_name_yet_is_awaited_only_if_it_is_probably_the_one(name, waits):
-    states = [{"encoder": "module:colors:Colors", "state": "loading", "is_default": False, "is_identified": False}]
+    states = [{"encoder": "module:colors:Colors", "is_default": False, "is_identified": False}]
+    states[0] |= describe_phase(Phase.LOADING)
     members = [{"id": "own", "name": "server", "encoder_states": states}]
     assert (
         find_loading({"node": {"id": "own"}, "members": members, "encoders": ["known@1"]}, name) is not None
@@ -151,6 +153,7 @@ class LoadingNode(StubClient):
 
     async def fleet(self):
         states = [{"encoder": "dinov2-small", "state": self.state, "is_default": True, "is_identified": True}]
+        states[0]["phase"] = self.state.partition(",")[0]
         members = [{"id": self._runner, "name": "server", "encoder_states": states}]
         return {"node": {"id": "own"}, "members": members, "issues": self.issues}
 
@@ -190,7 +193,7 @@ async def test_stalled_model_ends_the_command_with_its_state(state, limit_s):
 @in_virtual_time
 async def test_download_that_keeps_starting_over_does_not_advance():
     node, started = LoadingNode(lambda seconds: "loading" if seconds % 20 < 5 else "downloading, 0 of 88 MB"), now()
-    node.issues = [{"node": "server", "component": "encoder", "summary": "The encoder has failed", "cause": "HTTP 503"}]
+    node.issues = [{"node": "server", "component": "encoder", "code": "load_failed", "cause": "HTTP 503"}]
     with pytest.raises(ModelStalled, match="Its last attempt failed: HTTP 503"):
         await RetryPolicy(node).run(node.request)
     assert now() - started < 180

@@ -6,9 +6,10 @@ const NODE_URL = location.origin + location.pathname.replace(/\/$/, "");
 const TOKEN_KEY = `token ${NODE_URL}`;
 
 class ApiError extends Error {
-  constructor(status, message) {
+  constructor(status, message, code) {
     super(message);
     this.status = status;
+    this.code = code;
   }
 }
 
@@ -20,7 +21,7 @@ async function request(path, parameters = {}, options = {}) {
   const response = await fetch(`${NODE_URL}/${path}${query && `?${query}`}`, {...options, headers, cache: "no-store"});
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
-  throw new ApiError(response.status, problem.detail ?? `HTTP status ${response.status}`);
+  throw new ApiError(response.status, problem.detail ?? `HTTP status ${response.status}`, problem.code);
 }
 
 async function poll(path) {
@@ -34,11 +35,11 @@ async function fetchFeatures(blob, encoder) {
     const headers = {"Content-Type": "application/octet-stream", "EdgeCache-Query": "true"};
     response = await request("v1/features", encoder, {method: "POST", body: blob, headers});
   } catch (error) {
-    if (error.status !== 403) throw error;
+    if (error.code !== "insufficient_scope") throw error;
     const digest = sha256(new Uint8Array(await blob.arrayBuffer()));
     started = performance.now();
     response = await request(`v1/features/${digest}`, encoder).catch(miss => {
-      throw miss.status === 404 ? new ApiError(403, `Not cached. ${error.message}`) : miss;
+      throw miss.status === 404 ? new ApiError(403, `Not cached. ${error.message}`, error.code) : miss;
     });
   }
   await response.arrayBuffer();

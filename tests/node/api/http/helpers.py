@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from aiohttp.test_utils import TestClient
 from edgecache.protocol.keys import digest_of
+from edgecache.protocol.problems import ProblemCode
 
 PHOTO = b"\xff\xd8\xff a photograph"
 DIGEST = digest_of(PHOTO)
@@ -25,6 +26,7 @@ async def problem(response: Any, status: int) -> str:
     assert response.headers["Content-Type"] == "application/problem+json"
     assert response.headers["X-Content-Type-Options"] == "nosniff"
     assert set(body) >= {"type", "title", "status", "detail"}
+    assert body["code"] in list(ProblemCode)
     assert body["detail"]
     detail: str = body["detail"]
     return detail
