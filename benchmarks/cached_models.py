@@ -26,6 +26,7 @@ from tests.client.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 from .report import Table, provenance, seconds
+from .users import become_new_user
 
 MODELS = ["facebook/dinov2-small", "microsoft/resnet-50"]
 PHOTOS = sorted((Path(__file__).parents[1] / "docs" / "photos").glob("*.jpg"))
@@ -72,6 +73,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=15)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
+        become_new_user(Path(directory, "user"))
         nodes = Nodes(Path(directory))
         try:
             with edgecache.SyncClient(nodes.start("--no-encoder", "--no-mdns", "--memory", "256MiB").url) as client:

@@ -33,8 +33,8 @@ def start_fleet(nodes: Nodes, encoders: list[str]) -> list[RunningNode]:
     for node in nodes.running:
         node.until_members(3)
     for node in nodes.running[:2]:
-        while (state := node.get("/v1/cluster").json()["node"]["encoder_status"]["state"]) != "ready":
-            assert not state.startswith("failed"), state
+        while (status := node.get("/v1/cluster").json()["node"]["encoder_status"])["phase"] != "ready":
+            assert status["phase"] != "failed", status
             time.sleep(0.5)
     return nodes.running
 

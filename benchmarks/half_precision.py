@@ -24,6 +24,7 @@ from . import cpu_tables, report
 from .jobs_indexing import LOOPBACK
 from .jobs_texts import time_call
 from .miss import PHOTOS, make_jpegs
+from .users import become_new_user
 
 WRITER = "python -m benchmarks.half_precision"
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
@@ -60,6 +61,7 @@ def main():
     report.add_output_options(parser)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
+        become_new_user(Path(scratch, "user"))
         nodes = Nodes(Path(scratch))
         try:
             with edgecache.SyncClient(nodes.start("--no-encoder", "--memory", "256MiB", *LOOPBACK).url) as client:

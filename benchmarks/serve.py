@@ -3,8 +3,8 @@
     pip install 'transformers[serving]'
     python -m benchmarks.serve [--rounds N] [--edge PIXELS] [--write]
 
-Each round starts new servers and two empty nodes on this machine, so every chat pays for fingerprinting the weights and
-for the independence test. A text-only request comes first, to keep the server's own warm-up out of the first turn.
+Each round starts new servers and two empty nodes on this machine, so every chat pays for the independence test. The first
+chat of each device also hashes the weights. A text-only request comes first, to keep the server's own warm-up out of the first turn.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import base64
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -28,6 +29,7 @@ from tests.system.nodes import Nodes, until
 
 from .chat import MODEL, NEW_TOKENS, PHOTOS
 from .report import Table, provenance, write
+from .users import describe_new_user
 
 COMMAND = "python -m benchmarks.serve"
 PAGE = Path(__file__).with_name("README.md")
@@ -42,6 +44,7 @@ TURNS = [
 ]
 FOLLOW_UP_TARGET, SLOWEST_TARGET = 0.35, 1.25
 PLAIN, CACHED, SECOND = "`transformers serve`", "Under `edgecache run`", "Then on a second device"
+FIRST = "The very first start under `edgecache run`"
 
 
 @dataclass
@@ -86,14 +89,18 @@ def talk(port: int, model: str) -> Chat:
     return chat
 
 
-def serve_chat(model: str, node_url: str | None) -> Chat:
+def serve_chat(model: str, node_url: str | None, home: Path) -> Chat:
     """Start a server, which is cached if there is a `node_url`, hold one chat with it and terminate it."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     command = [BIN / "transformers", "serve", model, "--dtype", "float32", "--host", "127.0.0.1", "--port", str(port)]
     if node_url is not None:
         command = [BIN / "edgecache", "run", "--json", "--url", node_url, *command]
-    with tempfile.NamedTemporaryFile("ab") as file, subprocess.Popen(command, stdout=file, stderr=file) as server:
+    environment = os.environ | describe_new_user(home)
+    with (
+        tempfile.NamedTemporaryFile("ab") as file,
+        subprocess.Popen(command, stdout=file, stderr=file, env=environment) as server,
+    ):
         log = Path(file.name)
 
         def is_listening() -> bool:
@@ -117,19 +124,21 @@ def serve_chat(model: str, node_url: str | None) -> Chat:
     return chat
 
 
-def measure(model: str, rounds: int) -> dict[str, list[Chat]]:
-    chats = {PLAIN: [], CACHED: [], SECOND: []}
-    for number in range(rounds):
+def measure(model: str, rounds: int, homes: Path) -> dict[str, list[Chat]]:
+    chats = {PLAIN: [], CACHED: [], FIRST: [], SECOND: []}
+    for number in range(1 + rounds):
         with tempfile.TemporaryDirectory() as directory:
             nodes = Nodes(Path(directory))
             try:
                 first = nodes.start("--no-encoder", "--no-mdns")
                 second = nodes.start("--no-encoder", "--no-mdns", "--seed", first.peer)
                 second.until_members(2)
-                chats[PLAIN].append(serve_chat(model, None))
-                chats[CACHED].append(serve_chat(model, first.url))
                 if number == 0:
-                    chats[SECOND].append(serve_chat(model, second.url))
+                    chats[FIRST].append(serve_chat(model, first.url, homes / "first"))
+                    chats[SECOND].append(serve_chat(model, second.url, homes / "second"))
+                else:
+                    chats[PLAIN].append(serve_chat(model, None, homes / "first"))
+                    chats[CACHED].append(serve_chat(model, first.url, homes / "first"))
             finally:
                 nodes.kill_all()
     return chats
@@ -171,9 +180,9 @@ def main() -> None:
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds {options.rounds}: expected at least 1")
-    with tempfile.TemporaryDirectory() as model:
+    with tempfile.TemporaryDirectory() as model, tempfile.TemporaryDirectory() as homes:
         link_model(Path(model), options.edge)
-        sections = tabulate(measure(model, options.rounds), options.edge)
+        sections = tabulate(measure(model, options.rounds, Path(homes)), options.edge)
     command = " ".join([COMMAND, *sys.argv[1:]])
     sections.append(provenance(command, time.strftime("%Y-%m-%d"), {}, ("torch", "transformers")))
     print("\n".join(sections))

@@ -31,6 +31,7 @@ from tests.system.nodes import Nodes
 
 from . import cpu_tables
 from .report import Table, add_output_options, is_written, provenance
+from .users import become_new_user
 
 DOCS = Path(__file__).parents[1] / "docs"
 WRITER = "python -m benchmarks.vlm"
@@ -50,10 +51,11 @@ class Answer(NamedTuple):
     """The tower's output (tiles, tokens, dim), or None if it did not run."""
 
 
-def load_guide(url):
+def load_guide(url, home):
     """Run the guide's first two examples, except for the question. Without `url`, `cached` does nothing."""
     first, native, *_ = re.findall(r"^```python\n(.*?)^```", (DOCS / "vlm.md").read_text(), re.M | re.S)
     code = ast.Module(ast.parse(first).body[:-1] + ast.parse(native).body, [])
+    become_new_user(home)
     if url:
         os.environ["EDGECACHE_URL"] = url
     else:
@@ -149,7 +151,8 @@ def main():
         two.until_members(2)
         spawn = multiprocessing.get_context("spawn")
         devices = [
-            stack.enter_context(ProcessPoolExecutor(1, spawn, load_guide, (url,))) for url in (None, one.url, two.url)
+            stack.enter_context(ProcessPoolExecutor(1, spawn, load_guide, (url, directory / f"user-{number}")))
+            for number, url in enumerate((None, one.url, two.url))
         ]
         if options.accuracy:
             print(measure_accuracy(devices, options.accuracy).markdown())

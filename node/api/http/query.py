@@ -161,7 +161,8 @@ def _quote(text: str) -> str:
 def parse_path_digest(request: web.Request) -> bytes:
     """Return the digest in the request path, hashing a custom name. Raises `InvalidValue` if it is malformed."""
     text = request.match_info["digest"]
-    if is_name(text) and "/" in request.rel_url.raw_path.removeprefix("/v1/features/"):
+    pattern = request.match_info.get_info()["formatter"]
+    if is_name(text) and request.rel_url.raw_path.count("/") > pattern.count("/"):
         raise InvalidValue(f"{text[:80]!a}: in a URL, write each / of a name as %2F")
     return parse_digest(text)
 
