@@ -3,8 +3,9 @@
     pip install 'transformers[serving]'
     python -m benchmarks.serve [--rounds N] [--edge PIXELS] [--write]
 
-Each round starts new servers and two empty nodes on this machine, so every chat pays for the independence test. The first
-chat of each device also hashes the weights. A text-only request comes first, to keep the server's own warm-up out of the first turn.
+Each round starts new servers and two empty nodes on this machine, so every chat pays for the independence test. The
+first chat of each device also hashes the weights. A text-only request comes first, to keep the server's own warm-up out
+of the first turn.
 """
 
 from __future__ import annotations
