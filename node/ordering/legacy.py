@@ -1,9 +1,7 @@
-"""Reads the tombstone file of releases 3417c24 and bdd5839, and remembers unstamped deletes."""
+"""Reads the tombstone file of releases 3417c24 and bdd5839."""
 
 from __future__ import annotations
 
-import math
-from collections import OrderedDict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,12 +16,9 @@ from .stamps import SyncVectors
 from .tombstone_names import is_valid_name
 
 if TYPE_CHECKING:
-    from ...protocol.keys import FeatureKey
     from .write_order import WriteOrder
 
 FILE_BYTES_MAX = 2 * 1024 * 1024
-RECENT_DELETE_TTL_S = 120.0  # Any request that is older has missed its deadline.
-RECENT_DELETES_MAX = 65_536
 
 
 class RemovalsFile(msgspec.Struct, frozen=True):
@@ -52,30 +47,3 @@ def read_removals_file(path: Path) -> RemovalsFile | None:
     """Read an older release's tombstone file, or return None if it is missing or corrupt. This call blocks."""
     decode = msgspec.msgpack.Decoder(RemovalsFile).decode
     return load_small_file(path, FILE_BYTES_MAX, decode)
-
-
-class RecentDeletes:
-    """Names recently dropped by an unstamped `Drop`, so that copies in flight cannot bring them back.
-
-    Older releases send `Drop` with each put. Cloud nodes receive it from every release, because the stamps of the
-    sites that share one are not comparable.
-    """
-
-    def __init__(self) -> None:
-        self._since: OrderedDict[bytes, float] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._since)
-
-    def add(self, name: bytes, now: float) -> None:
-        """Record that `name` was dropped at `now`, and evict expired or excess records."""
-        self._since.pop(name, None)
-        self._since[name] = now
-        while len(self._since) > RECENT_DELETES_MAX or next(iter(self._since.values())) < now - RECENT_DELETE_TTL_S:
-            self._since.popitem(last=False)
-
-    def forbids(self, key: FeatureKey, started: float) -> bool:
-        """Return whether `key` or its image was dropped since `started`, the start time of an encode or transfer."""
-        if not self._since:
-            return False
-        return any(self._since.get(name, -math.inf) >= started for name in (key.packed, key.digest))

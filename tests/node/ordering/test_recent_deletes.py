@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from edgecache.node.ordering.legacy import RECENT_DELETE_TTL_S, RECENT_DELETES_MAX, RecentDeletes
+from edgecache.node.ordering.recent_deletes import RECENT_DELETE_TTL_S, RECENT_DELETES_MAX, RecentDeletes
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 KEY = FeatureKey(b"i" * 32, EncoderIdentity.declared("mine", "1"))

@@ -1,4 +1,4 @@
-"""A folder survives the failure of a worker, on full caches and beside a node that predates shared jobs."""
+"""A folder survives the failure of a worker, on full caches and beside a node of the previous release."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from tests.system.nodes import until
-from tests.system.releases import extract_release
+from tests.system.releases import PREVIOUS, extract_release
 from tests.system.scenarios.aging import SIZES, age
 from tests.system.scenarios.devices import ROOT, finish
 from tests.system.scenarios.workers import add_folder, add_worker, count_encodes
@@ -18,7 +18,6 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
 PHOTOGRAPHS = [(ROOT / "docs/photos/coffee.jpg").read_bytes().ljust(300_000)]
 COUNT = 60
-WITHOUT_SHARED_JOBS = "2cf4c9c"
 ENCODE_MANY = """
 import pathlib, sys, edgecache
 with edgecache.SyncClient(timeout_s=4) as cache:
@@ -43,8 +42,7 @@ def put_during(site, device, worker, fault):
 @pytest.mark.parametrize("own_s", [None, 0.5], ids=["without an encoder", "with an encoder"])
 def test_failing_workers_lose_no_image(site, tmp_path, own_s):
     sender, first, second = (add_worker(site, seconds, SIZES["camera"]) for seconds in (own_s, 0.5, 0.5))
-    old = add_worker(site, 0.5, SIZES["camera"], release=extract_release(WITHOUT_SHARED_JOBS, tmp_path)["PYTHONPATH"])
-    assert "--accept-bulk" not in old.succeed("edgecache-node --help").stdout
+    old = add_worker(site, 0.5, SIZES["camera"], release=extract_release(PREVIOUS, tmp_path)["PYTHONPATH"])
     sender.wait_for_members(4)
     age(site, [sender, first, second, old])
 

@@ -1,0 +1,39 @@
+"""Remembers the unstamped deletes that a cloud node receives. This module does no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ...protocol.keys import FeatureKey
+
+RECENT_DELETE_TTL_S = 120.0  # Any request that is older has missed its deadline.
+RECENT_DELETES_MAX = 65_536
+
+
+class RecentDeletes:
+    """Names recently dropped by an unstamped `Drop`, so that copies in flight cannot bring them back.
+
+    A cloud node receives its deletes without stamps, because the stamps of the sites that share it are not comparable.
+    """
+
+    def __init__(self) -> None:
+        self._since: OrderedDict[bytes, float] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._since)
+
+    def add(self, name: bytes, now: float) -> None:
+        """Record that `name` was dropped at `now`, and evict expired or excess records."""
+        self._since.pop(name, None)
+        self._since[name] = now
+        while len(self._since) > RECENT_DELETES_MAX or next(iter(self._since.values())) < now - RECENT_DELETE_TTL_S:
+            self._since.popitem(last=False)
+
+    def forbids(self, key: FeatureKey, started: float) -> bool:
+        """Return whether `key` or its image was dropped since `started`, the start time of an encode or transfer."""
+        if not self._since:
+            return False
+        return any(self._since.get(name, -math.inf) >= started for name in (key.packed, key.digest))
