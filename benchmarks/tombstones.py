@@ -8,7 +8,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from edgecache.node.ordering.retention import Retention
+from edgecache.node.ordering.age_limit import AgeLimit
 from edgecache.node.ordering.trimmer import TOMBSTONES_MAX
 from edgecache.node.ordering.write_log import WriteLog
 from edgecache.node.ordering.write_order import WriteOrder
@@ -23,7 +23,7 @@ def opened(path):
         WriteOrder(random.Random(), is_in_minority=lambda: False, has_cloud=False, uptime=float),
         WriteLog(partial(RealDirectory, path), ThreadedExecutor(1)),
     )
-    log.open(order, Retention(None))
+    log.open(order, AgeLimit(None))
     return order, log
 
 

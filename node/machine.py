@@ -13,7 +13,7 @@ from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
 from .library.lost_files import LossFile
-from .ordering.retention import uptime_s
+from .ordering.age_limit import uptime_s
 from .tiers.cloud.backlog import BacklogFiles
 from .validity.versions.version_store import VersionStore
 

@@ -140,7 +140,7 @@ class LossDetector:
             self._validity.order.stamp_of(FeatureKey(loss.key[:DIGEST_BYTES], encoder))  # Lets its clears count.
             if not versions.table.is_current(encoder):
                 return True
-        return self._last_write_to(loss.key) > loss.stamp or self._validity.retention.is_expired(loss.created_s)
+        return self._last_write_to(loss.key) > loss.stamp or self._validity.age_limit.is_expired(loss.created_s)
 
     def _last_write_to(self, key: bytes) -> int:
         stamp_of = self._validity.order.stamp_of_packed

@@ -10,7 +10,7 @@ import msgspec
 from ...common.files import load_small_file
 from ...protocol.messages import Progress, Stamp
 from ...protocol.payload import STAMP_MAX
-from .history import OLDER_RELEASES
+from .lineage import OLDER_RELEASES
 from .stamp_table import with_writers
 from .stamps import SyncVectors
 from .tombstone_names import is_valid_name
@@ -38,7 +38,7 @@ class RemovalsFile(msgspec.Struct, frozen=True):
         progress = SyncVectors.unpack(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
         order.progress.merge(progress)
         order.scopes.add_unscoped(progress.discarded)
-        order.history.include(OLDER_RELEASES)
+        order.lineage.include(OLDER_RELEASES)
         order.observe(order.progress.latest.highest_stamp)
         order.progress.uploaded.raise_floor(order.progress.latest.highest_stamp)
 

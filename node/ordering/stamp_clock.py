@@ -15,8 +15,8 @@ FLOOR_MAX = WALL_S_MAX * STAMPS_PER_S + STAMP_MAX // 32
 # Two nodes must rarely give a key the same stamp. A stamp therefore ends in the low bits of its writer ID, which still
 # allows 65,000 writes a second, and includes a random step. That step averages half of the time since the last write,
 # so any lead on the wall clock shrinks. When there is no lead, it is at most 4 ms.
-LANES = 16
-STEP_MAX = STAMP_MARGIN - 2 * LANES
+RESIDUES = 16
+STEP_MAX = STAMP_MARGIN - 2 * RESIDUES
 STEP_MAX_ON_TIME = STAMPS_PER_S // 256
 
 
@@ -57,6 +57,6 @@ class StampClock:
         idle = (uptime_s - self._advanced_at) * STAMPS_PER_S
         step = int(self._rng.random() * min(idle, STEP_MAX_ON_TIME if now > self.latest else STEP_MAX))
         stamp = now + step + 1
-        stamp += (writer - stamp) % LANES
+        stamp += (writer - stamp) % RESIDUES
         self.latest, self._advanced_at = min(stamp, STAMP_MAX), uptime_s
         return self.latest

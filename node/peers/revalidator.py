@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ..discovery.connection_pool import ConnectionPool
     from ..discovery.membership import Membership
     from ..discovery.node_id import NodeId
-    from ..ordering.history import History
+    from ..ordering.lineage import Lineage
     from ..ordering.stamp_table import Tombstone
     from ..tiers.tiered_store import TieredStore
 
@@ -33,21 +33,21 @@ class Revalidator:
         connections: ConnectionPool,
         membership: Membership,
         store: TieredStore,
-        history: History,
+        lineage: Lineage,
         merge: Callable[[list[Tombstone]], None],
     ) -> None:
         self._connections = connections
         self._membership = membership
         self._store = store
         self._merge = merge
-        self._history = history
-        self._is_scheduled = history.needs_revalidation  # The previous process may not have finished.
+        self._lineage = lineage
+        self._is_scheduled = lineage.needs_revalidation  # The previous process may not have finished.
         self._pending: list[NodeId] = []
         self._tasks: TaskSet[None] = TaskSet()
 
     def schedule(self) -> None:
         """Check with every member, starting at the next tick."""
-        self._is_scheduled = self._history.needs_revalidation = True
+        self._is_scheduled = self._lineage.needs_revalidation = True
 
     def tick(self) -> None:
         """Start or resume the checks. Call this every second."""
@@ -56,7 +56,7 @@ class Revalidator:
         if self._is_scheduled:
             self._is_scheduled, self._pending = False, list(self._membership.in_ring_ids)
         if not self._pending:
-            self._history.needs_revalidation = False
+            self._lineage.needs_revalidation = False
         elif any(map(self._membership.is_alive, self._pending)):
             self._tasks.start(self._check_pending())
 

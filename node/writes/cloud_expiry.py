@@ -18,7 +18,7 @@ from ..tiers.cloud.expiry_sweep import ExpirySweep, SweepMark
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from ..ordering.retention import Retention
+    from ..ordering.age_limit import AgeLimit
     from ..tiers.cloud.cloud_tier import CloudTier
     from ..tiers.cloud.object_backend import ObjectBackend
 
@@ -60,25 +60,25 @@ class SweptStore:
 
 
 class CloudExpiry:
-    """Sweeps the store on the one member for which `is_designated` returns True. `retention` must have an age limit."""
+    """Sweeps the store on the one member for which `is_designated` returns True. It requires `--max-age`."""
 
     def __init__(
-        self, cloud: CloudTier, store: SweptStore, retention: Retention, is_designated: Callable[[], bool]
+        self, cloud: CloudTier, store: SweptStore, age_limit: AgeLimit, is_designated: Callable[[], bool]
     ) -> None:
-        assert retention.max_age_s is not None
+        assert age_limit.max_age_s is not None
         self._cloud = cloud
         self._store = store
-        self._retention = retention
+        self._age_limit = age_limit
         self._is_designated = is_designated
-        self._max_age_s = retention.max_age_s
-        self._every_s = min(retention.max_age_s / SWEEPS_PER_AGE, SWEEP_S_MAX)
+        self._max_age_s = age_limit.max_age_s
+        self._every_s = min(age_limit.max_age_s / SWEEPS_PER_AGE, SWEEP_S_MAX)
         self._retry_at_s = self._check_library_at_s = -math.inf
 
     def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Return the background jobs to run now. Call this every second."""
         if not self._cloud.read_link.is_available:
             return []
-        now_s, last = self._retention.now(), self._last_sweep()
+        now_s, last = self._age_limit.now(), self._last_sweep()
         jobs = [self._warn_of_library] if now_s >= self._check_library_at_s else []
         is_due = last is None or now_s - last.started_s >= self._every_s
         if not self._is_designated():  # A refused sweep is now another member's job.
@@ -90,12 +90,12 @@ class CloudExpiry:
     def _last_sweep(self) -> LastSweep | None:
         """Return the last sweep, unless the limit has changed or the clock has gone back since."""
         last = self._store.last_sweep
-        if last is None or last.max_age_s != self._max_age_s or last.started_s > self._retention.now():
+        if last is None or last.max_age_s != self._max_age_s or last.started_s > self._age_limit.now():
             return None
         return last
 
     async def _sweep(self) -> None:
-        started_s, last = self._retention.now(), self._last_sweep()
+        started_s, last = self._age_limit.now(), self._last_sweep()
         self._retry_at_s = started_s + min(self._every_s, RETRY_S_MAX)
         with suppress(OSError):
             sweep = await self._sweep_from(SweepMark() if last is None else last.mark)
@@ -104,8 +104,8 @@ class CloudExpiry:
             await self._store.record(LastSweep(self._store.url, self._max_age_s, started_s, sweep.end))
 
     async def _sweep_from(self, start: SweepMark) -> ExpirySweep:
-        retention = self._retention
-        sweep = ExpirySweep(start, retention.oldest_valid_s(), retention.now(), retention.is_expired)
+        age_limit = self._age_limit
+        sweep = ExpirySweep(start, age_limit.oldest_valid_s(), age_limit.now(), age_limit.is_expired)
         try:
             deleted = await self._store.backend.expire(sweep)
         except DeleteRefused as refusal:
@@ -116,7 +116,7 @@ class CloudExpiry:
         return sweep
 
     async def _warn_of_library(self) -> None:
-        self._check_library_at_s = self._retention.now() + min(self._every_s, RETRY_S_MAX)
+        self._check_library_at_s = self._age_limit.now() + min(self._every_s, RETRY_S_MAX)
         try:
             has_library = await self._store.backend.has_library()
         except AccessDenied:

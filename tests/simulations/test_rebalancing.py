@@ -13,7 +13,7 @@ from edgecache.node.node import Node
 from edgecache.node.peers.deadline import Deadline
 from edgecache.node.peers.peer_search import PeerSearch
 from edgecache.node.peers.replication import rebalancer as limits
-from edgecache.node.ring.ring_history import REBALANCE_DELAY_S
+from edgecache.node.ring.recent_rings import REBALANCE_DELAY_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.monitoring import ReplicaStatus

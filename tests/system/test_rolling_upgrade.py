@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache import SyncClient
-from edgecache.node.ring.ring_history import REBALANCE_DELAY_S
+from edgecache.node.ring.recent_rings import REBALANCE_DELAY_S
 from edgecache.protocol import conversion
 
 from tests.system import versioned

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from edgecache.node.ordering.retention import Retention
+from edgecache.node.ordering.age_limit import AgeLimit
 from edgecache.node.ordering.write_log import WriteLog
 from edgecache.node.tiers.disk.executors import InlineExecutor
 
@@ -14,7 +14,7 @@ def opened(directory, legacy=None):
         new_order(1, has_cloud=True),
         WriteLog(lambda: directory, InlineExecutor(), legacy),
     )
-    log.open(order, Retention(None))
+    log.open(order, AgeLimit(None))
     order.tombstones.check()
     return order, log
 

@@ -25,7 +25,7 @@ async def test_clock_that_jumps_is_noticed_within_a_second_however_long_the_age_
     device.put(entry(0))
     expiring = asyncio.ensure_future(device.sweeper.expiry.expire_forever())
     await asyncio.sleep(10)
-    device.retention.observe(WALL_S + 10**6, "a peer")
+    device.age_limit.observe(WALL_S + 10**6, "a peer")
     await asyncio.sleep(CLOCK_CHECK_S + 0.1)
     assert await device.remaining() == []
     expiring.cancel()
@@ -35,12 +35,12 @@ async def test_clock_that_jumps_is_noticed_within_a_second_however_long_the_age_
 async def test_entries_later_than_an_implausible_clock_are_withheld_without_blocking_requests():
     device = await device_with_disk(max_age_s=AGE_S)
     device.put(entry(0), is_in_memory=False)
-    device.retention.now, device.retention.withhold_until, turns = lambda: 1000.0, Mock(), 0
+    device.age_limit.now, device.age_limit.withhold_until, turns = lambda: 1000.0, Mock(), 0
     disk = device.store.disk.tier
     older = Mock(scan=lambda select: [[]] * 10, entry_version_of=disk.entry_version_of)
     scanning = asyncio.ensure_future(device.sweeper.expiry.withhold_postdated(older))
     while not scanning.done():
         turns += await asyncio.sleep(0, 1)
-    assert (turns >= 10, device.retention.withhold_until.called) == (True, False)
+    assert (turns >= 10, device.age_limit.withhold_until.called) == (True, False)
     await device.sweeper.expiry.withhold_postdated(disk)
-    device.retention.withhold_until.assert_called_once_with(WALL_S)
+    device.age_limit.withhold_until.assert_called_once_with(WALL_S)

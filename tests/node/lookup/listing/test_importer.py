@@ -161,14 +161,14 @@ async def test_an_export_older_than_the_remembered_deletes_is_refused():
 async def test_an_import_does_not_extend_the_maximum_age(overwrite):
     async with bare_cluster(2, max_age_s=1000) as cluster:
         node = cluster.nodes[0]
-        now_s = int(node.validity.retention.now())
+        now_s = int(node.validity.age_limit.now())
         ages = [900, 100, 2000, -10_000]
         entries = [payload(n).with_entry_version(EntryVersion(0, now_s - age)) for n, age in enumerate(ages)]
         entries.append(payload(4))  # Its cluster had no age limit, so its age counts from the export.
         exported = (now_s - 900) * STAMPS_PER_S
         result = await load(node, *entries, pack_record(entries[0], [LABEL]), exported=exported, overwrite=overwrite)
         assert result == {"stored": 4, "expired": 1}
-        assert node.validity.retention.now() < now_s + 10
+        assert node.validity.age_limit.now() < now_s + 10
         await asyncio.sleep(200)
         assert [await read_everywhere(cluster, entry.key) for entry in entries] == [{None}, {1}, {None}, {1}, {None}]
         assert not any(record_key(entries[0].key).packed in each.store for each in cluster.nodes)

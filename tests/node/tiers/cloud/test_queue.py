@@ -9,9 +9,9 @@ from edgecache.node.tiers.cloud.queue import (
     DELETE_BATCH_MAX,
     PUT_ATTEMPTS_MAX,
     CloudChange,
-    Lane,
     WriteKind,
     WriteQueue,
+    WriterPool,
 )
 from edgecache.protocol.keys import digest_of
 
@@ -36,8 +36,8 @@ def put(write_queue: WriteQueue, *images: int, must_replace: bool = False, size:
 
 
 def take(write_queue: WriteQueue) -> list[CloudChange]:
-    """Take a batch from the first lane that has one."""
-    return next(filter(None, map(write_queue.take, Lane)), [])
+    """Take a batch from the first pool that has one."""
+    return next(filter(None, map(write_queue.take, WriterPool)), [])
 
 
 def names(writes: list[CloudChange]) -> list[tuple[WriteKind, bytes]]:

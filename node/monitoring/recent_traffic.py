@@ -15,7 +15,7 @@ _ZEROS = [0] * len(OUTCOMES)
 NO_TRAFFIC = Traffic(_ZEROS, _ZEROS, _ZEROS)
 
 
-class TrafficHistory:
+class RecentTraffic:
     """Keeps a snapshot of the cumulative counters from the start of each `FINE_STEP_S`."""
 
     def __init__(self, now: float) -> None:

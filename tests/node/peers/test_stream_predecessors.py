@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from edgecache.node.peers import stream_history as module
-from edgecache.node.peers.stream_history import StreamHistory
+from edgecache.node.peers import stream_predecessors as module
+from edgecache.node.peers.stream_predecessors import StreamPredecessors
 
 A, B, C = (letter * 32 + b"e" * 32 for letter in (b"a", b"b", b"c"))
 OTHER = b"d" * 32 + b"f" * 32
 
 
 def test_previous_key_is_tracked_per_stream() -> None:
-    streams = StreamHistory()
+    streams = StreamPredecessors()
     for stream, key in (("left", A), ("right", C), ("left", B)):
         streams.record_request(stream, key)
     assert (streams.previous_key(A), streams.previous_key(B), streams.previous_key(C)) == (None, A, None)
 
 
 def test_repeated_key_or_other_encoder_is_not_a_predecessor() -> None:
-    streams = StreamHistory()
+    streams = StreamPredecessors()
     for key in (A, OTHER, B, B):
         streams.record_request("left", key)
     assert (streams.previous_key(OTHER), streams.previous_key(B)) == (None, None)
 
 
 def test_predecessors_are_bounded() -> None:
-    streams = StreamHistory()
+    streams = StreamPredecessors()
     for number in range(3000):
         for letter in (b"a", b"b"):
             streams.record_request(f"stream {number}", b"%s%031d" % (letter, number) + b"e" * 32)

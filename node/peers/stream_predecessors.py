@@ -16,7 +16,7 @@ STREAMS_MAX = 1024
 PREDECESSORS_MAX = 1024
 
 
-class StreamHistory:
+class StreamPredecessors:
     """A bounded LRU table that maps each recently requested key to its predecessor in the same stream."""
 
     def __init__(self) -> None:

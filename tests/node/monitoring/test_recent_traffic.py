@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from edgecache.node.monitoring.history import COARSE_STEP_S, FINE_STEP_S, TrafficHistory, add_series
+from edgecache.node.monitoring.recent_traffic import COARSE_STEP_S, FINE_STEP_S, RecentTraffic, add_series
 from edgecache.protocol import messages, monitoring
 from edgecache.protocol.monitoring import Issue, Report, Traffic
 
@@ -12,7 +12,7 @@ def traffic(count: int) -> Traffic:
 
 
 def test_history_keeps_exactly_the_last_hour() -> None:
-    history = TrafficHistory(0)
+    history = RecentTraffic(0)
     for second in range(7203):
         history.advance(second, total := traffic(second))
     assert history.series(total, COARSE_STEP_S) == [traffic(57)] + [traffic(60)] * 59
@@ -22,7 +22,7 @@ def test_history_keeps_exactly_the_last_hour() -> None:
 
 
 def test_first_request_appears_immediately() -> None:
-    assert TrafficHistory(0).series(traffic(1), COARSE_STEP_S) == [traffic(1)]
+    assert RecentTraffic(0).series(traffic(1), COARSE_STEP_S) == [traffic(1)]
 
 
 def test_series_of_different_ages_align_at_the_present() -> None:
@@ -39,7 +39,7 @@ def test_largest_report_fits_in_a_message() -> None:
 
 
 def test_encode_that_ends_in_the_next_period_causes_no_negative_count():
-    history, zeros = TrafficHistory(0.0), [0] * 6
+    history, zeros = RecentTraffic(0.0), [0] * 6
     history.advance(FINE_STEP_S, Traffic([0, 0, 0, 0, 0, 1], zeros, zeros))
     encoded = Traffic([0, 0, 0, 0, 1, 0], zeros, zeros)
     assert history.series(encoded, FINE_STEP_S)[0] == encoded

@@ -31,7 +31,7 @@ def uptime_s() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class Retention:
+class AgeLimit:
     """One node's age limit and cluster clock. Nothing expires if `max_age_s` is None."""
 
     def __init__(
