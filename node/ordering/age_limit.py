@@ -166,7 +166,11 @@ class AgeLimit:
         if peer.now_s >= self.withheld_before_s and (self._is_starting or self._knows_downtime(peer)):
             self.withheld_before_s = min(self.withheld_before_s, peer.valid_from_s)
         self.observe(peer.now_s, "a peer's clock")
-        if is_unset and peer.valid_from_s:  # Adopt the doubt with the clock, or this node would vouch for that clock.
+        #   1. A node restarts with an unset clock, and withholds its entries because its downtime is unknown.
+        #   2. This node, whose clock is unset too, adopts that node's cluster time.
+        #   3. If it reported that time without the doubt, the other node would take it as proof and serve its entries.
+        # See `test_only_a_peer_that_knows_the_time_ends_the_withholding`.
+        if is_unset and peer.valid_from_s:
             self.withhold_until(peer.valid_from_s - 1)
 
     def _knows_downtime(self, peer: ClusterTime) -> bool:

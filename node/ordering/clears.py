@@ -26,7 +26,7 @@ class ClearIndex:
         self.names: dict[bytes, bytes] = {}
         """The name of the tombstone that would clear all versions of each registered encoder."""
         self.stamps: dict[bytes, int] = {}
-        """The stamp of the `EVERY_IMAGE` tombstone of each encoder version that has one."""
+        """The stamp of the last clear of each encoder version that has been cleared on its own."""
         self._tombstones = tombstones
         self._unpruned: dict[bytes, None] = {}  # Cleared encoders that may still have older tombstones.
 
@@ -71,5 +71,9 @@ class ClearIndex:
             for name, stamp, _ in rows:
                 self._tombstones.discard(name, stamp)
             yield
+        #   1. This pass starts to prune for a clear with stamp 20.
+        #   2. Between two slices, another clear arrives with stamp 40.
+        #   3. The tombstones between 20 and 40 remain, so the encoder needs another pass.
+        # See `test_clear_during_the_pruning_for_an_earlier_one_is_pruned_too`.
         if self.stamps.get(encoder, 0) == cleared:
             del self._unpruned[encoder]

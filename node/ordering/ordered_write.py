@@ -27,7 +27,7 @@ class OrderedWrite(NamedTuple):
     deleted_by: str | None = None
     """The user who requested a delete, for the log. None for a put."""
     writer: int | None = None
-    """None if an older release coordinated the write."""
+    """The ID of the process that issued the stamp, or None if that ID is the stamp's low 16 bits."""
     request: int = 0
     """The ID of the client's request, or 0."""
 

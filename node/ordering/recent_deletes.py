@@ -14,9 +14,15 @@ RECENT_DELETES_MAX = 65_536
 
 
 class RecentDeletes:
-    """Names recently dropped by an unstamped `Drop`, so that copies in flight cannot bring them back.
+    """Names that were recently deleted without a stamp, so that copies in flight cannot bring them back.
 
     A cloud node receives its deletes without stamps, because the stamps of the sites that share it are not comparable.
+
+    1. A node starts to send a payload.
+    2. A delete of its key overtakes it.
+    3. The payload arrives, and no tombstone rejects it. Only its start time shows that it is older than the delete.
+
+    See `test_features_deleted_in_flight_are_not_stored`.
     """
 
     def __init__(self) -> None:

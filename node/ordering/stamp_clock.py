@@ -9,7 +9,7 @@ from ...protocol.fences import STAMP_MARGIN, STAMPS_PER_S, Fence, FenceExpired
 from ...protocol.payload import ORDERED_STAMP_MIN, STAMP_MAX
 
 # The wall clock only decides between writes that cannot see each other. Capping it leaves half of the range of stamps,
-# however wrong a clock is. A client's floor may use a sixteenth of the rest.
+# however wrong a clock is. The lowest stamp that a client demands may use a sixteenth of the rest.
 WALL_S_MAX = 2**32
 FLOOR_MAX = WALL_S_MAX * STAMPS_PER_S + STAMP_MAX // 32
 # Two nodes must rarely give a key the same stamp. A stamp therefore ends in the low bits of its writer ID, which still
@@ -42,7 +42,15 @@ class StampClock:
     def check(self, fence: Fence | None, wall_s: float, margin: int = 0) -> int:
         """Advance past the floor of `fence`, and return `read(wall_s)`.
 
-        Raises `FenceExpired` unless that is `margin` below the ceiling.
+        A *fence* is the range of stamps that a client allows for its write. It prevents this:
+
+        1. A client sends a write to a node that is frozen, and gives up.
+        2. It writes a newer value through another node.
+        3. The first node resumes, and would give the abandoned write the higher stamp.
+
+        See `test_abandoned_write_never_overtakes_a_later_one`.
+
+        Raises `FenceExpired` unless the result is `margin` below the fence's ceiling.
         """
         if fence is not None and fence.floor > self.latest:
             self.observe(min(fence.floor, FLOOR_MAX))
