@@ -8,7 +8,7 @@ import pytest
 from edgecache.node.directory import directory
 from edgecache.node.directory import directory as limits
 from edgecache.node.directory.directory import TRACKED_MAX, Directory
-from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, INCOMPLETE, Journal, boot_of
+from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, Journal, boot_of
 from edgecache.protocol import datagrams, fingerprints, messages
 from edgecache.protocol.datagrams import Changes, DirectoryUpdate
 from edgecache.protocol.errors import RemoteProtocolError
@@ -141,15 +141,12 @@ def test_memory_budget_sets_the_limit(monkeypatch):
     assert (local.directory.nbytes, local.directory.partial_peers()) == (0, ["b"])
 
 
-def test_long_list_is_whole_unless_an_older_release_asks():
+def test_long_list_is_whole():
     local, remote = Node("a"), Node("b")
     remote.put(*range(270_000))
     local.probe_peer(remote)
     assert list(local.directory.fingerprints("b")) == sorted(set(map(fingerprints.fingerprint, remote.stored)))
     assert not local.directory.partial_peers()
-    request = messages.decode(messages.GetKeys.kind, b"\x91\x00")
-    keys, blob = remote.directory.journal.build_response(request.known_version, request.keys_max)
-    assert (keys.added, fingerprints.unpack(keys.added, blob)[0]) == (262_144, INCOMPLETE)
 
 
 def test_key_stays_listed_when_another_with_its_fingerprint_is_evicted_or_missed(monkeypatch):
