@@ -76,7 +76,7 @@ def test_scenarios_have_a_real_nodes_capacity():
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        ("cluster --scenario retail --helper-encode-ms 5", "the helper has a measurement but no profile"),
+        ("cluster --scenario retail --helper-encode-ms 5", "the helper has a setting but no profile"),
         ("cluster --scenario fleet.toml --helper-encode-ms 0", "encode_ms = 0 of device x86-mini-pc: expected more"),
         ("sweep fleet.toml --seed 2", "both a flag and [grid] set seed"),
     ],
