@@ -72,6 +72,27 @@ async def test_label_restores_features_that_were_evicted_before_it_arrived_unles
         assert count_copies(fleet, key_of(1)) == (0 if is_deleted else min(size, 2))
 
 
+@in_virtual_time
+async def test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_protection():
+    async with running(3) as fleet:
+        node, *replicas = fleet.cluster.nodes
+        number = next(n for n in FILES if node.id not in node.ring().holders(key_of(n).packed))
+        await store(node, [number])
+        await asyncio.sleep(3)
+        features = (await node.lookup.get(key_of(number))).payload
+        fleet.cluster.network.slow_down("n0", 0.3)
+        assert await node.labels.add(features, label_of(number))
+        fleet.cluster.network.slow_down("n0", 0.0)
+        await asyncio.sleep(1)
+        for frame in range(100, 100 + 2 * DISK_IMAGES):
+            node.store.put(features_of(frame))
+            await asyncio.sleep(0.005)
+        for replica in replicas:
+            replica.store.evict(key_of(number).packed)
+        await asyncio.sleep(NOTICE_S)
+        assert select_kept(fleet, [number], 2) == [number]
+
+
 @pytest.mark.parametrize("how", ["shut_down", "kill"])
 @in_virtual_time
 async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch):
