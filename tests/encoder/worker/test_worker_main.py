@@ -123,7 +123,7 @@ HOARDER = """
 import plain
 from edgecache.encoder.worker import idle_trimmer
 
-idle_trimmer.IDLE_S = 0.01
+idle_trimmer.IDLE_S = 0.5  # On a busy machine, a shorter wait ends before the response is sent and its file is freed.
 
 class Serial(plain.Encoder):
     def encode_batch(self, images):
