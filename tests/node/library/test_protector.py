@@ -93,6 +93,16 @@ async def test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_pro
         assert select_kept(fleet, [number], 2) == [number]
 
 
+@in_virtual_time
+async def test_copy_that_is_evicted_while_the_replicas_do_not_respond_counts_as_missing():
+    async with running(3) as fleet:
+        node, key = fleet.cluster.nodes[0], key_of(1).packed
+        await store(node, [1])
+        fleet.cluster.network.slow_down("n0", 0.3)
+        asyncio.get_running_loop().call_later(0.1, node.store.evict, key)
+        assert await node.library.protector.protect([key]) == {key}
+
+
 @pytest.mark.parametrize("how", ["shut_down", "kill"])
 @in_virtual_time
 async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch):
