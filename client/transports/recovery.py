@@ -46,7 +46,7 @@ class RecoveryProbe:
         self._timer = None
         if self._tasks:  # The probe in flight may predate the latest failure.
             self.schedule()
-        else:
+        elif self._probe() is not None:  # Nobody would cancel the task of an abandoned client when its loop closes.
             self._tasks.start(self._run())
 
     async def _run(self) -> None:
