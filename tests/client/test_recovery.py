@@ -188,6 +188,18 @@ async def test_scheduled_probe_does_not_keep_a_client_alive():
     assert reference() is None
 
 
+async def test_abandoned_client_starts_no_task_that_a_closing_loop_would_destroy(monkeypatch):
+    monkeypatch.setattr(recovery, "PROBE_INTERVAL_S", 0)
+    transport = HttpTransport("http://127.0.0.1:1", 1.0)
+    probe = transport.current_node._recovery
+    probe.schedule()
+    del transport
+    gc.collect()
+    while probe._timer is not None:
+        await asyncio.sleep(0)
+    assert not probe._tasks
+
+
 async def test_name_is_resolved_on_a_thread_that_does_not_delay_exit(monkeypatch):
     lookups = []
 
