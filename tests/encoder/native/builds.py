@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import struct
 import subprocess
 from contextlib import contextmanager
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -32,6 +34,23 @@ def build(compiler: str, main: Path, out: Path, *flags: str | Path, kernels: str
     macros = [f"-D{path.stem}=kernel_omitted" for path in omitted]
     subprocess.run([require(compiler), *FLAGS, *flags, *macros, f"-I{SOURCES}", main, *sources, "-o", out], check=True)
     return out
+
+
+def build_static_server(compiler: str, directory: Path) -> Path:
+    """Build `SERVER` at -O3, as `setup.py` builds the extension, unless `directory` has a build of the same inputs.
+
+    The three Arm kernels take 15 s to compile, and they rarely change between test runs.
+    """
+    libc = Path(find_library(compiler, "libc.a"))
+    digest = sha256(subprocess.check_output([compiler, "--version"]))
+    for path in [Path(__file__), SERVER, libc, *sorted(SOURCES.rglob("*.[ch]"))]:  # This file holds the flags.
+        digest.update(path.name.encode() + sha256(path.read_bytes()).digest())
+    server = directory / f"serve-{digest.hexdigest()[:32]}"
+    if not server.exists():
+        for outdated in set(directory.glob("serve-*")) - {server}:
+            outdated.unlink(missing_ok=True)
+        build(compiler, SERVER, directory / f"partial-{os.getpid()}", "-O3", "-static").replace(server)
+    return server
 
 
 class RemoteKernel:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import math
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -40,11 +42,11 @@ needs_extension = pytest.mark.skipif(kernels.NAMES == ("numpy",), reason="the C 
 
 
 @pytest.fixture(scope="module")
-def arm_server(tmp_path_factory):
-    builds.find_library("aarch64-linux-gnu-gcc", "libc.a")
-    return builds.build(
-        "aarch64-linux-gnu-gcc", builds.SERVER, tmp_path_factory.mktemp("arm") / "serve", "-O3", "-static"
-    )
+def arm_server(pytestconfig, tmp_path_factory):
+    """Later runs find the build in pytest's cache. `--cache-clear` removes it."""
+    has_cache = hasattr(pytestconfig, "cache")
+    directory = pytestconfig.cache.mkdir("arm") if has_cache else tmp_path_factory.mktemp("arm")
+    return builds.build_static_server("aarch64-linux-gnu-gcc", directory)
 
 
 @pytest.fixture(scope="module", params=LOCAL + ARM + FOREIGN_X86, ids=lambda case: "-".join(map(str, case)))
@@ -66,12 +68,24 @@ def kernel(request, tmp_path_factory):
             yield remote
 
 
+class Call:
+    """An operation and the reference's result. Preparing one takes longer than running it, so the kernels share it."""
+
+    def __init__(self, operation, *arguments, shape):
+        self._operation = operation
+        self._arguments = arguments
+        self._expected = noise("out", *shape)
+        getattr(NumpyKernel(), operation)(*copy.deepcopy(arguments), self._expected)
+
+    def compare(self, kernel):
+        actual = noise("out", *self._expected.shape)
+        getattr(kernel, self._operation)(*copy.deepcopy(self._arguments), actual)
+        np.testing.assert_array_equal(actual.view(np.uint32), self._expected.view(np.uint32))
+        return actual
+
+
 def compare(kernel, operation, *arguments, shape):
-    actual, expected = noise("out", *shape), noise("out", *shape)
-    getattr(kernel, operation)(*arguments, actual)
-    getattr(NumpyKernel(), operation)(*arguments, expected)
-    np.testing.assert_array_equal(actual.view(np.uint32), expected.view(np.uint32))
-    return actual
+    return Call(operation, *arguments, shape=shape).compare(kernel)
 
 
 def test_resampling_matches_the_reference(kernel):
@@ -92,8 +106,9 @@ def test_self_check_passes(kernel):
     assert matches_reference(kernel)
 
 
-@pytest.mark.parametrize(("precision", "is_full_range"), [*INTEGERS, (Precision.FLOAT32, False)])
-def test_linear_layers_match_the_reference(kernel, precision, is_full_range):
+@functools.cache
+def make_linear_calls(precision, is_full_range):
+    calls = []
     for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53), (7, 20, 100), (101, 9, 5)]:
         for index, transform in enumerate(TRANSFORMS):
             layer = Linear(inputs, outputs, precision, transform, index % 2 == 1, is_full_range)
@@ -102,18 +117,32 @@ def test_linear_layers_match_the_reference(kernel, precision, is_full_range):
             values[2:3, 0] = 1e6
             values[3:4] *= 1e-30
             packed = pack_layer(layer, noise("weight", outputs, inputs), noise("bias", outputs))
-            compare(kernel, "linear", layer, packed, values, shape=(rows, outputs))
+            calls.append(Call("linear", layer, packed, values, shape=(rows, outputs)))
+    return calls
 
 
-@pytest.mark.parametrize(("precision", "is_full_range"), INTEGERS)
-def test_largest_integer_sums_do_not_overflow(kernel, precision, is_full_range):
+@pytest.mark.parametrize(("precision", "is_full_range"), [*INTEGERS, (Precision.FLOAT32, False)])
+def test_linear_layers_match_the_reference(kernel, precision, is_full_range):
+    for call in make_linear_calls(precision, is_full_range):
+        call.compare(kernel)
+
+
+@functools.cache
+def make_largest_sums(precision, is_full_range):
+    """Return a call of the widest layer on its own weights, and the result in floating point."""
     patterns = [[1], [-1], [1, -1], [1, 0, 0, 0, -1, 0, 0, 0], [1, 0, 0, 0, 1, 0, 0, 0], [1] * 4 + [0] * 124]
     values = np.array([np.tile(pattern, WIDTH_MAX // len(pattern)) for pattern in patterns], np.float32)
     if precision is Precision.INT8:
         values = rotate(values)  # The layer's own rotation restores the patterns.
     layer = Linear(WIDTH_MAX, 6, precision, Transform(), is_full_range=is_full_range)
-    actual = compare(kernel, "linear", layer, pack_layer(layer, values, np.zeros(6, np.float32)), values, shape=(6, 6))
-    np.testing.assert_allclose(actual, values @ values.T, rtol=0.02)
+    packed = pack_layer(layer, values, np.zeros(6, np.float32))
+    return Call("linear", layer, packed, values, shape=(6, 6)), values @ values.T
+
+
+@pytest.mark.parametrize(("precision", "is_full_range"), INTEGERS)
+def test_largest_integer_sums_do_not_overflow(kernel, precision, is_full_range):
+    call, products = make_largest_sums(precision, is_full_range)
+    np.testing.assert_allclose(call.compare(kernel), products, rtol=0.02)
 
 
 def test_full_range_weights_are_exact_around_the_limit_of_saturation(kernel):
