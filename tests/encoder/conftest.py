@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,6 +17,7 @@ from edgecache.encoder.native import load as native_load
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.spec import TINY_WEIGHTS
 
+from tests.encoder.exports import export_once
 from tests.encoder.native.models import draw_images
 from tests.encoder.small_vit import make_small_vit
 
@@ -24,6 +27,12 @@ PHOTOS = Path(__file__).parent.parent.parent / "docs" / "photos"
 @pytest.fixture(autouse=True)
 def _share_calibration_images(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native_load, "draw_images", draw_images)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _share_onnx_exports() -> Iterator[None]:
+    with patch.object(torch.onnx, "export", export_once):
+        yield
 
 
 @pytest.fixture

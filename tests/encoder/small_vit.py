@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import torch
+from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
+from edgecache.encoder.spec import TINY_PREPROCESSING
 
 DIM = 24
 
@@ -20,3 +24,10 @@ def make_small_vit(depth: int = 4) -> VisionTransformer:
         for weight in model.blocks.parameters():
             weight.add_(0.1 * torch.randn_like(weight))  # Otherwise, the blocks would hardly change their input.
     return model
+
+
+def save_small_vit(directory: Path, depth: int) -> str:
+    """Save a model of `make_small_vit` in `directory`, and return its encoder spec."""
+    path = directory / "small.safetensors"
+    vit_file.save(make_small_vit(depth), path, TINY_PREPROCESSING)
+    return f"vit:{path}"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 
 import numpy as np
 import onnx
@@ -14,7 +16,7 @@ import torch
 from edgecache.common.extras import install_command
 from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
-from edgecache.encoder.runtimes import Array, Runtime, open_graph
+from edgecache.encoder.runtimes import Array, Graph, Runtime, open_graph
 from edgecache.encoder.runtimes.onnx_graph import OnnxGraph
 from edgecache.encoder.runtimes.torch_graph import TorchGraph
 from edgecache.encoder.shortcuts import quantization
@@ -35,6 +37,16 @@ def onnx_file(model: VisionTransformer) -> bytes:
     return export_onnx(model, [torch.zeros(1, 3, 32, 32)], ["features"])
 
 
+@pytest.fixture(scope="module")
+def float_graph(onnx_file: bytes) -> Callable[[Runtime], Graph]:
+    return functools.cache(lambda runtime: open_graph(runtime, onnx_file, 1))
+
+
+@pytest.fixture(scope="module")
+def int8_file(onnx_file: bytes) -> Callable[..., bytes]:
+    return functools.cache(functools.partial(quantization.quantize_int8, onnx_file, sample_inputs(8)))
+
+
 def sample_inputs(count: int) -> list[tuple[Array, ...]]:
     rng = np.random.default_rng(0)
     coarse = rng.normal(size=(count, 1, 3, 8, 8)).astype(np.float32)
@@ -46,26 +58,28 @@ def cosine(actual: Array, expected: Array) -> float:
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
-def test_export_matches_original(runtime: Runtime, model: VisionTransformer, onnx_file: bytes) -> None:
-    graph = open_graph(runtime, onnx_file, 1)
+def test_export_matches_original(
+    runtime: Runtime, model: VisionTransformer, float_graph: Callable[[Runtime], Graph]
+) -> None:
+    graph = float_graph(runtime)
     for inputs in sample_inputs(3):
         assert measure_export_error(model, graph, inputs) < 1e-4
 
 
-def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: bytes) -> None:
+def test_mismatched_export_is_rejected(float_graph: Callable[[Runtime], Graph]) -> None:
     torch.manual_seed(0)
     other = VisionTransformer(VitShape()).eval()
     with pytest.raises(InvalidValue, match=r"differs by .* of the largest value, at most 0\.001"):
-        verify_export(other, open_graph(Runtime.ONNX, onnx_file, 1), sample_inputs(1)[0])
+        verify_export(other, float_graph(Runtime.ONNX), sample_inputs(1)[0])
 
 
 @pytest.mark.parametrize(
     ("runtime", "is_static"), [(Runtime.ONNX, True), (Runtime.ONNX, False), (Runtime.OPENVINO, True)]
 )
 def test_int8_is_smaller_and_accurate(
-    runtime: Runtime, is_static: bool, model: VisionTransformer, onnx_file: bytes
+    runtime: Runtime, is_static: bool, model: VisionTransformer, onnx_file: bytes, int8_file: Callable[..., bytes]
 ) -> None:
-    quantized = quantization.quantize_int8(onnx_file, sample_inputs(8), is_static=is_static)
+    quantized = int8_file(is_static=is_static)
     assert len(quantized) < 0.65 * len(onnx_file)
     graph = open_graph(runtime, quantized, 1)
     for inputs in sample_inputs(3):
@@ -73,8 +87,8 @@ def test_int8_is_smaller_and_accurate(
         assert 0.98 < cosine(actual, expected) < 1 - 1e-7
 
 
-def test_int8_file_uses_only_standard_operators(onnx_file: bytes) -> None:
-    graph = onnx.load_from_string(quantization.quantize_int8(onnx_file, sample_inputs(2)))
+def test_int8_file_uses_only_standard_operators(int8_file: Callable[..., bytes]) -> None:
+    graph = onnx.load_from_string(int8_file(is_static=False))
     assert [(one.domain, one.version) for one in graph.opset_import] == [("", OPSET)]
     assert {node.domain for node in graph.graph.node} == {""}
     assert not [node for node in graph.graph.node if node.op_type == "Constant"]
@@ -91,8 +105,8 @@ def test_bfloat16_approximates_float32(model: VisionTransformer, onnx_file: byte
         assert cosine(actual, expected) > 0.999
 
 
-def test_output_is_not_overwritten_by_next_run(onnx_file: bytes) -> None:
-    graph = open_graph(Runtime.OPENVINO, onnx_file, 1)
+def test_output_is_not_overwritten_by_next_run(float_graph: Callable[[Runtime], Graph]) -> None:
+    graph = float_graph(Runtime.OPENVINO)
     one, other = sample_inputs(2)
     (first,) = graph.run(*one)
     snapshot = first.copy()

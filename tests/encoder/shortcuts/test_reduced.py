@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 import torch
@@ -16,7 +17,8 @@ from edgecache.protocol.errors import InvalidValue
 from tests.seeds import soaked
 
 PLAIN = VitShape(stem=(), dim=24, depth=4, heads=3, class_tokens=1, registers=2, classes=0)
-SHAPES = [PLAIN, replace(PLAIN, class_tokens=0, registers=0, stem=(4, 6, 8))]
+WITH_STEM = replace(PLAIN, class_tokens=0, registers=0, stem=(4, 6, 8))
+SHAPES = [PLAIN, WITH_STEM]
 SHORTCUTS = [
     Shortcuts(merge=5),
     Shortcuts(merge=32),
@@ -66,18 +68,17 @@ def test_features_keep_their_shape(shape: VitShape, shortcuts: Shortcuts) -> Non
     assert torch.allclose(both[1:], one, atol=1e-5)  # An image's features do not depend on the rest of the batch.
 
 
-# Together, these take every kind of shortcut. `make soak` also exports the other combinations.
+# Together, these take both shapes and every kind of shortcut. `make soak` also exports the other combinations.
 EXPORTED = [
-    Shortcuts(side=24, merge=4),
-    Shortcuts(prune=(0.5,), prune_by="norm"),
-    Shortcuts(side=16, prune=(0.75, 0.5), skip=(1,)),
+    (PLAIN, Shortcuts(side=24, merge=4)),
+    (PLAIN, Shortcuts(prune=(0.5,), prune_by="norm")),
+    (WITH_STEM, Shortcuts(side=16, prune=(0.75, 0.5), skip=(1,))),
 ]
 
 
-@pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("shortcuts", EXPORTED + soaked(each for each in SHORTCUTS if each not in EXPORTED), ids=str)
-def test_export_gives_the_same_features(shape: VitShape, shortcuts: Shortcuts) -> None:
-    reduced = make_reduced(shape, shortcuts)
+@pytest.mark.parametrize("case", EXPORTED + soaked(each for each in product(SHAPES, SHORTCUTS) if each not in EXPORTED))
+def test_export_gives_the_same_features(case: tuple[VitShape, Shortcuts]) -> None:
+    reduced = make_reduced(*case)
     pixels = torch.randn(2, 3, 32, 32)
     graph = open_graph(Runtime.ONNX, export_onnx(reduced, [pixels[:1]], ["features"]), 1)
     verify_export(reduced, graph, [pixels[1:].numpy()])

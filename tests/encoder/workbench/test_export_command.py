@@ -10,6 +10,8 @@ import pytest
 from edgecache.encoder.load import load
 from edgecache.encoder.workbench import cli, export_command
 
+from tests.encoder.small_vit import save_small_vit
+
 PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
 
 
@@ -61,9 +63,10 @@ def test_export_error_prints_one_line(
 
 
 def test_lossless_export_keeps_identity_when_renamed_but_not_when_edited(tmp_path: Path) -> None:
-    baseline = load("edgecache/tiny").identity
-    assert cli.main(["export", "--out", str(tmp_path / "tiny.onnx")]) == 0
-    out = (tmp_path / "tiny.onnx").rename(tmp_path / "renamed.onnx")
+    spec = save_small_vit(tmp_path, depth=1)
+    baseline = load(spec).identity
+    assert cli.main(["export", "--encoder", spec, "--out", str(tmp_path / "small.onnx")]) == 0
+    out = (tmp_path / "small.onnx").rename(tmp_path / "renamed.onnx")
     assert load(f"onnx:{out}").identity == baseline
     model = onnx.load(out)
     weight = model.graph.initializer[0]

@@ -14,6 +14,8 @@ from edgecache.encoder.workbench.export_command import export
 from edgecache.encoder.workbench.pyramid import FeaturePyramid, parse_scales, split
 from edgecache.protocol.errors import InvalidValue
 
+from tests.encoder.small_vit import DIM, save_small_vit
+
 SHAPE = VitShape(stem=(), dim=24, depth=4, heads=3, class_tokens=1, registers=2, classes=0)
 
 
@@ -52,10 +54,11 @@ def test_export_matches_torch(small_model: VisionTransformer, sample_images: Arr
 
 def test_a_file_with_a_pyramid_has_its_own_identity(tmp_path: Path) -> None:
     levels = tmp_path / "levels.onnx"
-    export("edgecache/tiny", levels, "float32", None, (2.0, 1.0))
-    one, other = load("edgecache/tiny"), load(f"onnx:{levels}")  # A plain export has the model's identity.
-    assert (one.shape, other.shape) == ((64, 192), (256 + 64, 192))
-    assert str(other.identity) == "edgecache/tiny@1+pyramid-2-1"
+    spec = save_small_vit(tmp_path, depth=2)
+    export(spec, levels, "float32", None, (2.0, 1.0))
+    one, other = load(spec), load(f"onnx:{levels}")  # A plain export has the model's identity.
+    assert (one.shape, other.shape) == ((64, DIM), (256 + 64, DIM))
+    assert str(other.identity) == "vit:small@local+pyramid-2-1"
     assert one.identity.digest != other.identity.digest
 
 

@@ -10,14 +10,12 @@ import pytest
 from edgecache.encoder.describe import describe_encoder
 from edgecache.encoder.description import Description
 from edgecache.encoder.load import load
-from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VitShape
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.shortcuts import profile
 from edgecache.encoder.shortcuts.build import BuildResult
 from edgecache.encoder.shortcuts.options import Options
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.workbench import candidates, cli, trials, workload
 from edgecache.encoder.worker.worker import EncoderWorker
 
@@ -25,7 +23,7 @@ from tests.spies import isolate
 
 from ... import forks
 from ..conftest import PHOTOS
-from ..small_vit import DIM, make_small_vit
+from ..small_vit import DIM, save_small_vit
 
 
 @pytest.fixture(autouse=True)
@@ -41,9 +39,7 @@ def _few_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def spec(tmp_path: Path) -> str:
     """A model that is quick to fit and export."""
-    path = tmp_path / "small.safetensors"
-    vit_file.save(make_small_vit(depth=2), path, TINY_PREPROCESSING)
-    return f"vit:{path}"
+    return save_small_vit(tmp_path, depth=2)
 
 
 @pytest.fixture
