@@ -36,6 +36,7 @@ def serving(root: Path, link: Link | None = None) -> Iterator[str]:
 
     class Hub(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True  # Otherwise, a body waits 40 ms for the acknowledgment of its headers.
 
         def do_GET(self) -> None:
             path = [unquote(part) for part in urlsplit(self.path).path.strip("/").split("/")]

@@ -14,6 +14,8 @@ from edgecache.encoder.presets import PRESETS
 from edgecache.protocol.errors import ImageError
 from PIL import Image
 
+from tests.seeds import soaked
+
 pytest.importorskip("pyspng")
 
 UPSIDE_DOWN = b"MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0\x03\0\0\0\0\0\0"
@@ -69,7 +71,7 @@ def assert_agree(file, monkeypatch):
         assert ours == decode(file)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *soaked(range(1, 4))])
 def test_pixels_are_those_of_pillow(seed, monkeypatch):
     rng = random.Random(seed)
     for _ in range(50):

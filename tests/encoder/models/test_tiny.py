@@ -83,9 +83,9 @@ def test_different_images_have_different_features(encoder: TorchEncoder) -> None
 
 
 def test_reduced_jpeg_decode_preserves_features(encoder: TorchEncoder) -> None:
-    pil_image, file = Image.open(io.BytesIO(image(5, side=1024))), io.BytesIO()
-    pil_image.save(file, "JPEG", quality=95)
-    small, full = (features.ravel() for features in features_of(encoder, [file.getvalue(), image(5, side=1024)]))
+    png, file = image(5, side=1024), io.BytesIO()
+    Image.open(io.BytesIO(png)).save(file, "JPEG", quality=95)
+    small, full = (features.ravel() for features in features_of(encoder, [file.getvalue(), png]))
     assert small @ full / np.linalg.norm(small) / np.linalg.norm(full) > 0.99
 
 

@@ -42,7 +42,7 @@ def teacher() -> VisionTransformer:
     return model
 
 
-def train_student(recipe: Recipe, student: VisionTransformer, steps: int = 40) -> tuple[VisionTransformer, list[float]]:
+def train_student(recipe: Recipe, student: VisionTransformer, steps: int = 24) -> tuple[VisionTransformer, list[float]]:
     distiller = Distiller(teacher(), student, recipe)
     pixels = torch.randn(64, 3, 32, 32, generator=torch.Generator().manual_seed(0))
     losses = [
