@@ -158,10 +158,10 @@ class LoadingNode(StubClient):
         return {"node": {"id": "own"}, "members": members, "issues": self.issues}
 
     async def request(self):
-        for _ in range(int(self.timeout_s)):
+        for _ in range(0, int(self.timeout_s), 5):
             if self.state == "ready":
                 return "features"
-            await asyncio.sleep(1)
+            await asyncio.sleep(5)
         raise NoNodeAnswers("did not respond within 30.0 s")
 
 

@@ -14,6 +14,8 @@ from edgecache.protocol.keys import digest_of
 from edgecache.protocol.labels import ImageLabel
 from PIL import Image
 
+from tests.tables import for_each
+
 COLORS = {"red": (255, 0, 0), "lime": (0, 255, 0), "blue": (0, 0, 255), "yellow": (255, 255, 0)}
 SEARCH = "similar", "--text", "a color", "--sheet", "sheet.png"
 
@@ -91,7 +93,7 @@ async def test_partial_result_is_marked_on_the_sheet(run, node, cluster, tiles):
         assert partial.height > whole.height
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("flags", "message"),
     [
         (["--sheet", "sheet.jpg"], "expected a name that ends in .png"),

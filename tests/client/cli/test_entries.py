@@ -6,6 +6,7 @@ import asyncio
 import json
 import random
 import shlex
+import shutil
 from types import SimpleNamespace
 
 import numpy as np
@@ -26,6 +27,7 @@ from tests.tables import for_each
 
 HOSTILE = '=1+1 \x1b[2J\n<b>"é"</b>.jpg'
 COUNT = 12
+EXPORTS = "backup", "vectors.npz", "vectors.parquet"
 DIGESTS = [format_digest(digest_of(b"%d" % number)) for number in range(COUNT)]
 FEATURES = np.random.default_rng(0).standard_normal((COUNT, 3, 8)).astype("f4")
 
@@ -177,17 +179,17 @@ async def test_an_unresponsive_member_stops_an_export_unless_it_may_be_partial(r
     warning, remedy = errors.splitlines(keepends=True)
     assert "--partial" in remedy
     assert await run("ls", "-q", "--partial") == (0, output, warning)
-    for name in ("backup", "vectors.npz", "vectors.parquet"):
+    for name in EXPORTS:
         status, _, errors = await run("export", name)
         assert (status, "--partial" in errors, list(tmp_path.iterdir())) == (1, True, [])
-    for name in ("backup", "vectors.npz", "vectors.parquet"):
+    for name in EXPORTS:
         assert (await run("export", name, "--partial"))[0] == 0
     assert "this export is partial" in (await run("import", "backup"))[2]
     assert "gone" in str(np.load("vectors.npz")["warning"])
     assert b"gone" in pyarrow.parquet.read_metadata("vectors.parquet").metadata[b"warning"]
 
 
-@pytest.mark.parametrize("name", ["backup", "vectors.npz", "vectors.parquet"])
+@for_each("name", EXPORTS)
 async def test_an_interrupted_export_leaves_the_previous_one(run, cache, tmp_path, monkeypatch, name):
     def files():
         return {path: path.is_file() and path.read_bytes() for path in tmp_path.rglob("*")}
@@ -221,11 +223,20 @@ async def test_a_killed_export_cannot_be_imported_and_the_next_one_cleans_up(run
     assert left & set((tmp_path / "backup").iterdir()) == {tmp_path / "backup" / "mine.pack"}
 
 
-@pytest.mark.parametrize("seed", range(8))
-async def test_a_damaged_pack_is_named_and_the_rest_is_imported(run, node, cache, target, tmp_path, seed):
+@pytest.fixture
+async def backup(run, node, cache, tmp_path):
+    """An intact export at `path`, and the `entries` that it was made from."""
+    assert (await run("export", "backup"))[0] == 0
+    return SimpleNamespace(path=tmp_path / "backup", entries=await snapshot(node.url))
+
+
+@for_each("seed", range(8))
+async def test_a_damaged_pack_is_named_and_the_rest_is_imported(run, cluster, serve, backup, tmp_path, seed):
     rng = random.Random(seed)
-    await run("export", "backup")
-    (path,) = (tmp_path / "backup").glob("*-00001.pack")
+    target = await cluster.start("far", encoder=None, cluster=f"other-{seed}")
+    await serve(target)
+    copy = shutil.copytree(backup.path, tmp_path / f"copy-{seed}")
+    (path,) = copy.glob("*-00001.pack")
     data = bytearray(path.read_bytes())
     if seed == 0:
         path.unlink()
@@ -234,14 +245,14 @@ async def test_a_damaged_pack_is_named_and_the_rest_is_imported(run, node, cache
     else:
         data[[64 + 130, 64, -70, -60, -1][seed - 3]] ^= 1 << rng.randrange(8)
         path.write_bytes(data)
-    status, output, errors = await run("import", "backup", "--url", target.url)
+    status, output, errors = await run("import", copy, "--url", target.url)
     assert (status, path.name in errors, "not imported because of errors" in output) == (1, True, True)
     imported = await snapshot(target.url)
     assert len(imported) == (COUNT - 1 if seed in (3, 4) else COUNT - 5)
-    assert imported.items() <= (await snapshot(node.url)).items()
+    assert imported.items() <= backup.entries.items()
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("edit", "message"),
     [
         (lambda text: text[:-10], "is damaged"),
@@ -251,11 +262,12 @@ async def test_a_damaged_pack_is_named_and_the_rest_is_imported(run, node, cache
         (lambda text: text.replace('"name": "', '"name": "../'), "is damaged"),
     ],
 )
-async def test_a_damaged_manifest_is_refused(run, cache, tmp_path, edit, message):
-    await run("export", "backup")
-    path = tmp_path / "backup" / MANIFEST_NAME
-    path.write_text(edit(path.read_text()))
-    status, _, errors = await run("import", "backup")
+async def test_a_damaged_manifest_is_refused(run, backup, edit, message):
+    path = backup.path / MANIFEST_NAME
+    intact = path.read_text()
+    path.write_text(edit(intact))
+    status, _, errors = await run("import", backup.path)
+    path.write_text(intact)
     assert (status, message in errors) == (1, True)
 
 
@@ -317,24 +329,26 @@ async def test_a_usage_error_writes_nothing(run, cache, tmp_path, arguments, mes
     assert message in errors
 
 
-@pytest.mark.parametrize("name", ["backup", "vectors.npz", "vectors.parquet"])
-async def test_a_partial_export_replaces_a_larger_one_only_on_request(run, node, cluster, cache, name):
-    assert (await run("export", name))[0] == 0
+async def test_a_partial_export_replaces_a_larger_one_only_on_request(run, node, cluster, cache):
+    for name in EXPORTS:
+        assert (await run("export", name))[0] == 0, name
     await cache.forget(DIGESTS[5])
     await cluster.add_dead_peer(node)
-    status, _, errors = await run("export", name, "--partial")
-    assert (status, "has 12 entries and this partial export has 11" in errors) == (1, True)
-    assert (await run("export", name, "--partial", "--replace"))[0] == 0
+    for name in EXPORTS:
+        status, _, errors = await run("export", name, "--partial")
+        assert (status, "has 12 entries and this partial export has 11" in errors) == (1, True), name
+        assert (await run("export", name, "--partial", "--replace"))[0] == 0, name
 
 
-@pytest.mark.parametrize("option", [("--encoder", "yours"), ("--camera", "door"), ("--since", "2020-01-01")])
-async def test_a_filtered_export_replaces_a_full_one_only_on_request(run, cache, tmp_path, option):
+async def test_a_filtered_export_replaces_a_full_one_only_on_request(run, cache, tmp_path):
     await cache.put(DIGESTS[0], FEATURES[1], encoder="yours", version="2")
     assert (await run("export", "backup"))[0] == 0
-    files = set((tmp_path / "backup").iterdir())
-    status, _, errors = await run("export", "backup", *option)
-    assert (status, f"narrowed by {option[0]}" in errors, set((tmp_path / "backup").iterdir())) == (1, True, files)
-    assert (await run("export", "backup", *option, "--replace"))[0] == 0
+    for flag, value in (("--encoder", "yours"), ("--camera", "door"), ("--since", "2020-01-01")):
+        copy = shutil.copytree("backup", tmp_path / flag.lstrip("-"))
+        files = set(copy.iterdir())
+        status, _, errors = await run("export", copy, flag, value)
+        assert (status, f"narrowed by {flag}" in errors, set(copy.iterdir())) == (1, True, files), flag
+        assert (await run("export", copy, flag, value, "--replace"))[0] == 0, flag
 
 
 async def test_an_export_with_the_same_filters_may_shrink(run, cache):
@@ -392,7 +406,7 @@ async def test_added_since_selects_old_photographs_that_were_just_labeled(clock,
     assert len((await run("ls", "-q", "--added-since", "2h"))[1].split()) == COUNT
 
 
-@pytest.mark.parametrize("name", ["backup", "vectors.npz", "vectors.parquet"])
+@for_each("name", EXPORTS)
 async def test_only_its_owner_can_read_an_export(run, cache, tmp_path, name):
-    await run("export", name)
+    assert (await run("export", name))[0] == 0
     assert {path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")} == {0}

@@ -132,12 +132,12 @@ async def test_prune_needs_labels_and_a_directory(run, names):
 @pytest.mark.parametrize("sample_max", [1000, 20])
 async def test_put_warns_about_evicted_images(run, cluster, serve, tmp_path, monkeypatch, sample_max):
     monkeypatch.setattr(fit_check, "SAMPLE_MAX", sample_max)
-    for number in range(60):
+    for number in range(30):
         write(tmp_path / f"{number}.jpg", str(number))
     assert "do not fit" not in (await run("put", tmp_path))[2]
-    small = await cluster.start("small", memory_bytes=16 << 10)
+    small = await cluster.start("small", memory_bytes=8 << 10)
     status, _, errors = await run("put", tmp_path, "--url", (await serve(small)).make_url(""))
-    amount = f": {60 - len(small.store.memory)} of 60 were evicted" if sample_max > 60 else ": about "
+    amount = f": {30 - len(small.store.memory)} of 30 were evicted" if sample_max > 30 else ": about "
     assert (status, amount in errors, "?output=pooled" in errors) == (0, True, True)
 
 

@@ -44,10 +44,10 @@ async def test_video_produces_json_lines(run: Run, tmp_path: Path) -> None:
 
 
 async def test_noise_that_prevents_reuse_is_reported_once(run: Run, tmp_path: Path) -> None:
-    frames = expose(CORRIDOR, 50, np.random.default_rng(1))
+    frames = expose(CORRIDOR, 40, np.random.default_rng(1))
     path = film(tmp_path / "noisy.mkv", frames, codec="ffv1", pixels="bgr0")
     _, printed, errors = await run("watch", path, "--fps", 10, "--promise", 0.99)
-    assert printed.startswith("50 frames: 0 reused")
+    assert printed.startswith("40 frames: 0 reused")
     assert errors.count("noise alone takes their features below the promise of 0.99. A lower --promise") == 1
     assert (await run("watch", path, "--fps", 10, "--promise", 1))[2] == ""
 
