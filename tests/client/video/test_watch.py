@@ -25,6 +25,7 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import digest_of
 from PIL import Image
 
+from tests import forks
 from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.rtsp import RtspCamera
 from tests.client.video.web_camera import REFUSING
@@ -37,10 +38,10 @@ if TYPE_CHECKING:
 pytest.importorskip("av", reason="films need PyAV")
 
 
-@pytest.fixture
-def corridor(tmp_path: Path) -> Path:
+@pytest.fixture(scope="module")
+def corridor(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Ten seconds of a corridor, and one of a street."""
-    return film(tmp_path / "corridor.mp4", [CORRIDOR] * 100 + [STREET] * 10)
+    return film(tmp_path_factory.mktemp("video") / "corridor.mp4", [CORRIDOR] * 100 + [STREET] * 10)
 
 
 async def test_video_is_sampled_to_the_end_at_the_requested_rate(corridor: Path) -> None:
@@ -354,7 +355,8 @@ async def test_an_rtmp_stream_is_watched_through_an_interruption(
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         url = f"rtmp://127.0.0.1:{free.getsockname()[1]}/live/hunter2"
-    server = await asyncio.create_subprocess_exec(sys.executable, "-c", SERVER, url, stderr=asyncio.subprocess.DEVNULL)
+    command = forks.EDGECACHE.python, "-c", SERVER, url
+    server = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.DEVNULL)
     async with Client(NOWHERE, **MINE) as cache:
         frame = None
         while frame is None:

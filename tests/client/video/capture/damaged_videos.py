@@ -11,8 +11,9 @@ from tests.client.video.films import CORRIDOR, film
 
 av = pytest.importorskip("av")
 FRAMES, GROUP, TS_BYTES, VIDEO_PID = 30, 10, 188, 0x100
-GRAIN = np.random.default_rng(1).integers(0, 64, (FRAMES, *CORRIDOR.shape), np.uint8)
-SCENES = [np.roll(CORRIDOR // 2, 3 * index, 1) + GRAIN[index] for index in range(FRAMES)]
+HEIGHT, WIDTH = 96, 64  # Three interlaced slices need this height.
+GRAIN = np.random.default_rng(1).integers(0, 64, (FRAMES, HEIGHT, WIDTH, 3), np.uint8)
+SCENES = [np.roll(CORRIDOR // 2, 3 * index, 1)[:HEIGHT, :WIDTH] + GRAIN[index] for index in range(FRAMES)]
 # These change how hard the encoder searches, not the structure of the stream.
 QUICK = {"libx264": "me=dia:subme=1:trellis=0", "libx265": "me=dia:subme=0:rd=2"}
 EDITS = {

@@ -26,6 +26,7 @@ from tests.client.video.web_camera import REFUSING, web_camera
 from .helpers import JPEG, read
 
 av = pytest.importorskip("av")
+FIRST_SCENE, SECOND_SCENE = CORRIDOR[:48, :64], STREET[:48, :64]
 
 
 def make_identity(directory):
@@ -73,7 +74,7 @@ def other(identities, monkeypatch):
 
 @pytest.fixture(scope="module")
 def segment(tmp_path_factory):
-    return film(tmp_path_factory.mktemp("hls") / "0.ts", [CORRIDOR] * 25, 25, codec="mpeg2video")
+    return film(tmp_path_factory.mktemp("hls") / "0.ts", [FIRST_SCENE] * 25, 25, codec="mpeg2video")
 
 
 def playlist(*lines):
@@ -196,7 +197,7 @@ def test_segments_are_verified_too(own, other, segment):
 
 def test_playlist_may_redirect_encrypt_and_use_byte_ranges(own, segment, tmp_path):
     first, key = segment.read_bytes(), bytes(range(16))
-    second = film(tmp_path / "1.ts", [STREET] * 25, 25, codec="mpeg2video", times=range(25, 50)).read_bytes()
+    second = film(tmp_path / "1.ts", [SECOND_SCENE] * 25, 25, codec="mpeg2video", times=range(25, 50)).read_bytes()
     padder = padding.PKCS7(128).padder()
     encryptor = ciphers.Cipher(ciphers.algorithms.AES(key), ciphers.modes.CBC(bytes(16))).encryptor()
     bodies = {
@@ -213,8 +214,8 @@ def test_playlist_may_redirect_encrypt_and_use_byte_ranges(own, segment, tmp_pat
         frames = read(url + "/live.m3u8", 2, 0.7, tls_verify=own.file)
         with pytest.raises(Unreadable, match="authentication failed"):
             read(url.replace("hunter2", "wrong") + "/live.m3u8", 1, tls_verify=own.file)
-    assert abs(frames[0].pixels() - CORRIDOR.astype(int)).mean() < 20
-    assert abs(frames[1].pixels() - STREET.astype(int)).mean() < 20
+    assert abs(frames[0].pixels() - FIRST_SCENE.astype(int)).mean() < 20
+    assert abs(frames[1].pixels() - SECOND_SCENE.astype(int)).mean() < 20
 
 
 def test_playlist_cannot_name_a_local_file_or_a_huge_segment(own, segment, monkeypatch):

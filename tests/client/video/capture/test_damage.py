@@ -11,6 +11,8 @@ import pytest
 from edgecache.client.video.capture.h264 import GapDetector
 from PIL import Image
 
+from tests.seeds import soaked
+
 from .damaged_videos import EDITS, FRAMES, GROUP, QUICK, TS_BYTES, VIDEO_PID, av, read, record, rewrite
 
 DOCS = Path(__file__).parents[4] / "docs"
@@ -43,7 +45,7 @@ def intact(tmp_path_factory):
     return record_once
 
 
-@pytest.mark.parametrize("position", [10, 11, 14, 19])
+@pytest.mark.parametrize("position", [10, 11, 19, *soaked([14])])
 @pytest.mark.parametrize(("edit", "suffix"), [*((edit, "ts") for edit in EDITS), ("lost", "mp4"), ("lost", "flv")])
 def test_h264_resumes_at_the_next_key_frame(intact, caplog, position, edit, suffix):
     whole = intact(suffix)
@@ -86,6 +88,7 @@ def test_lost_transport_packet_is_noticed(intact, tmp_path, codec, position):
     data = whole.read_bytes()
     packets = video_packets(data)
     starts = [index for index, at in enumerate(packets) if data[at + 1] & 0x40]
+    assert starts[position + 1] - starts[position] >= 3  # The lost packet is neither the frame's first nor its last.
     at = packets[(starts[position] + starts[position + 1]) // 2]
     (damaged := tmp_path / "damaged.ts").write_bytes(data[:at] + data[at + TS_BYTES :])
     assert delivered(damaged, whole) == [*range(position), *range(20, FRAMES)]

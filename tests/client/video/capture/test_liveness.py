@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import itertools
 from types import SimpleNamespace
@@ -27,8 +28,10 @@ STREAMS = {
 }
 
 
-def mux(kind, options, count=100):
+@functools.cache
+def mux(name, count):
     """Return what a muxer sends when it cannot go back to fill in the duration."""
+    kind, options = STREAMS[name]
     file = io.BytesIO()
     with av.open(SimpleNamespace(write=file.write), "w", kind, options) as container:
         stream = container.add_stream("libx264", 10, {"g": "10", "tune": "zerolatency"}, width=32, height=32)
@@ -60,7 +63,7 @@ def read_file(body):
 @pytest.mark.parametrize("name", STREAMS)
 def test_stream_in_real_time_is_live_and_reconnects(pace, name, backlog):
     pace(1, backlog)
-    data, requests = mux(*STREAMS[name]), []
+    data, requests = mux(name, 100), []
     with web_camera(lambda path: requests.append(path) or [data]) as url:
         frames = read(url, 15, 1, reader := Reader())
     assert min(frame.time for frame in frames) > 1e9
@@ -70,7 +73,7 @@ def test_stream_in_real_time_is_live_and_reconnects(pace, name, backlog):
 @pytest.mark.parametrize(("seconds", "open_s"), [(2, 2), (5, 5), (5, 3)])
 def test_flv_camera_that_hangs_up_while_it_is_opened_is_live(pace, seconds, open_s):
     pace(1000, open_s=open_s)
-    data, requests = mux("flv", {}, 10 * seconds), []
+    data, requests = mux("flv", 10 * seconds), []
     with web_camera(lambda path: requests.append(path) or [data]) as url:
         frames = read(url, seconds + 2, 1)
     assert min(frame.time for frame in frames) > 1e9
@@ -80,7 +83,7 @@ def test_flv_camera_that_hangs_up_while_it_is_opened_is_live(pace, seconds, open
 def test_short_file_that_is_slow_to_open_is_a_file(pace, tmp_path):
     pace(1000, open_s=5)
     with_duration = film(tmp_path / "a.flv", [CORRIDOR[:32, :32]] * 40, codec="h264").read_bytes()
-    for data in (with_duration, mux(*STREAMS["fragmented mp4"], 40)):
+    for data in (with_duration, mux("fragmented mp4", 40)):
         assert read_file(data) == pytest.approx(range(4))
 
 
@@ -88,7 +91,7 @@ def test_short_file_that_is_slow_to_open_is_a_file(pace, tmp_path):
 @pytest.mark.parametrize("name", STREAMS)
 def test_faster_stream_is_a_file(pace, name, speed, seconds):
     pace(speed)
-    assert read_file(mux(*STREAMS[name], 10 * seconds)) == pytest.approx(range(seconds))
+    assert read_file(mux(name, 10 * seconds)) == pytest.approx(range(seconds))
 
 
 @pytest.mark.parametrize("seconds", [10, 40])
@@ -105,7 +108,7 @@ def test_slow_download_with_a_true_duration_is_a_file(pace, tmp_path, suffix, se
 def test_full_lookahead_loses_no_frame(pace, monkeypatch, bound):
     pace(1)
     monkeypatch.setattr(liveness, bound, 5)
-    assert read_file(mux("flv", {})) == pytest.approx(range(10))
+    assert read_file(mux("flv", 100)) == pytest.approx(range(10))
 
 
 def test_endless_source_delivers_each_video_once(tmp_path):

@@ -79,9 +79,10 @@ def decoded(monkeypatch):
 def sample(path, fps, rate=10):
     """Return the numbers of the sampled frames, each of which must have the pixels that full decoding gives."""
     with av.open(str(path)) as container:
-        whole = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
+        whole = list(container.decode(video=0))
     frames = {round(frame.time * rate): frame.pixels() for frame in read_video(parse_source(path), fps)}
-    assert [number for number, pixels in frames.items() if not np.array_equal(pixels, whole[number])] == []
+    for number, pixels in frames.items():
+        assert np.array_equal(pixels, whole[number].to_ndarray(format="rgb24")), number
     return list(frames)
 
 

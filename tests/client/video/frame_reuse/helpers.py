@@ -20,12 +20,13 @@ CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1)
 
 def capture(scene: NDArray[np.uint8], noise: int = 2) -> NDArray[np.uint8]:
     """Return `scene` with fresh sensor noise."""
-    return np.clip(scene.astype(int) + RNG.integers(-noise, noise + 1, scene.shape), 0, 255).astype(np.uint8)
+    return np.clip(scene + RNG.integers(-noise, noise + 1, scene.shape, np.int16), 0, 255).astype(np.uint8)
 
 
 def encode(image: Any) -> Any:
     """Return features that depend on the scene and hardly on its noise."""
-    means = np.asarray(image).reshape(6, 20, 8, 20, 3).mean((1, 3)).reshape(6, 24)
+    rows = np.asarray(image).reshape(6, 20, 8, 20, 3).mean(1)  # One axis at a time is several times faster.
+    means = rows.mean(2).reshape(6, 24)
     return (means - 127).astype(np.float32)
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+import functools
+
 import numpy as np
 import pytest
 from edgecache.client.video.frame_reuse.distance import SIDE, Thumbnail
@@ -38,6 +41,11 @@ def present(
 
 def settled(promise: float = 0.99) -> ReusePolicy[int]:
     """Return a rule that has observed the scene for a while."""
+    return copy.deepcopy(_settle(promise))
+
+
+@functools.cache
+def _settle(promise: float) -> ReusePolicy[int]:
     rule: ReusePolicy[int] = ReusePolicy(promise)
     for _ in range(4 * CHECK_INTERVAL_MAX):
         present(rule, frame())

@@ -40,30 +40,26 @@ async def watched(camera: Stream, count: int = 5) -> list[str]:
     return ["encoded" if features.reused_from is None else "reused" for features in results]
 
 
-async def test_second_device_reuses_shared_key_frames(connect: Connect, node: LocalNode) -> None:
+async def test_second_device_reuses_the_features_of_shared_key_frames(connect: Connect, node: LocalNode) -> None:
     first, second, third = [await connect(node, **MINE) for _ in range(3)]
     assert (await watched(first.stream("corridor"))).count("encoded") >= len(SCENES)
     await first.close()
     camera = second.stream("corridor")
-    assert (await watched(camera)).count("encoded") <= 4
-    assert (camera.stats.broken, camera.stats.frames) == (0, 5 * len(SCENES))
-    assert camera.stats.checks >= 3
-    assert (await watched(third.stream("another"))).count("encoded") >= len(SCENES)
-
-
-async def test_reused_features_belong_to_the_reported_frame(connect: Connect, node: LocalNode) -> None:
-    first, second = await connect(node, **MINE), await connect(node, **MINE)
-    await watched(first.stream("corridor"))
-    await first.close()
-    camera = second.stream("corridor")
+    encoded = 0
     for scene in SCENES:
         for _ in range(5):
             result = await camera.encode(capture(scene))
             assert np.abs(result.array - encode(scene)).max() < 5
-            if result.reused_from is not None:
+            if result.reused_from is None:
+                encoded += 1
+            else:
                 named = await second.get(result.reused_from)
                 assert named is not None
                 assert np.allclose(named.array, result.array, atol=1)
+    assert encoded <= 4
+    assert (camera.stats.broken, camera.stats.frames) == (0, 5 * len(SCENES))
+    assert camera.stats.checks >= 3
+    assert (await watched(third.stream("another"), 1)).count("encoded") >= len(SCENES)
 
 
 async def test_concurrent_devices_exchange_key_frames(
@@ -105,7 +101,7 @@ async def test_deleted_features_are_encoded_again(connect: Connect, node: LocalN
     await first.close()
     for features in results:
         await second.forget(features.key.digest)
-    assert (await watched(second.stream("corridor"))).count("encoded") >= len(SCENES)
+    assert (await watched(second.stream("corridor"), 1)).count("encoded") >= len(SCENES)
 
 
 async def test_stream_works_without_a_node() -> None:

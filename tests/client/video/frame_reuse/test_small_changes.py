@@ -14,6 +14,7 @@ from PIL import Image, ImageDraw, ImageFont
 
 from benchmarks.scenes import draw_counters, draw_person, expose, shift, sway
 from tests.client.video.films import bmp
+from tests.seeds import soaked
 
 from .helpers import BLIND, EMPTY, NOWHERE, SCENE
 
@@ -31,9 +32,10 @@ async def differ(one: Any, other: Any) -> bool:
 
 
 @pytest.mark.parametrize("form", [np.asarray, Image.fromarray, bmp, lambda pixels: pixels // 5])
-async def test_figures_and_digits_are_changes_but_noise_is_not(form: Any) -> None:
+@pytest.mark.parametrize("count", [3, *soaked([9])])
+async def test_figures_and_digits_are_changes_but_noise_is_not(form: Any, count: int) -> None:
     rng = np.random.default_rng(3)
-    for frame in EMPTY[1:]:
+    for frame in EMPTY[1 : 1 + count]:
         assert not await differ(form(EMPTY[0]), form(frame))
         assert await differ(form(EMPTY[0]), form(draw_person(frame, 0.05, rng)))
         assert await differ(*map(form, draw_counters((EMPTY[0], frame), 0.05, rng)))
@@ -65,9 +67,10 @@ async def test_swaying_subject_is_reused_until_something_appears() -> None:
 
 
 @pytest.mark.parametrize("form", [np.asarray, lambda pixels: pixels[..., 1]])
-async def test_vibration_hides_no_figure_or_digit(form: Any) -> None:
+@pytest.mark.parametrize("count", [4, *soaked([9])])
+async def test_vibration_hides_no_figure_or_digit(form: Any, count: int) -> None:
     rng = np.random.default_rng(6)
-    for frame in EMPTY[1:]:
+    for frame in EMPTY[1 : 1 + count]:
         angle = rng.uniform(0, 2 * np.pi)
         offset = 0.002 * np.cos(angle), 0.002 * np.sin(angle)
         before, after = draw_counters((EMPTY[0], frame), 0.05, rng)
