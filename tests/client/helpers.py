@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import numpy as np
@@ -16,3 +17,8 @@ NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
 
 async def nobody(timeout_s: float) -> list[tuple[str, str]]:
     return []
+
+
+def environment_without_certificates() -> dict[str, str]:
+    """Return an environment for a new interpreter in which importing aiohttp does not parse the system's CA bundle."""
+    return {**os.environ, "SSL_CERT_FILE": os.devnull}

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from .helpers import environment_without_certificates
+
 WORKER = """
 import asyncio, os, signal, sys, time
 import edgecache
@@ -45,7 +47,8 @@ os._exit(0)
 async def test_concurrent_requests_of_a_preloaded_worker_hit(parent, node, serve, tmp_path):
     (tmp_path / "worker.py").write_text(WORKER)
     url = str((await serve(node)).make_url("/"))
+    command = sys.executable, tmp_path / "worker.py", url, parent
     worker = await asyncio.create_subprocess_exec(
-        sys.executable, tmp_path / "worker.py", url, parent, stdout=asyncio.subprocess.PIPE
+        *command, stdout=asyncio.subprocess.PIPE, env=environment_without_certificates()
     )
     assert (await worker.communicate())[0] == b"6\n"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import subprocess
 import sys
 
 import numpy as np
@@ -273,10 +272,3 @@ async def test_bulk_calls_reject_bad_arguments_up_front(caller, name) -> None:
 def test_all_reads_accept_the_same_options() -> None:
     methods = (Client.get, Client.get_many, SyncClient.get, SyncClient.get_many)
     assert len({tuple(inspect.signature(method).parameters.values())[2:] for method in methods}) == 1
-
-
-def test_importing_the_client_does_not_load_the_server() -> None:
-    code = "import sys; from edgecache import SyncClient; print(*sys.modules)"
-    modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert "edgecache.client.sync" in modules
-    assert [name for name in modules if name.startswith(("edgecache.node", "aiohttp.web"))] == []

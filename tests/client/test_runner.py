@@ -9,6 +9,8 @@ import pytest
 from edgecache import SyncClient
 from edgecache.client.sync import get_runner
 
+from .helpers import environment_without_certificates
+
 PROGRAM = """
 import atexit, sys
 {setup}
@@ -44,7 +46,8 @@ async def url(node, serve):
 
 async def run_program(setup, url):
     command = [sys.executable, "-W", "always::ResourceWarning", "-c", PROGRAM.format(setup=setup), url]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
+    env = environment_without_certificates()
+    done = await asyncio.to_thread(subprocess.run, command, env=env, capture_output=True, text=True, timeout=60)
     return done.returncode, done.stdout, done.stderr
 
 

@@ -11,7 +11,7 @@ from edgecache.client import autostart
 from edgecache.client.transports import http
 from edgecache.common import private_node
 
-from .helpers import NOWHERE
+from .helpers import NOWHERE, environment_without_certificates
 
 PROGRAM = f"""
 import sys, edgecache
@@ -27,7 +27,10 @@ UNNEEDED = (
 
 
 def test_cached_imports_only_what_it_needs():
-    modules = set(subprocess.check_output([sys.executable, "-c", PROGRAM], text=True).split())
+    command = [sys.executable, "-c", PROGRAM]
+    modules = set(subprocess.check_output(command, env=environment_without_certificates(), text=True).split())
+    assert "edgecache.client.sync" in modules
+    assert [name for name in modules if name.startswith(("edgecache.node", "aiohttp.web"))] == []
     assert not modules.intersection(UNNEEDED)
     video = {name.rpartition(".")[2] for name in modules if name.startswith("edgecache.client.video.")}
     assert video == {"capture", "sampling", "sync"}  # These hold a default value and the blocking wrappers.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -12,6 +11,7 @@ from edgecache import InvalidValue, SyncClient
 from edgecache.client import encoding, runner, write_behind
 from edgecache.protocol.keys import digest_of
 
+from tests import forks
 from tests.system.nodes import until
 
 from .shared_node import ENCODER, VALUES
@@ -101,7 +101,7 @@ while not cache._runner.core.http.current_node.socket:
 cache.encode(b"last")
 assert cache._runner.writes.pending
 """
-    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
+    assert subprocess.run([forks.EDGECACHE.python, "-c", program], capture_output=True, check=True).stderr == b""
     assert other.has(digest_of(b"last"))
 
 
