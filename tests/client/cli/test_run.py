@@ -29,6 +29,7 @@ def describe_process():
 transformers.BertModel.from_pretrained(sys.argv[1] + "/text")
 assert "edgecache" not in sys.modules
 cls = transformers.ViTModel
+gc.freeze()  # Exiting collects even if the collector is disabled.
 before = describe_process()
 model, _ = cls.from_pretrained(sys.argv[1] + "/vision", output_loading_info=True)
 print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist(), flush=True)
@@ -43,10 +44,11 @@ sys.exit(7)
 STORE = """
 import gc
 gc.disable()
-import sys, edgecache, torch, transformers
+import os, sys, edgecache, torch, transformers
 with edgecache.SyncClient(sys.argv[1], namespace=sys.argv[2]) as client, torch.no_grad():
     model = edgecache.cached(transformers.ViTModel.from_pretrained("vision"), client=client)
-    print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist())
+    print(model(torch.ones(1, 3, 16, 16)).last_hidden_state.tolist(), flush=True)
+os._exit(0)  # Unloading these libraries is slow.
 """
 CHAT_FORMAT = """
 import types
@@ -57,6 +59,14 @@ class Handler:
 class Derived(Handler): ...
 """
 CHAT = "from llama_cpp.llama_chat_format import Derived; Derived(); Derived(); print('answered')"
+
+# A fork has another process ID than its launcher, and would be a new interpreter if the launcher changed TMPDIR.
+SERVICE = f"""
+import os, sys, tempfile
+tempfile.tempdir = os.environ["TMPDIR"] = sys.argv.pop(1)
+print(os.getpid(), flush=True)
+{CLIENT}
+"""
 
 
 @pytest.fixture
@@ -111,8 +121,15 @@ def test_chat_handlers_reach_the_cache(run, url):
     assert summary["notes"] == ["--runtime native does not apply to llama.cpp"]
 
 
-@pytest.mark.parametrize("prefix", [[], ["env", "PYTHONPATH=elsewhere"]])
-@pytest.mark.parametrize("flags", [[], ["-E"]])
+@pytest.mark.parametrize(
+    ("prefix", "flags"),
+    [
+        (["env", "PYTHONPATH=elsewhere"], []),
+        ([], ["-E"]),
+        pytest.param([], [], marks=pytest.mark.soak),  # As in test_chat_handlers_reach_the_cache.
+        pytest.param(["env", "PYTHONPATH=elsewhere"], ["-E"], marks=pytest.mark.soak),
+    ],
+)
 def test_hook_is_installed_once_whatever_happens_to_pythonpath(run, url, prefix, flags):
     done = run("--json", "--url", url, *prefix, sys.executable, *flags, "-c", CHAT)
     assert json.loads(done.stderr.splitlines()[-1])["models"] == 2
@@ -139,16 +156,11 @@ def test_service_keeps_the_process_id_and_default_signals_and_leaves_no_files(
     options, variables, is_replaced, tmp_path
 ):
     program = "sh", "-c", "echo $$; kill -PIPE $$"
-    with subprocess.Popen(
-        [sys.executable, "-c", CLIENT, "run", *options, *program],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env=os.environ | variables | {"TMPDIR": str(tmp_path)},
-    ) as process:
-        output, errors = process.communicate()
-    assert (int(output) == process.pid, process.returncode) == (is_replaced, -signal.SIGPIPE)
-    [line] = errors.splitlines()
+    command = [forks.EDGECACHE.python, "-c", SERVICE, tmp_path, "run", *options, *program]
+    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | variables)
+    command_pid, program_pid = map(int, done.stdout.split())
+    assert (program_pid == command_pid, done.returncode) == (is_replaced, -signal.SIGPIPE)
+    [line] = done.stderr.splitlines()
     assert ("see `edgecache status`" in line, list(tmp_path.iterdir())) == (is_replaced, [])
 
 
