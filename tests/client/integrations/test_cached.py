@@ -16,7 +16,7 @@ from edgecache.client.integrations import model_cache, statistics
 from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient, settled
-from tests.client.integrations.tiny_vlms import MODELS, WORDS, SyntheticImage, image_inputs, model_inputs, tiny
+from tests.client.integrations.tiny_vlms import WORDS, SyntheticImage, image_inputs, list_kinds, model_inputs, tiny
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
 
 CAT, DOG, CAR = SyntheticImage(1), SyntheticImage(2, crops=5), SyntheticImage(3)
@@ -28,22 +28,28 @@ def deterministic(monkeypatch):
     torch.set_num_threads(1)
 
 
+def generate_logits(model, inputs, **options):
+    """Return the logits of each generated token, which reveal any change in the features."""
+    output = model.generate(
+        **inputs, max_new_tokens=2, do_sample=False, output_logits=True, return_dict_in_generate=True, **options
+    )
+    settled()
+    return torch.stack(output.logits)
+
+
 class ObservedModel:
-    """Generates with a model and counts the runs of its vision tower."""
+    """Generates with a model and counts the runs of its vision tower. Counting needs a tracer, which is slow."""
 
     def __init__(self, model) -> None:
         self.model = model
         self.runs = 0
         self.tower = next(part for name, part in model.base_model.named_children() if name.startswith("vis"))
 
-    def generate_logits(self, inputs, **options):
-        """Return the logits of each generated token, which reveal any change in the features."""
+    def generate_logits(self, inputs):
         with layer_calls(self.tower) as calls:
-            output = self.model.generate(
-                **inputs, max_new_tokens=2, do_sample=False, output_logits=True, return_dict_in_generate=True, **options
-            )
+            logits = generate_logits(self.model, inputs)
         self.runs += len(calls)
-        return torch.stack(output.logits)
+        return logits
 
     def generate_each(self, prompts) -> tuple[list[torch.Tensor], int]:
         self.runs = 0
@@ -54,15 +60,16 @@ def all_equal(actual, expected) -> bool:
     return all(torch.equal(left, right) for left, right in zip(actual, expected, strict=True))
 
 
-@pytest.mark.parametrize("kind", MODELS)
+# One kind for each layout of the inputs. test_omitted_fields.py runs the others.
+@pytest.mark.parametrize("kind", list_kinds("gemma3", "idefics3", "llava_next", "llava_onevision", "qwen3_vl"))
 def test_image_is_encoded_once_across_devices(kind) -> None:
     plain, client = tiny(kind), FakeClient()
     # A chat's second turn repeats the first turn's image. The last prompt is a batch with one and two images.
     prompts = [model_inputs(plain, *texts) for texts in ([[CAT]], [[CAT, DOG]], [[DOG], [CAR, CAT]])]
     expected, runs = ObservedModel(plain).generate_each(prompts)
     assert runs == 3
-    outputs, runs = ObservedModel(edgecache.cached(tiny(kind), client=client)).generate_each(prompts)
-    assert all_equal(outputs, expected)
+    first = edgecache.cached(tiny(kind), client=client)
+    assert all_equal([generate_logits(first, prompt) for prompt in prompts], expected)
     second = ObservedModel(edgecache.cached(tiny(kind), client=client))
     outputs, runs = second.generate_each(prompts)
     assert all_equal(outputs, expected)
@@ -72,7 +79,7 @@ def test_image_is_encoded_once_across_devices(kind) -> None:
     bird, fish = SyntheticImage(4), SyntheticImage(5, crops=5)
     chat = [model_inputs(plain, *texts) for texts in ([[bird]], [[bird, fish]], [[fish], [CAR, bird]])]
     outputs, runs = second.generate_each(chat)
-    assert all_equal(outputs, ObservedModel(plain).generate_each(chat)[0])
+    assert all_equal(outputs, [generate_logits(plain, prompt) for prompt in chat])
     # LLaVA-OneVision encodes an image in more detail when it is alone in its prompt.
     misses = {"idefics3": 8, "internvl": 8, "smolvlm": 8, "llava_onevision": 4}.get(kind, 2)
     assert edgecache.cache_info(second.model).misses == misses
@@ -83,18 +90,17 @@ def test_image_is_encoded_once_across_devices(kind) -> None:
 def test_beam_search_output_is_unchanged(kind) -> None:
     plain, client = tiny(kind), FakeClient()
     prompt = model_inputs(plain, [CAT], [DOG, CAR])
-    expected = ObservedModel(plain).generate_logits(prompt, num_beams=2)
+    expected = generate_logits(plain, prompt, num_beams=2)
     for _ in range(2):
-        assert torch.equal(
-            ObservedModel(edgecache.cached(tiny(kind), client=client)).generate_logits(prompt, num_beams=2), expected
-        )
+        model = edgecache.cached(tiny(kind), client=client)
+        assert torch.equal(generate_logits(model, prompt, num_beams=2), expected)
 
 
 @pytest.mark.parametrize("kind", ["llava", "qwen2_vl"])
 def test_forward_shares_entries_with_generate(kind) -> None:
     plain, model = tiny(kind), ObservedModel(edgecache.cached(tiny(kind), client=FakeClient()))
     prompt = model_inputs(plain, [CAT])
-    model.generate_logits(prompt)
+    generate_logits(model.model, prompt)
     with torch.no_grad(), layer_calls(model.tower) as calls:
         assert torch.equal(model.model(**prompt).logits, plain(**prompt).logits)
     assert not calls
@@ -144,7 +150,7 @@ def test_different_weights_do_not_share_features() -> None:
         plain = tiny("llava", seed)
         prompt = model_inputs(plain, [CAT])
         model = ObservedModel(edgecache.cached(tiny("llava", seed), client=client))
-        assert torch.equal(model.generate_logits(prompt), ObservedModel(plain).generate_logits(prompt))
+        assert torch.equal(model.generate_logits(prompt), generate_logits(plain, prompt))
         assert model.runs == 1
 
 
@@ -158,24 +164,24 @@ def by_data(weight) -> None:  # This is how adapters are merged.
 
 @pytest.mark.parametrize("change", [by_optimizer, by_data])
 def test_weight_change_creates_a_new_version(change) -> None:
-    model, client = ObservedModel(edgecache.cached(tiny("qwen2_5_vl"), client=FakeClient())), FakeClient()
-    prompt = model_inputs(model.model, [CAT])
-    before = model.generate_logits(prompt)
+    model, client = edgecache.cached(tiny("qwen2_5_vl"), client=FakeClient()), FakeClient()
+    prompt = model_inputs(model, [CAT])
+    before = generate_logits(model, prompt)
     with torch.no_grad():
-        change(model.model.model.visual.merger.mlp[0].weight)
-    after = model.generate_logits(prompt)
+        change(model.model.visual.merger.mlp[0].weight)
+    after = generate_logits(model, prompt)
     assert not torch.equal(after, before)
     assert not client.stored
-    plain = copy.deepcopy(model.model)
+    plain = copy.deepcopy(model)
     del plain.model.get_image_features
-    assert torch.equal(after, ObservedModel(plain).generate_logits(prompt))
+    assert torch.equal(after, generate_logits(plain, prompt))
 
 
 def test_cache_key_depends_on_weight_dtype() -> None:
     client = FakeClient()
-    model = ObservedModel(edgecache.cached(tiny("gemma3"), client=client))
-    prompt = model_inputs(model.model, [CAT])
-    model.generate_logits(prompt)
+    model = edgecache.cached(tiny("gemma3"), client=client)
+    prompt = model_inputs(model, [CAT])
+    generate_logits(model, prompt)
     wide = ObservedModel(edgecache.cached(tiny("gemma3", dtype=torch.float32), client=client))
     wide.generate_logits(prompt)
     assert wide.runs == 1
@@ -183,12 +189,12 @@ def test_cache_key_depends_on_weight_dtype() -> None:
 
 def test_entry_with_an_unknown_layout_is_ignored() -> None:
     client = FakeClient()
-    model = ObservedModel(edgecache.cached(tiny("llava"), client=client))
-    prompt = model_inputs(model.model, [CAT])
-    expected = model.generate_logits(prompt)
+    model = edgecache.cached(tiny("llava"), client=client)
+    prompt = model_inputs(model, [CAT])
+    expected = generate_logits(model, prompt)
     for features in client.stored.values():
         features._note = {"form": "of some kind"}
-    assert torch.equal(model.generate_logits(prompt), expected)
+    assert torch.equal(generate_logits(model, prompt), expected)
 
 
 # -- node failures ---------------------------------------------------------------------------------------------
@@ -197,11 +203,10 @@ def test_entry_with_an_unknown_layout_is_ignored() -> None:
 def test_model_outlives_its_node_and_uses_it_again() -> None:
     plain, client = tiny("llava"), FakeClient()
     prompt = model_inputs(plain, [CAT, DOG, CAR])
-    expected = ObservedModel(plain).generate_logits(prompt)
+    expected = generate_logits(plain, prompt)
     model = ObservedModel(edgecache.cached(tiny("llava"), client=client))
-    model.generate_logits(prompt)
+    generate_logits(model.model, prompt)
     client.fails_after = 0
-    model.runs = 0
     assert torch.equal(model.generate_logits(prompt), expected)
     assert torch.equal(model.generate_logits(prompt), expected)
     assert model.runs == 2
@@ -285,11 +290,11 @@ def by_method(projector) -> None:
 @pytest.mark.parametrize("change", [by_layer, by_hook, by_method])
 def test_third_party_code_in_the_tower_never_gets_stale_features(change) -> None:
     client = FakeClient()
-    model = ObservedModel(edgecache.cached(tiny("llava"), client=client))
-    prompt = model_inputs(model.model, [CAT])
-    before = model.generate_logits(prompt)
-    change(model.model.model.multi_modal_projector)
-    assert not torch.equal(model.generate_logits(prompt), before)
+    model = edgecache.cached(tiny("llava"), client=client)
+    prompt = model_inputs(model, [CAT])
+    before = generate_logits(model, prompt)
+    change(model.model.multi_modal_projector)
+    assert not torch.equal(generate_logits(model, prompt), before)
     assert len(client.stored) == (1 if change is by_hook else 2)
 
 
@@ -304,9 +309,8 @@ def test_direct_call_returns_all_tower_outputs() -> None:
 def test_compiled_graph_bypasses_the_cache(monkeypatch) -> None:
     model = ObservedModel(edgecache.cached(tiny("llava"), client=FakeClient()))
     prompt = model_inputs(model.model, [CAT])
-    model.generate_logits(prompt)
+    generate_logits(model.model, prompt)
     monkeypatch.setattr(torch.compiler, "is_compiling", lambda: True)
-    model.runs = 0
     model.generate_logits(prompt)
     assert model.runs == 1
 
@@ -316,10 +320,10 @@ def test_copied_model_is_cached_independently() -> None:
     model = edgecache.cached(edgecache.cached(tiny("llava"), client=FakeClient()), client=client)
     prompt = model_inputs(model, [CAT])
     clone = copy.deepcopy(model)
-    expected = ObservedModel(model).generate_logits(prompt)
+    expected = generate_logits(model, prompt)
     with torch.no_grad():
         clone.model.multi_modal_projector.linear_1.weight.zero_()
-    assert not torch.equal(ObservedModel(clone).generate_logits(prompt), expected)
+    assert not torch.equal(generate_logits(clone, prompt), expected)
     assert len(client.stored) == 2
 
 
@@ -329,10 +333,10 @@ def test_model_can_be_pickled() -> None:
     data = io.BytesIO()
     torch.save(model, data)
     data.seek(0)
-    restored = ObservedModel(torch.load(data, weights_only=False))
+    restored = torch.load(data, weights_only=False)
     prompt = model_inputs(model, [CAT])
-    assert torch.equal(restored.generate_logits(prompt), ObservedModel(model).generate_logits(prompt))
-    assert (client.gets, restored.model.model.get_image_features.cache._client.gets) == (1, 1)
+    assert torch.equal(generate_logits(restored, prompt), generate_logits(model, prompt))
+    assert (client.gets, restored.model.get_image_features.cache._client.gets) == (1, 1)
 
 
 def test_model_pickled_by_an_earlier_release_is_cached() -> None:
@@ -345,7 +349,7 @@ def test_model_pickled_by_an_earlier_release_is_cached() -> None:
 
     plain, saved = tiny("llava"), tiny("llava")
     prompt = model_inputs(plain, [CAT])
-    expected = ObservedModel(plain).generate_logits(prompt)
+    expected = generate_logits(plain, prompt)
     cache = model_cache.ModelCache(FakeClient(), exact=True)
     state = {"make": saved.model.get_image_features, "_sharing": cache, "_towers": Towers(), "_warned": set()}
     saved.model.get_image_features = OldWrapper()

@@ -55,7 +55,7 @@ def test_failure_in_any_function_of_ours_leaves_the_result_unchanged(is_hit):
     client = FakeClient()
 
     def prepare():
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)  # `torch.manual_seed` formats a stack trace for each kind of GPU.
         client.stored.clear()
         model = edgecache.cached(Net(), client=client)
         if is_hit:

@@ -105,6 +105,11 @@ MODELS = {
 }  # fmt: skip
 
 
+def list_kinds(*quick: str) -> list[Any]:
+    """Return every kind of model as a test parameter. Those that are not `quick` run only in `make soak`."""
+    return [*quick, *(pytest.param(kind, marks=pytest.mark.soak) for kind in MODELS if kind not in quick)]
+
+
 def tiny(kind: str, seed: int = 7, dtype: torch.dtype = torch.bfloat16) -> Any:
     """Return a model whose output is sensitive to its input images."""
     torch.manual_seed(seed)

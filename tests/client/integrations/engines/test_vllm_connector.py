@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import importlib
 import json
 import pickle
@@ -71,13 +72,17 @@ def vllm(monkeypatch):
         sys.modules.pop(name, None)
 
 
+@pytest.fixture(scope="module")
+def vlm():
+    return tiny("llava")
+
+
 @pytest.fixture
-def model(tmp_path):
+def model(vlm, tmp_path):
     """Write a model's weights to a directory and return its vLLM model config."""
-    vlm = tiny("llava")
     save_file(vlm.state_dict(), tmp_path / "model.safetensors")
     return SimpleNamespace(
-        model=str(tmp_path), hf_config=vlm.config, dtype=torch.bfloat16, quantization=None, revision=None
+        model=str(tmp_path), hf_config=copy.deepcopy(vlm.config), dtype=torch.bfloat16, quantization=None, revision=None
     )
 
 

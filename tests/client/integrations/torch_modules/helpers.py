@@ -14,7 +14,7 @@ from tests.client.integrations.tiny_vlms import SIDE
 def inference(monkeypatch):
     monkeypatch.setattr(statistics, "WINDOW", 1000)  # Tiny models may be faster than a lookup.
     torch.set_num_threads(1)
-    torch.manual_seed(0)
+    torch.default_generator.manual_seed(0)
     with torch.no_grad():
         yield
 

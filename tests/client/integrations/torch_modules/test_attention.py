@@ -57,8 +57,12 @@ def count(model):
     return info.hits, info.misses, sum(info.bypasses.values())
 
 
-@pytest.mark.parametrize("how", REPLACEMENTS)
-@pytest.mark.parametrize("is_early", [True, False])
+# A late replacement must first be noticed, and is then inspected in the same way as an early one.
+@pytest.mark.parametrize(
+    ("how", "is_early"),
+    [(how, False) for how in REPLACEMENTS]
+    + [pytest.param(how, True, marks=() if how == "function" else pytest.mark.soak) for how in REPLACEMENTS],
+)
 def test_replacement_bypasses_the_cache_until_it_is_undone(how, is_early):
     plain = vit()
     model = edgecache.cached(copy.deepcopy(plain), client=FakeClient())

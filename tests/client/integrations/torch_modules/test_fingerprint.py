@@ -54,7 +54,7 @@ class Net(nn.Module):
 
     def __init__(self):
         super().__init__()
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)
         self.layers = nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.GELU())
         self.head = nn.Linear(4, 4)
         self.register_buffer("mean", torch.ones(1), persistent=False)

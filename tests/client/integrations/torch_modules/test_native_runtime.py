@@ -46,7 +46,7 @@ def packs(monkeypatch, tmp_path):
 
 
 def tower(kind="CLIPVision", **options):
-    torch.manual_seed(0)
+    torch.default_generator.manual_seed(0)
     model = getattr(t, f"{kind}Model")(getattr(t, f"{kind}Config")(**VISION_CONFIG, **options))
     for weight in model.parameters():  # Biases and norms start out neutral, which would hide a mix-up.
         weight.add_(0.1 * torch.randn_like(weight))

@@ -14,7 +14,7 @@ from edgecache.client.integrations.torch_modules.omitted_fields import FieldUnav
 from torch.utils._pytree import tree_map
 
 from tests.client.integrations.fake_client import FakeClient, settled
-from tests.client.integrations.tiny_vlms import MODELS, SyntheticImage, model_inputs, tiny
+from tests.client.integrations.tiny_vlms import SyntheticImage, list_kinds, model_inputs, tiny
 from tests.client.integrations.torch_modules.helpers import inference  # noqa: F401
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
 
@@ -47,7 +47,10 @@ def assert_same(actual, expected):
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("kind", MODELS)
+# test_cached.py runs the other kinds. The outputs of Qwen3-VL have an additional field.
+@pytest.mark.parametrize(
+    "kind", list_kinds("internvl", "llava", "paligemma", "qwen2_5_vl", "qwen2_vl", "qwen3_vl", "smolvlm")
+)
 def test_miss_has_every_field_and_a_hit_computes_them_only_when_they_are_read(kind):
     program = Program(kind)
     assert type(program.missed) is type(program.expected)
@@ -63,9 +66,9 @@ def test_miss_has_every_field_and_a_hit_computes_them_only_when_they_are_read(ki
     assert (len(calls), list(hit)) == (1, list(program.expected))
 
 
-@pytest.mark.parametrize(
-    "read",
-    [
+def test_every_way_to_read_a_field_gives_its_value():
+    program = Program()
+    ways = [
         lambda output: output["hidden_states"],
         lambda output: output.get("last_hidden_state"),
         lambda output: output[0],
@@ -74,11 +77,11 @@ def test_miss_has_every_field_and_a_hit_computes_them_only_when_they_are_read(ki
         lambda output: copy.copy(output).last_hidden_state,
         lambda output: copy.deepcopy(output).last_hidden_state,
         lambda output: reload(output).last_hidden_state,
-    ],
-)
-def test_every_way_to_read_a_field_gives_its_value(read):
-    program = Program()
-    assert_same(read(program.call()), read(program.expected))
+    ]
+    for read in ways:
+        hit = program.call()
+        assert "last_hidden_state" not in list(hit)
+        assert_same(read(hit), read(program.expected))
 
 
 def test_iterating_copying_and_moving_compute_nothing():

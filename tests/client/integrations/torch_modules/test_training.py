@@ -310,11 +310,25 @@ def test_step_is_not_recent_for_longer_after_a_validation_pass():
     assert count_recent_calls([500, 500, *[1] * training.STEP_INTERVALS_MAX, 500])[-1] == 8
 
 
-def test_compiled_optimizer_is_noticed_and_compiled_once():
+class Descent(torch.optim.Optimizer):
+    """Has the same step hooks as torch's optimizers, but compiling one of those imports Inductor, which takes 2 s."""
+
+    def __init__(self, weights, rate):
+        super().__init__(weights, {"lr": rate})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for weight in group["params"]:
+                weight.sub_(group["lr"] * weight.grad)
+
+
+@pytest.mark.parametrize("optimizer_class", [Descent, pytest.param(torch.optim.SGD, marks=pytest.mark.soak)])
+def test_compiled_optimizer_is_noticed_and_compiled_once(optimizer_class):
     steps, graphs = training.watch_optimizers(), []
     weight = nn.Parameter(torch.ones(1))
     weight.grad = torch.ones(1)
-    optimizer = torch.optim.SGD([weight], 0.1)
+    optimizer = optimizer_class([weight], 0.1)
 
     def backend(graph, _inputs):
         graphs.append(graph)
