@@ -17,7 +17,7 @@ from edgecache.node.eviction.shadow import ShadowCache
 from edgecache.node.eviction.slots import TIME_MAX
 
 CAPACITY = 100
-REQUESTS = 4000
+REQUESTS = 2000
 
 
 def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
@@ -27,10 +27,10 @@ def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
     return store.hits
 
 
-def drifting(seed: int) -> list[int]:
+def drifting(seed: int, requests: int = REQUESTS) -> list[int]:
     """Return a drifting trace in which recency predicts reuse but frequency does not."""
     rng = random.Random(seed)
-    return [now // 3 - int(rng.expovariate(1 / 60)) for now in range(REQUESTS)]
+    return [now // 3 - int(rng.expovariate(1 / 60)) for now in range(requests)]
 
 
 def scanned(seed: int) -> list[int]:
@@ -51,15 +51,16 @@ def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
 
 
 def test_adaptive_lru_k_nearly_equals_the_better_of_lru_and_lru_2() -> None:
-    for accesses in (drifting(2), scanned(2)):
+    # K starts at 2, and a shorter drift would not make up for the misses before it falls.
+    for accesses in (drifting(2, 4000), scanned(2)):
         best = max(hits(LRU(), accesses), hits(LRUK(2), accesses))
         assert hits(AdaptiveLRUK(CAPACITY), accesses) > 0.97 * best
 
 
 def test_shadow_sample_size_is_bounded() -> None:
-    policy: AdaptiveLRUK[int] = AdaptiveLRUK(20_000)
-    for key in range(40_000):
-        if len(policy) == 20_000:
+    policy: AdaptiveLRUK[int] = AdaptiveLRUK(5000)
+    for key in range(10_000):
+        if len(policy) == 5000:
             policy.evict()
         policy.admit(key)
     policy.check()

@@ -51,9 +51,16 @@ def test_long_gaps_are_kept_to_a_thousandth(gap):
     assert policy._kth_access_times(slots).item() == times[2]
 
 
-@pytest.mark.parametrize("ticks_left", [500, 501, 502, 503])
-@pytest.mark.parametrize("make", [lambda: LRUK(3), lambda: AdaptiveLRUK(30)], ids=["fixed", "adaptive"])
-def test_clock_overflow_changes_few_victims(make, ticks_left):
+@pytest.mark.parametrize(
+    ("kind", "ticks_left"),
+    [
+        *(("fixed", ticks) for ticks in range(500, 504)),
+        ("adaptive", 500),
+        *(pytest.param("adaptive", ticks, marks=pytest.mark.soak) for ticks in range(501, 504)),
+    ],
+)
+def test_clock_overflow_changes_few_victims(kind, ticks_left):
+    make = {"fixed": lambda: LRUK(3), "adaptive": lambda: AdaptiveLRUK(30)}[kind]
     rng, early, late = random.Random(0), make(), make()
     trace = [int(80 * rng.random() ** 2) if now > 500 else now // 3 - rng.randrange(20) for now in range(900)]
     late._now = TIME_MAX - ticks_left

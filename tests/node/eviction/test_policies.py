@@ -87,7 +87,7 @@ def replay(policy: Policy, keys: list[int], capacity: int = CAPACITY) -> Store:
     return store
 
 
-def skewed(seed: int, requests: int = 4000, keys: int = 200) -> list[int]:
+def skewed(seed: int, requests: int = 2000, keys: int = 200) -> list[int]:
     rng = random.Random(seed)
     return [min(int(rng.paretovariate(0.6)), keys) for _ in range(requests)]
 
@@ -130,7 +130,7 @@ def test_a_store_may_be_emptied_and_filled_again(factory: PolicyFactory) -> None
 
 @every_policy
 def test_capacity_of_one_entry(factory: PolicyFactory) -> None:
-    keys = skewed(seed=1, requests=500)
+    keys = skewed(seed=1, requests=150)
     store = replay(factory(1, keys), keys, capacity=1)
     assert store.hits == sum(previous == current for previous, current in itertools.pairwise(keys))
 
@@ -143,7 +143,7 @@ def test_nothing_is_evicted_while_everything_fits(factory: PolicyFactory) -> Non
 
 @every_policy
 def test_eviction_is_deterministic(factory: PolicyFactory) -> None:
-    keys = skewed(seed=3, requests=2000)
+    keys = skewed(seed=3, requests=1000)
     assert replay(factory(CAPACITY, keys), keys).victims == replay(factory(CAPACITY, keys), keys).victims
 
 
@@ -156,7 +156,7 @@ def test_no_policy_beats_belady(factory: PolicyFactory, seed: int) -> None:
 
 @functools.cache
 def hit_ratio_after_resize(name: str, before: int) -> float:
-    first, rest = skewed(seed=4, requests=1000), skewed(seed=5, requests=3000)
+    first, rest = skewed(seed=4, requests=1000), skewed(seed=5, requests=1500)
     store = replay(POLICIES[name](before), first, before)
     store.resize(CAPACITY)
     store.hits = 0

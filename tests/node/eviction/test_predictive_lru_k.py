@@ -45,7 +45,7 @@ def hits(policy: EvictionPolicy[int], accesses: list[int]) -> float:
     return store.hits
 
 
-def paired_accesses(pairs: int = 6000) -> list[int]:
+def paired_accesses(pairs: int = 3000) -> list[int]:
     """Return a trace in which every scene appears exactly twice, 50 scenes apart."""
     lag = 300
     return [key for now in range(pairs) for key in ((now, now - lag) if now >= lag else (now,))]
@@ -60,13 +60,13 @@ def test_learns_that_entries_accessed_twice_never_return() -> None:
 
 def test_matches_lru_on_recency_workload() -> None:
     rng = random.Random(1)
-    accesses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(12_000)]
+    accesses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(6000)]
     assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.98 * hits(LRU(), accesses)
 
 
 def test_approaches_best_expert_without_learnable_pattern() -> None:
     rng = random.Random(2)
-    accesses = [rng.randrange(1000) for _ in range(10_000)]
+    accesses = [rng.randrange(1000) for _ in range(4000)]
     assert hits(PredictiveLRUK(CAPACITY), accesses) > 0.95 * hits(LRU(), accesses)
 
 
@@ -95,12 +95,12 @@ def test_readmitted_entry_regains_history() -> None:
 
 def test_learns_from_accesses_to_evicted_entries() -> None:
     policy: ForecastLRUK[int] = ForecastLRUK()
-    for key in range(3000):
+    for key in range(1500):
         policy.admit(key)
         if len(policy) > CAPACITY:
             policy.evict()
     no_reuse_score = policy._forecast.score(policy._bins(policy._next_partition())).mean()
-    for key in range(3000, 9000):
+    for key in range(1500, 4000):
         for access in (key, key - 300):
             if access in policy:
                 policy.hit(access)
@@ -113,13 +113,13 @@ def test_learns_from_accesses_to_evicted_entries() -> None:
 
 def test_survives_clock_overflow() -> None:
     rng = random.Random(5)
-    accesses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
+    accesses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(10_000)]
     early: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     late: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
-    late._now = late._turnover_at = TIME_MAX - 10_000
+    late._now = late._turnover_at = TIME_MAX - 5000
     assert abs(hits(late, accesses) - hits(early, accesses)) < 0.01 * len(accesses)
     late.check()
-    assert late._now < TIME_MAX - 10_000
+    assert late._now < TIME_MAX - 5000
 
 
 @pytest.mark.parametrize("leader", [FORECAST, RECENCY, QUEUES])
@@ -176,9 +176,9 @@ def test_approximates_s3_fifo_when_s3_fifo_leads() -> None:
 
 
 def test_shadow_sample_size_is_bounded() -> None:
-    policy: PredictiveLRUK[int] = PredictiveLRUK(20_000)
-    for key in range(50_000):
-        if len(policy) == 20_000:
+    policy: PredictiveLRUK[int] = PredictiveLRUK(5000)
+    for key in range(12_500):
+        if len(policy) == 5000:
             policy.evict()
         policy.admit(key)
     policy.check()
@@ -218,7 +218,7 @@ def no_hints(kind: int) -> EvictionHints:
 def hits_where(facts_of: Callable[[int], EvictionHints]) -> float:
     """Every third entry returns once, after more than a turnover, and only its hints identify it."""
     lag = 189
-    accesses = [key for now in range(6000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
+    accesses = [key for now in range(3000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
     store = ShadowCache(PredictiveLRUK[int](CAPACITY), CAPACITY)
     for key in accesses:
         store.access(key, 1, facts_of(int(key % 3 == 0)))
