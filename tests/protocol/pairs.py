@@ -32,7 +32,8 @@ def hello_with_capabilities(name: str, capabilities: int) -> Hello:
 
 def blob_of(seed: int, size: int) -> bytes:
     """Return bytes in which a missing, repeated or foreign chunk is detectable."""
-    return ((np.arange(size) * 31 + seed * 7) % 251).astype(np.uint8).tobytes()
+    period = ((np.arange(251) * 31 + seed * 7) % 251).astype(np.uint8).tobytes()
+    return (period * (size // 251 + 1))[:size]
 
 
 def feed(connection: Connection, data: bytes, now: float = 0.0) -> list[Event]:

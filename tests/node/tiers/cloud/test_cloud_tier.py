@@ -272,7 +272,8 @@ async def test_persistently_failing_put_is_dropped_without_blocking_others() -> 
 
 
 @in_virtual_time
-async def test_an_outage_of_hours_takes_bounded_memory() -> None:
+async def test_an_outage_of_hours_takes_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("edgecache.node.tiers.cloud.writer.RETRY_S", 5.0)  # Paused writers poll at this interval.
     size = payload(0).nbytes
     async with cloud(queue_bytes=10 * size) as (tier, objects):
         objects.is_out = True

@@ -10,6 +10,8 @@ from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.seeds import soaked
+
 from .helpers import MIB, data, key, open_store
 
 
@@ -17,7 +19,7 @@ def contains(contents, value):
     return any(bytes(part) in content for content in contents for part in (value[:16], value[-16:]))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *soaked([1, 2])])
 @in_virtual_time
 async def test_only_live_entries_remain_after_deletes_overwrites_evictions_and_drains(seed):
     rng, directory, values, files = random.Random(seed), MemoryDirectory(), [], set()

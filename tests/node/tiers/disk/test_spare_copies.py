@@ -36,7 +36,7 @@ class Disk:
         await self.store.flush()
 
     def held(self):
-        return {number for number in self.roles if key(number) in self.store}
+        return {int.from_bytes(packed[:32], "big") for packed in self.store}
 
 
 @asynccontextmanager

@@ -203,14 +203,14 @@ def test_put_evicts_few_entries() -> None:
 
 def test_a_payload_evicted_while_being_sent_keeps_its_bytes() -> None:
     store = in_arena()
-    first = payload(0, dim=60_000)
+    first = payload(200, dim=60_000)  # Its features differ from those of the fillers.
     store.put(first)
     stored = store.get(first.key.packed)
     assert stored is not None
     being_sent = stored.data
     del stored
     for image in range(1, 200):
-        store.put(payload(image, dim=60_000))
+        store.put(filler(image, dim=60_000))
     assert first.key.packed not in store
     assert being_sent == first.data
     assert store.pinned_bytes >= first.nbytes
