@@ -28,7 +28,7 @@ from .helpers import (
     store,
 )
 
-FILES = list(range(24))
+FILES = list(range(12))
 
 
 def select_protected(fleet, numbers):
@@ -162,7 +162,7 @@ async def test_handover_displaces_frames_but_not_other_files():
 
         await fleet.cluster.restart(0)
         await asyncio.sleep(NOTICE_S)
-        await index(fleet.cluster.nodes[0], range(100, 124))
+        await index(fleet.cluster.nodes[0], range(100, 112))
         await asyncio.sleep(NOTICE_S)
         staying = fleet.cluster.nodes[1]
         own = list(filter(staying.store.is_protected, staying.store.keys()))
@@ -192,10 +192,10 @@ async def test_indexing_again_restores_evicted_images_in_one_pass(size):
 @in_virtual_time
 async def test_removing_the_label_ends_the_protection(how, monkeypatch):
     if how == "too many":
-        monkeypatch.setattr(protector, "DOUBTS_MAX", 4)
+        monkeypatch.setattr(protector, "DOUBTS_MAX", 2)
     async with running(3) as fleet:
-        node, ended = fleet.cluster.nodes[0], FILES[:10]
-        await index(node, FILES[:20])
+        node, ended = fleet.cluster.nodes[0], FILES[:5]
+        await index(node, FILES[:10])
         await asyncio.sleep(10)
         if how == "while away":
             await fleet.kill(2)
@@ -209,10 +209,11 @@ async def test_removing_the_label_ends_the_protection(how, monkeypatch):
         if how == "while away":
             await fleet.cluster.restart(2)
         await asyncio.sleep(2 * NOTICE_S)
-        assert select_protected(fleet, FILES[:20]) == FILES[10:20]
+        assert select_protected(fleet, FILES[:10]) == FILES[5:10]
+        assert how != "too many" or any(each.library.protector.ignored_doubts for each in fleet.running_nodes())
         await film(node, 2 * DISK_IMAGES)
         await asyncio.sleep(NOTICE_S)
-        assert [number for number in FILES[:20] if not count_copies(fleet, key_of(number))] == ended
+        assert [number for number in FILES[:10] if not count_copies(fleet, key_of(number))] == ended
         assert reported(fleet) == {0}
 
 
@@ -220,9 +221,9 @@ async def test_removing_the_label_ends_the_protection(how, monkeypatch):
 async def test_spare_copies_do_not_count_as_part_of_the_library():
     async with running(3) as fleet:
         node = fleet.cluster.nodes[0]
-        await index(node, FILES[:12])
+        await index(node, FILES)
         await asyncio.sleep(NOTICE_S)
-        keys = [key_of(number).packed for number in FILES[:12]]
+        keys = [key_of(number).packed for number in FILES]
         replicas = [key for key in keys if node.id in node.ring().holders(key)]
         assert list(filter(node.store.is_protected, keys)) == replicas != list(filter(node.store.is_on_disk, keys))
 
@@ -281,10 +282,10 @@ async def test_import_into_a_full_cluster_is_protected_on_both_replicas(overwrit
 @in_virtual_time
 async def test_large_entries_never_displace_files_within_their_share():
     async with running(1, disk_bytes={0: 4 * DISK_BYTES}) as fleet:
-        node, files = fleet.cluster.nodes[0], list(range(150))
+        node, files = fleet.cluster.nodes[0], list(range(75))
         await index(node, files)
         for number in range(3):
-            assert node.store.disk.tier.put(key_of(-1 - number).packed, memoryview(bytes(4_000_000)))
+            assert node.store.disk.tier.put(key_of(-1 - number).packed, memoryview(bytes(2_000_000)))
             await node.store.flush()
         assert select_kept(fleet, files) == files
 

@@ -24,7 +24,7 @@ async def replay(node, numbers, between=None):
 @in_virtual_time
 async def test_advice_names_the_tier_that_evicts_and_ends_after_an_hour(has_disks, flag):
     async with running(1, has_disks=has_disks) as fleet:
-        meter = await replay(fleet.cluster.nodes[0], range(2 * DISK_IMAGES))
+        meter = await replay(fleet.cluster.nodes[0], range(3 * DISK_IMAGES))
         meter.advance(STEP_S * (WINDOW_STEPS - 1))
         recent = meter.summarize()
         assert (recent.evicted, recent.flag_to_raise) == (recent.misses - 10, flag)
