@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from tests.seeds import examples
+from tests.seeds import examples, soaked
 from tests.spies import watch
 
 from .helpers import NAMES, Node, key
@@ -141,9 +141,10 @@ def test_memory_budget_sets_the_limit(monkeypatch):
     assert (local.directory.nbytes, local.directory.partial_peers()) == (0, ["b"])
 
 
-def test_long_list_is_whole():
+@pytest.mark.parametrize("count", [70_000, *soaked([270_000])])  # Both overrun the log and span several shards.
+def test_long_list_is_whole(count):
     local, remote = Node("a"), Node("b")
-    remote.put(*range(270_000))
+    remote.put(*range(count))
     local.probe_peer(remote)
     assert list(local.directory.fingerprints("b")) == sorted(set(map(fingerprints.fingerprint, remote.stored)))
     assert not local.directory.partial_peers()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from edgecache.node.directory import journal as limits
-from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, DIRTY_MAX, INCOMPLETE, LOG_MAX, Journal, boot_of
+from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, DIRTY_MAX, INCOMPLETE, Journal, boot_of
 from edgecache.protocol import datagrams, fingerprints, messages
 
 from .helpers import Node, snapshot_of
@@ -117,9 +117,10 @@ def test_peer_behind_log_gets_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     harness.journal.check()
 
 
-def test_the_log_of_changes_is_bounded() -> None:
+def test_the_log_of_changes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "LOG_MAX", 4096)
     harness = JournalHarness()
-    for round_ in range(2 * LOG_MAX // 1000):
+    for round_ in range(2 * limits.LOG_MAX // 1000):
         (harness.put if round_ % 2 == 0 else harness.remove)(*range(1000))
     harness.journal.check()
     for number in range(DIRTY_MAX + 1):

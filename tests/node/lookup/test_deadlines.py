@@ -72,8 +72,19 @@ async def read(way, node, entries, query=QUERY):
     return ["hit" if each in found else "unanswered" if each in unanswered else "miss" for each in digests]
 
 
-@pytest.mark.parametrize(("count", "tokens"), [(20, 150), (100, 150), (2, 3500), (600, 20)])
-@pytest.mark.parametrize("way", ["get", "batch"])
+@pytest.mark.parametrize(
+    ("way", "count", "tokens"),
+    [
+        ("get", 20, 150),
+        ("get", 2, 3500),
+        ("get", 600, 20),
+        ("batch", 100, 150),
+        ("batch", 2, 3500),
+        pytest.param("get", 100, 150, marks=pytest.mark.soak),
+        pytest.param("batch", 20, 150, marks=pytest.mark.soak),
+        pytest.param("batch", 600, 20, marks=pytest.mark.soak),
+    ],
+)
 @in_virtual_time
 async def test_transfer_that_makes_progress_is_not_abandoned(way, count, tokens):
     async with LocalCluster() as cluster:

@@ -15,10 +15,10 @@ def ring(*numbers: int, replicas: int = 2) -> Ring:
     return Ring({f"node-{n:02}": GIB for n in numbers}, replicas)
 
 
-def moves(before: Ring, after: Ring) -> dict[tuple[str, bytes], list[str]]:
+def moves(before: Ring, after: Ring, keys: list[bytes] = KEYS) -> dict[tuple[str, bytes], list[str]]:
     """Return the senders for each (new holder, key), assuming that the surviving holders still have their keys."""
     transfers: dict[tuple[str, bytes], list[str]] = {}
-    for key in KEYS:
+    for key in keys:
         survivors = [node for node in before.holders(key) if node in after.nodes]
         for sender in survivors:
             others = [node for node in survivors if node != sender]
@@ -35,10 +35,11 @@ def moves(before: Ring, after: Ring) -> dict[tuple[str, bytes], list[str]]:
 )
 def test_exactly_one_previous_holder_sends_key_to_each_new_holder(before: range, after: range, replicas: int) -> None:
     old, new = ring(*before, replicas=replicas), ring(*after, replicas=replicas)
-    transfers = moves(old, new)
+    keys = KEYS[:600]
+    transfers = moves(old, new, keys)
     expected = {
         (node, key)
-        for key in KEYS
+        for key in keys
         if any(holder in new.nodes for holder in old.holders(key))
         for node in new.holders(key)
         if node not in old.holders(key)

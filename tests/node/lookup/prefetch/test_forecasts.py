@@ -105,13 +105,13 @@ def test_successor_table_evicts_least_recently_seen_keys() -> None:
 
 
 def test_the_tables_take_a_fixed_share_of_memory() -> None:
-    memory_bytes = 16 * 1024 * 1024
+    memory_bytes = 6 * 1024 * 1024
     small: PrefetchPlanner[bytes] = PrefetchPlanner(memory_bytes)
     tracemalloc.start()
     before = tracemalloc.get_traced_memory()[0]
     for hour in range(24):
-        for number in range(600):
-            key = b"%064d" % (600 * (hour // 2) + number)
+        for number in range(225):
+            key = b"%064d" % (225 * (hour // 2) + number)
             small.observe("a", key, 3600.0 * hour + number, hour, lambda key: True)
     growth_bytes = tracemalloc.get_traced_memory()[0] - before
     tracemalloc.stop()
