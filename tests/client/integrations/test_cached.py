@@ -164,14 +164,14 @@ def by_data(weight) -> None:  # This is how adapters are merged.
 
 @pytest.mark.parametrize("change", [by_optimizer, by_data])
 def test_weight_change_creates_a_new_version(change) -> None:
-    model, client = edgecache.cached(tiny("qwen2_5_vl"), client=FakeClient()), FakeClient()
+    model = edgecache.cached(tiny("qwen2_5_vl"), client=FakeClient())
     prompt = model_inputs(model, [CAT])
     before = generate_logits(model, prompt)
     with torch.no_grad():
         change(model.model.visual.merger.mlp[0].weight)
     after = generate_logits(model, prompt)
     assert not torch.equal(after, before)
-    assert not client.stored
+    assert edgecache.cache_info(model).hits == 0
     plain = copy.deepcopy(model)
     del plain.model.get_image_features
     assert torch.equal(after, generate_logits(plain, prompt))
