@@ -1,11 +1,7 @@
 """With several processes, a hit never skips an exchange between them."""
 
-import copy
-import datetime
 import json
-import os
-import signal
-from functools import partial
+import subprocess
 
 import edgecache
 import pytest
@@ -14,17 +10,62 @@ import torch.distributed as dist
 import transformers as t
 from edgecache.client.integrations.torch_modules.distributed import IS_SHARDED, USES_DISTRIBUTED
 from torch.distributed import all_reduce
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers.trainer_pt_utils import distributed_concat
 
-from tests.client.forked import in_a_process
+from tests import forks
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import VISION_CONFIG, SyntheticImage, model_inputs, tiny
 from tests.client.integrations.torch_modules.helpers import Net, images, inference  # noqa: F401
 from tests.system.nodes import Nodes
+
+# In the second step, the first process repeats its image and the other gets a new one.
+PROGRAM = """
+import copy, datetime, json, os, sys
+import edgecache, torch, torch.distributed as dist, transformers as t
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from transformers.trainer_pt_utils import distributed_concat
+
+class Detector(t.ViTForImageClassification):
+    def forward(self, pixel_values):
+        logits = super().forward(pixel_values).logits
+        return logits / distributed_concat(pixel_values.sum()[None]).sum()
+
+def shard(model):
+    fully_shard(model.vit.layers[0], mesh=mesh)
+    return fully_shard(model, mesh=mesh)
+
+def split(model):
+    parallelize_module(model.vit.layers[0].mlp, mesh, {"fc1": ColwiseParallel(), "fc2": RowwiseParallel()})
+    return model
+
+child = os.fork()
+rank = int(not child)
+torch.set_num_threads(1)
+timeout = datetime.timedelta(seconds=60)
+dist.init_process_group("gloo", store=dist.FileStore(sys.argv[2], 2), rank=rank, world_size=2, timeout=timeout)
+mesh = init_device_mesh("cpu", (2,))
+config = t.ViTConfig(hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1, image_size=16)
+report = {}
+with edgecache.SyncClient(sys.argv[1]) as client, torch.no_grad():
+    for seed, wrap in enumerate([torch.nn.parallel.DistributedDataParallel, shard, split]):
+        torch.manual_seed(seed)
+        model = Detector(config).eval()
+        plain = wrap(copy.deepcopy(model))
+        wrapped = wrap(edgecache.cached(model, client=client))
+        for step in range(2):
+            pixels = torch.full((1, 3, 16, 16), 1.0 + rank + rank * step)
+            assert torch.equal(wrapped(pixels), plain(pixels))
+        info = edgecache.cache_info(model)
+        report[wrap.__name__] = [info.hits, list(info.bypasses)]
+dist.barrier()
+if not child:
+    os._exit(0)
+print(json.dumps(report), flush=True)
+os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
 
 
 @pytest.fixture
@@ -103,62 +144,16 @@ def test_image_tokens_are_still_cached(kind):
     assert call_twice(edgecache.cached(model, client=FakeClient()), **inputs) == (1, [])
 
 
-class Detector(t.ViTForImageClassification):
-    def forward(self, pixel_values):
-        logits = super().forward(pixel_values).logits
-        return logits / distributed_concat(pixel_values.sum()[None]).sum()
-
-
-def replicate(model, _mesh):
-    return torch.nn.parallel.DistributedDataParallel(model)
-
-
-def shard(model, mesh):
-    fully_shard(model.vit.layers[0], mesh=mesh)
-    return fully_shard(model, mesh=mesh)
-
-
-def split(model, mesh):
-    parallelize_module(model.vit.layers[0].mlp, mesh, {"fc1": ColwiseParallel(), "fc2": RowwiseParallel()})
-    return model
-
-
-def run_rank(rank, url, directory):
-    """Compare cached models with plain ones in one of two processes, and write their hits and bypasses to a file."""
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(100)  # A process that hangs must not outlive the test.
-    store, timeout = dist.FileStore(str(directory / "store"), 2), datetime.timedelta(seconds=60)
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=2, timeout=timeout)
-    mesh = init_device_mesh("cpu", (2,))
-    config = t.ViTConfig(hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1, image_size=16)
-    report = {}
-    with edgecache.SyncClient(url) as client:
-        for seed, wrap in enumerate([replicate, shard, split]):
-            torch.manual_seed(seed)
-            model = Detector(config).eval()
-            plain = wrap(copy.deepcopy(model), mesh)
-            wrapped = wrap(edgecache.cached(model, client=client), mesh)
-            # In the second step, the first process repeats its image and the other gets a new one.
-            for step in range(2):
-                pixels = torch.full((1, 3, 16, 16), 1.0 + rank + rank * step)
-                assert torch.equal(wrapped(pixels), plain(pixels))
-            info = edgecache.cache_info(model)
-            report[wrap.__name__] = [info.hits, list(info.bypasses)]
-    dist.barrier()
-    (directory / f"rank-{rank}.json").write_text(json.dumps(report))
-
-
 def test_real_processes_agree_with_an_uncached_run_when_one_hits_and_the_other_misses(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     nodes = Nodes(tmp_path, is_forked=True)
     try:
         url = nodes.start("--no-encoder", "--no-mdns").url
-        children = [in_a_process(partial(run_rank, rank, url, tmp_path)) for rank in range(2)]
-        assert [os.waitpid(child, 0)[1] for child in children] == [0, 0]
+        output = subprocess.check_output([forks.TORCH.python, "-c", PROGRAM, url, tmp_path / "store"], timeout=100)
     finally:
         nodes.kill_all()
-    assert json.loads((tmp_path / "rank-0.json").read_text()) == {
-        "replicate": [1, []],
+    assert json.loads(output) == {
+        "DistributedDataParallel": [1, []],
         "shard": [0, [IS_SHARDED]],
         "split": [0, [IS_SHARDED]],
     }
