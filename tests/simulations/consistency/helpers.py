@@ -4,7 +4,9 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import numpy as np
+from edgecache.node.eviction.lru import LRU
 from edgecache.node.ordering.ordered_write import OrderedWrite
+from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, SearchableKey
 from edgecache.protocol.listing import Cursor
@@ -56,16 +58,24 @@ def apply_put(node, payload):
     return node.local_writer.apply_put([payload], OrderedWrite([payload.key.packed], payload.stamp, 0))
 
 
+def fleet_with_small_memory(size, memory_bytes=100_000, **options):
+    """Return a fleet for tests of disks. Its memory tiers use LRU, since the default policy would double their time."""
+    return Fleet(size, memory_bytes=memory_bytes, memory=lambda index: MemoryStore(memory_bytes, LRU()), **options)
+
+
 def server_and_cameras():
     """Return a fleet in which each camera has room for about 15 of the entries that `token_payload` returns."""
     disk_bytes = {SERVER: 64 << 20, 1: 300_000, 2: 300_000}
-    return Fleet(3, disk_bytes=disk_bytes, memory_bytes=100_000, remembers_peers=True)
+    return fleet_with_small_memory(3, disk_bytes=disk_bytes, remembers_peers=True)
+
+
+def token_key(number):
+    return SearchableKey(number.to_bytes(32, "big"), TOKENS)
 
 
 def token_payload(number):
     """Return searchable features of 16 KB, whose digest is `number`."""
-    key = SearchableKey(number.to_bytes(32, "big"), TOKENS)
-    return payloads.encode(np.random.default_rng(number).random((4, 1024), np.float32), key, exact=True)
+    return payloads.encode(np.random.default_rng(number).random((4, 1024), np.float32), token_key(number), exact=True)
 
 
 async def load(node, numbers, **options):
