@@ -29,7 +29,7 @@ def expected(array: NDArray[np.float32], version: str) -> NDArray[np.float32]:
     return array * np.float32(10 ** int(version))
 
 
-@pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 6))])
+@pytest.mark.parametrize("seed", [0, *soaked(range(1, 6))])
 def test_every_response_matches_version_of_its_node(seed: int) -> None:
     @in_virtual_time
     async def scenario() -> None:

@@ -44,9 +44,9 @@ async def test_eviction_policy_receives_stream_and_hour(
             return put(payload, hints, **options)
 
         monkeypatch.setattr(memory, "put", record_put)
-        for image, stream in ((b"one", "gate"), (b"two", "yard")):
-            await cluster.nodes[0].lookup.get(cluster.key(image), image, stream=stream)
-            await asyncio.sleep(3600)
+        await cluster.nodes[0].lookup.get(cluster.key(b"one"), b"one", stream="gate")
+        await asyncio.sleep(3600)
+        await cluster.nodes[0].lookup.get(cluster.key(b"two"), b"two", stream="yard")
     (gate, first), (yard, second) = received
     assert (gate, yard) == (0, 1)
     assert first is not None
