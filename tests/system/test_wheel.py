@@ -8,8 +8,10 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
+import venv
 import zipfile
 from collections.abc import Iterable
+from importlib import metadata
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
@@ -29,7 +31,7 @@ if sys.version_info < (3, 11) or "t" in sys.abiflags:
     SUFFIX, ABI = EXTENSION_SUFFIXES[0], f"{_PYTHON}-{_PYTHON}{sys.abiflags}"
 NATIVE = {f"edgecache/protocol/_native{SUFFIX}", f"edgecache/encoder/native/_vit{SUFFIX}"}  # These need a C compiler.
 PATH_FILE = "edgecache_run.pth"
-PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
+PIP = ("-m", "pip", "--disable-pip-version-check")
 WITHOUT_INDEX = ("--no-index", "--no-deps", "--no-build-isolation")
 
 
@@ -41,30 +43,42 @@ def git(*words: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An interpreter with only pip and setuptools. Otherwise, each step of a build loads other packages' plugins."""
+    directory = tmp_path_factory.mktemp("builder")
+    venv.create(directory, symlinks=True)
+    (packages,) = directory.glob("lib/*/site-packages")
+    for distribution in map(metadata.distribution, ("pip", "setuptools")):
+        for name in {file.parts[0] for file in distribution.files} - {".."}:
+            (packages / name).symlink_to(distribution.locate_file(name))
+    return directory / "bin/python"
+
+
+@pytest.fixture(scope="module")
+def wheel(python: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A wheel whose extensions are barely optimized and lack most x86 kernels, which take long to compile."""
     directory = tmp_path_factory.mktemp("wheel")
     compiler = directory / "cc"  # CFLAGS would precede the -O3 of setup.py.
     compiler.write_text(
         "#!/bin/sh\n"
-        'case "$*" in *c/kernel_avx512*|*c/kernel_avx_vnni*|*_amd.c*) exit 1;; esac\n'
+        'case "$*" in *c/kernel_avx512*|*c/kernel_avx_vnni*|*c/kernel_ssse3*|*_amd.c*) exit 1;; esac\n'
         f'exec {sysconfig.get_config_var("CC")} "$@" -Og -g0\n'
     )
     compiler.chmod(0o755)
-    return build_wheel(directory, CC=str(compiler))
+    return build_wheel(python, directory, CC=str(compiler))
 
 
-def build_wheel(out: Path, **environment: str) -> Path:
+def build_wheel(python: Path, out: Path, **environment: str) -> Path:
     """Build a wheel of this tree in `out`."""
     tree = out / "tree"  # A copy, without the artifacts of earlier builds.
     others = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "*.so", "__pycache__")
     shutil.copytree(ROOT, tree, ignore=others)
-    return run_pip_wheel(tree, out, **environment)
+    return run_pip_wheel(python, tree, out, **environment)
 
 
-def run_pip_wheel(source: Path | str, out: Path, **environment: str) -> Path:
+def run_pip_wheel(python: Path, source: Path | str, out: Path, **environment: str) -> Path:
     subprocess.run(
-        [*PIP, "wheel", *WITHOUT_INDEX, "--wheel-dir", out, source],
+        [python, *PIP, "wheel", *WITHOUT_INDEX, "--wheel-dir", out, source],
         check=True, capture_output=True, cwd=out, env={**os.environ, **environment},
     )  # fmt: skip
     (output,) = out.glob("*.whl")
@@ -97,10 +111,10 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def wheel_from_git(repository: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def wheel_from_git(python: Path, repository: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A wheel of this commit, which pip fetches with git and builds without a compiler."""
     out = tmp_path_factory.mktemp("git")
-    return run_pip_wheel(repository, out, CC=str(out / "cc"))
+    return run_pip_wheel(python, repository, out, CC=str(out / "cc"))
 
 
 def test_build_leaves_the_source_tree_clean(wheel: Path) -> None:
@@ -123,9 +137,9 @@ def test_wheel_tag_depends_on_the_c_extension(wheel: Path, wheel_from_git: Path)
     assert wheel_from_git.name.endswith("-py3-none-any.whl")
 
 
-def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
+def test_sdist_contains_all_build_inputs(python: Path, wheel: Path, tmp_path: Path) -> None:
     output = subprocess.run(
-        [sys.executable, "setup.py", "--quiet", "sdist", "--dist-dir", tmp_path],
+        [python, "setup.py", "--quiet", "sdist", "--dist-dir", tmp_path],
         cwd=wheel.parent / "tree", capture_output=True, check=False,
     )  # fmt: skip
     assert output.returncode == 0, output.stderr
@@ -142,10 +156,10 @@ def test_install_from_git_contains_every_file(wheel_from_git: Path) -> None:
 
 
 def test_installed_wheel_shares_features_between_three_nodes(
-    wheel: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    python: Path, wheel: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     location, photos = tmp_path / "packages", tmp_path / "photos"
-    command = [*PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", location, wheel]
+    command = [python, *PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", location, wheel]
     subprocess.run(command, check=True, capture_output=True)
     photos.mkdir()
     (photos / "photo.jpg").write_bytes(photo(1))
