@@ -18,6 +18,7 @@ import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -34,6 +35,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 URL = "http://127.0.0.1:7440"
 PRESET = "dinov2-small"
+VIDEO = ROOT / "docs/corridor.mp4"
+VIDEO_FRAMES = 16  # This is 1.6 s, so a page that samples one frame per second still gets two.
 FORKS = forks.ForkServer(*page_programs.MODULES)
 
 # Prefixes of commands that are skipped. For edgecache-node, edgecache-sim and edgecache-encoder only the arguments
@@ -99,7 +102,7 @@ def running(tmp_path_factory: pytest.TempPathFactory, dinov2_small: None) -> Ite
     if shutil.which("curl") is None or shutil.which("bash") is None:
         pytest.skip("the pages are for bash and curl")
     directory = tmp_path_factory.mktemp("pages")
-    nodes, programs = Nodes(directory, is_forked=True), directory / "bin"
+    nodes, programs = Nodes(directory, is_forked=True, workers=forks.EDGECACHE), directory / "bin"
     programs.mkdir()
     defaults = ("--no-mdns", "--cluster", "default", "--disk", "64MiB")
     try:
@@ -112,10 +115,27 @@ def running(tmp_path_factory: pytest.TempPathFactory, dinov2_small: None) -> Ite
         nodes.kill_all()
 
 
+def _link_docs_with_short_video(directory: Path) -> None:
+    """Recreate docs/ with only the start of its video, since the model takes many seconds to encode all of it."""
+    import av  # Only the pages that play the video need this extra.
+
+    directory.mkdir()
+    for path in set((ROOT / "docs").iterdir()) - {VIDEO}:
+        (directory / path.name).symlink_to(path)
+    with av.open(str(VIDEO)) as whole, av.open(str(directory / VIDEO.name), "w") as start:
+        stream = start.add_stream_from_template(whole.streams.video[0])
+        for packet in islice(whole.demux(video=0), VIDEO_FRAMES):
+            packet.stream = stream
+            start.mux(packet)
+
+
 @pytest.fixture
-def folder(tmp_path: Path, running: Running) -> Path:
+def folder(page: Path, tmp_path: Path, running: Running) -> Path:
     """The files that a page expects in its working directory. No node has features of these images yet."""
-    (tmp_path / "docs").symlink_to(ROOT / "docs")
+    if VIDEO.name in page.read_text():
+        _link_docs_with_short_video(tmp_path / "docs")
+    else:
+        (tmp_path / "docs").symlink_to(ROOT / "docs")
     photos, node = tmp_path / "photos", running.nodes.running[0]
     node.request("POST", "/v1/invalidations", b'{"encoder": "mine", "version": "1"}')
     with SyncClient(running.url) as cache:
