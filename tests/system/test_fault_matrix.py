@@ -233,7 +233,12 @@ def build_encoder(way, client, workload, name):
     [
         *product(["encode", "encode_many"], CLIENTS),
         *(pytest.param(*case, marks=pytest.mark.soak) for case in product(["encode", "encode_many"], OTHER_CLIENTS)),
-        *product(["cached", "cached async", "cached batch"], ["sync over shared memory", "sync over http"]),
+        ("cached", "sync over shared memory"),
+        ("cached async", "sync over http"),
+        ("cached batch", "sync over shared memory"),
+        pytest.param("cached", "sync over http", marks=pytest.mark.soak),
+        pytest.param("cached async", "sync over shared memory", marks=pytest.mark.soak),
+        pytest.param("cached batch", "sync over http", marks=pytest.mark.soak),
     ],
     indirect=["client"],
 )

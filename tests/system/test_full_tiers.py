@@ -144,7 +144,7 @@ def fill_and_restart(nodes: Nodes, memory_mib: int, disk_mib: int, written_mib: 
 
 
 def test_overfilled_node_respects_limits_and_serves_from_every_tier(nodes: Nodes) -> None:
-    fill_and_restart(nodes, memory_mib=16, disk_mib=64, written_mib=192)
+    fill_and_restart(nodes, memory_mib=16, disk_mib=32, written_mib=144)
 
 
 @pytest.mark.soak

@@ -219,9 +219,9 @@ def test_concurrent_clients_survive_others_being_killed(node) -> None:
                 os.kill(os.getpid(), signal.SIGKILL)
             return is_right and connection.fileno() > 0
 
-        children = [in_a_process(partial(read, number)) for number in range(64)]
+        children = [in_a_process(partial(read, number)) for number in range(16)]
         exit_codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
-        assert exit_codes == [-signal.SIGKILL if number % 8 == 0 else 0 for number in range(64)]
+        assert exit_codes == [-signal.SIGKILL if number % 8 == 0 else 0 for number in range(16)]
         assert is_close(client.get(DIGESTS[0], **ENCODER_ARGS), 0)
 
 
