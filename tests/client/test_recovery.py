@@ -195,9 +195,9 @@ async def test_abandoned_client_starts_no_task_that_a_closing_loop_would_destroy
     probe.schedule()
     del transport
     gc.collect()
-    while probe._timer is not None:
+    for _ in range(2):  # The timer fires between these turns, and a task would start after them.
         await asyncio.sleep(0)
-    assert not probe._tasks
+    assert (probe._timer, len(probe._tasks)) == (None, 0)
 
 
 async def test_name_is_resolved_on_a_thread_that_does_not_delay_exit(monkeypatch):

@@ -27,6 +27,7 @@ from edgecache.protocol import native
 from edgecache.protocol.features import Source
 
 from tests.python_calls import calls_of
+from tests.seeds import soaked
 from tests.system.nodes import NODE, until
 from tests.system.nodes import Nodes as Processes
 
@@ -200,7 +201,8 @@ def test_node_records_client_accesses(node) -> None:
         assert client.stats()["requests"] >= before + 1000
 
 
-def test_concurrent_clients_survive_others_being_killed(node) -> None:
+@pytest.mark.parametrize("readers", [16, *soaked([64])])
+def test_concurrent_clients_survive_others_being_killed(node, readers) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         endpoint, encoder = (
@@ -219,9 +221,9 @@ def test_concurrent_clients_survive_others_being_killed(node) -> None:
                 os.kill(os.getpid(), signal.SIGKILL)
             return is_right and connection.fileno() > 0
 
-        children = [in_a_process(partial(read, number)) for number in range(16)]
+        children = [in_a_process(partial(read, number)) for number in range(readers)]
         exit_codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
-        assert exit_codes == [-signal.SIGKILL if number % 8 == 0 else 0 for number in range(16)]
+        assert exit_codes == [-signal.SIGKILL if number % 8 == 0 else 0 for number in range(readers)]
         assert is_close(client.get(DIGESTS[0], **ENCODER_ARGS), 0)
 
 
