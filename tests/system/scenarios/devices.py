@@ -22,6 +22,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from edgecache.common.private_node import find_run_directory
 from PIL import Image
 
 from tests.system.nodes import until
@@ -168,6 +169,10 @@ class Site:
     def close(self):
         for socket in self.directory.glob("*/.local/share/edgecache/run-*/http.sock"):
             socket.unlink()  # This stops a private node.
+        for device in self.devices:
+            # The socket is in /tmp instead if its path would be too long, as it is under a parallel test run.
+            if directory := find_run_directory(device.home / ".local/share/edgecache"):
+                shutil.rmtree(directory.path, ignore_errors=True)
         for process in self.processes:
             process.kill()
             process.wait()
