@@ -104,6 +104,7 @@ class HistoryChecker:
                     await faults.injector.retire(device)
                     workload.remove_device(device)
                 await asyncio.sleep(SETTLE_S / 2)
+                await self._wait_for_trims()
                 # Large tables discard nothing, so only what a device took to another site can have been discarded.
                 self._excuse_distrust(workload, first_write, math.inf if self._overflows else faults.moved_at)
                 workload.mark_forks()
@@ -111,6 +112,21 @@ class HistoryChecker:
                 if workload.violations:
                     raise InvariantViolation(f"{workload.violations[0]} (seed {self._seed})")
         return dict(workload.events)
+
+    async def _wait_for_trims(self) -> None:
+        """Wait until the nodes have removed their discarded tombstones, which slowed sweeps can delay.
+
+        1. A device returns from another site with a discarded tombstone, and passes it on to only some members.
+        2. A node removes it only after its sweeps have ended.
+        3. Until then, that node misses a key that the others still serve.
+
+        See seed 10 of `test_guarantees_hold_while_sweeps_are_slow`.
+        """
+        async with aio.timeout(SETTLE_S):
+            for node in self._fleet.running_nodes():
+                if node.store.sweeps.active:
+                    while node.order.trimmer.needs_trim:  # noqa: ASYNC110
+                        await asyncio.sleep(1)
 
     def _excuse_distrust(self, workload: Workload, first_write: int, discardable_until: float) -> None:
         """Allow each device that distrusted its data to have lost the encoders whose writes it could have missed.
