@@ -3,12 +3,23 @@
 from types import SimpleNamespace
 
 import pytest
+import torch
 from edgecache.encoder import devices
 from edgecache.encoder import load as loading
 from edgecache.encoder.models import runtime_choice
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 
 from tests.encoder.models.helpers import photograph, saved
+
+
+@pytest.fixture(autouse=True)
+def _restore_precision():
+    """Moving a model turns TF32 off in the whole process, which would change the keys of later tests' modules."""
+    matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
+    precision, allows_tf32 = matmul.fp32_precision, cudnn.allow_tf32
+    yield
+    matmul.fp32_precision = precision
+    cudnn.allow_tf32 = allows_tf32
 
 
 @pytest.mark.parametrize("gpu", ["cuda", "mps", ""])
