@@ -114,11 +114,11 @@ class HistoryChecker:
         return dict(workload.events)
 
     async def _wait_for_trims(self) -> None:
-        """Wait until the nodes have removed their discarded tombstones, which slowed sweeps can delay.
+        """Wait for pending tombstone garbage collection, so that a temporary miss is not reported as divergence.
 
-        1. A device returns from another site with a discarded tombstone, and passes it on to only some members.
-        2. A node removes it only after its sweeps have ended.
-        3. Until then, that node misses a key that the others still serve.
+        1. A device returns from another site with a tombstone that is due for removal, and sends it to one member.
+        2. That node keeps the tombstone until its background deletes finish, which a test may have slowed down.
+        3. Until then, it misses a key that the others still serve.
 
         See seed 10 of `test_guarantees_hold_while_sweeps_are_slow`.
         """
