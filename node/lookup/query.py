@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
@@ -72,11 +73,19 @@ class FeatureQuery:
 
 
 @asynccontextmanager
-async def deadline(query: FeatureQuery) -> AsyncIterator[None]:
-    """Enforce the query's timeout on the enclosed block. Raises `RequestTimeout` when it expires."""
+async def deadline(query: FeatureQuery) -> AsyncIterator[Callable[[], None]]:
+    """Enforce the query's timeout on the enclosed block, and yield a function that restarts it.
+
+    Raises `RequestTimeout` when it expires.
+    """
+
+    def restart() -> None:
+        if not timeout.expired():
+            timeout.reschedule(asyncio.get_running_loop().time() + query.timeout_s)
+
     try:
         async with aio.timeout(query.timeout_s) as timeout:
-            yield
+            yield restart
     except TimeoutError:
         if not timeout.expired():
             raise
