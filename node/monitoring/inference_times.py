@@ -4,10 +4,21 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from ...protocol.monitoring import INFERENCE_S_MAX, INFERENCE_TIMES_MAX
 
 WINDOW = 1024  # A whole batch must fit, because its first result is charged with all of its time.
+# A call that takes this many times as long as the others has probably loaded its model.
+SLOW_CALL_FACTOR = 4
+
+
+@dataclass(slots=True)
+class _Measurements:
+    busy_until: float
+    first_ended: float | None
+    """When the first call ended, until a later call has been compared with it."""
+    samples: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
 
 
 class InferenceTimes:
@@ -15,13 +26,20 @@ class InferenceTimes:
 
     def __init__(self) -> None:
         self._adopted: dict[bytes, float] = {}
-        self._measured: dict[bytes, tuple[deque[float], float]] = {}  # Recent samples, and when the last one ended.
+        self._measured: dict[bytes, _Measurements] = {}
 
     def record(self, encoder: bytes, started: float, ended: float) -> None:
         """Record one inference. Time that overlaps the previous one was spent in a queue or a batch, and is skipped."""
-        samples, busy_until = self._measured.pop(encoder, (deque[float](maxlen=WINDOW), started))
-        samples.append(min(ended - max(started, busy_until), INFERENCE_S_MAX))
-        self._measured[encoder] = samples, ended
+        measured = self._measured.pop(encoder, None)
+        if measured is None:
+            measured = _Measurements(busy_until=started, first_ended=ended)
+        elif measured.first_ended is not None and started >= measured.first_ended:
+            measured.first_ended = None
+            if measured.samples[0] > SLOW_CALL_FACTOR * (ended - started):
+                measured.samples.clear()
+        measured.samples.append(min(ended - max(started, measured.busy_until), INFERENCE_S_MAX))
+        measured.busy_until = ended
+        self._measured[encoder] = measured
         if len(self._measured) > INFERENCE_TIMES_MAX:
             del self._measured[next(iter(self._measured))]
 
@@ -35,7 +53,7 @@ class InferenceTimes:
     def get(self, encoder: bytes) -> float | None:
         if encoder not in self._measured:
             return self._adopted.get(encoder)
-        samples, _ = self._measured[encoder]
+        samples = self._measured[encoder].samples
         return sum(samples) / len(samples)
 
     def snapshot(self) -> dict[bytes, float]:

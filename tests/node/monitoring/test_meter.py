@@ -34,6 +34,36 @@ def test_sampled_hits_are_divided_among_their_models() -> None:
     assert meter.savings.settle() == pytest.approx(20_000, rel=0.05)
 
 
+@pytest.mark.parametrize("slow", [range(1), range(32), range(150, 151), range(290, 291)], ids=str)
+@pytest.mark.parametrize("is_in_memory", [False, True])
+def test_call_that_loaded_the_model_does_not_price_other_hits(slow: range, is_in_memory: bool) -> None:
+    entries = [entry(number % 256, 0.01 + (5 / len(slow) if number in slow else 0)) for number in range(300)]
+    memory = {number.to_bytes(32, "big") + MINE: payload for number, payload in enumerate(entries)}
+    meter = RequestMeter(memory.get)
+    if is_in_memory:
+        meter.on_memory_hits(list(memory), len(memory))
+    else:
+        for payload in entries:
+            meter.on_hit(payload, Source.DISK)
+    assert 2.99 <= meter.savings.settle() <= 8.01  # Computing took 3 s, and loading 5 s.
+
+
+def test_expensive_minority_keeps_its_price() -> None:
+    meter, rng = RequestMeter({}.get), np.random.default_rng(0)
+    times_s = rng.choice([0.1, 0.1, 2.0], 1000) * rng.uniform(0.9, 1.1, 1000)
+    for seconds in times_s:
+        meter.on_hit(entry(1, seconds), Source.DISK)
+    assert meter.savings.settle() == pytest.approx(times_s.sum(), rel=0.25)
+
+
+@pytest.mark.parametrize("batch", [1, 8])
+def test_slow_first_call_is_left_out_of_an_encoders_time(batch: int) -> None:
+    times = RequestMeter({}.get).times
+    for started, ended in [(0, 6)] * batch + [(6, 7)] * batch:
+        times.record(MINE, started, ended)
+    assert times.get(MINE) == 1 / batch
+
+
 def test_hits_are_credited_once_their_time_is_known_and_never_repriced() -> None:
     meter = RequestMeter({}.get)
     meter.on_hit(entry(1), Source.DISK)
@@ -57,7 +87,7 @@ def test_fills_of_a_batch_share_its_time(filled_at: float, expected_s: float | N
 
 async def test_borrowed_time_follows_the_member_that_measures_it(node: LocalNode, bare_node: LocalNode) -> None:
     bare_node.monitor.meter.on_hit(entry(1), Source.DISK)
-    for started, ended, mean_s in ((0, 9, 9), (10, 11, 5)):
+    for started, ended, mean_s in ((0, 9, 9), (10, 15, 7)):
         node.monitor.meter.times.record(MINE, started, ended)
         bare_node.monitor.learn_from(await node.activities())
         assert bare_node.monitor.meter.times.get(MINE) == mean_s
