@@ -8,9 +8,10 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from ...protocol.labels import FILE_SHARE
+from ...protocol.messages import LOSS_REPORT_S
 from ...protocol.monitoring import LOAD_FAILED, TEXT_CHARS_MAX, Issue
 from ...protocol.phases import Phase
 from ..peers.inconclusive import list_names
@@ -168,19 +169,31 @@ def check_write_log(error: str | None) -> Issue | None:
     return None if error is None else make_issue("disk", "Deletes cannot be saved", error, remedy)
 
 
-def check_lost_files(counts: Mapping[str, int], default_encoder: str | None, *, is_estimate: bool) -> Issue | None:
-    """Return an issue for the indexed files that no member holds. `counts` has their number by encoder."""
+def check_lost_files(
+    counts: Mapping[str, int], default_encoder: str | None, *, is_estimate: bool, stopped: Collection[str] = ()
+) -> Issue | None:
+    """Return an issue for the indexed files that no member holds.
+
+    `counts` has their number by encoder, and `stopped` has those of its encoders that no member runs.
+    """
     if not counts:
         return None
     total = sum(counts.values())
     amount = f"{'about ' if is_estimate else ''}{total:,} indexed {'file' if total == 1 else 'files'}"
-    cause = f"searches miss {amount} of {list_names(counts)}, whose features no member holds"
+    cause = f"searches miss {amount} of {list_names(counts)}, whose features no member holds. "
+    days = LOSS_REPORT_S // 86_400
+    cause += f"If a file's label is evicted too, it cannot be pruned, and its report ends {days} days later"
     worst = max(counts, key=counts.__getitem__)
     flag = "" if worst == default_encoder else f" --encoder {shlex.quote(worst)}"
     remedy = (
         f"If the library needs more than {FILE_SHARE:.0%} of the disks, raise --disk first. "
         f"Then index each folder again: edgecache put --label --prune{flag} DIR"
     )
+    if stopped:
+        unused = shlex.quote(max(stopped, key=counts.__getitem__))
+        offer = f" (no member runs {unused}: start it first, or use edgecache clear --encoder {unused} to delete it)"
+        if len(remedy + offer) <= TEXT_CHARS_MAX:  # A truncated command could clear every version.
+            remedy += offer
     return make_issue("files", "Indexed files are lost", cause, remedy[:TEXT_CHARS_MAX])
 
 
