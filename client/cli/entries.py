@@ -19,7 +19,7 @@ from ..exports.manifest import read_manifest
 from .absent_members import report_incomplete
 from .fit_check import FitCheck
 from .formatting import NOT_FOUND, SUCCESS, format_size, warn
-from .label_text import NO_LABEL, describe_label, format_label
+from .label_text import NO_LABEL, describe_label, format_exported_path, format_label, label_to_dict
 from .terminal import format_table, hide_internal_names, is_terminal, say, short_digest
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ async def ls(cache: Client, arguments: argparse.Namespace) -> int:
         if not (entries := fetched[0].entries):
             continue
         if arguments.json:
-            rows = map(json.dumps, msgspec.to_builtins(entries))
+            rows = map(_format_json, entries)
             sys.stdout.write((",\n" if count else "[") + ",\n".join(rows))
         elif is_terminal() and not arguments.quiet:
             lines = _format_page(entries, shows_file_times=bool(arguments.since or arguments.until))
@@ -78,6 +78,7 @@ async def export(cache: Client, arguments: argparse.Namespace) -> int:
                 path,
                 filters=filters,
                 pooling=arguments.pooling,
+                path_of=format_exported_path,
                 allow_partial=arguments.partial,
                 may_shrink=arguments.replace,
                 progress=lambda done: bar.update(listing.progress, _count_entries(done.entries)),
@@ -154,6 +155,13 @@ async def _check_one_encoder(cache: Client, arguments: argparse.Namespace) -> No
             f"a file of vectors takes one encoder, but there are {', '.join(used)}. "
             "Select one with --encoder and --version."
         )
+
+
+def _format_json(entry: Entry) -> str:
+    fields = msgspec.to_builtins(entry)
+    if entry.labels:
+        fields["labels"] = list(map(label_to_dict, entry.labels))
+    return json.dumps(fields)
 
 
 def _format_entry(entry: Entry) -> str:

@@ -7,7 +7,7 @@ import tempfile
 import zipfile
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from pathlib import Path
@@ -19,6 +19,7 @@ import numpy as np
 from ...common.atomic_write import replacing
 from ...common.extras import install_command
 from ...protocol.errors import InvalidValue
+from ...protocol.labels import ImageLabel
 from ...protocol.pooling import normalize, pool_payload, resolve_pooling
 
 if TYPE_CHECKING:
@@ -33,11 +34,18 @@ GROUP_BYTES, GROUP_ROWS = 16 * 1024 * 1024, 8192
 
 _npy: Any = np.lib.format  # It has no annotations.
 
+PathFormatter = Callable[[ImageLabel], str]
+
+
+def get_uri(label: ImageLabel) -> str:
+    return label.uri
+
 
 class VectorExport(ABC):
     """Pools the features of one encoder as search does, and passes them on in groups."""
 
-    def __init__(self, pooling: str | None) -> None:
+    def __init__(self, pooling: str | None, path_of: PathFormatter = get_uri) -> None:
+        self._path_of = path_of
         self._pooling = pooling
         self._entries: list[Entry] = []
         self._vectors: list[NDArray[np.float32]] = []
@@ -62,6 +70,10 @@ class VectorExport(ABC):
         self._flush()
         self._write_end(warning)
 
+    def _get_path(self, entry: Entry) -> str:
+        """Return the path of the entry's first label, or an empty string."""
+        return self._path_of(entry.labels[0]) if entry.labels else ""
+
     def _flush(self) -> None:
         if self._entries:
             self._write_group(self._entries, normalize(np.stack(self._vectors)))
@@ -77,8 +89,8 @@ class VectorExport(ABC):
 
 
 class _ParquetExport(VectorExport):
-    def __init__(self, file: BinaryIO, pooling: str | None, cleanup: ExitStack) -> None:
-        super().__init__(pooling)
+    def __init__(self, file: BinaryIO, pooling: str | None, path_of: PathFormatter, cleanup: ExitStack) -> None:
+        super().__init__(pooling, path_of)
         try:
             self._arrow: Any = import_module("pyarrow")
             import_module("pyarrow.parquet")
@@ -101,6 +113,7 @@ class _ParquetExport(VectorExport):
                 "name": list(map(_get_name, entries)),
                 "labels": arrow.array(msgspec.to_builtins([entry.labels for entry in entries]), arrow.list_(label)),
                 "vector": arrow.FixedSizeListArray.from_arrays(vectors.ravel(), vectors.shape[1]),
+                "path": list(map(self._get_path, entries)),
             }
         )
         if self._writer is None:
@@ -116,8 +129,10 @@ class _ParquetExport(VectorExport):
 class _NpzExport(VectorExport):
     """An array's header needs its final shape and string width, so each column first goes to a temporary file."""
 
-    def __init__(self, file: BinaryIO, pooling: str | None, cleanup: ExitStack, directory: Path) -> None:
-        super().__init__(pooling)
+    def __init__(
+        self, file: BinaryIO, pooling: str | None, path_of: PathFormatter, cleanup: ExitStack, directory: Path
+    ) -> None:
+        super().__init__(pooling, path_of)
         self._file = file
         self._cleanup = cleanup
         self._directory = directory
@@ -131,8 +146,10 @@ class _NpzExport(VectorExport):
             "vectors": vectors,
             "digests": [entry.digest for entry in entries],
             "names": list(map(_get_name, entries)),
+            "paths": list(map(self._get_path, entries)),
             "label_rows": np.array([row for row, _ in labels], np.int64),
             "label_names": [label.name for _, label in labels],
+            "label_paths": [self._path_of(label) for _, label in labels],
             "label_cameras": [label.camera for _, label in labels],
             "label_uris": [label.uri for _, label in labels],
             "label_times": np.array(times, np.float64).reshape(-1, 2),
@@ -206,12 +223,12 @@ def count_vectors(path: Path) -> int:
 
 
 @contextmanager
-def open_vector_export(path: Path, pooling: str | None) -> Iterator[VectorExport]:
+def open_vector_export(path: Path, pooling: str | None, path_of: PathFormatter = get_uri) -> Iterator[VectorExport]:
     """Yield a writer for the format that the suffix of `path` names. After an exception, no file appears."""
     if path.is_dir():
         raise InvalidValue(f"{path} is a directory")
     with replacing(path) as file, ExitStack() as cleanup:
         if path.suffix.lower() == ".npz":
-            yield _NpzExport(file, pooling, cleanup, path.parent)
+            yield _NpzExport(file, pooling, path_of, cleanup, path.parent)
         else:
-            yield _ParquetExport(file, pooling, cleanup)
+            yield _ParquetExport(file, pooling, path_of, cleanup)
