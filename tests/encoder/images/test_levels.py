@@ -55,7 +55,10 @@ def test_samples_use_conventional_range_or_min_max(samples: Any, expected: list[
         (np.array([-32768, 300, 450, 600], np.int32), "-32768", [0, 0, 128, 255]),
         (np.array([0, 7300, 7750, 8200], np.uint16), "0", [0, 0, 128, 255]),
         (np.array([-9999, -9999], np.float32), "-9999", [0, 0]),
-        (np.array([65535, 257, 514], np.uint16), "65535", [255, 1, 2]),  # Not stretched, so unchanged.
+        (np.array([65535, 257, 514], np.uint16), "65535", [0, 0, 255]),
+        (np.array([0, 32896, 65535], np.uint16), "9999", [0, 128, 255]),  # It has no such pixel.
+        (np.array([0, 40000, 40010, 40020], np.uint16), "0", [0, 0, 128, 255]),
+        (np.array([255, 0.25, 0.5, 1], np.float32), "255", [0, 64, 128, 255]),
         (np.array([-100, 0, 100], np.int32), "nan", [0, 128, 255]),
         (np.array([-100, 0, 100], np.int32), "none", [0, 128, 255]),
     ],
