@@ -61,6 +61,28 @@ class FeatureSpace:
                 at += max(decoded, 1)
         return Embeddings(found, normalize(vectors[: len(found)]))
 
+    def extract_from_labels(
+        self,
+        digests: Sequence[bytes],
+        headers: Sequence[bytes | memoryview | None],
+        records: Sequence[bytes | memoryview | None],
+    ) -> Embeddings:
+        """Return the embeddings in those label `records` that describe the searchable features with these `headers`."""
+        labels = label_encoder(self.encoder).digest
+        found, vectors = [], []
+        for digest, header, data in zip(digests, headers, records, strict=False):
+            summary = payloads.read_summary(header, digest) if header else None
+            entry = _parse(data, digest + labels) if data else None
+            if summary is None or not summary.is_searchable or entry is None:
+                continue
+            record = unpack_record(entry, 0)
+            if record is None or record.features_stamp != summary.entry_version.stamp:
+                continue
+            if (vector := record.get_embedding(self.pooling, self.dim)) is not None:
+                found.append(digest)
+                vectors.append(vector)
+        return Embeddings(found, normalize(np.array(vectors, np.float32).reshape(-1, self.dim)))
+
     def _pool(self, digest: bytes, entry: bytes | memoryview, out: NDArray[np.float32]) -> bool:
         """Write the embedding of one entry to `out`, or return False if it has none in this space."""
         payload = _parse(entry, digest + self.encoder)

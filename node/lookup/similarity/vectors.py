@@ -82,6 +82,8 @@ class VectorTable:
     def __init__(self, dim: int, exact_bytes_max: int, fine_bytes_max: int = 0, expected_rows: int = 0) -> None:
         self.dim = dim
         self.nbytes = 0
+        self.margin = 0.0
+        """By how much the cosine of an added vector may fall short of the one that reranking finds."""
         self._exact_bytes_max = exact_bytes_max if 4 * dim * expected_rows <= exact_bytes_max else 0
         self._fine_bytes_max = fine_bytes_max
         self._expected_rows = expected_rows
@@ -166,7 +168,7 @@ class VectorTable:
         for number, block in enumerate(self._blocks):
             in_block = np.flatnonzero(numbers == number)
             digests[in_block] = block.digests.take(rows[in_block])
-        return Shortlist(digests, top.bounds[order], count, compared)
+        return Shortlist(digests, top.bounds[order] + np.float32(self.margin), count, compared)
 
 
 class Shortlist:

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup.similarity import index
+from edgecache.node.lookup.similarity import index, search_spaces
 from edgecache.node.lookup.similarity import index as module
 from edgecache.node.lookup.similarity.index import SimilarityIndex, SimilarityResult
 from edgecache.node.lookup.similarity.search_spaces import FeatureSpace
@@ -21,7 +21,7 @@ from edgecache.node.tiers.doorkeeper import Doorkeeper
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import native
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey, SearchableKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, QueryKey, SearchableKey
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel, LabelQuery
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -436,3 +436,32 @@ async def test_unreadable_batches_still_let_other_requests_run(monkeypatch):
     sleeps = watch(monkeypatch, isolate(monkeypatch, index, "asyncio"), "sleep")
     await library.search()
     assert sleeps.call_count >= 100
+
+
+@pytest.mark.parametrize("pooling", ["mean", "model"])
+@pytest.mark.parametrize("spread", [1, 1e-4])  # Float16 cannot tell the order of the second library.
+@in_virtual_time
+async def test_index_from_labels_finds_the_same_images_without_reading_their_features(pooling, spread, monkeypatch):
+    store = new_store(MemoryStore(8 << 20, LRU()))
+    entries = []
+    for number in range(100):
+        tokens = VECTORS[599] + spread * VECTORS[number : number + 20]
+        entries.append(payloads.encode(tokens, key(number), exact=True))
+        store.put(entries[-1])
+    store.remove(key(0).packed)
+    store.put(entries[1].with_key(QueryKey(key(1).digest, ENCODER)))
+    store.put(payloads.encode(VECTORS[20 * [500]], key(2), exact=True).with_stamp(7))
+
+    async def search():
+        return await SimilarityIndex(store, lambda key: 0).search(key(9999).packed, VECTORS[500], 5, pooling=pooling)
+
+    expected = await search()
+    assert (expected.compared, expected.found[0][0]) == (98, key(2).digest)
+    for entry in entries[:98]:
+        store.put(pack_record(entry, [ImageLabel("dated", time=1.0)]))
+    store.put(pack_record(entries[98], [ImageLabel("without an embedding")]))
+    pooled = Mock(wraps=search_spaces.pool_payload)
+    monkeypatch.setattr(search_spaces, "pool_payload", pooled)
+    assert await search() == expected
+    if spread == 1:
+        assert pooled.call_count < 15
