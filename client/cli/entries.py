@@ -21,6 +21,7 @@ from .fit_check import FitCheck
 from .formatting import NOT_FOUND, SUCCESS, format_size, warn
 from .label_text import NO_LABEL, describe_label, format_exported_path, format_label, label_to_dict
 from .terminal import format_table, hide_internal_names, is_terminal, say, short_digest
+from .time_filters import explain_bare_date
 
 if TYPE_CHECKING:
     from ...protocol.listing import Entry
@@ -43,6 +44,7 @@ _SKIPPED = {
 
 async def ls(cache: Client, arguments: argparse.Namespace) -> int:
     """Print each entry as its page arrives, and then the totals on standard error."""
+    explain_bare_date(arguments.until)
     listing, count, size_bytes = _list(cache, arguments), 0, 0
     while (fetched := await listing.fetch_page()) is not None:
         if not (entries := fetched[0].entries):
@@ -67,6 +69,7 @@ async def ls(cache: Client, arguments: argparse.Namespace) -> int:
 
 
 async def export(cache: Client, arguments: argparse.Namespace) -> int:
+    explain_bare_date(arguments.until)
     path, listing = Path(arguments.output), _list(cache, arguments)
     if holds_vectors(path):
         await _check_one_encoder(cache, arguments)
