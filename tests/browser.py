@@ -34,7 +34,9 @@ def launch(profile: Path) -> Iterator[str]:
     assert CHROMIUM is not None, "Install chromium."
     as_root = ["--no-sandbox"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []
     command = [CHROMIUM, *_FLAGS, *as_root, f"--user-data-dir={profile}", "about:blank"]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+    # Crash reports and certificates would go to the home directory, whatever the profile.
+    environment = os.environ | {"HOME": str(profile), "XDG_CONFIG_HOME": str(profile)}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             port = profile / "DevToolsActivePort"
             until(lambda: port.exists() and "\n" in port.read_text(), "the browser starts")

@@ -14,7 +14,9 @@ from collections import Counter
 import pytest
 from hypothesis import settings
 
-from tests import parts, prerequisites
+from tests import home, parts, prerequisites
+
+home.redirect()
 
 # Tests may import these runtimes before `edgecache.encoder` has opted out.
 os.environ.update(ORT_DISABLE_TELEMETRY="1", OPENVINO_TELEMETRY_OPTOUT="1", HF_HUB_DISABLE_TELEMETRY="1")
@@ -22,7 +24,7 @@ os.environ.update(ORT_DISABLE_TELEMETRY="1", OPENVINO_TELEMETRY_OPTOUT="1", HF_H
 # No test may start or use the developer's private node. Its own tests enable it with a temporary home directory.
 os.environ["EDGECACHE_AUTOSTART"] = "0"
 
-# Nor may one write to the developer's table of file digests. Its own tests enable it with a temporary directory.
+# Nor may tests share a table of file digests. Its own tests enable it with a temporary directory.
 os.environ["EDGECACHE_TRUST_TIMESTAMPS"] = "0"
 
 # Tests run in parallel, and thread pools that compete for cores are many times slower.
