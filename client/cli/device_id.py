@@ -26,6 +26,7 @@ from ...common.hardware import (
     read_hardware_fingerprint,
 )
 from ...common.private_node import default_data_root
+from ...common.users import explain_foreign_owner
 
 DEVICES_MAX = 256  # The oldest is dropped.
 _FILE, _LOCK_FILE = "devices.json", "devices.lock"
@@ -61,7 +62,8 @@ def claim_device_id() -> str:
             _register(root)
     except OSError as error:
         if not _read_id(root):
-            _log.warning("Labels get no device ID (%s). Set XDG_DATA_HOME to a writable directory.", error)
+            cause = explain_foreign_owner(root) or error
+            _log.warning("Labels get no device ID (%s). Set XDG_DATA_HOME to a writable directory.", cause)
     return _read_id(root)
 
 
