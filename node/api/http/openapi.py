@@ -79,7 +79,7 @@ def document() -> _Json:
                     "hasFeatures", "Check for cached features", _head_responses(), (404, 406, 409, 504)
                 ),
                 "put": _operation(
-                    "putFeatures", "Store features", _put_responses(), (409, 413, 415, 422, 429, 504, 507),
+                    "putFeatures", "Store features", _put_responses(), (404, 409, 413, 415, 422, 429, 504, 507),
                     body=_binary("An npy or safetensors file with one array of shape (tokens, width)"),
                 ),
                 "delete": _operation(
