@@ -95,6 +95,24 @@ class Page:
             await asyncio.sleep(0.02)
         return visible
 
+    async def wait_until(self, condition: str) -> None:
+        """Wait until the JavaScript expression `condition` is truthy."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + TIMEOUT_S
+        while not await self.evaluate(f"Boolean({condition})"):
+            assert now() < deadline, condition
+            await asyncio.sleep(0.02)
+
+    async def click(self, selector: str) -> None:
+        """Scroll to an element and click its center with the mouse."""
+        target = f"document.querySelector({json.dumps(selector)})"
+        box = await self.evaluate(
+            f"{target}.scrollIntoView({{block: 'nearest'}}), {target}.getBoundingClientRect().toJSON()"
+        )
+        center = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        for kind in ("mousePressed", "mouseReleased"):
+            await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **center)
+
     async def submit(self, **values: str) -> None:
         """Fill in fields by their IDs, and submit their form."""
         for name, value in values.items():

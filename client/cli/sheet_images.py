@@ -1,43 +1,26 @@
-"""`similar --sheet`: finds the results' pictures among the files that this device can read. Nodes store no images."""
+"""`similar --sheet`: writes the contact sheet of a search."""
 
 from __future__ import annotations
 
 import os
-import re
 import stat
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from ...common.atomic_write import ORDINARY_MODE, replacing
 from ...encoder.images.decoding import decode_image
 from ...protocol.errors import ImageError, InvalidValue
-from ...protocol.keys import digest_of
-from ..images.files import Unreadable
 from .contact_sheet import PICTURE_SIZE, Tile, draw_sheet
 from .formatting import warn
-from .inputs import FILE_BYTES_MAX, read_file
-from .label_text import NO_LABEL, describe_name, describe_period, locate_file
 from .outputs import open_output
+from .result_files import UNDECODABLE, find_picture, list_files
 from .terminal import hide_internal_names
 
 if TYPE_CHECKING:
     from PIL.Image import Image
 
-    from ...protocol.labels import ImageLabel
     from ..similarity import Similar, SimilarMatch
-
-
-_VIDEO_FRAME = re.compile(r".* at \d+\.\d s", re.DOTALL)  # The name that `watch` gives the frame of a recording.
-
-
-class _File(NamedTuple):
-    """A file that may be a result's image. `host` is "" for this device."""
-
-    name: str
-    path: str
-    host: str = ""
-    sighting: str = ""
 
 
 async def write_sheet(
@@ -47,9 +30,9 @@ async def write_sheet(
 
     `names` has paths by digest, in addition to those in the labels.
     """
-    files = [_list_files(match, names.get(match.digest, ())) for match in results]
+    files = [list_files(match.labels, names.get(match.digest, ())) for match in results]
     _check_not_among(output, [subject, *(file.path for of_match in files for file in of_match)])
-    tiles = [await _create_tile(match, of_match) for match, of_match in zip(results, files, strict=True)]
+    tiles = [await _create_tile(match, names.get(match.digest, ())) for match in results]
     subtitle = hide_internal_names(f"Ranked by cosine similarity, with {results.encoder or 'the default encoder'}")
     picture = _decode_thumbnail(bytes(query)) if isinstance(query, memoryview) else None
     sheet = draw_sheet(tiles, f"Most similar to {subject}", subtitle, picture, results.warning)
@@ -70,62 +53,16 @@ def _save(output: str, sheet: bytes) -> None:
         file.write(sheet)
 
 
-def _list_files(match: SimilarMatch, paths: Sequence[str]) -> list[_File]:
-    """Return the files to try. Another device's path is among them, because it may be on a shared drive."""
-    files = [_File(path, os.path.abspath(path)) for path in paths]
-    for label in match.labels:
-        host, path = locate_file(label)
-        if path or (label.name and not _VIDEO_FRAME.fullmatch(label.name)):
-            files.append(
-                _File(describe_name(label), path or os.path.abspath(label.name), host, _describe_sighting(label))
-            )
-    return files
-
-
-def _describe_sighting(label: ImageLabel) -> str:
-    """Return the camera and the time of a video frame, or "" for a photograph."""
-    return f"{label.camera} {describe_period(label)}".rstrip() if label.camera else ""
-
-
 def _check_not_among(output: str, paths: Iterable[str]) -> None:
-    if _is_regular(output) and any(_is_regular(path) and os.path.samefile(path, output) for path in paths):
+    if os.path.isfile(output) and any(os.path.isfile(path) and os.path.samefile(path, output) for path in paths):
         raise InvalidValue(f"--sheet {output}: this would overwrite the query or a result; choose another name")
 
 
-def _is_regular(path: str) -> bool:
-    """Return whether `path` is an ordinary file. A label could also name a pipe or a device."""
-    return os.path.isfile(path)
-
-
-async def _create_tile(match: SimilarMatch, files: Sequence[_File]) -> Tile:
-    """Return a tile with the picture of the first file that has the result's digest, or else with a placeholder."""
-    placeholders = []
-    for file in files:
-        tile = Tile(match.cosine, file.name, await _load_picture(file, match.digest), file.sighting)
-        if not isinstance(tile.picture, str):
-            return tile
-        placeholders.append(tile)
-    if placeholders:
-        return placeholders[0]
-    if match.labels:
-        label = match.labels[0]
-        sighting = _describe_sighting(label) if label.name else describe_period(label)
-        return Tile(match.cosine, describe_name(label) or label.camera, "Video frames are not stored", sighting)
-    return Tile(match.cosine, NO_LABEL, "File is unknown")
-
-
-async def _load_picture(file: _File, digest: str) -> Image | str:
-    """Return a thumbnail of `file` if it has `digest`, or else the reason why there is none."""
-    elsewhere = "On another device" if file.host else ""
-    if not _is_regular(file.path):
-        return elsewhere or "File is missing"
-    try:
-        data = await read_file(file.path, FILE_BYTES_MAX)
-    except Unreadable:
-        return elsewhere or "File cannot be read"
-    if not isinstance(data, bytes) or digest_of(data).hex() != digest:
-        return elsewhere or "File has changed"
-    return _decode_thumbnail(data) or "File cannot be decoded"
+async def _create_tile(match: SimilarMatch, paths: Sequence[str]) -> Tile:
+    file, contents = await find_picture(match.digest, match.labels, paths)
+    if isinstance(contents, str):
+        return Tile(match.cosine, file.name, contents, file.sighting)
+    return Tile(match.cosine, file.name, _decode_thumbnail(contents) or UNDECODABLE, file.sighting)
 
 
 def _decode_thumbnail(data: bytes) -> Image | None:

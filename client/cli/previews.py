@@ -1,0 +1,77 @@
+"""Renders the previews of search results, in bounded memory. Nothing is written to disk."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from ...encoder.images.decoding import decode_image
+from ...encoder.images.draft import DRAFT_MARGIN
+from ...protocol.errors import ImageError
+from .result_files import UNDECODABLE, find_picture
+
+if TYPE_CHECKING:
+    from ...protocol.api import SimilarImage
+    from ...protocol.labels import ImageLabel
+
+# The shorter side of each size, in pixels. A JPEG of 12 megapixels yields them at 1/8 and 1/2 scale.
+SIDES = {"small": 360, "large": 1440}
+ASPECT_RATIO_MAX = 3  # A panorama is reduced further.
+JPEG_QUALITY = 85
+RESULTS_MAX = 10_000  # Ten searches with the largest `k`.
+CACHE_BYTES_MAX = 32 << 20
+RENDERS_MAX = 2  # Each holds one file and its pixels.
+
+
+class Previews:
+    """Finds pictures by digest. Paths come only from the results that `remember` has seen."""
+
+    def __init__(self) -> None:
+        self._labels: OrderedDict[str, Sequence[ImageLabel]] = OrderedDict()
+        self._cache: OrderedDict[tuple[str, str], bytes] = OrderedDict()
+        self._cached_bytes = 0
+        self._slots = asyncio.Semaphore(RENDERS_MAX)
+
+    def remember(self, results: Iterable[SimilarImage]) -> None:
+        for result in results:
+            self._labels[result.digest] = result.labels
+            self._labels.move_to_end(result.digest)
+        while len(self._labels) > RESULTS_MAX:
+            self._labels.popitem(last=False)
+
+    async def render(self, digest: str, size: str) -> bytes | str:
+        """Return a JPEG of the result with `digest` in one of the `SIDES`, or else the reason why there is none."""
+        labels = self._labels.get(digest)
+        if labels is None:
+            return "Search again to see this picture"
+        async with self._slots:
+            # The file is checked even if its preview is cached, because it may have changed since.
+            _, contents = await find_picture(digest.removeprefix("sha256:"), labels)
+            if isinstance(contents, str):
+                return contents
+            try:
+                preview = self._cache.get((digest, size)) or await asyncio.to_thread(_shrink, contents, SIDES[size])
+            except ImageError:
+                return UNDECODABLE
+        self._keep((digest, size), preview)
+        return preview
+
+    def _keep(self, key: tuple[str, str], preview: bytes) -> None:
+        self._cached_bytes += len(preview) - len(self._cache.pop(key, b""))
+        self._cache[key] = preview
+        while self._cached_bytes > CACHE_BYTES_MAX:
+            self._cached_bytes -= len(self._cache.popitem(last=False)[1])
+
+
+def _shrink(contents: bytes, side: int) -> bytes:
+    """Return an upright JPEG without metadata, whose shorter side is at most `side`."""
+    image = decode_image(contents, side // DRAFT_MARGIN)  # Only a model needs the margin.
+    longer = ASPECT_RATIO_MAX * side
+    image.thumbnail((longer, side) if image.width > image.height else (side, longer))
+    image.info.clear()
+    file = io.BytesIO()
+    image.save(file, "JPEG", quality=JPEG_QUALITY)
+    return file.getvalue()
