@@ -28,8 +28,17 @@ class ImageFile:
         """With `like_rsync`, the size and timestamps of a file are trusted on any file system."""
         self.captured: datetime | None = None
         """The time in the EXIF data of the contents that `encode` used."""
+        self._image: KnownFile | ImageSnapshot | OversizedFile | None = None
         self._path = path
         self._like_rsync = like_rsync
+
+    async def identify(self) -> KnownFile | ImageSnapshot | OversizedFile:
+        """Return the image with its digest. The file is read once, and only if it may have changed."""
+        if self._image is None:
+            self._image = self._recall()
+        if self._image is None:
+            self._image = await read_with(self._path, self._read)
+        return self._image
 
     async def encode(self, cache: Client, retry: RetryPolicy, *, exact: bool) -> Features:
         """Return the features of the file. One that is too large to send is only looked up by digest.
@@ -39,9 +48,7 @@ class ImageFile:
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node is reachable.
         """
-        image: KnownFile | ImageSnapshot | OversizedFile | None = self._recall()
-        if image is None:
-            image = await read_with(self._path, self._read)
+        image = await self.identify()
         if not isinstance(image, OversizedFile):
             return await retry.run(lambda: cache.encode(cast("ImageLike", image), exact=exact))
         digest = image.digest

@@ -8,20 +8,19 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING
+from typing import Generic, TypeVar
 
 from ...protocol.problems import ProblemCode
 from ..errors import Refused
 from ..images.files import RAW_SUFFIXES
 
-if TYPE_CHECKING:
-    from ...protocol.features import Features
+_Result = TypeVar("_Result")
 
 
-class RawFileFilter:
+class RawFileFilter(Generic[_Result]):
     """Sends the files of each raw suffix one at a time, until one shows whether the encoder supports that suffix."""
 
-    def __init__(self, encode: Callable[[str], Awaitable[Features]], named: Iterable[str]) -> None:
+    def __init__(self, encode: Callable[[str], Awaitable[_Result]], named: Iterable[str]) -> None:
         """The `named` files were asked for explicitly, so they are never skipped."""
         self._encode = encode
         self._named = set(named)
@@ -32,8 +31,8 @@ class RawFileFilter:
         """Return whether `path` is already known to be skipped."""
         return self._is_supported.get(_suffix_of(path)) is False and path not in self._named
 
-    async def encode(self, path: str) -> Features | None:
-        """Return the features of any file, or None if it is skipped."""
+    async def encode(self, path: str) -> _Result | None:
+        """Return the result of `encode` for any file, or None if it is skipped."""
         suffix = _suffix_of(path)
         if suffix not in RAW_SUFFIXES or path in self._named:
             return await self._encode(path)
@@ -44,7 +43,7 @@ class RawFileFilter:
                 return features
         return None if self.skips(path) else await self._encode_if_supported(path)
 
-    async def _encode_if_supported(self, path: str) -> Features | None:
+    async def _encode_if_supported(self, path: str) -> _Result | None:
         try:
             return await self._encode(path)
         except Refused as refusal:

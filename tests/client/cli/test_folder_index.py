@@ -1,5 +1,6 @@
 """`edgecache put` on a folder: times, exclusions, pruning and evictions."""
 
+import errno
 import json
 import os
 import shutil
@@ -119,8 +120,8 @@ async def test_prune_keeps_what_it_cannot_see(run, names, monkeypatch, gap):
         monkeypatch.setattr(os, "listdir", lambda path: listdir("missing" if path == "photos/trip" else path))
     errors = (await run("put", "--label", "--prune", "photos", "--exclude", "trip" if gap == "excluded" else "x"))[2]
     assert await names() == FILES
-    reasons = {"all unmounted": "no images found", "unreadable": "nothing was pruned", "excluded": "0 labels pruned"}
-    assert reasons.get(gap, "may be unmounted") in errors
+    reasons = {"all unmounted": "no images found", "unmounted": "may be unmounted", "excluded": "0 labels pruned"}
+    assert reasons.get(gap, "photos/trip cannot be read") in errors
 
 
 async def test_prune_needs_labels_and_a_directory(run, names):
@@ -200,3 +201,57 @@ async def test_listing_stops_at_the_bound_on_known_labels(run, names, sent, monk
     monkeypatch.setattr(file_labels, "KNOWN_LABELS_MAX", 1)
     assert ((await run("put", "--label", "photos"))[0], len(pages)) == (0, 1)
     assert len(sent) >= len(FILES) - 1
+
+
+async def test_rescan_requests_only_the_files_that_are_not_search_results(run, names, sent, node):
+    (encoder,) = node.versions.registry.local
+    digests = [digest_of(b"\0" + bytes(Path.cwd() / path)) for path in FILES]
+    for digest in digests[2:]:
+        node.store.evict(digest + encoder.digest)
+    await run("similar", FILES[3])  # Its features return, but as those of a query.
+    before = node.counters()["requests"]
+    status, output, errors = await run("put", "--label", "--prune", "photos")
+    skipped = [line for line in output.splitlines() if "unchanged" in line]
+    assert skipped == [f"sha256:{digests[1].hex()}  {FILES[1]}  unchanged"]
+    assert (status, "1 encoded, 3 already cached" in errors, node.counters()["requests"] - before) == (0, True, 3)
+    assert await names() == FILES
+    assert all(row["codec"] for row in json.loads((await run("put", "--label", "--json", "photos"))[1]))
+    assert "unchanged" not in (await run("put", "--label", "--exact", "photos"))[1]
+
+
+async def test_new_files_fetch_no_page_of_the_listing(run, names, sent, monkeypatch):
+    monkeypatch.delattr(Listing, "fetch_page")
+    for number in range(5):
+        write(f"new/{number}.jpg")
+    assert ((await run("put", "--label", "new"))[0], len(sent)) == (0, 5)
+
+
+async def test_scan_names_an_unplugged_drive_until_it_is_excluded(run, names):
+    os.symlink("../usb/2019.06", "photos/2019.06")
+    status, _, errors = await run("put", "--label", "photos")
+    assert (status, "photos/2019.06: broken symlink" in errors, "--exclude" in errors) == (1, True, True)
+    assert (await run("put", "--label", "photos", "--exclude", "2019.06"))[0] == 0
+
+
+@pytest.mark.parametrize("folder", ["photos", "photos/trip"])
+async def test_scan_says_that_a_dead_share_was_not_read(run, names, monkeypatch, folder):
+    def fail_on_share(call):
+        def guarded(path, **options):
+            if "photos/trip" in str(path):
+                raise OSError(errno.EHOSTDOWN, "Host is down")
+            return call(path, **options)
+
+        return guarded
+
+    for name in "stat", "lstat", "listdir":
+        monkeypatch.setattr(os, name, fail_on_share(getattr(os, name)))
+    status, _, errors = await run("put", "--label", "--prune", "--yes", folder)
+    assert (status, "photos/trip: Host is down" in errors, "1 folder was not read" in errors) == (1, True, True)
+    assert await names() == FILES
+
+
+@pytest.mark.parametrize("command", [["ls", "-q"], ["similar", FILES[0]], ["export", "backup"]])
+async def test_bare_date_in_until_names_the_next_date(run, names, command):
+    assert (await run(*command, "--until", "2024-12-31"))[2].count("use --until 2025-01-01\n") == 1
+    for other in "2024-12-31T00:00", "1735603200", "7d", "2024-02-30", "9999-12-31":
+        assert "use --until" not in (await run(*command, "--until", other))[2]

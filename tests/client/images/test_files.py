@@ -82,7 +82,7 @@ def test_symlinks_are_followed_without_looping(folder: Path) -> None:
 def test_broken_symlink_is_reported(folder: Path) -> None:
     (folder / "gone.jpg").symlink_to("/nowhere/photo.jpg")
     (folder / "gone.txt").symlink_to("/nowhere/notes.txt")
-    assert find(".") == ["./gone.jpg"]
+    assert find(".") == ["./gone.jpg", "./gone.txt: broken symlink to /nowhere/notes.txt"]
     with pytest.raises(FileNotFoundError) as missing:
         (folder / "gone.jpg").read_bytes()
     assert str(Unreadable.from_os_error("gone.jpg", missing.value)) == "broken symlink to /nowhere/photo.jpg"
