@@ -6,6 +6,7 @@ import math
 
 import pytest
 from edgecache.node.peers.cost_model import (
+    FETCH_ENCODERS_MAX,
     FETCH_SAMPLES_MIN,
     FETCH_SAMPLES_TTL_S,
     FETCH_WAIT_FRACTION,
@@ -24,6 +25,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 PAYLOAD = 150_000
+KEY = bytes(64)
 
 
 def costs(encode_s: float | None = 0.06, prices: EnergyPrices | None = None) -> CostModel:
@@ -70,7 +72,7 @@ def test_round_trip_estimate_ignores_one_outlier() -> None:
 def test_failure_rate_decays_with_time_and_successes() -> None:
     model = costs()
     for _ in range(8):
-        model.record_failure(0.0, "a", 0.1)
+        model.record_failure(0.0, "a")
     failing = model.failure_rate(0.0, "a")
     assert failing == pytest.approx(0.9, abs=0.01)
     assert model.failure_rate(30.0, "a") == pytest.approx(failing / 2)
@@ -81,7 +83,7 @@ def test_failure_rate_decays_with_time_and_successes() -> None:
 def test_the_number_of_known_peers_is_bounded() -> None:
     model = costs()
     for number in range(2 * PEERS_MAX):
-        model.record_failure(0.0, f"{number}", 0.1)
+        model.record_failure(0.0, f"{number}")
     assert model.failure_rate(0.0, "0") == 0.0
     assert model.failure_rate(0.0, f"{2 * PEERS_MAX - 1}") > 0.0
     assert len(model._network.peers) == PEERS_MAX
@@ -142,77 +144,92 @@ def test_peers_slower_than_an_encode_are_left_out_and_others_sorted_by_cost() ->
         model.record_response(now, "slow", 0.3)
         model.record_response(now, "thin", 0.001)
         model.record_response(now, "thin", 0.3, PAYLOAD)
-    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 0) == ["near", "far"]
-    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 9) == ["near", "far"]
-    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], 40) == ["near", "far", "thin", "slow"]
+        model.record_fetch(now, "thin", KEY, 0.3)
+    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], KEY, 0) == ["near", "far"]
+    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], KEY, 3) == ["near", "far"]
+    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], KEY, 9) == ["near", "far", "thin", "slow"]
 
 
-def test_a_failed_put_does_not_count_as_a_slow_fetch() -> None:
+def test_slow_fetches_exclude_a_peer_for_one_encoder_until_they_expire() -> None:
     model = costs(0.06)
-    for now in range(3):
-        model.record_failure(now, "full", 0.5, is_fetch=False)
-        model.record_failure(now, "slow", 0.5)
-    assert model.cheaper_than_encoding(90, ["full", "slow"], 0) == ["full"]
+    for _ in range(FETCH_SAMPLES_MIN):
+        model.record_fetch(0, "a", KEY, 0.5)
+    for _ in range(10):
+        model.record_fetch(0, "a", KEY, 0.001, is_complete=False)
+    assert model.cheaper_than_encoding(60, ["a"], KEY, 0) == []
+    assert model.cheaper_than_encoding(60, ["a"], b"x" * 64, 0) == ["a"]
+    assert model.cheaper_than_encoding(FETCH_SAMPLES_TTL_S + 1, ["a"], KEY, 0) == ["a"]
+
+
+def test_fetch_times_of_the_oldest_encoders_are_discarded() -> None:
+    model = costs()
+    keys = [bytes([number]) * 64 for number in range(2 * FETCH_ENCODERS_MAX)]
+    for key in keys:
+        for _ in range(FETCH_SAMPLES_MIN):
+            model.record_fetch(key[0], "a", key, 0.5)
+    assert [key for key in keys if model.recent_fetch_s(60, "a", key) == 0.5] == keys[FETCH_ENCODERS_MAX:]
 
 
 def test_sort_is_stable_for_equal_costs() -> None:
-    assert costs().cheaper_than_encoding(0, ["c", "a", "b"], 0) == ["c", "a", "b"]
+    assert costs().cheaper_than_encoding(0, ["c", "a", "b"], KEY, 0) == ["c", "a", "b"]
 
 
 def test_slow_peers_are_queried_before_first_encode() -> None:
     model = costs(None)
     for now in range(40):
         model.record_response(now, "slow", 0.3)
-    assert model.cheaper_than_encoding(40, ["slow"], 0) == ["slow"]
+    assert model.cheaper_than_encoding(40, ["slow"], KEY, 0) == ["slow"]
 
 
-def test_failing_peer_is_skipped_temporarily() -> None:
+def test_silent_peer_is_skipped_until_it_responds() -> None:
     model = costs(0.06)
     requests = 0
-    while model.cheaper_than_encoding(0, ["a"], 0):
-        model.record_failure(0, "a", 0.1)
+    while model.cheaper_than_encoding(0, ["a"], KEY, 0):
+        model.record_silence("a", 0.07)
         requests += 1
         assert requests < 20
     assert requests == FETCH_SAMPLES_MIN  # One or two lost packets do not exclude a peer.
-    assert model.cheaper_than_encoding(60, ["a"], 0) == []
-    assert model.cheaper_than_encoding(FETCH_SAMPLES_TTL_S + 1, ["a"], 0) == ["a"]
-    model.reset_peer("a")
-    assert model.cheaper_than_encoding(60, ["a"], 0) == ["a"]
+    assert model.cheaper_than_encoding(60, ["a"], KEY, 0) == []
+    model.record_response(60, "a", 0.001)
+    assert model.cheaper_than_encoding(60, ["a"], KEY, 0) == ["a"]
 
 
-def test_peer_is_queried_if_expected_before_encode_starts() -> None:
+def test_peer_is_queried_if_it_is_likely_to_beat_the_encoder() -> None:
     model = costs(0.06)
     for now in range(FETCH_SAMPLES_MIN):
-        assert model.cheaper_than_encoding(now, ["near", "far"], 0) == ["near", "far"]  # There are no measurements yet.
-        model.record_response(now, "near", 0.008, PAYLOAD)
-        model.record_response(now, "far", 0.015, PAYLOAD)
-    assert model.peer_wait_s(FETCH_SAMPLES_MIN, "near", 0) == 0.008  # A stable peer is worth the wait.
-    assert model.peer_wait_s(FETCH_SAMPLES_MIN, "far", 0) == model.fetch_wait_s(0)  # This exceeds the latency budget.
-    assert model.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], 0) == ["near"]
-    # Another image is queued first.
-    assert model.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], 1) == ["near", "far"]
+        assert model.cheaper_than_encoding(now, ["near", "far"], KEY, 0) == [
+            "near",
+            "far",
+        ]  # There are no measurements yet.
+        model.record_fetch(now, "near", KEY, 0.008)
+        model.record_fetch(now, "far", KEY, 0.05)
+    assert model.peer_wait_s(FETCH_SAMPLES_MIN, "near", KEY, 0) == 0.008  # A stable peer is worth the wait.
+    assert model.peer_wait_s(FETCH_SAMPLES_MIN, "far", KEY, 0) == model.fetch_wait_s(
+        0
+    )  # This exceeds the latency budget.
+    assert model.cheaper_than_encoding(FETCH_SAMPLES_MIN, ["near", "far"], KEY, 0) == ["near", "far"]
 
 
 def test_only_stable_peer_gets_longer_wait() -> None:
     model = costs(0.06)
     for now in range(40):
-        model.record_response(now, "moody", 0.5 if now % 10 == 0 else 0.004, PAYLOAD)
-        model.record_response(now, "steady", 0.008, PAYLOAD)
-    assert model.peer_wait_s(40, "moody", 0) == model.fetch_wait_s(0)
-    assert model.cheaper_than_encoding(40, ["moody"], 0) == ["moody"]
-    assert model.peer_wait_s(40, "steady", 0) == 0.008
-    model.record_failure(40, "steady", 0.06)
-    assert model.peer_wait_s(40, "steady", 0) == model.fetch_wait_s(0)
+        model.record_fetch(now, "moody", KEY, 0.5 if now % 10 == 0 else 0.004)
+        model.record_fetch(now, "steady", KEY, 0.008)
+    assert model.peer_wait_s(40, "moody", KEY, 0) == model.fetch_wait_s(0)
+    assert model.cheaper_than_encoding(40, ["moody"], KEY, 0) == ["moody"]
+    assert model.peer_wait_s(40, "steady", KEY, 0) == 0.008
+    model.record_failure(40, "steady")
+    assert model.peer_wait_s(40, "steady", KEY, 0) == model.fetch_wait_s(0)
 
 
 def test_energy_prices_change_decision() -> None:
     radio = EnergyPrices(seconds_per_joule=1.0, joules_per_byte=1e-6, joules_per_encode=0.01)
-    assert costs(0.06, radio).cheaper_than_encoding(0, ["a"], 0) == []  # 0.15 J to receive, 0.01 to encode
+    assert costs(0.06, radio).cheaper_than_encoding(0, ["a"], KEY, 0) == []  # 0.15 J to receive, 0.01 to encode
     encoder = EnergyPrices(seconds_per_joule=1.0, joules_per_byte=1e-9, joules_per_encode=5.0)
     model = costs(0.06, encoder)
     for now in range(40):
         model.record_response(now, "slow", 0.3)
-    assert model.cheaper_than_encoding(40, ["slow"], 0) == ["slow"]  # slower by 0.24 s, and saves 5 J
+    assert model.cheaper_than_encoding(40, ["slow"], KEY, 0) == ["slow"]  # slower by 0.24 s, and saves 5 J
     assert model.fetch_wait_s(0) == costs(0.06).fetch_wait_s(
         0
     )  # Energy prices do not override the 1.2 × latency budget.
@@ -235,7 +252,7 @@ def test_estimates_stay_within_bounds_for_any_observations(seen: list[tuple[str,
     model = CostModel()
     for now, (node, seconds, nbytes) in enumerate(seen):
         if seconds > 90:
-            model.record_failure(now, node, 0.1)
+            model.record_failure(now, node)
         else:
             model.record_response(now, node, seconds, nbytes)
         model.record_encode(seconds, nbytes % 5)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from edgecache.common.network.circuit_breaker import COOLDOWN_INITIAL_S, FAILURES_MAX
 from edgecache.node.peers.cost_model import PEERS_MAX, CostModel
-from edgecache.node.peers.peer_selector import LATE_FACTOR, UNSYNCED_PEERS_MAX, PeerSelector
+from edgecache.node.peers.peer_selector import UNSYNCED_PEERS_MAX, PeerSelector
 from edgecache.node.peers.peers import Reply
 from edgecache.node.ring.ring import Ring
 
@@ -30,6 +30,9 @@ class StubPeers:
         return True
 
     def is_sending(self, node: str) -> bool:
+        return False
+
+    def is_receiving(self, node: str) -> bool:
         return False
 
 
@@ -124,17 +127,25 @@ async def test_recovered_peer_is_available_immediately(harness: SelectorHarness)
     assert harness.selector.is_available("a")
 
 
-@pytest.mark.parametrize("is_late", [True, False])
-async def test_canceled_request_fails_only_if_overdue(harness: SelectorHarness, is_late: bool) -> None:
+async def test_timeout_behind_an_advancing_upload_is_no_failure(harness: SelectorHarness) -> None:
+    harness.peers.is_receiving = lambda node: True
+    await harness.fail("a", FAILURES_MAX)
+    assert harness.selector.is_available("a")
+
+
+@pytest.mark.parametrize("is_sending", [True, False])
+async def test_canceled_request_is_timed_but_is_no_failure(harness: SelectorHarness, is_sending: bool) -> None:
+    harness.peers.is_sending = lambda node: is_sending
     harness.respond_with(never)
     for _ in range(FAILURES_MAX):
         pending = asyncio.ensure_future(harness.selector.get("a", KEY, 1.0))
         await asyncio.sleep(0)
-        harness.now += LATE_FACTOR * harness.selector.costs.fetch_s("a") * (1.01 if is_late else 0.9)
+        harness.now += 0.5
         pending.cancel()
         await asyncio.gather(pending, return_exceptions=True)
-    assert harness.selector.is_available("a") is not is_late
-    assert (harness.selector.costs.failure_rate(harness.now, "a") > 0) is is_late
+    assert harness.selector.is_available("a")
+    assert harness.selector.costs.failure_rate(harness.now, "a") == 0
+    assert harness.selector.costs.recent_fetch_s(harness.now, "a", KEY) == 0.5
 
 
 async def test_owner_is_first_available_holder(harness: SelectorHarness) -> None:

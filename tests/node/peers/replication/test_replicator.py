@@ -6,7 +6,7 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.peers.replication import handover
+from edgecache.node.peers.replication import handover, replicator
 from edgecache.node.peers.replication.handover import Handover
 from edgecache.node.ring.ring import Ring
 from edgecache.protocol import payload as payloads
@@ -68,6 +68,33 @@ async def test_next_node_substitutes_for_refusing_replica() -> None:
             assert node.replicator.backlog.next_attempts() == hints
             for peer_id, key in hints:
                 node.replicator.backlog.discard(peer_id, key)
+
+
+@in_virtual_time
+async def test_silent_replica_gets_one_substitute() -> None:
+    async with LocalCluster() as cluster:
+        node, *peers = await cluster.start_many(6)
+        payload = next(each for each in PAYLOADS if node.id in node.ring().holders(each.key.packed))
+        for peer in peers:
+            await node.roster.connections.connect(peer.id, 1.0)
+            cluster.network.freeze(peer.host)
+        started = now()
+        assert not (await node.replicator.replicate([payload], started)).accepted
+        assert now() - started == pytest.approx(2 * replicator.PUT_TIMEOUT_S)
+        assert len(node.replicator.backlog) == 1
+
+
+@in_virtual_time
+async def test_skipped_replication_is_delivered_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicator, "REPLICATIONS_MAX", 0)
+    async with LocalCluster() as cluster:
+        node, peer = await cluster.start_many(2)
+        await asyncio.sleep(60)
+        node.store.put(PAYLOADS[0])
+        await node.replicator.replicate_in_background(PAYLOADS[:1], now(), 1.0)
+        assert entry_counts([peer]) == [0]
+        await asyncio.sleep(12)
+        assert entry_counts([peer]) == [1]
 
 
 @in_virtual_time
