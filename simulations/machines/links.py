@@ -1,7 +1,7 @@
 """Network link models: delay, jitter, bandwidth, packet loss and cost per byte.
 
-A path between two devices crosses both of their access links. It carries a TCP stream, so a lost packet shows up as
-retransmission delay and head-of-line blocking.
+A path between two devices crosses both of their access links. It carries a TCP stream, which sends one congestion
+window per round trip. A lost packet shrinks that window, and delays the bytes behind it until it is retransmitted.
 """
 
 from __future__ import annotations
@@ -18,11 +18,18 @@ from ...protocol.errors import InvalidValue
 
 PACKET_BYTES = 1448  # The TCP payload of a 1,500-byte Ethernet frame.
 MEGABIT = 1e6 / 8
-# Linux retransmits after one round trip if later packets reveal the loss (RFC 6675). A loss at the end of a flight
-# takes two round trips plus a delayed ACK (tail loss probe, RFC 8985), or 200 ms if the probe is also lost.
-DELAYED_ACK_S = 0.04
+INITIAL_WINDOW_BYTES = 10 * PACKET_BYTES  # RFC 6928
+_WINDOW_BYTES_MIN = 2 * PACKET_BYTES
+# CUBIC, which Linux uses by default (RFC 9438). At the loss rates of a radio, it stays in its Reno-friendly region,
+# where the window grows by a constant amount per round trip.
+_DECREASE = 0.7
+_INCREASE_BYTES = 3 * (1 - _DECREASE) / (1 + _DECREASE) * PACKET_BYTES
+# Linux retransmits after one round trip if later packets reveal the loss (RFC 6675), and otherwise this much later.
 RETRANSMIT_TIMEOUT_S = 0.2
-_TAIL_PACKETS = 3
+# A write that lasts longer than `WHOLE_WRITE_S` is sent in pieces, so that the receiver sees progress and other
+# connections get their turns. Splitting shorter writes would only slow the simulation.
+WHOLE_WRITE_S = 0.1
+_PIECE_S = 0.025
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -109,11 +116,11 @@ def get_link(name: str) -> Link:
 class Channel:
     """A FIFO queue with a fixed bandwidth."""
 
-    __slots__ = ("_bytes_per_s", "_free_at")
+    __slots__ = ("bytes_per_s", "free_at")
 
     def __init__(self, bytes_per_s: float) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._free_at = 0.0
+        self.bytes_per_s = bytes_per_s
+        self.free_at = 0.0
 
     def transmit(self, now: float, size: int) -> float:
         """Queue `size` bytes at time `now` and return the time at which their transmission completes.
@@ -121,9 +128,9 @@ class Channel:
         A single packet skips the queue, because Linux's default fq_codel (RFC 8290) prioritizes sparse flows. Otherwise
         a ping would wait behind the payloads of every other connection.
         """
-        duration_s = size / self._bytes_per_s
-        self._free_at = (self._free_at if self._free_at > now else now) + duration_s
-        return now + duration_s if size <= PACKET_BYTES else self._free_at
+        duration_s = size / self.bytes_per_s
+        self.free_at = (self.free_at if self.free_at > now else now) + duration_s
+        return now + duration_s if size <= PACKET_BYTES else self.free_at
 
 
 class AccessLink:
@@ -152,45 +159,133 @@ class AccessLink:
 
 
 class NetworkPath:
-    """One direction of a TCP connection between two access links. Bytes arrive in order."""
+    """One direction of a TCP connection between two access links. Bytes arrive in order.
 
-    __slots__ = ("_arrived_at", "_delay_s", "_jitters_s", "_loss", "_rng", "_round_trip_s", "_source", "_target")
+    The sender works in *rounds*: it sends one window, and then waits for the first acknowledgment. All rounds of a
+    write are computed when it is made, so no packet needs an event.
+    """
+
+    __slots__ = (
+        "_arrived_at", "_bytes_per_s", "_bytes_until_loss", "_delay_s", "_jitters_s", "_loss", "_rng", "_round_at",
+        "_round_bytes", "_round_has_loss", "_round_trip_s", "_source", "_target", "_threshold_bytes", "_window_bytes",
+        "sent_at",
+    )  # fmt: skip
 
     def __init__(self, source: AccessLink, target: AccessLink, rng: random.Random) -> None:
         self._source = source
         self._target = target
         self._rng = rng
         self._delay_s, self._jitters_s, self._loss = _combine_links(source.link, target.link)
+        # Packets are forwarded as they arrive, so the slower channel is the bottleneck. A shared channel such as Wi-Fi
+        # is used twice: to the access point and from it.
+        self._bytes_per_s = min(source.up.bytes_per_s, target.down.bytes_per_s)
+        if source.up is target.down:
+            self._bytes_per_s /= 2
         self._round_trip_s = source.link.round_trip_s + target.link.round_trip_s
+        self._window_bytes: float = INITIAL_WINDOW_BYTES
+        self._threshold_bytes = math.inf  # Slow start ends at this window.
+        self._round_at = 0.0
+        self._round_bytes = 0.0
+        self._round_has_loss = False
+        self._bytes_until_loss = self._draw_bytes_until_loss()
         self._arrived_at = 0.0
+        self.sent_at = -math.inf
+        """The time at which the last byte so far leaves the sender."""
+
+    def next_piece_bytes(self, now: float, size: int, *, is_split: bool = False) -> int:
+        """Return how many of `size` bytes to transmit at once. `is_split` says that they continue a long write."""
+        if size <= _WINDOW_BYTES_MIN:
+            return size
+        source, target = self._source, self._target
+        round_trip_s = self._round_trip_s + 2 * (source.extra_delay_s + target.extra_delay_s)
+        self._catch_up(now, round_trip_s)
+        bytes_per_s = self._window_bytes / self._round_s(round_trip_s)
+        starts_at = max(now, self.sent_at, source.up.free_at, target.down.free_at)
+        if not is_split and starts_at + size / bytes_per_s <= now + WHOLE_WRITE_S:
+            return size
+        # A window leaves at the full rate of the link, however long the round trip is.
+        burst_bytes = min(self._window_bytes, _PIECE_S * self._bytes_per_s)
+        return min(size, int(max(_PIECE_S * bytes_per_s, burst_bytes, _WINDOW_BYTES_MIN)))
 
     def transmit(self, now: float, size: int) -> float:
         """Send `size` bytes at time `now` and return the arrival time of the last byte."""
         source, target = self._source, self._target
-        # Packets are forwarded as they arrive, so the slower channel is the bottleneck. A shared channel such as Wi-Fi
-        # is used twice: to the access point and from it.
-        up_at, down_at = source.up.transmit(now, size), target.down.transmit(now, size)
-        at = (up_at if up_at > down_at else down_at) + self._delay_s + source.extra_delay_s + target.extra_delay_s
+        extra_delay_s = source.extra_delay_s + target.extra_delay_s
+        round_trip_s = self._round_trip_s + 2 * extra_delay_s
+        self._catch_up(now, round_trip_s)
+        # No later packet reveals the loss of a burst's last one. Its end is not known yet, so its first write pays.
+        if self._loss and now > self.sent_at and self._rng.random() < self._loss:
+            self._round_at = now + round_trip_s + RETRANSMIT_TIMEOUT_S + self._draw_backoff_s()
+            self._round_has_loss = True
+        repaired_at = self._send_rounds(size, round_trip_s)
+        self.sent_at = max(
+            self._round_at + self._round_bytes / self._bytes_per_s,
+            source.up.transmit(now, size),
+            target.down.transmit(now, size),
+            self.sent_at,
+        )
+        at = max(self.sent_at, repaired_at) + self._delay_s + extra_delay_s
         for jitter_s in self._jitters_s:
             at -= jitter_s * math.log(1.0 - self._rng.random())
-        if self._loss:
-            at += self._retransmission_delay_s(size)
         if at > self._arrived_at:
             self._arrived_at = at
         return self._arrived_at
 
-    def _retransmission_delay_s(self, size: int) -> float:
-        """Sample the delay that packet loss adds to a transfer of `size` bytes. It is usually 0."""
-        packets = max(1, math.ceil(size / PACKET_BYTES))
-        is_lost = self._rng.random() < 1 - (1 - self._loss) ** packets
-        if not is_lost:
-            return 0.0
-        if self._rng.random() < min(1.0, _TAIL_PACKETS / packets):
-            delay_s = 2 * self._round_trip_s + DELAYED_ACK_S
-        else:
-            delay_s = self._round_trip_s
+    def _catch_up(self, now: float, round_trip_s: float) -> None:
+        """Start a round if the last one has been acknowledged. A pause halves the window per timeout (RFC 2861)."""
+        if now < self._round_at + round_trip_s or now < self._round_at + self._round_bytes / self._bytes_per_s:
+            return
+        self._start_round(now)
+        if self._window_bytes > INITIAL_WINDOW_BYTES:
+            timeouts = (now - self.sent_at) // (round_trip_s + RETRANSMIT_TIMEOUT_S)
+            if timeouts > 0:
+                self._threshold_bytes = max(self._threshold_bytes, 0.75 * self._window_bytes)
+                self._window_bytes = max(INITIAL_WINDOW_BYTES, self._window_bytes * 0.5**timeouts)
+
+    def _send_rounds(self, size: float, round_trip_s: float) -> float:
+        """Fill rounds with `size` bytes. Return when the last lost packet is retransmitted, or 0 if none is lost."""
+        repaired_at = 0.0
+        while True:
+            count = min(size, self._window_bytes - self._round_bytes)
+            size -= count
+            self._round_bytes += count
+            self._bytes_until_loss -= count
+            if self._bytes_until_loss < 0:
+                lost_after_s = (self._round_bytes + self._bytes_until_loss) / self._bytes_per_s
+                self._round_at += self._draw_backoff_s()
+                repaired_at = self._round_at + lost_after_s + round_trip_s
+                self._round_has_loss = True
+                self._bytes_until_loss = self._draw_bytes_until_loss()
+            if size <= 0:
+                return repaired_at
+            self._start_round(self._round_at + self._round_s(round_trip_s))
+
+    def _round_s(self, round_trip_s: float) -> float:
+        """Return the duration of a full round. The receiver acknowledges every second packet."""
+        return max(round_trip_s + _WINDOW_BYTES_MIN / self._bytes_per_s, self._window_bytes / self._bytes_per_s)
+
+    def _start_round(self, at: float) -> None:
+        """Adapt the window to the round that has ended. It grows only as far as the sender has used it."""
+        if self._round_has_loss:
+            self._window_bytes = max(_WINDOW_BYTES_MIN, _DECREASE * self._window_bytes)
+            self._threshold_bytes = self._window_bytes
+        elif 2 * self._round_bytes > self._window_bytes:
+            doubled_bytes = min(2 * self._round_bytes, self._threshold_bytes)
+            self._window_bytes = max(doubled_bytes, self._window_bytes + _INCREASE_BYTES)
+        self._round_at = at
+        self._round_bytes = 0.0
+        self._round_has_loss = False
+
+    def _draw_bytes_until_loss(self) -> float:
+        if not self._loss:
+            return math.inf
+        return self._rng.expovariate(self._loss) * PACKET_BYTES
+
+    def _draw_backoff_s(self) -> float:
+        """Sample the time that passes because retransmissions are lost too. It is usually 0."""
+        delay_s = 0.0
         timeout_s = RETRANSMIT_TIMEOUT_S
-        while self._rng.random() < self._loss:  # The retransmission may be lost too.
+        while self._rng.random() < self._loss:
             delay_s += timeout_s
             timeout_s *= 2
         return delay_s

@@ -67,6 +67,7 @@ class InMemoryTransport(asyncio.Transport):
         self._protocol = cast(asyncio.BufferedProtocol, protocol)
         self._network = host.network
         self._send_queue: deque[Callable[[], None] | Any] = deque()  # Buffers, followed by a close or reset callback.
+        self._unsent: list[Callable[[], None] | Any] = []  # The rest of a long write, and everything behind it.
         self._in_flight_bytes = 0
         self._high_water_bytes = 64 * 1024
         self._is_paused = False
@@ -96,8 +97,7 @@ class InMemoryTransport(asyncio.Transport):
         self._network.bytes_sent += size
         self._host.bytes_sent += size
         self._in_flight_bytes += size
-        self._send_queue.append(data)
-        self._loop.post_at(self._path.transmit(self._loop.time(), size), self._deliver_next)
+        self._send(data, size)
         if self._in_flight_bytes > self._high_water_bytes and not self._is_paused:
             self._is_paused = True
             self._protocol.pause_writing()
@@ -121,22 +121,45 @@ class InMemoryTransport(asyncio.Transport):
         """Close the connection. The other end receives EOF after all data written so far."""
         if not self._is_closing:
             self._is_closing = True
-            self._send_close(self.other.on_eof)
+            self._send(self.other.on_eof, 0)
             self._loop.call_soon(self._finish_close, None)
 
     def abort(self) -> None:
         """Reset the connection. The other end receives `ConnectionResetError`."""
         if not self._is_closed:
             self._is_closing = True
-            self._send_close(lambda: self.other.on_reset(ConnectionResetError("connection reset by peer")))
+            self._send(lambda: self.other.on_reset(ConnectionResetError("connection reset by peer")), 0)
             self._loop.call_soon(self._finish_close, None)
 
     # -- delivery ------------------------ -----------------------------------------------------------------------
 
-    def _send_close(self, action: Callable[[], None]) -> None:
-        """Schedule `action`, an EOF or a reset, to reach the other end after all data in flight."""
-        self._send_queue.append(action)
-        self._loop.post_at(self._path.transmit(self._loop.time(), 0), self._deliver_next)
+    def _send(self, item: Callable[[], None] | Any, size: int) -> None:
+        """Schedule a buffer of `size` bytes, an EOF or a reset to reach the other end after everything before it."""
+        now = self._loop.time()
+        if self._unsent:
+            self._unsent.append(item)
+        elif self._path.next_piece_bytes(now, size) < size:
+            self._unsent.append(item)
+            self._send_piece()
+        else:
+            self._send_queue.append(item)
+            self._loop.post_at(self._path.transmit(now, size), self._deliver_next)
+
+    def _send_piece(self) -> None:
+        """Transmit the start of the first unsent item, and continue once that has left."""
+        now = self._loop.time()
+        item = self._unsent.pop(0)
+        size = 0
+        if not callable(item):
+            view = memoryview(item)
+            size = self._path.next_piece_bytes(now, len(view), is_split=True)
+            item = view[:size]
+            if size < len(view):
+                self._unsent.insert(0, view[size:])
+        self._send_queue.append(item)
+        self._loop.post_at(self._path.transmit(now, size), self._deliver_next)
+        if self._unsent:
+            self._loop.post_at(self._path.sent_at, self._send_piece)
 
     def _deliver_next(self) -> None:
         """Pass the oldest in-flight item to the other end, subject to the current network faults."""

@@ -20,6 +20,7 @@ from edgecache.protocol.monitoring import ReplicaStatus
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS
+from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
 from benchmarks.repair import simulate
@@ -287,7 +288,8 @@ async def test_most_valuable_entries_move_first() -> None:
 @pytest.mark.parametrize(("link", "size", "count"), [("lan", 3, 200), ("wifi", 3, 100), ("wifi", 8, 1000)])
 def test_all_nodes_together_repair_at_a_fifth_of_the_link(link: str, size: int, count: int) -> None:
     repair = run(simulate(link, size, 196, count, idle_s=3.0))
-    link_bytes_per_s = LINKS[link].up_bytes_per_s / (2 if LINKS[link].is_shared else 1)
+    # A node measures what one connection carries. On Wi-Fi, packet loss keeps that well below the channel's rate.
+    link_bytes_per_s = 10**8 / InMemoryNetwork(LINKS[link]).path("a", "b").transmit(0.0, 10**8)
     assert 0.1 < repair.bytes_per_s / link_bytes_per_s < 0.28
     assert np.median(repair.busy_s) < 1.25 * np.median(repair.idle_s)
 

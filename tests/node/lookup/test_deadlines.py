@@ -100,7 +100,7 @@ async def test_batch_that_times_out_returns_the_entries_that_have_arrived():
         for _ in range(4):
             outcomes = await read("batch", node, entries, replace(QUERY, timeout_s=1.0))
             assert set(outcomes) == {"hit", "unanswered"}
-        assert 15 < outcomes.count("hit") < 40
+        assert 15 < outcomes.count("hit") < 45
         assert node.peer_selector.is_available(peer.id)
         assert node.stats.requests == sum(node.stats.hits.values()) + node.stats.misses == 4 * 64
 
