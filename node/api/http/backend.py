@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from ...lookup.similarity.label_store import LabelStore
     from ...monitoring.encoder_figures import EncoderReporter
     from ...monitoring.monitor import Monitor
+    from ...monitoring.room_advisor import RoomAdvisor
     from ...ordering.write_order import WriteOrder
     from ...peers.reachability import Reachability
     from ...peers.roster import Roster
@@ -65,6 +66,7 @@ class Backend(Protocol):
     reachability: Reachability
     observer: RequestObserver
     monitor: Monitor
+    room: RoomAdvisor
     access_log: AccessRecorder | None
     encoder_reporter: EncoderReporter
 

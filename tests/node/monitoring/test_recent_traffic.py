@@ -33,7 +33,10 @@ def test_largest_report_fits_in_a_message() -> None:
     issues = [Issue(name, *["\U0001f4f7" * monitoring.TEXT_CHARS_MAX] * 3) for name in monitoring.COMPONENTS]
     times = {bytes([number]) * 32: 0.1 for number in range(monitoring.INFERENCE_TIMES_MAX)}
     series = [traffic(2**60)] * monitoring.HISTORY_POINTS
-    activity = messages.Activity("x" * 512, *[2**60] * 7, Report(issues, 1, 1, times, series[0], series, series))
+    room = monitoring.RoomEvidence([monitoring.MissCounts(*[2**60] * 5)] * monitoring.ROOM_HOURS, "--memory")
+    activity = messages.Activity(
+        "x" * 512, *[2**60] * 7, Report(issues, 1, 1, times, series[0], series, series, room=room)
+    )
     assert len(head := messages.encode(activity)) < 2**16
     assert messages.decode(activity.kind, head) == activity
 
