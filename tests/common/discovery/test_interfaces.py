@@ -101,8 +101,14 @@ def test_local_addresses_are_ordered_by_reachability(
     addresses = get_local_addresses("::")
     assert (addresses.lan, addresses.all) == (tuple(lan), {host for _, host in pairs})
     tunnels = [host for name, host in pairs if name.startswith(("tun", "wg", "tailscale"))]
-    assert addresses.select(4) == [host for host in (*lan, *tunnels) if host != "172.17.0.1"]
+    assert addresses.select(4) == [host for host in (*lan[:1], *tunnels, *lan[1:]) if host != "172.17.0.1"]
     assert addresses.preferred == (lan[0] if lan else "")
+
+
+def test_unknown_bridges_do_not_displace_a_vpn(monkeypatch: pytest.MonkeyPatch) -> None:
+    bridges = [("resin-dns", "10.114.102.1"), ("balena0", "10.114.101.1"), ("supervisor0", "10.114.104.1")]
+    patch_adapters(monkeypatch, ("eth0", "192.168.1.2"), *bridges, ("tun0", "10.240.0.2"), ("tailscale0", "100.64.0.2"))
+    assert get_local_addresses("0.0.0.0").select(4) == ["192.168.1.2", "10.240.0.2", "100.64.0.2", "10.114.102.1"]
 
 
 def test_host_local_addresses_are_recognized() -> None:
