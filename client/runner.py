@@ -16,6 +16,7 @@ from concurrent.futures import CancelledError, wait
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ..common import system
 from .client import Client, get_core
 from .execution import InlineExecutor, WaitingCaller
 from .greenlets import ProcessLock, run_loop
@@ -45,10 +46,10 @@ if hasattr(os, "register_at_fork"):
 
 def _is_worker_process() -> bool:
     """Return whether this is a child process, which may exit without the cleanup that flushes deferred writes."""
+    if _pid != _importer_pid or system.is_forked():  # A job queue may import the job's modules only after its fork.
+        return True
     multiprocessing = sys.modules.get("multiprocessing")
-    return _pid != _importer_pid or (
-        multiprocessing is not None and multiprocessing.current_process().name != "MainProcess"
-    )
+    return multiprocessing is not None and multiprocessing.current_process().name != "MainProcess"
 
 
 class ClientRunner:
@@ -75,7 +76,8 @@ class ClientRunner:
         self.loop = asyncio.new_event_loop()
         executor = InlineExecutor(partial(_wait_for, self.loop))  # It must not keep this object alive.
         self.writes = self.core.read_through.enable_write_behind(executor)
-        self.core.local_encoding.may_defer = not _is_worker_process()
+        self.is_in_worker = _is_worker_process()
+        self.core.local_encoding.may_defer = not self.is_in_worker
         self._thread = threading.Thread(target=run_loop, args=(self.loop,), name="edgecache client", daemon=True)
         self._thread.start()
         self._pid = _pid

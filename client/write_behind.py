@@ -17,6 +17,8 @@ IDLE_POLLS_MAX = 4
 # Beyond either limit, the caller stores its own features, which applies backpressure.
 PENDING_MAX = 1024
 PENDING_BYTES_MAX = 256 * 1024 * 1024
+# A healthy node acknowledges a fill within milliseconds. The rest is for large results and busy devices.
+WAIT_TIMEOUT_S = 2.0
 
 
 class WriteBehind:
@@ -27,10 +29,13 @@ class WriteBehind:
         """The unacknowledged fills, by digest, encoder and version."""
         self._send = send
         self._nbytes = 0
-        self._lock = threading.Lock()  # Guards `pending`, its size and `_is_polling`.
+        self._lock = threading.Lock()  # Guards `pending`, its size and the flags.
+        self._flushed = threading.Condition(self._lock)
         self._sending = threading.Lock()
         self._is_polling = False
-        self._closed = threading.Event()
+        self._is_overdue = False
+        self._is_closed = False
+        self._wake = threading.Event()
 
     def offer(self, fills: Sequence[PutRequest]) -> bool:
         """Queue all `fills`, or return False if the caller must send them."""
@@ -38,7 +43,7 @@ class WriteBehind:
         nbytes = sum(fill.input_bytes for fill in entries.values())
         with self._lock:
             is_full = len(self.pending) + len(entries) > PENDING_MAX or self._nbytes + nbytes > PENDING_BYTES_MAX
-            if is_full or self._closed.is_set() or not self.pending.keys().isdisjoint(entries):
+            if is_full or self._is_closed or not self.pending.keys().isdisjoint(entries):
                 return False
             if not self._is_polling:
                 try:
@@ -62,23 +67,41 @@ class WriteBehind:
                 with self._lock:
                     for key in entries:
                         self._nbytes -= self.pending.pop(key).input_bytes
+                    self._is_overdue = False
+                    self._flushed.notify_all()
+
+    def wait(self) -> None:
+        """Have the queued fills sent now, and wait up to `WAIT_TIMEOUT_S` for their outcome.
+
+        After a timeout, no caller waits until that transfer has ended, so a hung node costs only one.
+        """
+        with self._lock:
+            if self._is_overdue or not self.pending:
+                return
+            keys = list(self.pending)
+            self._wake.set()
+            if not self._flushed.wait_for(lambda: self.pending.keys().isdisjoint(keys), WAIT_TIMEOUT_S):
+                self._is_overdue = True
 
     def close(self) -> None:
         """Stop accepting fills and flush the queue."""
         with self._lock:
-            self._closed.set()
+            self._is_closed = True
+        self._wake.set()
         self.flush()
 
     def _poll(self) -> None:
         idle_polls = 0
         try:
-            while not self._closed.wait(LINGER_S):
+            while not self._is_closed:
+                self._wake.wait(LINGER_S)
+                self._wake.clear()
                 with self._lock:
                     idle_polls = 0 if self.pending else idle_polls + 1
-                    if idle_polls >= IDLE_POLLS_MAX:
+                    if self._is_closed or idle_polls >= IDLE_POLLS_MAX:
                         self._is_polling = False
                         return
                 self.flush()
         except BaseException:
-            self._closed.set()  # Callers now store their own features.
+            self._is_closed = True  # Callers now store their own features.
             raise
