@@ -25,7 +25,7 @@ from .machines import virtual_time
 from .machines.cloud import CloudService, Site, SiteRemote
 from .machines.devices import DeviceProfile
 from .machines.disk import ModeledDisk
-from .machines.links import LINKS
+from .machines.links import LINKS, parse_link
 from .machines.modeled import (
     WAITING_IMAGES_MAX,
     BodyPool,
@@ -138,7 +138,7 @@ class World:
             seed=scenario.seed,
             copies=scenario.replicas,
             encoder=lambda index: self._create_encoder(index),
-            link=lambda index: LINKS[scenario.link],
+            link=lambda index: parse_link(scenario.link),
             memory=lambda index: CompactMemoryStore(
                 scenario.memory_of(index), POLICIES[scenario.policy](scenario.memory_of(index)), self._bodies
             ),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from types import MappingProxyType
 
@@ -30,6 +30,7 @@ RETRANSMIT_TIMEOUT_S = 0.2
 # connections get their turns. Splitting shorter writes would only slow the simulation.
 WHOLE_WRITE_S = 0.1
 _PIECE_S = 0.025
+_FIGURE_RANGES = {"mbit": (0.1, 100_000), "delay_ms": (0.01, 500), "loss": (0, 0.1)}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -111,6 +112,46 @@ def get_link(name: str) -> Link:
     if name not in LINKS:
         raise InvalidValue(f"unknown link {name!r}; choose from {', '.join(LINKS)}{suggest_closest(name, LINKS)}")
     return LINKS[name]
+
+
+@lru_cache(64)
+def parse_link(spec: str) -> Link:
+    """Return the link for a name with optional figures, such as `wifi:mbit=50,delay_ms=3,loss=0.005`.
+
+    The figures describe one direction between two devices, which is what an owner can measure. Each of the two access
+    links gets its part of them. Raises `InvalidValue` if the name or a figure is invalid.
+    """
+    name, has_figures, text = spec.partition(":")
+    link = get_link(name)
+    if not has_figures:
+        return link
+    figures = dict(map(_parse_figure, text.split(",")))
+    if "mbit" in figures:
+        bytes_per_s = figures["mbit"] * MEGABIT * (2 if link.is_shared else 1)
+        link = replace(link, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
+    if "delay_ms" in figures:
+        scale = figures["delay_ms"] / 1000 / (2 * (link.delay_s + link.jitter_s))
+        link = replace(link, delay_s=scale * link.delay_s, jitter_s=scale * link.jitter_s)
+    if "loss" in figures:
+        link = replace(link, loss=1 - math.sqrt(1 - figures["loss"]))
+    return replace(link, name=spec, source=f"{text} as given; otherwise {link.source}")
+
+
+def _parse_figure(text: str) -> tuple[str, float]:
+    name, _, value = text.partition("=")
+    if name not in _FIGURE_RANGES:
+        raise InvalidValue(
+            f"unknown link setting {name!r}; "
+            f"choose from {', '.join(_FIGURE_RANGES)}{suggest_closest(name, _FIGURE_RANGES)}"
+        )
+    minimum, maximum = _FIGURE_RANGES[name]
+    try:
+        number = float(value)
+    except ValueError:
+        number = math.nan
+    if not minimum <= number <= maximum or value != value.strip():
+        raise InvalidValue(f"link.{name} = {value!r}: expected a number from {minimum:g} to {maximum:g}")
+    return name, number
 
 
 class Channel:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..machines.cloud import CloudService
-from ..machines.links import LINKS, Link
+from ..machines.links import LINKS, Link, parse_link
 from ..record import Meter
 from ..scenario import Scenario
 
@@ -16,7 +16,7 @@ MONTH_HOURS = 730.0
 
 def estimate_with_cache(scenario: Scenario, meter: Meter) -> dict[str, Any]:
     """Return the energy and price of the usage in `meter`, broken down by encoding, LAN, uplink and object store."""
-    link, uplink = LINKS[scenario.link], LINKS[scenario.uplink]
+    link, uplink = parse_link(scenario.link), LINKS[scenario.uplink]
     lan_bytes = meter.lan_sent + meter.lan_received
     return {
         "joules": _with_total(
@@ -68,7 +68,7 @@ def estimate_always_encode(scenario: Scenario, requests: int) -> dict[str, Any]:
 
 def estimate_cloud_only(scenario: Scenario, requests: int, up_bytes: int, down_bytes: int) -> dict[str, Any]:
     """Return the energy, price and traffic of encoding every request in the cloud, without a cache."""
-    link, uplink = LINKS[scenario.link], LINKS[scenario.uplink]
+    link, uplink = parse_link(scenario.link), LINKS[scenario.uplink]
     return {
         "joules": _with_total(uplink=_uplink_joules(link, uplink, up_bytes, down_bytes)),
         "price_usd": _with_total(

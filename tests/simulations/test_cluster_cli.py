@@ -38,6 +38,22 @@ def test_the_table_has_sources_latency_and_costs(tmp_path: Path, capsys: pytest.
     assert len(result["by_device"]) == 3
 
 
+def test_a_flag_or_a_table_gives_the_figures_of_the_link(tmp_path: Path) -> None:
+    def run(*flags: str) -> tuple[str, float]:
+        out = tmp_path / "run.json"
+        assert cli.main(["cluster", *flags, *SHORT, "--json", str(out)]) == 0
+        result = json.loads(out.read_text())
+        return result["scenario"]["link"], result["latency_ms"]["mean"]
+
+    file = tmp_path / "home.toml"
+    file.write_text("[link]\nmbit = 10\ndelay_ms = 20")
+    link, mean_ms = run("--scenario", str(file))
+    assert link == "wifi:mbit=10,delay_ms=20"
+    assert run("--scenario", str(file), "--link", "wifi:mbit=1000,delay_ms=0.2")[1] < mean_ms
+    assert load_scenario(str(file), {"link": {"mbit": 5}}).link == "wifi:delay_ms=20,mbit=5"
+    assert load_scenario(str(file), {"link": {"kind": "lan"}}).link == "lan"
+
+
 def test_a_seed_gives_the_same_bytes_under_any_hash_seed(tmp_path: Path) -> None:
     written = []
     for hash_seed in ("0", "12345"):

@@ -16,7 +16,9 @@ from edgecache.simulations.machines.links import (
     Channel,
     NetworkPath,
     get_link,
+    parse_link,
 )
+from edgecache.simulations.machines.network import InMemoryNetwork
 
 PLAIN = replace(LINKS["lan"], delay_s=0.01, jitter_s=0.0, up_bytes_per_s=1e5, down_bytes_per_s=2e5)
 FAST = replace(PLAIN, up_bytes_per_s=1e12, down_bytes_per_s=1e12)  # Only the window limits it.
@@ -112,6 +114,33 @@ def test_a_slow_device_is_slow_in_both_directions() -> None:
         == path(AccessLink(PLAIN), slow).transmit(0.0, 0)
         == pytest.approx(0.32)
     )
+
+
+@pytest.mark.parametrize("kind", ["wifi", "lan", "4g"])
+def test_given_figures_are_those_between_two_devices(kind: str) -> None:
+    network = InMemoryNetwork(parse_link(f"{kind}:mbit=8,delay_ms=5,loss=0.1"))
+    sender, receiver = network.host("a"), network.host("b")
+    arrivals = [sender.access.transmit_packet(0.0, 0, receiver.access, sender.rng) for _ in range(5000)]
+    assert arrivals.count(None) == pytest.approx(500, rel=0.15)
+    assert statistics.mean(filter(None, arrivals)) == pytest.approx(0.005, rel=0.05)
+    lossless = InMemoryNetwork(parse_link(f"{kind}:mbit=8,delay_ms=5,loss=0"))
+    assert lossless.path("a", "b").transmit(0.0, 10**7) == pytest.approx(10, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("figures", "message"),
+    [
+        ("mbit=0", "link.mbit = '0': expected a number from 0.1 to 100000"),
+        ("mbit=nan", "link.mbit = 'nan'"),
+        ("mbit", "link.mbit = ''"),
+        ("delay_ms=501", "from 0.01 to 500"),
+        ("loss=3%", "link.loss = '3%': expected a number from 0 to 0.1"),
+        ("delay=3", "unknown link setting 'delay'; choose from mbit, delay_ms, loss"),
+    ],
+)
+def test_invalid_figure_is_named_with_its_limits(figures: str, message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
+        parse_link(f"wifi:{figures}")
 
 
 def test_unknown_link_error_lists_choices() -> None:
