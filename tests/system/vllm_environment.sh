@@ -29,21 +29,7 @@ PYTHON
 install --requirement "$wheels/needs.txt"
 install --no-deps "$wheels"/*.whl torchvision==0.28.0
 
-# PyPI's torchvision is for GPUs: its own operators do not load beside that torch, and then it cannot be imported. It
-# asks for two of them, which nobody calls here, so it is enough to declare these.
-"$python" -c 'import torchvision' 2> "$wheels/why.txt" || "$python" - <<'PYTHON'
-import importlib.util
-from pathlib import Path
-
-start = Path(importlib.util.find_spec("torchvision").origin)
-declared = """import torch
-
-_declared = torch.library.Library("torchvision", "DEF")
-for _name in ("nms", "qnms"):
-    _declared.define(f"{_name}(Tensor dets, Tensor scores, float iou_threshold) -> Tensor")
-"""
-start.write_text(declared + start.read_text())
-PYTHON
+"$python" - < tests/repair_torchvision.py
 
 install --editable . hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 "$python" -c 'import edgecache, torchvision, vllm; print("vllm", vllm.__version__)'
