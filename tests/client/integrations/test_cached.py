@@ -60,7 +60,7 @@ def all_equal(actual, expected) -> bool:
     return all(torch.equal(left, right) for left, right in zip(actual, expected, strict=True))
 
 
-# One kind for each layout of the inputs. test_omitted_fields.py runs the others.
+# One kind for each layout of the inputs. test_call_policy.py runs the others.
 @pytest.mark.parametrize("kind", list_kinds("gemma3", "idefics3", "llava_next", "llava_onevision", "qwen3_vl"))
 def test_image_is_encoded_once_across_devices(kind) -> None:
     plain, client = tiny(kind), FakeClient()
