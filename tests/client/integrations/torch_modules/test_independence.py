@@ -9,6 +9,7 @@ from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient
 from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
+from tests.client.integrations.torch_modules.helpers import Net, images
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
 
 
@@ -45,3 +46,21 @@ def test_cached_first_sample_does_not_hide_dependence_on_earlier_samples():
     plain = tiny("idefics3", dtype=torch.float32)
     plain.model.connector = nn.Sequential(plain.model.connector, RunningSum()).eval()
     assert count_encodes(plain, [[1], [1, 2], [2, 1], [1, 2]])[2:] == [2, 0]
+
+
+PEAKS = {}
+
+
+def observe_globally(pixels):
+    PEAKS["input"] = max(PEAKS.get("input", 0), float(pixels.max()))
+    return pixels
+
+
+@torch.no_grad()
+def test_module_that_has_changed_itself_gets_no_test_runs():
+    PEAKS.clear()
+    model = edgecache.cached(Net(observe_globally), client=FakeClient())
+    with layer_calls(model.conv) as calls:
+        for seeds in (1, 2), (3, 4), (3, 4):
+            model(images(*seeds))
+    assert (PEAKS["input"], calls) == (2, [2, 2])
