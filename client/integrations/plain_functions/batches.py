@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from ...call_keys.containers import take_apart
+from ..memory_order import concatenate
 
 
 class BatchError(Exception):
@@ -53,7 +54,7 @@ def join_results(results: Sequence[Any]) -> Any:
         if type(first) is list:
             return [entry for result in results for entry in result]
         if _is_array(first):
-            return np.concatenate(results) if isinstance(first, np.ndarray) else sys.modules["torch"].cat(results)
+            return concatenate(results)
         if parts := [part for result in results if (part := take_apart(result))]:
             containers, rows = zip(*parts, strict=True)
             return containers[0].build([join_results(column) for column in zip(*rows, strict=True)])

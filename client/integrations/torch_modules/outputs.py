@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from ...call_keys.containers import take_apart
+from ..memory_order import concatenate
 from .inputs import Batch
 
 Layout: TypeAlias = list[Any]
@@ -74,7 +75,7 @@ def join_results(results: Sequence[Any], layout: Layout, batch: Batch) -> Any:
             return None
         case ["axis", axis, _, _] if all(isinstance(result, Tensor) for result in results):
             if len({(result.dtype, result.shape[:axis], result.shape[axis + 1 :]) for result in results}) == 1:
-                return torch.cat(list(results), axis)
+                return concatenate(results, axis)
         case ["items"]:
             container, columns = _zip_children(results)
             if len(columns) == 1:
@@ -82,7 +83,7 @@ def join_results(results: Sequence[Any], layout: Layout, batch: Batch) -> Any:
                 if batch.groups is None:
                     return container.build([item.clone() for item in items])  # Repeated samples must not share memory.
                 bounds = pairwise(accumulate(batch.groups, initial=0))
-                return container.build([torch.cat([items[0][:0], *items[start:end]]) for start, end in bounds])
+                return container.build([concatenate(items[start:end] or [items[0][:0]]) for start, end in bounds])
         case ["fields", layouts]:
             container, columns = _zip_children(results)
             if len(columns) == len(layouts):

@@ -73,3 +73,27 @@ def test_malformed_entry_is_refused(tree):
     note = {"manifest": np.frombuffer(msgspec.msgpack.encode([tree, 0.0]), np.uint8)}
     with pytest.raises(PackingError):
         unpack(pack(CachedResult(None, 0.0))._replace(note=note))
+
+
+def test_order_of_axes_is_restored_from_a_field_that_earlier_clients_ignore():
+    values = torch.arange(6.0).view(2, 3).T
+    packed = pack(CachedResult([np.int8(1), np.ones(2), values], 0.0))
+    row_major = pack(CachedResult([np.int8(1), np.ones(2), values.contiguous()], 0.0))
+    assert np.array_equal(packed.features.values, row_major.features.values)
+    assert np.array_equal(packed.note["manifest"], row_major.note["manifest"])
+    assert [unpack(entry).value[2].stride() for entry in (packed, row_major)] == [(1, 3), (2, 1)]
+
+
+@pytest.mark.parametrize("orders", ["", "[]", '{"0":[[0,0],[]]}', '{"0":[[1],[]]}', '{"0":[[-1,0],[]]}', np.ones(2)])
+def test_malformed_order_is_refused(orders):
+    packed = pack(CachedResult(torch.ones(2, 3), 0.0))
+    with pytest.raises(PackingError):
+        unpack(packed._replace(note=packed.note | {"memory_orders": orders}))
+
+
+def test_orders_must_fit_in_the_note(monkeypatch):
+    monkeypatch.setattr(packing, "NOTE_MANIFEST_BYTES_MAX", 100)
+    transposed = np.ones((2, 3)).T
+    assert unpack(pack(CachedResult(5 * [transposed], 0.0))).value[4].strides == transposed.strides
+    with pytest.raises(PackingError, match="10 transposed arrays"):
+        pack(CachedResult(10 * [transposed], 0.0))
