@@ -14,9 +14,11 @@ from typing import Final
 import msgspec
 
 from ..statistics import REASONS_MAX
-from .hook.sitecustomize import NOTE_SUFFIX
+from .hook.sitecustomize import NOTE_SUFFIX, leave_mark
 
 _SUFFIX: Final = ".json"
+_LOADED_SUFFIX: Final = ".loaded"
+_EXPLAINED_SUFFIX: Final = ".explained"
 
 
 class Tally(msgspec.Struct):
@@ -72,6 +74,22 @@ def record(directory: str, change: Tally) -> None:
     key = directory, os.getpid()
     file = _files.get(key) or _files.setdefault(key, _TallyFile(directory))
     file.add(change)
+
+
+def mark_loaded(directory: str, name: str) -> None:
+    """Record that a model of the class `name` has been cached."""
+    leave_mark(directory, name + _LOADED_SUFFIX)
+
+
+def mark_explained(directory: str, name: str) -> None:
+    """Record that a model of the class `name` appears in the counts or the notes."""
+    leave_mark(directory, name + _EXPLAINED_SUFFIX)
+
+
+def list_uncalled_models(directory: Path) -> list[str]:
+    """Return the classes of the models whose cached methods no process has called."""
+    loaded = sorted(directory.glob(f"*{_LOADED_SUFFIX}"))
+    return [path.stem for path in loaded if not path.with_suffix(_EXPLAINED_SUFFIX).exists()]
 
 
 def read_total(directory: Path) -> Tally:

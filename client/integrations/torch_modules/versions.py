@@ -41,6 +41,8 @@ def describe_difference(own: str, other: str) -> str | None:
     if ours is None or theirs is None:
         return None
     structure, weights, *environment = (a != b for a, b in zip(ours.groups(), theirs.groups(), strict=True))
+    if _spell(hash_value(""), 3) in (ours[6], theirs[6]):  # Only a model with the user's code records its Python.
+        environment[-1] = False
     if structure and weights and not any(environment):
         return None
     parts = [label for label, differs in zip(_ENVIRONMENT, environment, strict=True) if differs]

@@ -59,6 +59,35 @@ class Handler:
 class Derived(Handler): ...
 """
 CHAT = "from llama_cpp.llama_chat_format import Derived; Derived(); Derived(); print('answered')"
+# `make test-suites` uses the real timm and OpenCLIP.
+TIMM_MODELS = """
+from torch import nn
+class Block(nn.Linear): ...
+class Net(nn.Sequential):
+    def forward_features(self, pixels): ...
+class Discarded(Net): ...
+"""
+TIMM = """
+import gc
+gc.disable()
+import os, weakref, torch
+from timm.models import Block, Discarded, Net
+def load(model):
+    assert not model.load_state_dict(state_dict=model.state_dict()).missing_keys
+    return model.eval().requires_grad_(False)
+discarded = weakref.ref(load(Discarded()))
+model = load(load(Net(Net(load(Block(2, 2))))))
+assert discarded() is None
+load(model[0])
+model(torch.ones(1, 2))
+os._exit(0)
+"""
+MODELING_UTILS = """
+class PreTrainedModel:
+    from_pretrained = classmethod(lambda cls: cls())
+    def modules(self): return [self]
+    def forward(self, x): ...
+"""
 
 # A fork has another process ID than its launcher, and would be a new interpreter if the launcher changed TMPDIR.
 SERVICE = f"""
@@ -111,6 +140,26 @@ def test_program_keeps_its_arguments_import_path_and_sitecustomize(run, tmp_path
     done = run("--", *command, PYTHONPATH=str(tmp_path))
     assert done.stdout == subprocess.check_output(command, text=True, env=os.environ | {"PYTHONPATH": str(tmp_path)})
     assert done.stderr.startswith("edgecache: nothing was cached: no vision model was loaded")
+
+
+def test_only_whole_models_of_timm_are_cached_and_an_uncalled_one_is_named(run, url, tmp_path):
+    (tmp_path / "timm").mkdir()
+    (tmp_path / "timm" / "__init__.py").touch()
+    (tmp_path / "timm" / "models.py").write_text(TIMM_MODELS)
+    done = run("--json", "--url", url, sys.executable, "-c", TIMM)
+    assert done.returncode == 0, done.stderr
+    summary = json.loads(done.stderr.splitlines()[-1])
+    assert (summary["models"], summary["misses"]) == (2, 1)
+    [note] = summary["notes"]
+    assert "class Discarded (it was used only through a part" in note
+
+
+def test_summary_does_not_deny_that_a_model_without_pixel_values_was_loaded(run, tmp_path):
+    (tmp_path / "transformers").mkdir()
+    (tmp_path / "transformers" / "__init__.py").touch()
+    (tmp_path / "transformers" / "modeling_utils.py").write_text(MODELING_UTILS)
+    done = run(sys.executable, "-c", "from transformers.modeling_utils import *; PreTrainedModel.from_pretrained()")
+    assert done.stderr.endswith("no model that was loaded with from_pretrained takes pixel_values\n")
 
 
 def test_chat_handlers_reach_the_cache(run, url):

@@ -12,9 +12,10 @@ import edgecache
 import pytest
 import torch
 import transformers
-from edgecache.client.integrations.programs.tally import Tally, read_total
-from edgecache.client.integrations.programs.torch_models import cache_model
+from edgecache.client.integrations.programs.tally import Tally, list_uncalled_models, read_total
+from edgecache.client.integrations.programs.torch_models import cache_model, cache_outermost_model
 from edgecache.client.integrations.statistics import WINDOW
+from edgecache.client.integrations.torch_modules import call
 from edgecache.client.integrations.torch_modules.cached_method import find_cached_methods
 
 from tests.client.integrations.fake_client import FakeClient, settled
@@ -117,6 +118,42 @@ def test_layer_can_be_scripted(load):
     layer = model.vit.embeddings.patch_embeddings.projection
     assert torch.equal(torch.jit.script(layer)(PIXELS), layer(PIXELS))
     assert agree(model, plain)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("runtime", ["torch", "native"])
+def test_layer_of_a_deleted_model_can_be_scripted(load, runtime):
+    layer = load(runtime)[0].vit.embeddings.patch_embeddings.projection
+    gc.collect()
+    assert not layer._forward_pre_hooks
+    assert torch.equal(torch.jit.script(layer)(PIXELS), layer(PIXELS))
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_part_of_a_cached_model_is_not_cached_separately(load, is_automatic, tmp_path):
+    model, plain = load()
+    if not is_automatic:
+        model = copy.deepcopy(edgecache.cached(plain, client=FakeClient()))
+    methods = find_cached_methods(model)
+    cache_outermost_model(model.vit.embeddings, str(tmp_path), "torch")
+    assert find_cached_methods(model) == methods
+
+
+def test_model_whose_layers_alone_were_called_is_listed_beside_one_that_was_cached(load, tmp_path):
+    model = load()[1].vit
+    cache_model(model, str(tmp_path), "torch")
+    model.embeddings(PIXELS)
+    assert list_uncalled_models(tmp_path) == ["ViTModel"]
+    model(PIXELS)
+    assert not list_uncalled_models(tmp_path)
+
+
+def test_explanation_of_a_miss_does_not_refer_to_cached(load, caplog):
+    load()
+    call._own_versions.clear()
+    load()
+    assert "not shared because of a difference" in caplog.text
+    assert "cached()" not in caplog.text
 
 
 def test_deleted_model_is_freed_and_still_counted(load, tmp_path):
