@@ -4,7 +4,7 @@
 from the outermost to the innermost: a channels-last image has [0, 2, 3, 1].
 
 Joining samples needs the place of the batch axis, which has length 1 in each. A sample that was cut from a batch shows
-that place in its strides. In one that was computed alone, the axis may have the stride of any other, and is *ambiguous*.
+that place in its strides. In one that was computed alone, the axis may share the stride of another, and is *ambiguous*.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-# A restored sample is dense, so its strides no longer show that it was cut from a batch. The keys are an ID and an axis.
+# A restored sample is dense, so its strides no longer show that it was cut from a batch. Keyed by ID and axis.
 _certain_axes: weakref.WeakValueDictionary[tuple[int, int], Any] = weakref.WeakValueDictionary()
 
 

@@ -33,6 +33,7 @@ def list_our_functions(run):
     def trace(frame, event, _):
         code = frame.f_code
         is_setup = code.co_name in SETUP and code.co_filename.endswith(("cached_method.py", "call_scope.py"))
+        is_setup = is_setup or code.co_name == "resolve_original"
         is_ours = "/client/integrations/" in code.co_filename and "/tests/" not in code.co_filename
         if is_ours and not is_setup and not code.co_filename.endswith(GUARD) and code.co_name != "_observe":
             found[code] = None
