@@ -76,7 +76,6 @@ CONVERSIONS = {
     "itself": lambda model: model,
     "script": torch.jit.script,
     "trace": lambda model: torch.jit.trace(model, images(), strict=False),
-    "fx": torch.fx.symbolic_trace,
     "save": save_and_load,
     "deepcopy": copy.deepcopy,
     "export": lambda model: torch.export.export(model, (images(),)).module(),
@@ -103,6 +102,11 @@ class TestTimm:
     def test_convert(self, model, how):
         use(model)
         use(CONVERSIONS[how](model))
+
+    def test_trace_symbolically(self):
+        model = resnet()
+        use(model)
+        use(torch.fx.symbolic_trace(model))
 
     def test_export_to_onnx(self, model):
         use(model)
@@ -272,13 +276,13 @@ class TestOpenClip:
         use(lambda pixels: model(pixels, words[:2]))
         use(lambda pixels: model.get_logits(pixels, words))
 
-    @pytest.mark.parametrize("how", ["deepcopy", "save", "script"])
+    @pytest.mark.parametrize("how", ["deepcopy", "save", "compile"])  # OpenCLIP cannot be scripted.
     def test_convert(self, how):
         model = clip()
         use(model.encode_image)
         use(CONVERSIONS[how](model))
 
-    @pytest.mark.parametrize("how", ["itself", "script", "trace", "save"])
+    @pytest.mark.parametrize("how", ["itself", "trace", "save"])
     def test_keep_the_tower(self, how):
         tower = clip().visual
         gc.collect()
