@@ -59,7 +59,7 @@ def test_bfloat16_is_returned_as_float32() -> None:
         (np.array([1j]), "complex128"),
         ([None], "object"),
         (b"bytes", "expected text or numbers"),
-        ([[1], [1, 2]], "inhomogeneous"),
+        ([[1], [1, 2]], "(inhomogeneous|of type object)"),  # numpy rejects it only from 1.24 on.
         (np.ma.masked_equal([1, 2], 1), "masked array"),
     ],
 )

@@ -13,7 +13,9 @@ from edgecache.protocol.tensor_files import InvalidTensor, npy_header, parse_npy
 def test_reads_every_version_byte_order_and_layout(version, dtype, order) -> None:
     array, file = np.arange(6).reshape(2, 3).astype(dtype, order=order), io.BytesIO()
     np.lib.format.write_array(file, array, (version, 0))
-    np.testing.assert_array_equal(parse_npy(file.getvalue()), array, strict=True)
+    parsed = parse_npy(file.getvalue())
+    assert parsed.dtype == array.dtype
+    assert np.array_equal(parsed, array)
 
 
 @pytest.mark.parametrize("descr", ["'m8[s/0]'", "'<f4', 'descr': 'm8[s/0]'", "[('f4', 'f4')]", "()", "None", "'<f16'"])
