@@ -220,7 +220,7 @@ class Prober:
         """Return probes for a random sample of dead members, in case it was this node that was offline."""
         dead = self._membership.dead_ids
         members = [self._membership.get(node) for node in self._rng.sample(dead, min(PENDING_PROBES_MAX, len(dead)))]
-        return [self._start_probe(now, member, digest, is_reconnect=True) for member in members if member is not None]
+        return [action for member in filter(None, members) for action in self._probe_everywhere(now, member, digest)]
 
     def target_of(self, number: int) -> NodeId | None:
         """Return the target of the probe with sequence number `number`, or None if it is no longer pending."""
@@ -293,6 +293,7 @@ class Prober:
         if member is None:
             return []
         if not member.is_in_ring:
+            member.announced.retry()  # The address that has responded may have failed a moment ago.
             return [PushPull(member.peer, member.id, b"")]
         if ack is None or not ack.digest:  # The ack came over TCP or through a relay.
             return []
@@ -394,10 +395,15 @@ class Prober:
         if member is None:
             return []
         self._reconnect_count += 1
-        send = self._start_probe(now, member, digest, is_reconnect=True)
+        actions = self._probe_everywhere(now, member, digest)
         if self._reconnect_count % RECONNECT_TCP_EVERY == 0:
-            return [send, TcpPing(member.id, self._sequence_number)]
-        return [send]
+            actions.append(TcpPing(member.id, self._sequence_number))
+        return actions
+
+    def _probe_everywhere(self, now: float, member: Member, digest: bytes) -> list[Action]:
+        """Probe a dead member at all its addresses, because it may have left the LAN for a VPN."""
+        probe = self._start_probe(now, member, digest, is_reconnect=True).message
+        return [SendDatagram(address, probe, member.id) for address in member.addresses]
 
     def _count_refutations(self) -> None:
         """Degrade local health if this node has refuted an accusation since the last call."""
