@@ -199,7 +199,8 @@ def measure_fleet(channel: Channel, options: argparse.Namespace) -> Rows:
         for device in lab.devices:
             lab.disconnect(device)
             lab.start_node(device)
-        assert wait_until(lambda: all(map(lab.count_members, lab.devices))), "the nodes have not started"
+            if device % 8 == 0:
+                assert wait_until(lambda: all(map(lab.count_members, lab.nodes))), "the nodes have not started"
         started = time.monotonic()
         for device in lab.devices:
             lab.connect(device)

@@ -64,16 +64,18 @@ class RequestOptions:
         no_wait: bool = False,
         locate: bool = False,
         timeout_s: float | None = None,
+        model_ms: int = 0,
     ) -> messages.ClientGet:
         """Build the socket message that looks up `digest` in a node's memory or in `all_tiers`."""
         min_fidelity = -1.0 if self.min_fidelity is None else float(self.min_fidelity)
         fields = storage_digest(digest, self.namespace), self.encoder or "", self.version or "", min_fidelity
         if not all_tiers:
             return messages.ClientGet(*fields)
-        return messages.ClientLookup(*fields, no_wait, locate, 0 if timeout_s is None else to_timeout_ms(timeout_s))
+        timeout_ms = 0 if timeout_s is None else to_timeout_ms(timeout_s)
+        return messages.ClientLookup(*fields, no_wait, locate, timeout_ms, model_ms)
 
     def batch_lookup_message(
-        self, digests: Sequence[bytes], timeout_s: float | None = None, no_wait: bool = False
+        self, digests: Sequence[bytes], timeout_s: float | None = None, no_wait: bool = False, model_ms: int = 0
     ) -> messages.ClientBatchGet:
         """Build the socket message that looks up `digests` in memory, and for `timeout_s` in the other tiers."""
         stored_digests = [storage_digest(digest, self.namespace) for digest in digests]
@@ -87,6 +89,7 @@ class RequestOptions:
             min_fidelity,
             timeout_ms,
             no_wait,
+            model_ms,
         )
 
     def declared_key(self, digest: bytes, version: str | None = None) -> FeatureKey:

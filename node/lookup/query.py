@@ -55,6 +55,8 @@ class FeatureQuery:
     """Whether `encoder` is only the client's default, so that unnamed features satisfy a read too."""
     is_bulk: bool = False
     """Whether the image may wait behind interactive ones."""
+    model_s: float | None = None
+    """How long the client would need to compute the features itself."""
 
     @property
     def has_timeout(self) -> bool:

@@ -1,15 +1,17 @@
 """How long a lookup waits for unresponsive nodes. Gets, `has` and batches share this rule.
 
 A deadline limits silence, not work: a peer that is sending data is never abandoned (`protocol/connection.py`). Only the
-request's own timeout interrupts a transfer (`query.py`).
+request's own timeout (`query.py`), or the time of the client's own model, interrupts a transfer.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from ...protocol.messages import PEER_WAIT_FRACTION
 from .inconclusive import WAIT_DEFAULT_S, ConcurrentWrite, InconclusiveMiss
 from .peers import FETCH_TIMEOUT_S, NO_WAIT_S
 
@@ -20,18 +22,32 @@ SILENCE_MIN_S = 0.04
 # Retries use exponential backoff with a factor of 1.5.
 BACKOFF_INITIAL_S, BACKOFF_MAX_S = 0.1, 0.5
 ATTEMPTS_MAX = 8  # Immediate attempts to find a key that keeps being overwritten.
+PEER_WAIT_MIN_S = 0.01  # Even the fastest model leaves a busy peer on a cable the time to respond.
+
+
+def peer_wait_s(model_s: float | None) -> float:
+    """Return how long a client whose model takes `model_s` waits for peers before it would rather compute."""
+    return math.inf if model_s is None else max(PEER_WAIT_MIN_S, PEER_WAIT_FRACTION * model_s)
 
 
 class Deadline:
     """The time that one lookup may spend on nodes that do not respond."""
 
-    __slots__ = ("_now", "_retry_until", "_timeout_s", "_wait_s", "is_patient")
+    __slots__ = ("_now", "_retry_until", "_timeout_s", "_wait_s", "is_patient", "model_s")
 
-    def __init__(self, now: Callable[[], float], wait_s: float | None = None, timeout_s: float | None = None) -> None:
+    def __init__(
+        self,
+        now: Callable[[], float],
+        wait_s: float | None = None,
+        timeout_s: float | None = None,
+        model_s: float | None = None,
+    ) -> None:
         """Retry for `wait_s`. With None, the default applies and persistent errors are not retried.
 
         With a `wait_s` of 0, there is one attempt, in which a peer may be silent for `timeout_s`, or else `NO_WAIT_S`.
         """
+        self.model_s = model_s
+        """How long the client would need to compute the features itself."""
         self._now = now
         self._wait_s = wait_s
         self._timeout_s = NO_WAIT_S if timeout_s is None else timeout_s

@@ -21,7 +21,7 @@ from ....protocol.errors import InvalidValue
 from ....protocol.input_tensor import InputTensor
 from ....protocol.monitoring import compute_note, read_compute_s
 from ...call_keys.hashing import Unhashable, hash_value
-from ...read_through import AdaptiveTimeout
+from ...lookup_budget import AdaptiveTimeout
 from ..failures import contain_failures
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class MtmdProxy:
         if not digests:
             raise Unhashable("llama.cpp does not identify this prompt's media as image files")
         started = time.perf_counter()
-        found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
+        found = self._cache.get(digests, ENCODER, self._version, self._timeout.create_budget(tokens))
         self._features = {digest: features.array for digest, features in found.items()}
         lookup_s = time.perf_counter() - started
         compute_s = sum(read_compute_s(features.note) or 0.0 for features in found.values())

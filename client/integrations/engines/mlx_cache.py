@@ -23,7 +23,7 @@ from ....protocol.errors import InvalidValue
 from ....protocol.input_tensor import FloatType, InputTensor
 from ....protocol.monitoring import compute_note
 from ...call_keys.hashing import Unhashable, hash_value
-from ...read_through import AdaptiveTimeout
+from ...lookup_budget import AdaptiveTimeout
 from ..model_cache import ModelCache
 from .mlx_keys import ImageKey, TowerFingerprint, install_image_keys
 
@@ -100,7 +100,7 @@ class VisionCache:
         if (address := self._locate(key)) is None:
             return None
         digest, version = address
-        found = cache.get([digest], self._encoder, version, self._timeout.timeout_s(1)).get(digest)
+        found = cache.get([digest], self._encoder, version, self._timeout.create_budget(1)).get(digest)
         if found is not None and (layout := _read_layout(found)) is not None:
             cache.statistics.record_hits(1, layout.compute_s - (time.monotonic() - started))
             return _split_rows(found, layout)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ....protocol.errors import InvalidValue
 from ...call_keys.hashing import Unhashable, hash_value, sort_keys
+from ...lookup_budget import LookupBudget
 from ...sync import SyncClient
 from ..model_cache import TIMEOUT_S, ModelCache
 from .vllm_checkpoint import fingerprint_checkpoint
@@ -175,7 +176,7 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
             digest = fetch.digest = hash_value(sort_keys(dict(feature.data.get_data())))
             if not self._cache.probe_node():
                 return None
-            found = self._cache.get([digest], self._encoder, self._version, timeout_s).get(digest)
+            found = self._cache.get([digest], self._encoder, self._version, LookupBudget(timeout_s)).get(digest)
             if found is None:
                 return None
             features = found.tensor

@@ -8,30 +8,37 @@ Any failure lets the client compute.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from ....compat import aio
 from ....protocol import messages
 from ....protocol.errors import EdgeCacheError
 from ....protocol.keys import check_names
 from ....protocol.messages import ClaimOutcome
+from ...peers.deadline import peer_wait_s
 from ...peers.lease_table import LeaseBusy, LeaseTable
 from ...peers.lease_wait import lease_wait_s
+from ...peers.peers import REQUEST_TIMEOUT_MIN_S
 from .response import DECLINED, PeerResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from ....protocol.payload import Payload
+    from ...discovery.node_id import NodeId
     from ...peers.lease_coordinator import LeaseCoordinator
     from ...peers.peer_selector import PeerSelector
+    from ...peers.peers import Reply
     from ...tiers.tiered_store import TieredStore
     from ...validity.admission import ValidityChecker
     from ...writes.local_writer import LocalWriter
 
 # The number of concurrent requests to owners for one claim.
 CONCURRENT_REQUESTS: Final = 32
-# Owners have this share of the client's compute time to respond, within these limits.
+# Owners have this share of the client's compute time to respond, within these limits, unless
+# `ClientClaim.model_ms` leaves them less.
 CLAIM_FRACTION: Final = 0.1
 CLAIM_TIMEOUT_MIN_S: Final = 0.05
 CLAIM_TIMEOUT_MAX_S: Final = 0.25
@@ -72,7 +79,9 @@ class ClientLeases:
                     self._abandon(key)
             return PeerResponse(messages.ClientClaimed([]))
         compute_s = request.compute_ms / 1000
-        states = await self._claim_all(keys, client, compute_s)
+        timeout_s = min(max(CLAIM_FRACTION * compute_s, CLAIM_TIMEOUT_MIN_S), CLAIM_TIMEOUT_MAX_S)
+        deadline = self._now() + min(timeout_s, peer_wait_s(request.model_ms / 1000 or None))
+        states = await self._claim_all(keys, client, compute_s, deadline)
         outcomes = [ClaimOutcome.BUSY if isinstance(state, LeaseBusy) else state for state in map(states.get, keys)]
         if request.wait_ms and ClaimOutcome.COMPUTE not in outcomes:
             busy = {key: state for key, state in states.items() if isinstance(state, LeaseBusy)}
@@ -89,10 +98,9 @@ class ClientLeases:
             self._leases.abandon(owner, key)
 
     async def _claim_all(
-        self, keys: list[bytes], client: str, compute_s: float
+        self, keys: list[bytes], client: str, compute_s: float, deadline: float
     ) -> dict[bytes, ClaimOutcome | LeaseBusy]:
         """Claim `keys` concurrently. Those whose owner is this node need no task."""
-        deadline = self._now() + min(max(CLAIM_FRACTION * compute_s, CLAIM_TIMEOUT_MIN_S), CLAIM_TIMEOUT_MAX_S)
         claim = partial(self._claim, client=client, compute_s=compute_s, deadline=deadline)
         states = {key: await claim(key) for key in keys if self._selector.owner(key) == self._selector.me}
         remote = [key for key in keys if key not in states]
@@ -114,7 +122,7 @@ class ClientLeases:
             return busy
         if owner is None or (started >= deadline and owner != self._selector.me):
             return ClaimOutcome.COMPUTE
-        if (reply := await self._leases.acquire(owner, key, compute_s, deadline - started)) is None:
+        if (reply := await self._acquire(owner, key, compute_s, deadline - started)) is None:
             return ClaimOutcome.COMPUTE
         if reply.lease is None:
             return ClaimOutcome.STORED if self._keep(reply.payload, started) else ClaimOutcome.COMPUTE
@@ -122,6 +130,16 @@ class ClientLeases:
             return reply.lease
         lease = self._holders.claim(self._now(), key, client, compute_s)  # Another client may have been quicker.
         return lease if isinstance(lease, LeaseBusy) else ClaimOutcome.COMPUTE
+
+    async def _acquire(self, owner: NodeId, key: bytes, compute_s: float, wait_s: float) -> Reply | None:
+        """Ask `owner` for the lease, and give up after `wait_s` without holding that against it."""
+        request = self._leases.acquire(owner, key, compute_s, REQUEST_TIMEOUT_MIN_S)
+        if owner == self._selector.me:
+            return await request
+        with suppress(TimeoutError):
+            async with aio.timeout(wait_s):
+                return await request
+        return None
 
     async def _wait_all(self, busy: Mapping[bytes, LeaseBusy], compute_s: float, wait_s: float) -> None:
         """Wait until every lease in `busy` has ended, the wait times out or an owner stops responding."""

@@ -16,6 +16,7 @@ from ....protocol import api
 from ....protocol.http import (
     CLOCK_HEADER,
     FENCE_HEADER,
+    MODEL_TIME_HEADER,
     NAMESPACE_HEADER,
     PRIORITY_BULK,
     PRIORITY_HEADER,
@@ -289,6 +290,12 @@ _PARAMETERS: _Json = {
         "description": "When to respond, in milliseconds. Unlike timeout_ms, it does not extend the wait for replicas",
         "schema": {"type": "integer", "minimum": 1, "maximum": TIMEOUT_MS_MAX},
     },
+    "model_time": {
+        "name": MODEL_TIME_HEADER,
+        "in": "header",
+        "description": "With Prefer: wait=0, the milliseconds that the client's own model takes. Peers get about half",
+        "schema": {"type": "integer", "minimum": 1, "maximum": TIMEOUT_MS_MAX},
+    },
     "priority": {
         "name": PRIORITY_HEADER,
         "in": "header",
@@ -477,7 +484,7 @@ def _operation(
             {"$ref": f"#/components/parameters/{parameter}"}
             for parameter in (
                 *(("namespace",) if name not in _WITHOUT_NAMESPACE else ()),
-                *(("prefer", "timeout") if name in _READS else ()),
+                *(("prefer", "timeout", "model_time") if name in _READS else ()),
                 *(("fill", "fill_since") if name == "putFeatures" else ()),
                 *(("fence",) if name in _FENCED else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),

@@ -14,6 +14,7 @@ from ....protocol.fences import Fence, parse_stamp
 from ....protocol.http import (
     DEFAULT_ENCODER_HEADER,
     FENCE_HEADER,
+    MODEL_TIME_HEADER,
     NAMESPACE_HEADER,
     PRIORITY_BULK,
     PRIORITY_HEADER,
@@ -70,6 +71,7 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         exact=exact,
         timeout_s=_parse_timeout_s(request, timeout_s),
         wait_s=_parse_wait_s(request, timeout_s),
+        model_s=_parse_model_s(request),
         stream=_parse_stream(query["stream"]) if "stream" in query else None,
         durable=parse_bool("durable", query.get("durable", "false")),
         namespace=_parse_namespace(request.headers.getall(NAMESPACE_HEADER, [])),
@@ -119,6 +121,11 @@ def _parse_timeout_s(request: web.Request, timeout_s: float | None) -> float:
     if (text := request.headers.get(TIMEOUT_HEADER)) is not None:
         timeouts.append(parse_positive_int(TIMEOUT_HEADER, text, TIMEOUT_MS_MAX) / 1000)
     return min(timeouts, default=TIMEOUT_S)
+
+
+def _parse_model_s(request: web.Request) -> float | None:
+    text = request.headers.get(MODEL_TIME_HEADER)
+    return None if text is None else parse_positive_int(MODEL_TIME_HEADER, text, TIMEOUT_MS_MAX) / 1000
 
 
 def _parse_wait_s(request: web.Request, timeout_s: float | None) -> float | None:

@@ -10,6 +10,7 @@ import pytest
 from edgecache import InvalidValue, SyncClient, cached
 from edgecache.client import runner, write_behind
 from edgecache.client.integrations.model_cache import ModelCache
+from edgecache.client.lookup_budget import LookupBudget
 from edgecache.client.sync import get_runner
 from edgecache.node.peers.replication.replicator import Replicator
 
@@ -32,7 +33,7 @@ def test_late_fill_loses_to_other_writes_and_the_next_one_refills(url, tokens, m
         other.forget(DELETED)
         client.stats()  # This flushes the queue.
         assert (other.has(FIRST), other.get(REPLACED).shape, other.has(DELETED)) == (True, (1, 64), False)
-        assert not cache.get([DELETED], name, "1", 10)
+        assert not cache.get([DELETED], name, "1", LookupBudget(10))
         cache.put({DELETED: values}, name, "1", {})
         client.stats()
         assert other.has(DELETED)
@@ -46,7 +47,7 @@ def test_first_fill_after_a_clear_is_stored(url) -> None:
         assert (client.has(DELETED), client.has(DELETED, encoder="spared")) == (False, True)
         cache = ModelCache(client, exact=True)
         assert cache.probe_node()
-        assert not cache.get([FIRST], "cleared", "1", 10)
+        assert not cache.get([FIRST], "cleared", "1", LookupBudget(10))
         cache.put({FIRST: np.ones(64)}, "cleared", "1", {})
         assert client.has(FIRST)
         with pytest.raises(InvalidValue, match="deferred"):

@@ -70,6 +70,26 @@ async def test_hung_owner_costs_a_tenth_of_the_compute_time():
         assert now() - started <= 0.11
 
 
+@in_virtual_time
+async def test_fast_model_gives_up_on_a_late_owner_without_blaming_it():
+    async with LocalCluster() as cluster:
+        (one, two), now = await cluster.start_many(2, encoder=None), asyncio.get_running_loop().time
+        cluster.network.slow_down(two.host, 0.1)
+        started = now()
+        assert await claim(one, "client", 40, model_ms=30) == {COMPUTE}
+        assert now() - started == pytest.approx(0.015)
+        await asyncio.sleep(0.1)
+        assert one.peer_selector.is_available(two.id)
+
+
+@in_virtual_time
+async def test_fast_model_keeps_single_flight_on_a_cable():
+    async with LocalCluster() as cluster:
+        one, two = await cluster.start_many(2, encoder=None)
+        assert await claim(one, "first", 40, model_ms=1) == {COMPUTE}
+        assert await claim(two, "second", 40, model_ms=1) == {BUSY}
+
+
 async def test_invalid_name_is_declined(bare_node):
     response = await bare_node.client_handler._leases.respond(ClientClaim(DIGESTS, "a b\n", "1", 1), "client")
     assert response.message == Declined()

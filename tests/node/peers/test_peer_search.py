@@ -1,0 +1,62 @@
+"""How long a lookup waits for peers when its client could compute the features."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from edgecache.node.lookup.query import FeatureQuery
+from edgecache.node.peers.inconclusive import InconclusiveMiss
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.simulations.cluster import Cluster
+from edgecache.simulations.machines.links import LINKS
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+
+def store_on_peer(cluster, number, tokens=1):
+    key = FeatureKey(bytes([number]) * 32, EncoderIdentity.declared("mine", "1"))
+    features = np.random.default_rng(number).standard_normal((tokens, 1000), np.float32)
+    cluster.nodes[1].store.put(payloads.encode(features, key))
+    return key
+
+
+async def look_up(cluster, keys, model_s):
+    """Return the number of hits, and the time that they took."""
+    lookup, now, found = cluster.nodes[0].lookup, asyncio.get_running_loop().time, {}
+    started, options = now(), lookup.options(FeatureQuery(wait_s=0, model_s=model_s), 0)
+    with suppress(InconclusiveMiss):
+        if len(keys) > 1:
+            await lookup.find_many(keys, options, found)
+        else:
+            found[keys[0]] = await lookup.find(keys[0], options)
+        assert all(map(found.get, keys)), "giving up must not look like a certain miss"
+    return len(found), now() - started
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@in_virtual_time
+async def test_late_peer_gets_half_of_the_models_time_and_no_blame(count):
+    async with Cluster(2) as cluster:
+        await asyncio.sleep(30)
+        keys = [store_on_peer(cluster, number) for number in range(count)]
+        cluster.network.slow_down("n1", 0.05)
+        for _ in range(10):
+            assert await look_up(cluster, keys, 0.04) == (0, pytest.approx(0.02))
+        hasty, patient = await asyncio.gather(look_up(cluster, keys, 0.04), look_up(cluster, keys, 0.4))
+        assert (hasty[0], patient[0]) == (0, count)
+
+
+@in_virtual_time
+async def test_arriving_result_gets_the_models_whole_time_unless_the_peer_has_been_slower():
+    link = replace(LINKS["lan"], up_bytes_per_s=1e6)
+    async with Cluster(2, link=lambda index: link) as cluster:
+        await asyncio.sleep(30)
+        hits, seconds = await look_up(cluster, [store_on_peer(cluster, 0, tokens=600)], 1.0)
+        assert (hits, seconds > 0.5) == (1, True)
+        results = []
+        for number in range(1, 5):
+            results.append(await look_up(cluster, [store_on_peer(cluster, number, tokens=1500)], 1.0))
+            await asyncio.sleep(3)
+        assert results == [(0, pytest.approx(seconds)) for seconds in (1.0, 1.0, 0.5, 0.5)]
