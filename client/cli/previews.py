@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from ...compat import aio
 from ...encoder.images.decoding import decode_image
 from ...encoder.images.draft import DRAFT_MARGIN
 from ...protocol.errors import ImageError
@@ -23,6 +24,7 @@ ASPECT_RATIO_MAX = 3  # A panorama is reduced further.
 JPEG_QUALITY = 85
 RESULTS_MAX = 10_000  # Ten searches with the largest `k`.
 CACHE_BYTES_MAX = 32 << 20
+READ_TIMEOUT_S = 30.0  # A hung network share must not keep the pictures of other drives from loading.
 RENDERS_MAX = 2  # Each holds one file and its pixels.
 
 
@@ -49,7 +51,11 @@ class Previews:
             return "Search again to see this picture"
         async with self._slots:
             # The file is checked even if its preview is cached, because it may have changed since.
-            _, contents = await find_picture(digest.removeprefix("sha256:"), labels)
+            try:
+                async with aio.timeout(READ_TIMEOUT_S):
+                    _, contents = await find_picture(digest.removeprefix("sha256:"), labels)
+            except aio.TIMEOUT_ERRORS:
+                return f"File was not read within {READ_TIMEOUT_S:g} s"
             if isinstance(contents, str):
                 return contents
             try:

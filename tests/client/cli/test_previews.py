@@ -1,5 +1,6 @@
 """The pictures of `edgecache browse`."""
 
+import asyncio
 import io
 
 import pytest
@@ -51,3 +52,12 @@ async def test_oldest_results_and_previews_are_forgotten(tmp_path, monkeypatch):
     assert await renderer.render(digests[1], "small") is first
     await renderer.render(digests[2], "small")
     assert await renderer.render(digests[1], "small") is not first
+
+
+async def test_hung_share_frees_its_slot(tmp_path, monkeypatch):
+    renderer = previews.Previews()
+    (tmp_path / "a.jpg").touch()
+    monkeypatch.setattr(previews, "find_picture", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(previews, "READ_TIMEOUT_S", 0.001)
+    for _ in range(previews.RENDERS_MAX + 1):
+        assert "not read within" in await renderer.render(remember(renderer, tmp_path / "a.jpg"), "small")
