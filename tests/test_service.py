@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[1]
 @pytest.fixture
 def service(tmp_path, monkeypatch):
     """The script, with its files in a temporary directory."""
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # Other tests read every entry of packaging/.
     spec = importlib.util.spec_from_file_location("service", ROOT / "packaging/service.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
@@ -32,6 +33,12 @@ def test_extras_default_to_images_and_accumulate(service):
     (service.PREFIX / "extras").write_text("cloud,video\n")
     assert service.choose_extras("") == "cloud,video"
     assert service.choose_extras("video, text") == "cloud,text,video"
+
+
+def test_extras_of_a_manual_installation_are_recognized(service):
+    for package in ("av-17.1.0", "pillow-12.0.0", "onnxruntime_gpu-1.20.0"):
+        (service.PREFIX / f"lib/python3.11/site-packages/{package}.dist-info").mkdir(parents=True)
+    assert service.choose_extras("cloud") == "cloud,images,video"
 
 
 def test_only_declared_extras_are_accepted(service):
