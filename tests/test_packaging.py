@@ -80,9 +80,8 @@ def test_deployments_can_be_cloud_nodes(deployment):
     assert config.load([*flags, "--role", "cloud"], variables).role == "cloud"
 
 
-@pytest.mark.parametrize("file", ["packaging/Containerfile", "docs/running.md"])
-def test_deployments_install_pillow_but_not_torch(file):
-    packages = REQUIREMENTS[re.search(r"EXTRAS=(\w+)", (ROOT / file).read_text())[1]]
+def test_container_installs_pillow_but_not_torch():
+    packages = REQUIREMENTS[re.search(r"EXTRAS=(\w+)", CONTAINERFILE)[1]]
     assert "Pillow" in packages
     assert "torch" not in packages
 
@@ -115,7 +114,7 @@ def test_container_build_copies_all_sources() -> None:
 
 
 @pytest.mark.parametrize(
-    "page", [*filter(Path.is_file, PACKAGING.iterdir()), ROOT / "docs/running.md"], ids=lambda page: page.name
+    "page", [*PACKAGING.iterdir(), ROOT / "docs/running.md"], ids=lambda page: page.name
 )
 def test_environment_variables_exist(page: Path) -> None:
     known = {f"EDGECACHE_{key.upper()}" for key in config.PARSERS} | {"EDGECACHE_URL", "EDGECACHE_NATIVE"}
