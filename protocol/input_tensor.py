@@ -161,7 +161,8 @@ def cast_floats(rows: NDArray[Any], kind: FloatType) -> NDArray[Any]:
 
 def from_bfloat16(bits: NDArray[Any]) -> NDArray[np.float32]:
     """Convert bfloat16 `bits`, which are the upper half of a float32, to float32."""
-    wide: NDArray[np.float32] = (bits.astype(np.uint32) << 16).view(np.float32)
+    # With a Python integer, numpy 1 would widen a 0-d array to 64 bits.
+    wide: NDArray[np.float32] = (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
     return wide
 
 
