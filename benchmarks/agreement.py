@@ -1,6 +1,6 @@
 """Measures the simulator's error by sending the same requests to real nodes and to simulated ones.
 
-    python -m benchmarks.agreement [--seconds S] [--preset NAME] [--only tokens|pooled|function|sites|helper]
+    python -m benchmarks.agreement [--seconds S] [--preset NAME] [--only tokens|pooled|function|sites|helper|radio]
 
 Five node processes run an encoder preset on photographs, and a client calls them over HTTP. Five simulated nodes with
 the same IDs, and therefore the same ring, then replay the requests. Their device profile is calibrated beforehand on
@@ -10,6 +10,7 @@ Two clusters of three nodes store small entries in a small memory: pooled vector
 function, which vary in size. Their access logs are replayed as a user would, without a model or the nodes' IDs.
 
 Finally, two sites share a bucket (`agreement_sites.py`), and slow devices use a faster helper (`agreement_helper.py`).
+Six devices also share an imitated radio, which needs root (`agreement_radio.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import io
+import os
 import statistics
 import tempfile
 import time
@@ -44,6 +46,7 @@ from edgecache.simulations.world import World, simulate
 from PIL import Image
 
 from benchmarks.agreement_helper import compare_helper
+from benchmarks.agreement_radio import RADIOS, compare_radio
 from benchmarks.agreement_sites import compare_sites
 from benchmarks.images import BUNDLED
 from tests.system.nodes import MODELLED, Nodes, RunningNode
@@ -61,6 +64,8 @@ SMALL_KINDS = ("pooled", "function")
 FUNCTION_S = 0.05
 POINTS_MAX = 3.0
 LATENCY_ERROR_MAX = 0.2
+RADIO_POINTS_MAX = 5.0
+RADIO_LATENCY_ERROR_MAX = 0.35
 _PAYLOAD = "application/vnd.edgecache.payload"
 Send = Callable[[RunningNode, bytes], Awaitable[tuple[str, float]]]
 _OUTCOMES = {"memory": Outcome.MEMORY, "peer": Outcome.PEER, "encoder": Outcome.ENCODER}
@@ -270,7 +275,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=90.0)
     parser.add_argument("--preset", choices=PRESETS, default="dinov2-small")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", choices=("tokens", *SMALL_KINDS, "sites", "helper"))
+    parser.add_argument("--only", choices=("tokens", *SMALL_KINDS, "sites", "helper", "radio"))
     options = parser.parse_args()
     print("| | Real nodes | Simulation | Error |\n|---|--:|--:|--:|")
     if options.only in (None, "tokens"):
@@ -295,6 +300,28 @@ def main() -> None:
             raise SystemExit(f"the predicted latency with a helper is off by more than {LATENCY_ERROR_MAX:.0%}")
     if max(map(abs, errors)) > POINTS_MAX:
         raise SystemExit(f"a predicted hit rate is off by more than {POINTS_MAX:g} points")
+    if options.only in (None, "radio"):
+        check_radios(options.seconds, options.seed)
+
+
+def check_radios(seconds: float, seed: int) -> None:
+    """Print the rows for each imitated radio, and fail if a prediction is too far off."""
+    if os.geteuid():
+        raise SystemExit("the radio was not compared, because it needs root; run `--only radio` as root")
+    failed = []
+    for name in RADIOS:
+        with tempfile.TemporaryDirectory() as directory:
+            measured, predicted = compare_radio(name, seconds, seed, Path(directory))
+        points = print_share(f"Hit rate, {name}", measured.hit_rate, predicted.hit_rate)
+        error = print_latency(f"Median from peer, {name}", measured.peer_hit_ms, predicted.peer_hit_ms)
+        print_latency(f"Mean latency, {name}", measured.mean_ms, predicted.mean_ms)
+        if abs(points) > RADIO_POINTS_MAX or abs(error) > RADIO_LATENCY_ERROR_MAX:
+            failed.append(name)
+    if failed:
+        raise SystemExit(
+            f"on {' and '.join(failed)}, the hit rate is off by more than {RADIO_POINTS_MAX:g} points, "
+            f"or the time of a peer hit by more than {RADIO_LATENCY_ERROR_MAX:.0%}"
+        )
 
 
 def print_share(label: str, actual: float, estimate: float) -> float:
