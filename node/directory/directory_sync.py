@@ -138,7 +138,8 @@ class DirectorySync:
     async def _fetch(self, node: NodeId) -> None:
         """Fetch and apply the key list of `node`, then start the next queued fetch."""
         try:
-            await self._request_keys(node)
+            if await self._connections.connect_in_turn(node, FETCH_TIMEOUT_S) is not None:
+                await self._request_keys(node)
         finally:
             del self._fetching[node]
             self._fetch_next()

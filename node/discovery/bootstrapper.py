@@ -10,7 +10,7 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from ...common.discovery.candidates import PeerCandidate
 from ...common.network.base import KeyMismatch, format_address
 from ...common.network.sockets import sockaddr_host
 from ...compat import aio
+from .connection_pool import SMALL_FLEET_MAX
 
 if TYPE_CHECKING:
     from ...common.network.base import Address
@@ -33,6 +34,8 @@ GIVE_UP_AFTER_S = 3600.0
 TARGETS_MAX = 256
 CONCURRENT_DIALS_MAX = 8
 CONCURRENT_SAVED_DIALS_MAX = 4  # A separate limit, because a relocated device has many unreachable saved peers.
+# Replaces either limit beyond `SMALL_FLEET_MAX` candidates. One success is enough, because gossip does the rest.
+CONCURRENT_FLEET_DIALS_MAX = 2
 # A new node discovers all members at the same time. It dials a few immediately and staggers the rest until one of them
 # has sent the member list.
 IMMEDIATE_DIALS = 2
@@ -58,6 +61,7 @@ class _DialTarget:
     last_error: str = ""
     """The reason for the last failed dial, or an empty string after a success."""
     give_up_at: float = 0.0
+    is_queued: bool = False
     timer: asyncio.TimerHandle | None = None
     """Delays the first dial, which gossip often makes unnecessary in the meantime."""
     task: asyncio.Task[None] | None = None
@@ -90,6 +94,7 @@ class PeerBootstrapper:
             False: asyncio.Semaphore(CONCURRENT_DIALS_MAX),
             True: asyncio.Semaphore(CONCURRENT_SAVED_DIALS_MAX),
         }
+        self._fleet_semaphores = {kind: asyncio.Semaphore(CONCURRENT_FLEET_DIALS_MAX) for kind in self._semaphores}
         self._is_closed = False
 
     def add_candidate(self, candidate: PeerCandidate, *, is_seed: bool = False, is_saved: bool = False) -> None:
@@ -102,7 +107,9 @@ class PeerBootstrapper:
         if self._is_closed or (not is_seed and self._match_member(candidate)):
             return
         target = self._targets.get(candidate.address)
-        if target is not None:
+        if target is not None and target.is_queued and target.is_saved and not is_saved:
+            self._targets.pop(candidate.address).cancel()  # It is back, so it must not wait for the absent ones.
+        elif target is not None:
             target.wake.set()
             return
         if len(self._targets) >= TARGETS_MAX and not self._evict_oldest():
@@ -161,7 +168,7 @@ class PeerBootstrapper:
         redial_s, target.give_up_at = REDIAL_INITIAL_S, loop.time() + GIVE_UP_AFTER_S
         try:
             while not self._is_closed and (target.is_seed or loop.time() < target.give_up_at):
-                async with self._semaphores[target.is_saved]:
+                async with self._take_turn(target):
                     has_joined = self._check_joined(target) or await self._dial(target)
                 if has_joined and not target.is_seed:
                     return
@@ -178,6 +185,18 @@ class PeerBootstrapper:
         finally:
             if self._targets.get(target.candidate.address) is target:
                 del self._targets[target.candidate.address]
+
+    @contextlib.asynccontextmanager
+    async def _take_turn(self, target: _DialTarget) -> AsyncIterator[None]:
+        """Wait until the limits on concurrent dials admit `target`."""
+        nodes = {each.candidate.id for each in self._targets.values() if each.is_saved == target.is_saved}
+        async with contextlib.AsyncExitStack() as turns:
+            target.is_queued = True
+            if len(nodes) > SMALL_FLEET_MAX and not target.is_seed:
+                await turns.enter_async_context(self._fleet_semaphores[target.is_saved])
+            await turns.enter_async_context(self._semaphores[target.is_saved])
+            target.is_queued = False
+            yield
 
     def _max_jitter_s(self) -> float:
         """Return the maximum random delay before a first dial, during which gossip may make the dial unnecessary."""

@@ -289,11 +289,26 @@ async def test_candidate_is_ignored_if_seeds_fill_the_table(monkeypatch):
 async def test_unreachable_saved_peers_do_not_delay_other_dials():
     harness = BootstrapHarness()
     dials = record_dials(harness, 10.0)
-    for number in range(40):
-        harness.bootstrapper.add_candidate(make_candidate(f"{'sn'[number // 20]}{number}"), is_saved=number < 20)
+    for number in range(16):
+        harness.bootstrapper.add_candidate(make_candidate(f"{'sn'[number // 8]}{number}"), is_saved=number < 8)
     await asyncio.sleep(5)
     kinds = [host[0] for _, host in dials]
     assert (kinds.count("s"), kinds.count("n")) == (module.CONCURRENT_SAVED_DIALS_MAX, module.CONCURRENT_DIALS_MAX)
+    await harness.close()
+
+
+@in_virtual_time
+async def test_large_fleet_is_dialed_a_few_at_a_time_but_seeds_and_returning_peers_do_not_wait():
+    harness = BootstrapHarness()
+    dials = record_dials(harness, 10.0)
+    for number in range(40):
+        harness.bootstrapper.add_candidate(make_candidate(f"s{number}"), is_saved=True)
+    await asyncio.sleep(2)
+    assert len(dials) == module.CONCURRENT_FLEET_DIALS_MAX
+    harness.bootstrapper.add_candidate(make_candidate("seed"), is_seed=True)
+    harness.bootstrapper.add_candidate(make_candidate("s39"))
+    await asyncio.sleep(2)
+    assert [host for _, host in dials[module.CONCURRENT_FLEET_DIALS_MAX :]] == ["seed", "s39"]
     await harness.close()
 
 
