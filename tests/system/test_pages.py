@@ -1,7 +1,7 @@
 """Every command and code block in README.md and docs/ runs and prints the output shown below it.
 
 A page's commands run in one shell and its Python in one process, both in a folder with the images that they name. Two
-nodes run: `camera-1`, which runs `dinov2-small` and replaces 127.0.0.1:7440 in the pages, and its peer `camera-2`. The
+nodes run: `kiosk-1`, which runs `dinov2-small` and replaces 127.0.0.1:7440 in the pages, and its peer `kiosk-2`. The
 README's Python gets neither a node nor any predefined names.
 """
 
@@ -106,8 +106,8 @@ def running(tmp_path_factory: pytest.TempPathFactory, dinov2_small: None) -> Ite
     programs.mkdir()
     defaults = ("--no-mdns", "--cluster", "default", "--disk", "64MiB")
     try:
-        first = nodes.start("--name", "camera-1", *defaults, "--encoder", PRESET)
-        nodes.start("--name", "camera-2", *defaults, "--no-encoder", "--seed", first.peer)
+        first = nodes.start("--name", "kiosk-1", *defaults, "--encoder", PRESET)
+        nodes.start("--name", "kiosk-2", *defaults, "--no-encoder", "--seed", first.peer)
         page_programs.install(programs, FORKS.python)
         first.until_loaded()
         yield Running(nodes, programs)
