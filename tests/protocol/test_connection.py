@@ -193,6 +193,17 @@ def test_timeout_reports_partial_response() -> None:
     assert feed(pair.dialer, wire[200_000:]) == []
 
 
+def test_queued_read_survives_a_retransmission_at_the_start_of_its_response() -> None:
+    pair = Pair()
+    streams = [pair.send_request(Get(KEY), deadline=1.0) for _ in range(2)]
+    pair.up()
+    for stream in streams:
+        pair.listener.send_response(stream, Found(), (bytes(30_000),), 30_000)
+    assert len(feed(pair.dialer, drain(pair.listener)[:40_000], now=0.9)) == 1
+    assert pair.dialer.tick(1.4) == []
+    assert len(pair.dialer.tick(0.9 + limits.STALL_TIMEOUT_S)) == 1
+
+
 def test_abandoned_streams_are_freed_by_their_responses() -> None:
     pair = Pair()
     for turn in range(5 * STREAMS_MAX):
