@@ -241,9 +241,12 @@ class NetworkPath:
         round_trip_s = self._round_trip_s + 2 * (source.extra_delay_s + target.extra_delay_s)
         self._catch_up(now, round_trip_s)
         bytes_per_s = self._window_bytes / self._round_s(round_trip_s)
-        starts_at = max(now, self.sent_at, source.up.free_at, target.down.free_at)
+        free_at = max(source.up.free_at, target.down.free_at)
+        starts_at = max(now, self.sent_at, free_at)
         if not is_split and starts_at + size / bytes_per_s <= now + WHOLE_WRITE_S:
             return size
+        if free_at > now + WHOLE_WRITE_S:  # Many connections are taking turns, so each turn must be short.
+            return max(_WINDOW_BYTES_MIN, min(size, int(_PIECE_S * bytes_per_s / 8)))
         # A window leaves at the full rate of the link, however long the round trip is.
         burst_bytes = min(self._window_bytes, _PIECE_S * self._bytes_per_s)
         return min(size, int(max(_PIECE_S * bytes_per_s, burst_bytes, _WINDOW_BYTES_MIN)))
