@@ -30,7 +30,8 @@ class Recipe:
     pixel_shape: tuple[int, ...] = (3, 16, 16)
 
     def __post_init__(self) -> None:
-        vars(self).update(VISION, batch_size=3, is_training=True, num_masks=8)
+        # The tests of attention pad a batch of fewer than 7 with random prompts, which would not match their images.
+        vars(self).update(VISION, batch_size=7, is_training=True, num_masks=8, mask_length=16)
 
     def get_config(self) -> transformers.PreTrainedConfig:
         return copy.deepcopy(self.config)
