@@ -62,9 +62,9 @@ def plot(records: Records, result: dict[str, Any], path: Path) -> None:
 def _plot_setups(latency_axis: Any, hit_axis: Any, result: dict[str, Any]) -> None:
     totals = [result["comparison"][setup] for setup in SETUPS]
     labels, colors = [label.replace(" +", "\n+") for label in SETUPS.values()], list(SETUP_COLORS.values())
-    bars = latency_axis.bar(labels, [total["latency_ms"]["mean"] or 0.0 for total in totals], color=colors)
+    bars = latency_axis.bar(labels, [total["latency_ms"]["warm"]["mean"] or 0.0 for total in totals], color=colors)
     latency_axis.bar_label(bars, fmt="%.1f")
-    latency_axis.set(title="Mean latency", ylabel="ms")
+    latency_axis.set(title="Mean latency after warmup", ylabel="ms")
     rates = [100 * (rate or 0.0) for rate in (*(total["hit_rate"] for total in totals), result["best_hit_rate"])]
     labels = [*(label.replace(" cache", "\ncache") for label in labels), "best\npossible"]
     bars = hit_axis.bar(labels, rates, color=[*colors, "white"], edgecolor=[*colors, _GRAY])

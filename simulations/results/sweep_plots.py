@@ -18,7 +18,7 @@ from .comparison import configured_setup
 from .conclusion import SETUPS
 from .plots import SETUP_COLORS, STYLE
 from .report import conclude_sweep, format_count
-from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, uplink_bytes_per_request
+from .sweep import SETTINGS, Row, average_over_seeds, pareto_front, scores, uplink_bytes_per_request
 
 _MARKERS = "osD^vPX"
 _GRAY = "#555555"
@@ -76,12 +76,12 @@ def _draw_comparison(figure: Any, rows: Sequence[Row]) -> None:
     positions = range(len(rows))
     for (setup, label), marker in zip(SETUPS.items(), "sDox", strict=True):
         style = {"color": SETUP_COLORS[setup], "marker": marker, "linestyle": "", "markeredgewidth": 2}
-        latency_axis.plot([row[f"mean_ms_{setup}"] for row in rows], positions, **style)
+        latency_axis.plot([scores(row)[setup].mean_ms for row in rows], positions, **style)
         hit_axis.plot([100 * row[f"hit_rate_warm_{setup}"] for row in rows], positions, label=label, **style)
     best = [100 * row["best_hit_rate_warm"] for row in rows]
     hit_axis.plot(best, positions, "k|", markersize=16, label="best possible")
     latency_axis.set_yticks(positions, _label_rows(rows, None))
-    latency_axis.set(xlabel="mean latency (ms)", xlim=(0, None), ylim=(len(rows) - 0.5, -0.5))
+    latency_axis.set(xlabel="mean latency after warmup (ms)", xlim=(0, None), ylim=(len(rows) - 0.5, -0.5))
     hit_axis.set(xlabel="hit rate after warmup (%)", xlim=(-3, 103))
     hit_axis.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
     for axis in (latency_axis, hit_axis):
