@@ -1,6 +1,6 @@
-"""Measures indexing with pooled `dinov2-small`, beside ONNX Runtime. Writes docs/benchmarks.md.
+"""Measures indexing with pooled `dinov2-small`, beside the usual script and ONNX Runtime. Writes docs/benchmarks.md.
 
-    python -m benchmarks.jobs_indexing [--quick] [--print] [--rounds N]
+    python -m benchmarks.jobs_indexing [--quick] [--print] [--rounds N] [--usual-python PYTHON]
 
 Run it on an idle machine. The first run generates the images and ONNX files, and keeps them in the virtual environment.
 The contenders take turns, and each figure is the median of the rounds. Every round has files that no node has seen.
@@ -18,6 +18,8 @@ import time
 import warnings
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 
@@ -35,7 +37,7 @@ from . import cpu_tables, report
 from .indexing_inputs import KEPT, KINDS, fill_folder, read_originals
 
 WRITER = "python -m benchmarks.jobs_indexing"
-PACKAGES = ("Pillow", "pillow-heif", "onnxruntime")
+PACKAGES = ("Pillow", "pillow-heif", "av", "onnxruntime")
 PRESET = PRESETS["dinov2-small"]
 SPEC = f"{PRESET.name}?output=pooled"
 LOOPBACK = ("--no-mdns", "--peer-listen", "127.0.0.1:0")
@@ -101,6 +103,24 @@ class OnnxScript:
         return time.perf_counter() - started
 
 
+class UsualScript:
+    """Runs `usual_script.py` under `python`, because torchvision must match the build of torch."""
+
+    def __init__(self, python):
+        command = [python, "-I", Path(__file__).with_name("usual_script.py"), PRESET.repository, PRESET.commit]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.libraries = self._process.stdout.readline().strip()
+        if not self.libraries:
+            sys.exit(f"The usual script failed under {python}. It needs torchvision, transformers and pillow-heif.")
+
+    def index(self, folder):
+        print(folder, file=self._process.stdin, flush=True)
+        return float(self._process.stdout.readline())
+
+    def close(self):
+        self._process.communicate()
+
+
 class Installation:
     """A running node with default settings, and the `edgecache` command."""
 
@@ -148,37 +168,48 @@ def describe_speedup(ours_s, theirs_s):
     return f"{median(theirs_s) / median(ours_s):.2f}× ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
-def measure(count=None, rounds=ROUNDS) -> cpu_tables.Column:
+def measure(usual_python, count=None, rounds=ROUNDS) -> cpu_tables.Column:
     pillow_heif.register_heif_opener()
     scripts = {f"{precision} script": OnnxScript(model) for precision, model in export_model().items()}
     cosines = measure_cosines(scripts, read_originals(KINDS[0]))  # This also warms up the scripts and the preset.
+    worst = ", ".join(f"{cosines[name]:.4f}" for name in ("edgecache", *scripts))
+    notes = {"Worst cosine of the first three rows": worst, "Rounds": str(rounds)}
     figures = {}
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
+        if usual_python is not None:
+            scripts["usual script"] = stack.enter_context(closing(UsualScript(usual_python)))
+            notes["Libraries of the usual script"] = scripts["usual script"].libraries
         nodes = Nodes(Path(scratch))
-        try:
-            contenders = {"edgecache": Installation(nodes)} | scripts
-            for kind in KINDS:
-                files = count or kind.files
-                times_s = time_indexing(contenders, kind, files, rounds)
-                cells = {name: f"{1000 * median(values) / files:,.0f} ms" for name, values in times_s.items()}
-                figures[f"**{kind.name}**"] = cells["edgecache"]
-                for name in scripts:
-                    speedup = describe_speedup(times_s["edgecache"], times_s[name])
-                    figures[f"{kind.name}, {name}"] = f"{cells[name]}, {speedup}"
-        finally:
-            nodes.kill_all()
-    worst = ", ".join(f"{cosines[name]:.4f}" for name in contenders)
-    return figures | {"Worst cosine of the first three rows": worst, "Rounds": str(rounds)}
+        stack.callback(nodes.kill_all)
+        contenders = {"edgecache": Installation(nodes)} | scripts
+        for kind in KINDS:
+            files = count or kind.files
+            times_s = time_indexing(contenders, kind, files, rounds)
+            cells = {name: f"{1000 * median(values) / files:,.0f} ms" for name, values in times_s.items()}
+            figures[f"**{kind.name}**"] = cells["edgecache"]
+            for name in scripts:
+                speedup = describe_speedup(times_s["edgecache"], times_s[name])
+                figures[f"{kind.name}, {name}"] = f"{cells[name]}, {speedup}"
+    return figures | notes
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog=WRITER, description=__doc__)
     report.add_output_options(parser)
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
+    parser.add_argument(
+        "--usual-python",
+        metavar="PYTHON",
+        default=sys.executable if find_spec("torchvision") else None,
+        help="an interpreter with torchvision, transformers and pillow-heif (default: this one, if it has torchvision)",
+    )
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds is {options.rounds}, expected at least 1")
-    figures = measure(count=2, rounds=1) if options.quick else measure(rounds=options.rounds)
+    if options.usual_python is None:
+        print("Omitting the usual script. Install torchvision, or pass --usual-python.", file=sys.stderr)
+    sizes = {"count": 2, "rounds": 1} if options.quick else {"rounds": options.rounds}
+    figures = measure(options.usual_python, **sizes)
     title = "Median wall time per file, without startup, and the range of the rounds' speedups"
     cpu_tables.publish(WRITER, title, figures, PACKAGES, is_written=report.is_written(options))
 

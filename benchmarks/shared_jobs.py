@@ -1,6 +1,6 @@
 """Measures jobs that devices share, with keyed nodes in network namespaces. It needs Linux and root.
 
-    python -m benchmarks.shared_jobs [scaling] [slow-link] [memory] [real-model]
+    python -m benchmarks.shared_jobs [folder] [scaling] [slow-link] [memory] [real-model]
 
 Two cores cannot show scaling with a real model, so the model sleeps, except in `real-model`, which only counts who
 encoded. The time of a job is that of its whole command, including the start of Python.
@@ -38,7 +38,7 @@ files = [base64.b64encode(path.read_bytes()).decode() for path in pathlib.Path(s
 body = json.dumps({"input": [f"data:image/jpeg;base64,{file}" for file in files]}).encode()
 assert len(json.load(urllib.request.urlopen("http://127.0.0.1:7440/v1/embeddings", body))["data"]) == len(files)
 """
-JOBS = {"put": "edgecache put", "encode_many": "python many.py", "/v1/embeddings": "python embeddings.py"}
+JOBS = {"encode_many": "python many.py", "/v1/embeddings": "python embeddings.py"}
 
 
 def add_workers(site, *seconds, **options):
@@ -54,16 +54,25 @@ def time_command(device, command):
     return time.perf_counter() - started
 
 
-def measure_scaling(site):
+def compare_fleets(site, jobs):
+    """Time each job on one device and then on four, and return the device that ran the jobs."""
     (first,) = add_workers(site, ENCODE_S)
     first.write("many.py", ENCODE_MANY)
     first.write("embeddings.py", EMBEDDINGS)
-    alone_s = {name: time_command(first, f"{job} {add_folder(site, COUNT, SMALL)}") for name, job in JOBS.items()}
+    alone_s = {name: time_command(first, f"{job} {add_folder(site, COUNT, SMALL)}") for name, job in jobs.items()}
     add_workers(site, *[ENCODE_S] * 3)
-    for name, job in JOBS.items():
+    for name, job in jobs.items():
         shared_s = time_command(first, f"{job} {add_folder(site, COUNT, SMALL)}")
         print(f"{name}: {alone_s[name]:.1f} s on one device, {shared_s:.1f} s on four: {alone_s[name] / shared_s:.2f}×")
+    return first
 
+
+def measure_folder(site):
+    compare_fleets(site, {"put": "edgecache put"})
+
+
+def measure_scaling(site):
+    first = compare_fleets(site, JOBS)
     folder, before, started = add_folder(site, COUNT, SMALL), count_encodes(site.devices), time.perf_counter()
     for command in [device.spawn(f"edgecache put {folder}") for device in site.devices]:
         finish(command).check_returncode()
@@ -130,6 +139,7 @@ def measure_real_model(site):
 
 
 PARTS = {
+    "folder": measure_folder,
     "scaling": measure_scaling,
     "slow-link": measure_slow_link,
     "memory": measure_memory,

@@ -1,4 +1,4 @@
-"""Measures the CPU time of a large peer hit at 100 Mbit/s, beside redis-py at full speed. This needs root.
+"""Measures the CPU time of a large peer hit at 100 Mbit/s, beside redis-py on the same link. This needs root.
 
 unshare -n python -m benchmarks.slow_link [--mbit N]
 """

@@ -1,0 +1,41 @@
+"""The script of a model card: `Image.open`, transformers' torchvision processor, and the model in float32.
+
+`jobs_indexing` runs this file with a repository and a commit, in an environment that need not have edgecache. It prints
+its libraries, and then the seconds that it took for each folder named on stdin.
+"""
+
+import sys
+import time
+from pathlib import Path
+
+import PIL.Image
+import pillow_heif
+import torch
+import torchvision
+import transformers
+
+BATCH = 8
+
+
+def main(repository: str, commit: str) -> None:
+    pillow_heif.register_heif_opener()
+    processor = transformers.AutoImageProcessor.from_pretrained(repository, revision=commit, backend="torchvision")
+    model = transformers.AutoModel.from_pretrained(repository, revision=commit).eval()
+
+    @torch.inference_mode()
+    def embed(images: list[PIL.Image.Image]) -> torch.Tensor:
+        return model(**processor(images=images, return_tensors="pt")).pooler_output
+
+    embed([PIL.Image.new("RGB", (640, 480))] * BATCH)  # Warms up.
+    libraries = torch, torchvision, transformers
+    print(", ".join(f"{library.__name__} {library.__version__}" for library in libraries), flush=True)
+    for line in sys.stdin:
+        started = time.perf_counter()
+        files = sorted(Path(line.rstrip("\n")).iterdir())
+        for first in range(0, len(files), BATCH):
+            embed([PIL.Image.open(file).convert("RGB") for file in files[first : first + BATCH]])
+        print(time.perf_counter() - started, flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
