@@ -25,11 +25,11 @@ FIRST_ENCODER_SHARE = 0.3  # These images go to the first encoder, and the other
 
 
 def start_fleet(nodes: Nodes, encoders: list[str]) -> list[RunningNode]:
-    flags = "--cluster", "warehouse", "--no-mdns", "--memory", "16MiB", "--disk", "256MiB"
+    flags = "--cluster", "shop", "--no-mdns", "--memory", "16MiB", "--disk", "256MiB"
     models = [argument for encoder in encoders for argument in ("--encoder", encoder)]
-    first = nodes.start("--name", "camera-1", *models, *flags)
-    nodes.start("--name", "camera-2", *models, "--seed", first.peer, *flags)
-    nodes.start("--name", "scanner", "--no-encoder", "--seed", first.peer, *flags)
+    first = nodes.start("--name", "kiosk-1", *models, *flags)
+    nodes.start("--name", "kiosk-2", *models, "--seed", first.peer, *flags)
+    nodes.start("--name", "tablet", "--no-encoder", "--seed", first.peer, *flags)
     for node in nodes.running:
         node.until_members(3)
     for node in nodes.running[:2]:
