@@ -1,9 +1,10 @@
-"""A benchmark replaces only its own machine's column, and the README quotes the range over all columns."""
+"""A benchmark replaces only its own machine's column, and the README quotes published figures."""
+
+import re
 
 import pytest
 
-from benchmarks import headlines
-from benchmarks.cpu_tables import UNMEASURED, name_machine, read_columns, write_column
+from benchmarks.cpu_tables import ROOT, UNMEASURED, name_machine, read_columns, write_column
 
 WRITER = "python -m benchmarks.example"
 
@@ -32,12 +33,17 @@ def test_machines_of_one_name_differ_by_instruction_set_and_cores():
     assert name_machine("AMD EPYC", "avx512-vnni-amd", 4) == "AMD EPYC, 4 × AVX512-VNNI"
 
 
-def test_range_covers_every_measured_column(page):
-    assert headlines.quote_range(page, "example", "Ours", " ms") == "90 to 1100 ms"
-    assert headlines.quote_range(page, "example", "Ours", "×") == "0.90 to 1.50×"
-    assert headlines.quote_range(page, "example", "Old", " ms") == "1 ms"
+def read_section(path, anchor):
+    for section in re.split(r"^#+ ", (ROOT / path).read_text(encoding="utf-8"), flags=re.M):
+        heading = section.partition("\n")[0]
+        if re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") == anchor:
+            return section
+    pytest.fail(f"{path} has no section #{anchor}")
 
 
-def test_readme_quotes_the_published_tables():
-    readme = headlines.README.read_text(encoding="utf-8")
-    assert readme == headlines.update_rows(readme), "run python -m benchmarks.headlines"
+def test_results_in_the_readme_appear_in_the_sections_that_they_link_to():
+    rows = re.findall(r"^\| \[.*?\]\((.*?)#(.*?)\).*?\|(.*)", read_section("README.md", "edgecache"), re.M)
+    assert rows
+    number = re.compile(r"\d+(?:[.,]\d+)*")
+    for path, anchor, results in rows:
+        assert set(number.findall(results)) <= set(number.findall(read_section(path, anchor))), anchor
