@@ -68,7 +68,7 @@ class HistoryChecker:
             memory_bytes=memory_bytes,
             encoder=dict(enumerate(encoders)).get,
             pack=lambda device: pack_exactly,
-            **checked_network(random.Random(f"{seed}:links")),
+            **checked_network(seed),
             **limits,
         )
         self._cluster = self._fleet.cluster

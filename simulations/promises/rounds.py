@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 DURATIONS_S = 3.0, 20.0, 90.0
 DELAY_MIN_S, DELAY_MAX_S = 2.0, 6.0
 SETTLE_S = 120.0
+SLOW_REPAIR_S = 1200.0  # Repairs use a fifth of a link, which on the slow one is a few KB/s for each node.
 
 
 class Injection(NamedTuple):
@@ -77,7 +78,17 @@ class Rounds:
             was_away = any(name in issue for issue in site.issues_of(running[0]))
             await self._injector.retire(device)
             retention.record_retirement(device, was_away=was_away)
+        if site.fleet.has_slow_link:
+            await self._wait_for_repairs()
         await asyncio.sleep(SETTLE_S / 2)
+
+    async def _wait_for_repairs(self) -> None:
+        """Wait until no node is rebalancing. If that takes too long, the checks report the missing replicas."""
+        deadline = self._site.now() + SLOW_REPAIR_S
+        while self._site.now() < deadline:
+            await asyncio.sleep(SETTLE_S / 4)
+            if all(node.rebalancer.is_done for node in self._site.fleet.running_nodes()):
+                return
 
 
 def raise_if_violated(findings: Findings, site: Site, seed: int) -> None:

@@ -82,7 +82,7 @@ class Site:
             memory=lambda device: MemoryStore(MEMORY_BYTES, POLICIES[DEFAULT_POLICY](MEMORY_BYTES)),
             encoder=self.encoders.__getitem__,
             pack=lambda device: _pack,
-            **checked_network(random.Random(f"{seed}:links")),
+            **checked_network(seed),
         )
         self.nodes = self.fleet.cluster.nodes
         self.injector = FaultInjector(self.fleet, rng, events, DEVICES_MAX)
