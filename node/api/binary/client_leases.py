@@ -2,7 +2,7 @@
 
 A key's owner grants its lease to a node (`peers/lease_coordinator.py`), so this node also records which of its clients
 has it. A lease ends when the client's fill arrives, when it expires, or when the client releases it or disconnects.
-Any failure lets the client compute.
+If the owner does not respond in time, this node grants the lease itself, so that its own clients still take turns.
 """
 
 from __future__ import annotations
@@ -94,6 +94,7 @@ class ClientLeases:
             self._abandon(key)
 
     def _abandon(self, key: bytes) -> None:
+        self._leases.release(key, self._selector.me)
         if key not in self._store and (owner := self._selector.owner(key)) is not None:
             self._leases.abandon(owner, key)
 
@@ -120,8 +121,6 @@ class ClientLeases:
         started, owner = self._now(), self._selector.owner(key)
         if self._holders.holder(key) != client and (busy := self._holders.status(started, key)) is not None:
             return busy
-        if owner is None or (started >= deadline and owner != self._selector.me):
-            return ClaimOutcome.COMPUTE
         if (reply := await self._acquire(owner, key, compute_s, deadline - started)) is None:
             return ClaimOutcome.COMPUTE
         if reply.lease is None:
@@ -131,25 +130,24 @@ class ClientLeases:
         lease = self._holders.claim(self._now(), key, client, compute_s)  # Another client may have been quicker.
         return lease if isinstance(lease, LeaseBusy) else ClaimOutcome.COMPUTE
 
-    async def _acquire(self, owner: NodeId, key: bytes, compute_s: float, wait_s: float) -> Reply | None:
-        """Ask `owner` for the lease, and give up after `wait_s` without holding that against it."""
-        request = self._leases.acquire(owner, key, compute_s, REQUEST_TIMEOUT_MIN_S)
-        if owner == self._selector.me:
-            return await request
-        with suppress(TimeoutError):
-            async with aio.timeout(wait_s):
-                return await request
-        return None
+    async def _acquire(self, owner: NodeId | None, key: bytes, compute_s: float, wait_s: float) -> Reply | None:
+        """Ask `owner` for the lease. After `wait_s`, grant it here instead, without holding that against the owner."""
+        if owner is not None and owner != self._selector.me and wait_s > 0:
+            with suppress(TimeoutError):
+                async with aio.timeout(wait_s):
+                    return await self._leases.acquire(owner, key, compute_s, REQUEST_TIMEOUT_MIN_S)
+        return await self._leases.acquire(self._selector.me, key, compute_s, 0.0)
 
     async def _wait_all(self, busy: Mapping[bytes, LeaseBusy], compute_s: float, wait_s: float) -> None:
         """Wait until every lease in `busy` has ended, the wait times out or an owner stops responding."""
         keys, is_stalled = list(busy), asyncio.Event()
+        owners = {key: self._selector.me if self._leases.is_leased(key) else self._selector.owner(key) for key in keys}
         deadline = self._now() + min(wait_s, lease_wait_s(0.0, compute_s, elapsed_s=0.0) + CLAIM_TIMEOUT_MIN_S)
 
         async def wait_in_groups() -> None:
             for start in range(0, len(keys), CONCURRENT_REQUESTS):
                 group = keys[start : start + CONCURRENT_REQUESTS]
-                await asyncio.gather(*(self._wait(key, deadline, is_stalled.set) for key in group))
+                await asyncio.gather(*(self._wait(key, owners[key], deadline, is_stalled.set) for key in group))
 
         tasks = [asyncio.ensure_future(call) for call in (wait_in_groups(), is_stalled.wait())]
         try:
@@ -158,9 +156,11 @@ class ClientLeases:
             for task in tasks:
                 task.cancel()
 
-    async def _wait(self, key: bytes, deadline: float, on_unresponsive: Callable[[], None]) -> None:
+    async def _wait(
+        self, key: bytes, owner: NodeId | None, deadline: float, on_unresponsive: Callable[[], None]
+    ) -> None:
         started, holder = self._now(), self._holders.holder(key)
-        if key in self._store or (owner := self._selector.owner(key)) is None:
+        if key in self._store or owner is None:
             return
         # The extra time ensures that a response means the end of the lease. The caller enforces the deadline.
         timeout_s = max(deadline - started, 0.0) + CLAIM_TIMEOUT_MIN_S

@@ -90,6 +90,24 @@ async def test_fast_model_keeps_single_flight_on_a_cable():
         assert await claim(two, "second", 40, model_ms=1) == {BUSY}
 
 
+@pytest.mark.parametrize(("ending", "outcome"), [("fill", STORED), ("release", COMPUTE)])
+@in_virtual_time
+async def test_clients_of_one_node_take_turns_although_the_owner_is_late(ending, outcome):
+    async with LocalCluster() as cluster:
+        (one, two), now = await cluster.start_many(2, encoder=None), asyncio.get_running_loop().time
+        cluster.network.slow_down(two.host, 0.15)
+        assert await claim(one, "first") == {COMPUTE}
+        started, waiting = now(), asyncio.ensure_future(claim(one, "second", wait_ms=5000))
+        await asyncio.sleep(0.5)
+        if ending == "fill":
+            for key in KEYS:
+                one.local_writer.store(payloads.encode(np.ones((1, 8), np.float32), key), now())
+        else:
+            await claim(one, "first", release=True)
+        assert (await waiting, now() - started) == ({BUSY}, pytest.approx(0.5, abs=0.01))
+        assert await claim(one, "second") == {outcome}
+
+
 async def test_invalid_name_is_declined(bare_node):
     response = await bare_node.client_handler._leases.respond(ClientClaim(DIGESTS, "a b\n", "1", 1), "client")
     assert response.message == Declined()
