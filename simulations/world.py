@@ -166,7 +166,7 @@ class World:
         """Replay the workload with the scenario's faults, check recovery, and return the measurements."""
         async with self.cluster as cluster:
             for index in range(self.devices):
-                cluster.network.host(f"n{index}").access.extra_delay_s = self._device_profile(index).message_s
+                cluster.network.host(f"n{index}").access.message_s = self._device_profile(index).message_s
             freeze_heap()
             self._started_at = asyncio.get_running_loop().time()
             self._progress(0.0, f"{self.devices} devices connected")
@@ -462,7 +462,7 @@ class World:
 
     def slow_down(self, device: int, extra_delay_s: float) -> None:
         """Delay all messages to and from the device."""
-        self.cluster.network.slow_down(f"n{device}", self._device_profile(device).message_s + extra_delay_s)
+        self.cluster.network.slow_down(f"n{device}", extra_delay_s)
 
     def cut_cloud(self) -> None:
         """Make the cloud unreachable."""

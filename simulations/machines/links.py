@@ -177,7 +177,7 @@ class Channel:
 class AccessLink:
     """The upstream and downstream channels that connect a device to the network, or a site to the cloud."""
 
-    __slots__ = ("down", "extra_delay_s", "link", "up")
+    __slots__ = ("down", "extra_delay_s", "link", "message_s", "up")
 
     def __init__(self, link: Link, channel: Channel | None = None) -> None:
         """Create the channels for `link`. On a shared medium, pass the `channel` that all devices use."""
@@ -186,6 +186,8 @@ class AccessLink:
         self.down = channel or Channel(link.down_bytes_per_s)
         self.extra_delay_s = 0.0
         """Additional delay of a slow device."""
+        self.message_s = 0.0
+        """The node's time per message. It lengthens no round of TCP, because the kernel sends the acknowledgments."""
 
     def transmit_packet(self, now: float, size: int, target: AccessLink, rng: random.Random) -> float | None:
         """Send one packet at time `now` and return its arrival time at `target`, or None if it is lost."""
@@ -194,6 +196,7 @@ class AccessLink:
             return None
         up_at, down_at = self.up.transmit(now, size), target.down.transmit(now, size)
         at = (up_at if up_at > down_at else down_at) + delay_s + self.extra_delay_s + target.extra_delay_s
+        at += self.message_s + target.message_s
         for jitter_s in jitters_s:
             at -= jitter_s * math.log(1.0 - rng.random())
         return at
@@ -268,7 +271,7 @@ class NetworkPath:
             target.down.transmit(now, size),
             self.sent_at,
         )
-        at = max(self.sent_at, repaired_at) + self._delay_s + extra_delay_s
+        at = max(self.sent_at, repaired_at) + self._delay_s + extra_delay_s + source.message_s + target.message_s
         for jitter_s in self._jitters_s:
             at -= jitter_s * math.log(1.0 - self._rng.random())
         if at > self._arrived_at:
