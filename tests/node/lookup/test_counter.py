@@ -42,7 +42,7 @@ from .helpers import FEATURES, PACKED_KEY, RESULT, SECRET
     ],
 )
 def test_request_counts_as_one_hit_or_one_miss(payload, source, follows_miss, counts, events):
-    stats, observer = Stats(), Mock()
+    stats, observer = Stats(), Mock(admit_request=lambda key, is_hit: True)
     found = None if payload is None else FoundFeatures(payload, source, "node")
     RequestCounter(stats, observer).record(PACKED_KEY, FEATURES.key.encoder, found, 2.0, follows_miss=follows_miss)
     assert ((stats.requests, sum(stats.hits.values()), stats.misses), observer.mock_calls) == (counts, events)

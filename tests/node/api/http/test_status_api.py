@@ -201,6 +201,7 @@ def test_openapi_has_no_dangling_references() -> None:
         "prefer",
         "priority",
         "timeout",
+        "model_time",
         "fill",
         "fill_since",
         "fence",
