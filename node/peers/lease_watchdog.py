@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from ...common.tasks import TaskSet
+from .peers import REQUEST_TIMEOUT_MIN_S
 
 if TYPE_CHECKING:
     from ..discovery.node_id import NodeId
@@ -76,7 +77,7 @@ class LeaseWatchdog:
         try:
             for remaining in range(POLL_ATTEMPTS, 0, -1):
                 # Bypass the cost model, because these small responses do not reflect the peer's fetch latency.
-                request = self._selector.peers.has(node, [key], remaining * delay_s)
+                request = self._selector.peers.has(node, [key], max(remaining * delay_s, REQUEST_TIMEOUT_MIN_S))
                 requests.start(request)
                 done, _ = await asyncio.wait(requests, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED)
                 if done:
