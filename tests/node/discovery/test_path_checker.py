@@ -1,12 +1,16 @@
 """Paths that drop large packets."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import numpy as np
+from edgecache.node.discovery.path_checker import CHECKS_MAX, PathChecker
 from edgecache.protocol import payload as payloads
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.transport import InMemoryTransport
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .pools import PoolHarness
 
 
 def stall_issues(node):
@@ -50,3 +54,16 @@ async def test_outages_are_not_blamed_on_the_mtu():
             for _ in range(outage_s + 10):
                 await asyncio.sleep(1)
                 assert not stall_issues(cluster.nodes[0])
+
+
+@in_virtual_time
+async def test_members_beyond_the_limit_are_checked_after_a_later_stall():
+    nodes = [str(number) for number in range(2 * CHECKS_MAX)]
+    dial = AsyncMock(side_effect=OSError)
+    checker = PathChecker(PoolHarness(*nodes).membership, dial)
+    for node in nodes:
+        checker.start_check(node)
+    await asyncio.sleep(1)
+    checker.start_check(nodes[-1])
+    await asyncio.sleep(1)
+    assert [call.args[0][0] for call in dial.call_args_list] == [*nodes[:CHECKS_MAX], nodes[-1]]
