@@ -87,7 +87,9 @@ edgecache: 3 images done, 3 failed
 @pytest.mark.usefixtures("selective", "folder")
 async def test_invalid_image_does_not_affect_the_others(run: Run) -> None:
     status, output, errors = await run("put", "photos")
-    assert (status, digests(output), errors) == (1, GOOD, FAULTS)
+    lines = errors.splitlines()
+    assert lines.pop(-2).endswith(" s: 3 encoded, 0 already cached")
+    assert (status, digests(output), lines) == (1, GOOD, FAULTS.splitlines())
     status, output, errors = await run("put", *(f"photos/{name}" for name in sorted(os.listdir("photos"))))
     assert (status, digests(output)) == (1, GOOD)
     assert "photos/Thumbs.db: cut off" in errors  # The file was named explicitly.
@@ -240,7 +242,7 @@ async def test_progress_bar_is_shown_on_a_terminal(node: LocalNode) -> None:
     os.close(ours)
     assert digests(output.decode()) == GOOD
     assert re.search(rb"\| [1-6]/6 \[00:0[^\r]*, 1 failed\]", received)
-    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\rskipped .*\nedgecache: 3 images done", received)
+    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\rskipped .*\n3 images in ", received)
 
 
 async def test_exact_features_are_lossless(run: Run, folder: Path) -> None:
