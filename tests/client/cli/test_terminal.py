@@ -135,7 +135,14 @@ async def test_prefixes_of_another_length_or_too_many_are_refused(client):
         assert (await client.get("/v1/entries", params={"prefix": prefix})).status == 400
 
 
-@pytest.mark.parametrize("command", [("rm", CAT), ("invalidate", "--encoder", "mine", "--version", "2")])
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("rm", CAT),
+        ("invalidate", "--encoder", "mine", "--version", "2"),
+        ("clear", "--encoder", "mine", "--new", "--yes"),
+    ],
+)
 async def test_delete_names_the_members_that_it_did_not_reach(terminal, node, cluster, command):
     peer = await cluster.add_peer(node)
     assert "Not reached" not in (await terminal(*command))[2]
