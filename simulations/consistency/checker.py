@@ -122,9 +122,9 @@ class HistoryChecker:
 
         See seed 10 of `test_guarantees_hold_while_sweeps_are_slow`.
         """
-        async with aio.timeout(SETTLE_S):
-            for node in self._fleet.running_nodes():
-                if node.store.sweeps.active:
+        for node in self._fleet.running_nodes():
+            if sweeps := len(node.store.sweeps.active):
+                async with aio.timeout(SETTLE_S * sweeps):  # They take turns.
                     while node.order.trimmer.needs_trim:  # noqa: ASYNC110
                         await asyncio.sleep(1)
 
