@@ -259,5 +259,8 @@ def test_rolling_upgrade_of_full_devices_keeps_what_a_rolling_restart_keeps(node
     stop_all()
     restarted, upgraded = roll("restarted", older), roll("upgraded", None)
     print(f"Of {count}, a restart kept {len(restarted)}, an upgrade {len(upgraded)}, both {len(restarted & upgraded)}.")
-    assert count / 5 < len(restarted) < count
+    if has_room:
+        assert len(restarted) == count
+    else:
+        assert count / 5 < len(restarted) < count
     assert len(restarted - upgraded) <= len(restarted) / 100  # The timing of rebalancing decides a few evictions.
