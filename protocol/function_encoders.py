@@ -20,6 +20,7 @@ from .keys import ENCODER_VERSION_CHARS_MAX, EncoderIdentity
 FUNCTION_PREFIX: Final = "function:"
 MODULE_PREFIX: Final = "torch:"
 CACHED_PREFIXES: Final = FUNCTION_PREFIX, MODULE_PREFIX
+SECRET_NOTE: Final = "secret"  # The field of a note that holds the secret with which an image's results are sealed.
 _IMAGE, _CALLS = "+image", "+calls"
 _BASE_CHARS_MAX: Final = ENCODER_VERSION_CHARS_MAX - len(_IMAGE)
 
