@@ -12,7 +12,7 @@ from .compat import aliases
 
 if TYPE_CHECKING:
     from .client.client import Client
-    from .client.errors import CorruptImage, InconclusiveMiss, NoNodeAnswers, Refused
+    from .client.errors import CorruptImage, InconclusiveMiss, NoNodeAnswers, Overloaded, Refused
     from .client.images.files import Unreadable
     from .client.integrations.cached import cache_info, cached
     from .client.integrations.engines.mlx_cache import VisionCache, vision_cache
@@ -64,6 +64,7 @@ __all__ = [
     "Kept",
     "Listing",
     "NoNodeAnswers",
+    "Overloaded",
     "Refused",
     "Region",
     "ReuseStats",
@@ -111,6 +112,7 @@ _LAZY = {
     "Kept": "protocol.features",
     "Listing": "client.listing",
     "NoNodeAnswers": "client.errors",
+    "Overloaded": "client.errors",
     "Refused": "client.errors",
     "Region": "client.video.frame_reuse.regions",
     "ReuseStats": "client.video.frame_reuse.policy",

@@ -48,6 +48,10 @@ class Refused(EdgeCacheError):
         vars(self).setdefault("parameter", "")
 
 
+class Overloaded(Refused, NoNodeAnswers):
+    """A node refused an image at once, because its encoder could not have finished it within the timeout."""
+
+
 class CorruptImage(Refused, UndecodableImage):
     """An image is damaged or in an unknown format, whether this process or a node tried to decode it."""
 

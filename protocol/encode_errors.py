@@ -7,6 +7,7 @@ from typing import Final
 from .errors import (
     DeadlyImage,
     EdgeCacheError,
+    EncoderOverloaded,
     EncoderUnavailable,
     ImageError,
     ImageTooLarge,
@@ -19,6 +20,7 @@ REASON_CHARS_MAX = 1000
 
 # Wire codes are append-only. An unknown code is treated as _UNAVAILABLE.
 _UNAVAILABLE: Final = 0
+_OVERLOADED: Final = 5
 _ERROR_TYPES: Final[dict[int, type[ImageError]]] = {
     1: UnsupportedImage,
     2: UndecodableImage,
@@ -32,6 +34,8 @@ def error_to_message(error: EdgeCacheError) -> NotEncoded:
     code = next((number for number, kind in _ERROR_TYPES.items() if type(error) is kind), _UNAVAILABLE)
     retry_s = error.retry_after_s if isinstance(error, EncoderUnavailable) else 1.0
     retry_ms = 0 if code else min(max(1, round(retry_s * 1000)), MS_MAX)
+    if isinstance(error, EncoderOverloaded):
+        code = _OVERLOADED
     return NotEncoded(code, str(error)[:REASON_CHARS_MAX], retry_ms)
 
 
@@ -40,4 +44,5 @@ def error_from_message(message: NotEncoded) -> ImageError | EncoderUnavailable:
     reason = message.reason[:REASON_CHARS_MAX]
     if (kind := _ERROR_TYPES.get(message.code)) is not None:
         return kind(reason)
-    return EncoderUnavailable(reason, retry_after_s=message.retry_ms / 1000)
+    error_type = EncoderOverloaded if message.code == _OVERLOADED else EncoderUnavailable
+    return error_type(reason, retry_after_s=message.retry_ms / 1000)

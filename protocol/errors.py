@@ -74,5 +74,13 @@ class EncoderBusy(EncoderUnavailable):
     """The encoder's queue has no room for the image."""
 
 
+class EncoderOverloaded(EncoderBusy):
+    """The encoder has more work than it can finish while its callers wait."""
+
+
 class StaysHere(EncoderUnavailable):
     """This node cannot encode the image and is not allowed to forward it to another node."""
+
+
+class ClusterOverloaded(EncoderOverloaded, StaysHere):
+    """Every encoder that may have the image is overloaded, so the client need not try another node."""

@@ -38,6 +38,7 @@ class ProblemCode(StrEnum):
     INTERNAL_ERROR = "internal_error"
     UNAVAILABLE = "unavailable"
     ENCODER_UNAVAILABLE = "encoder_unavailable"
+    ENCODER_OVERLOADED = "encoder_overloaded"
     TIMEOUT = "timeout"
     INCONCLUSIVE_MISS = "inconclusive_miss"
     NOT_STORED = "not_stored"

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
-from ..errors import NoNodeAnswers, Refused
+from ..errors import NoNodeAnswers, Overloaded, Refused
 from ..member_models import has_absent_members, has_unidentified_models
 from .formatting import warn
 from .model_wait import ModelWait
@@ -75,6 +75,8 @@ class RetryPolicy:
         while True:
             try:
                 result = await self._model_wait.run(call)
+            except Overloaded:  # This is no outage.
+                raise
             except NoNodeAnswers as error:
                 is_node_up = await self._is_node_up()
                 if is_node_up and not has_waited:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import TEXT_CHARS_MAX
-from ..errors import NoNodeAnswers, Refused
+from ..errors import NoNodeAnswers, Overloaded, Refused
 from .capture.camera import BACKOFF_MAX_S
 from .capture.decoding import read_frames
 from .capture.raw_frames import RawFrame
@@ -100,6 +100,7 @@ class Watch:
         self._link = link
         self._reader: ThreadedIterator[RawFrame] | None = None
         self._has_started = False
+        self._has_reported_overload = False
         self._run_encode: Callable[[Callable[[], Awaitable[Features]]], Awaitable[Features]] = lambda call: call()
 
     @property
@@ -140,7 +141,7 @@ class Watch:
     async def __anext__(self) -> Frame:
         """Return the next frame, skipping image files that the node cannot decode.
 
-        After the first frame, transient node failures are retried indefinitely.
+        An overloaded encoder is retried indefinitely, and so are other transient failures after the first frame.
 
         Raises:
             Unreadable: If the source cannot be read as a video.
@@ -194,6 +195,14 @@ class Watch:
                 features = await self._run_encode(partial(encode, time=raw.captured_at, name=self._locate(raw)))
                 self._has_started = True
                 return Frame(raw.time, features, raw)
+            except Overloaded as error:
+                # A growing pause would give this source's share of the encoder to the others.
+                if not self._has_reported_overload:
+                    _log.warning("%s: frames will be late or skipped: %s", self.name, error)
+                self._has_reported_overload = True
+                await asyncio.sleep(min(error.retry_after_s or _BACKOFF_INITIAL_S, BACKOFF_MAX_S))
+                raw = reader.pop_latest() or raw
+                continue
             except Refused as error:
                 if raw.file is not None and error.status in _BAD_IMAGE_STATUSES:
                     _log.warning("%s: %s", raw.file, error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -57,6 +58,8 @@ class FeatureQuery:
     """Whether the image may wait behind interactive ones."""
     model_s: float | None = None
     """How long the client would need to compute the features itself."""
+    needed_by: float = math.inf
+    """When the caller of an image will give up, in event loop time."""
 
     @property
     def has_timeout(self) -> bool:

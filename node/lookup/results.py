@@ -12,7 +12,7 @@ from ...compat import StrEnum
 from ...protocol.features import Features
 from ...protocol.payload import NO_ENTRY_VERSION, EntryVersion
 from ..eviction.policy import NO_HINTS, EvictionHints
-from .encoder_queue import INTERACTIVE, Ticket
+from .tickets import INTERACTIVE, Ticket
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
@@ -53,7 +53,7 @@ class Requester(Enum):
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request for the features of one key. `Lookup._load` sets the fields from `started` on."""
+    """A request for the features of one key. `Lookup` sets the fields from `started` on."""
 
     key: FeatureKey
     options: LookupOptions

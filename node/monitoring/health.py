@@ -36,7 +36,7 @@ _DOWNLOAD_PROGRESS = re.compile(r"downloading, (\d+) of \d+ MB")
 
 
 class EncoderHealth:
-    """Detects an encoder that cannot load, that stalls, that fails on every image or that refuses requests."""
+    """Detects an encoder that cannot load, that stalls, that fails on every image or that is overloaded."""
 
     def __init__(self, spec: str = "") -> None:
         """`spec` names a secondary encoder in its issues."""
@@ -111,8 +111,8 @@ class EncoderHealth:
             remedy = "Check the node's log, and the device's load and free memory. Cached features are still served."
             return make_issue("encoder", f"{self._subject} fails on every image", self._encode_error, remedy)
         if self._refusal and self._refused_at - self._refusing_since >= REFUSING_MIN_S:
-            remedy = "Send fewer images at once, or start more members with the same --encoder."
-            return make_issue("encoder", f"{self._subject} is refusing requests", self._refusal, remedy)
+            remedy = "Send fewer images, for example with a lower --fps, or start more members with the same --encoder."
+            return make_issue("encoder", f"{self._subject} is overloaded", self._refusal, remedy)
         return None
 
 

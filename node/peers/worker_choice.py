@@ -27,6 +27,12 @@ LATE_FACTOR, LATE_S, LATE_BULK_S, LATE_UNTIMED_S = 2.0, 0.25, 4.0, 1.0
 LATE_UPLOAD_FACTOR = 8.0
 # A job queues at most this much work in order to make its slowest worker useful.
 BACKLOG_MAX_S = 4.0
+# A member that has just left a request unanswered is expected to take this many times its estimate.
+SLOW_MEMBER_FACTOR = 2.0
+# An upload of at most this fraction of a round is cheap enough to risk a refusal.
+CHEAP_UPLOAD_FRACTION = 0.2
+# A small image counts as uploaded when it is sent, and needs this long to arrive.
+ARRIVAL_S = 0.1
 
 
 def time_to_beat_s(local: Estimate) -> float:
@@ -36,20 +42,51 @@ def time_to_beat_s(local: Estimate) -> float:
     return local.finish_s * (REMOTE_TIME_FRACTION if local.has_free_lane else 1.0)
 
 
-def rank_workers(estimates: Sequence[Estimate], me: NodeId, digest: bytes) -> list[Estimate]:
+def rank_workers(
+    estimates: Sequence[Estimate], me: NodeId, digest: bytes, patience_s: float = math.inf
+) -> list[Estimate]:
     """Return the workers in order of preference for the image with `digest`.
 
     An idle member of unknown speed comes first, because a fast device would otherwise never be discovered. The digest
     breaks ties, so that all nodes choose the same member and the image is encoded only once.
+
+    It also chooses among workers that are about equally late for `patience_s`. Each of them then sees every camera, and
+    can serve them in turn.
     """
 
+    soonest_s = min((estimate.finish_s for estimate in estimates), default=0.0)
+    are_all_late = not any(is_in_time(estimate, patience_s) for estimate in estimates)
+
     def rank(estimate: Estimate) -> tuple[float, int]:
+        if are_all_late and estimate.finish_s < soonest_s + estimate.round_s / 2:
+            return soonest_s, crc32(estimate.node.encode(), crc32(digest))
         if estimate.node == me:
             return time_to_beat_s(estimate), -1
         is_undiscovered = not estimate.is_timed and not estimate.ahead
         return 0.0 if is_undiscovered else estimate.finish_s, crc32(estimate.node.encode(), crc32(digest))
 
     return sorted(estimates, key=rank)
+
+
+def is_in_time(estimate: Estimate, patience_s: float) -> bool:
+    """Return whether a worker is expected to accept an image whose caller waits for `patience_s`."""
+    return estimate.has_free_lane or estimate.finish_s <= patience_s
+
+
+def is_cheap_to_ask(estimate: Estimate) -> bool:
+    """Return whether to send an image to a worker that seems too busy. It knows its queue better than this node."""
+    return estimate.upload_s <= CHEAP_UPLOAD_FRACTION * estimate.round_s
+
+
+def withdraw_at(assignment: Assignment) -> float:
+    """Return when to tell a member that nobody waits for its image, which it then encodes only if it is idle.
+
+    An upload that has the link to itself may finish first, and so may an image that found a free lane.
+    """
+    if assignment.uploaded_at is None:
+        return -math.inf if assignment.upload_bytes > assignment.load.nbytes else math.inf
+    encode_s = assignment.estimate.finish_s if assignment.estimate.has_free_lane else 0.0
+    return assignment.uploaded_at + encode_s + ARRIVAL_S
 
 
 def choose_for_backlog(ranked: Sequence[Estimate], backlog: int) -> Estimate | None:

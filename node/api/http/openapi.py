@@ -18,6 +18,7 @@ from ....protocol.http import (
     FENCE_HEADER,
     MODEL_TIME_HEADER,
     NAMESPACE_HEADER,
+    PATIENCE_HEADER,
     PRIORITY_BULK,
     PRIORITY_HEADER,
     PRIORITY_INTERACTIVE,
@@ -162,7 +163,9 @@ def document() -> _Json:
                 "post": {
                     "operationId": "createEmbeddings",
                     "summary": "Embed images, cached images or texts (OpenAI-compatible)",
-                    "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in ("namespace", "priority")],
+                    "parameters": [
+                        {"$ref": f"#/components/parameters/{name}"} for name in ("namespace", "priority", "patience")
+                    ],
                     "requestBody": {
                         "required": True,
                         "content": {"application/json": {"schema": _ref(api.Inputs)}},
@@ -294,6 +297,12 @@ _PARAMETERS: _Json = {
         "name": MODEL_TIME_HEADER,
         "in": "header",
         "description": "With Prefer: wait=0, the milliseconds that the client's own model takes. Peers get about half",
+        "schema": {"type": "integer", "minimum": 1, "maximum": TIMEOUT_MS_MAX},
+    },
+    "patience": {
+        "name": PATIENCE_HEADER,
+        "in": "header",
+        "description": "How long the caller waits, in ms. An image that the queue would make late gets a 503 at once",
         "schema": {"type": "integer", "minimum": 1, "maximum": TIMEOUT_MS_MAX},
     },
     "priority": {
@@ -488,7 +497,7 @@ def _operation(
                 *(("fill", "fill_since") if name == "putFeatures" else ()),
                 *(("fence",) if name in _FENCED else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
-                *(("priority",) if name == "encodeImage" else ()),
+                *(("priority", "patience") if name == "encodeImage" else ()),
             )
         ],
         "responses": responses

@@ -18,6 +18,7 @@ from aiohttp.typedefs import Handler
 
 from ....protocol import api
 from ....protocol.errors import (
+    EncoderOverloaded,
     EncoderUnavailable,
     ImageTooLarge,
     InvalidValue,
@@ -120,6 +121,9 @@ def to_problem(error: Exception) -> Problem | None:
         seconds = max(1, math.ceil(error.retry_after_s))
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
         headers["Retry-After"] = str(seconds)
+        if isinstance(error, EncoderOverloaded):
+            detail = f"{error}. Send fewer images, or run the encoder on more devices."
+            return Problem(503, detail, code=ProblemCode.ENCODER_OVERLOADED, headers=headers)
         return Problem(503, str(error), code=ProblemCode.ENCODER_UNAVAILABLE, headers=headers)
     if isinstance(error, InconclusiveMiss | RequestTimeout):
         headers = {"Retry-After": str(math.ceil(RETRY_S))}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import re
 import time
@@ -16,6 +17,7 @@ from ....protocol.http import (
     FENCE_HEADER,
     MODEL_TIME_HEADER,
     NAMESPACE_HEADER,
+    PATIENCE_HEADER,
     PRIORITY_BULK,
     PRIORITY_HEADER,
     PRIORITY_INTERACTIVE,
@@ -82,6 +84,7 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         since=parse_stamp(headers[SINCE_HEADER], SINCE_HEADER) if SINCE_HEADER in headers else None,
         is_default=parse_bool(DEFAULT_ENCODER_HEADER, headers.get(DEFAULT_ENCODER_HEADER, "false")),
         is_bulk=_parse_is_bulk(headers.get(PRIORITY_HEADER, PRIORITY_INTERACTIVE)),
+        needed_by=_parse_needed_by(request),
     )
 
 
@@ -121,6 +124,13 @@ def _parse_timeout_s(request: web.Request, timeout_s: float | None) -> float:
     if (text := request.headers.get(TIMEOUT_HEADER)) is not None:
         timeouts.append(parse_positive_int(TIMEOUT_HEADER, text, TIMEOUT_MS_MAX) / 1000)
     return min(timeouts, default=TIMEOUT_S)
+
+
+def _parse_needed_by(request: web.Request) -> float:
+    """Return when the caller will give up, counting from now, so that the time of its upload is included."""
+    if (text := request.headers.get(PATIENCE_HEADER)) is None:
+        return math.inf
+    return asyncio.get_running_loop().time() + parse_positive_int(PATIENCE_HEADER, text, TIMEOUT_MS_MAX) / 1000
 
 
 def _parse_model_s(request: web.Request) -> float | None:

@@ -19,8 +19,8 @@ from edgecache.node.lookup.delegation import (
     Delegator,
     LocalWorker,
 )
-from edgecache.node.lookup.encoder_queue import Ticket
 from edgecache.node.lookup.results import FoundFeatures, LookupOptions, Request
+from edgecache.node.lookup.tickets import Ticket
 from edgecache.node.peers import worker_choice
 from edgecache.node.peers.cost_model import CostModel
 from edgecache.node.peers.offer_poller import OFFER_GRACE_S, OFFER_WAIT_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S
@@ -30,6 +30,7 @@ from edgecache.node.peers.worker_choice import LATE_BULK_S, LATE_S, LATE_UNTIMED
 from edgecache.protocol.errors import EdgeCacheError, EncoderBusy, EncoderUnavailable, StaysHere, UndecodableImage
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.messages import CAPABILITIES
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -138,6 +139,7 @@ class Fleet:
             is_secured=False,
             accepts=lambda payload, min_fidelity: payload != "invalid",
             now=self._clock,
+            record_refusal=Mock(),
             stats=self.stats,
         )
 
@@ -147,6 +149,12 @@ class Fleet:
 
     def peer_ids(self):
         return [node for node in self.workers if node != self.me]
+
+    def is_unreachable(self, node):
+        return False
+
+    def capabilities(self, node):
+        return CAPABILITIES
 
     def is_available(self, node):
         return self.workers[node].is_available
@@ -255,15 +263,29 @@ async def test_offers_are_prefetched_only_from_members_that_may_be_chosen(policy
 
 
 @in_virtual_time
-async def test_unhealthy_member_is_asked_only_if_it_has_just_made_an_offer():
-    fleet = Fleet(a=Worker(0.1), b=Worker(0.2))
-    await fleet.request()
+async def test_slow_member_is_a_worse_choice():
+    fleet = Fleet(a=Worker(0.15), b=Worker(0.2))
+    nodes = [(await fleet.request()).node]
     fleet.workers["a"].is_available = False
-    nodes = []
-    for pause_s in 1.5, SILENCE_MAX_S + 0.1:
-        await asyncio.sleep(pause_s)
-        nodes.append((await fleet.request()).node)
+    nodes.append((await fleet.request()).node)
     assert nodes == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+@in_virtual_time
+async def test_slow_member_gets_the_image_if_there_is_no_other(is_bulk):
+    fleet = Fleet(a=Worker(0.1, offer_delay_s=1.5))
+    fleet.workers["a"].is_available = False
+    assert (await fleet.request(is_bulk=is_bulk)).node == "a"
+
+
+@in_virtual_time
+async def test_busy_local_encoder_does_not_wait_for_a_slow_members_offer():
+    fleet = Fleet(a=Worker(0.1, offer_delay_s=HANGS_S), me=Worker(1.0, wait_s=1.0))
+    fleet.workers["a"].is_available = False
+    await fleet.request()
+    assert fleet.sent == at(me=0)
+    await fleet.delegator.close()
 
 
 @in_virtual_time
@@ -535,7 +557,7 @@ class Workers:
         self._offers, self._silent, self._started = offers, silent, self._now()
         self._replies = {node: list(each) for node, each in dict(replies).items()}
         peers = Mock(peer_ids=lambda: list(offers), request_offer=self._offer, encode=self._encode)
-        peers.name = str
+        peers.name, peers.is_unreachable = str, lambda node: node == "down"
         selector = Mock(me="me", costs=CostModel(), peers=peers, is_available=lambda node: node != "down")
         self._delegator = Delegator(
             selector,
@@ -543,6 +565,7 @@ class Workers:
             is_secured=is_secured,
             accepts=lambda *_, **__: True,
             now=self._now,
+            record_refusal=Mock(),
             stats=self.stats,
         )
         state = Mock(queue=Mock(make_offer=lambda *_: local, stalled_s=0.0))

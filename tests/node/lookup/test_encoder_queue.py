@@ -5,7 +5,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from edgecache.node.lookup import encoder_queue
-from edgecache.node.lookup.encoder_queue import INTERACTIVE, ROUND_SAMPLES_TTL_S, EncoderQueue, Ticket
+from edgecache.node.lookup.encoder_queue import ROUND_SAMPLES_TTL_S, EncoderQueue
+from edgecache.node.lookup.tickets import INTERACTIVE, Ticket
 from edgecache.node.peers.cost_model import CostModel
 from edgecache.protocol.errors import EncoderBusy
 from edgecache.protocol.texts import wrap_text
@@ -214,7 +215,7 @@ async def test_encoder_that_is_never_idle_offers_its_round_time():
     images = device.send("XX")
     await asyncio.sleep(1.5)
     await asyncio.gather(*images, *device.send("X"))
-    assert device.queue.make_offer("a", 1).encode_s == 0.75
+    assert device.queue.make_offer("a", 1).encode_s == 1
 
 
 @in_virtual_time

@@ -6,12 +6,12 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from edgecache.node.lookup.conversion_fallback import ConversionFallback
-from edgecache.node.lookup.encoder_queue import Ticket
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.race import RaceState
 from edgecache.node.lookup.results import FoundFeatures, LookupScope, Requester
 from edgecache.node.lookup.similarity import index
 from edgecache.node.lookup.similarity.vectors import VectorTable
+from edgecache.node.lookup.tickets import Ticket
 from edgecache.node.lookup.tier_reader import TierReader
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.node.peers.peer_search import PeerSearch

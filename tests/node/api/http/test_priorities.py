@@ -16,6 +16,11 @@ URLS = [f"data:image/jpeg;base64,{base64.b64encode(image).decode()}" for image i
 BULK = {PRIORITY_HEADER: "bulk"}
 
 
+def count_queued(node):
+    """Return the number of images that are in the encoder, or are interactive and wait for it."""
+    return node.encoders.local.find_queue(node.versions.registry.own.digest).depth
+
+
 @pytest.mark.parametrize("job", ["encode_many", "embeddings"])
 async def test_job_grows_to_the_lanes_and_lets_a_single_image_pass(node, client, connect, job):
     encoder, cache = node.encoder, await connect(node)
@@ -30,10 +35,10 @@ async def test_job_grows_to_the_lanes_and_lets_a_single_image_pass(node, client,
     running = asyncio.ensure_future(call)
     await wait_until(lambda: len(encoder.images) >= 32)
     single = asyncio.ensure_future(cache.encode(b"single"))
-    await wait_until(lambda: b"single" in encoder.images)
-    assert encoder.images[32:] == [b"single"]
+    await wait_until(lambda: count_queued(node) == 13)
     encoder.gate.set()
     await asyncio.gather(running, single)
+    assert encoder.images[32] == b"single"
     assert sorted(encoder.images) == sorted([*IMAGES, b"single"])
 
 
@@ -42,7 +47,7 @@ async def test_header_makes_several_inputs_interactive(node, client):
     node.encoder.gate.clear()
     call = client.post("/v1/embeddings", json={"input": URLS[:3]}, headers={PRIORITY_HEADER: "interactive"})
     running = asyncio.ensure_future(call)
-    await wait_until(lambda: len(node.encoder.images) == 3)
+    await wait_until(lambda: count_queued(node) == 3)
     node.encoder.gate.set()
     assert (await running).status == 200
 
@@ -83,7 +88,7 @@ async def test_full_encoder_is_reported_as_an_issue(node, client, monkeypatch):
     node.encoder.error = EncoderBusy("64 images are queued")
     assert (await client.post("/v1/features", data=IMAGES[0])).status == 503
     issues = (await (await client.get("/v1/cluster")).json())["node"]["issues"]
-    assert [issue["summary"] for issue in issues] == ["The encoder is refusing requests"]
+    assert [issue["summary"] for issue in issues] == ["The encoder is overloaded"]
 
 
 async def test_unknown_priority_is_rejected(client):

@@ -54,9 +54,7 @@ async def test_full_queue_rejects_immediately() -> None:
 @in_virtual_time
 async def test_work_that_outlives_its_request_blocks_only_large_requests() -> None:
     bodies, finished = BodyReader(MIB, MIB), asyncio.Event()
-    with pytest.raises(TimeoutError):
-        async with aio.timeout(1), bodies.reserve(MIB):
-            await bodies.shield(finished.wait(), MIB)
+    bodies.budget_for(MIB).charge_until(asyncio.ensure_future(finished.wait()), MIB)
     with pytest.raises(Problem, match="Cannot buffer"):
         await bodies.reserve(MIB).__aenter__()
     async with bodies.reserve(1000):
@@ -87,8 +85,8 @@ async def test_images_for_a_slow_model_leave_memory_for_the_others(slow, size):
         ]
         await asyncio.sleep(1)
         assert not waiting[-1].done()
-        with pytest.raises(Problem, match="Cannot buffer"), images.select(slow).attribute(size):
-            pass
+        with pytest.raises(Problem, match="Cannot buffer"):
+            await held.enter_async_context(images.select(slow).attribute(size))
         async with aio.timeout(0.1), images.select("third").reserve(size), bodies.reserve(size):
             await asyncio.sleep(0)
         await asyncio.gather(*waiting, return_exceptions=True)

@@ -1,0 +1,210 @@
+"""Cameras that send more than the encoders can do still get results in time, and each gets its share."""
+
+import asyncio
+import itertools
+import math
+from contextlib import asynccontextmanager
+
+import pytest
+from edgecache.compat import aio
+from edgecache.node.lookup.results import LookupScope
+from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.protocol.errors import ClusterOverloaded, EncoderOverloaded, EncoderUnavailable
+from edgecache.protocol.features import Source
+from edgecache.protocol.messages import CAPABILITIES, DELTA, PATIENCE, ZSTD
+from edgecache.simulations.cluster import Cluster
+from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from benchmarks.overload import run_cameras
+
+ENCODE_S = 0.5
+# Whether each device has an encoder, and the devices that the cameras use.
+FLEETS = {
+    "alone": ([True], [0]),
+    "three": ([True] * 3, [0, 1, 2]),
+    "one entrance": ([True] * 3, [0]),
+    "server": ([False, True], [0]),
+}
+
+
+@asynccontextmanager
+async def start(*have_encoders, **options):
+    """Start devices whose encoders know their speed."""
+
+    def create_encoder(index):
+        return DeviceEncoder(FeatureModel(4, 8), ENCODE_S) if have_encoders[index] else None
+
+    async with Cluster(len(have_encoders), encoder=create_encoder, **{"is_secured": True, **options}) as cluster:
+        for index, number in itertools.product(range(len(have_encoders)), range(4)):
+            if have_encoders[index]:
+                await send(cluster, index, b"warm %d %d" % (index, number), scope=LookupScope.LOCAL)
+                cluster.encoders[index].encoded.clear()
+        yield cluster
+
+
+def send(cluster, device, image, patience_s=math.inf, **options):
+    needed_by = asyncio.get_running_loop().time() + patience_s
+    lookup = cluster.nodes[device].lookup
+    return asyncio.ensure_future(lookup.get(cluster.key(image), image, needed_by=needed_by, **options))
+
+
+def fill_queue(cluster, device, count=4):
+    return asyncio.gather(
+        *(send(cluster, device, b"%d %d" % (device, number), scope=LookupScope.LOCAL) for number in range(count))
+    )
+
+
+async def overload(cluster, entrances, load, *, patience_s, is_named=True, results=48, **options):
+    numbers = itertools.count()
+
+    async def send_frame(camera, timeout_s):
+        device, image = entrances[camera % len(entrances)], b"frame %d" % next(numbers)
+        try:
+            async with aio.timeout(timeout_s):
+                return await send(cluster, device, image, patience_s, camera=str(camera) * is_named)
+        except (TimeoutError, EncoderUnavailable):
+            return False
+
+    workers = sum(encoder is not None for encoder in cluster.encoders)
+    return await run_cameras(send_frame, ENCODE_S, workers / ENCODE_S, load, results / workers, **options)
+
+
+def list_issues(node):
+    return [issue["summary"] for issue in node.cluster()["node"]["issues"]]
+
+
+@pytest.mark.parametrize("load", [1.5, 10])
+@pytest.mark.parametrize(("patience_s", "goodput_min"), [(2, 0.9), (math.inf, 0.7)])
+@pytest.mark.parametrize("fleet", FLEETS)
+@in_virtual_time
+async def test_overloaded_encoders_work_for_every_camera(fleet, patience_s, goodput_min, load):
+    have_encoders, entrances = FLEETS[fleet]
+    async with start(*have_encoders) as cluster:
+        outcome = await overload(cluster, entrances, load, patience_s=patience_s)
+        assert outcome.goodput >= goodput_min
+        assert min(outcome.shares) >= 0.5
+        assert outcome.recovery_encodes <= 2.05
+        assert list_issues(cluster.nodes[-1]) == ["The encoder is overloaded"]
+        await asyncio.sleep(40)
+        assert not any(map(list_issues, cluster.nodes))
+
+
+@pytest.mark.parametrize("patience_s", [2, math.inf])
+@pytest.mark.parametrize("is_synchronized", [False, True])
+@in_virtual_time
+async def test_cameras_that_cannot_be_told_apart_get_their_shares_too(patience_s, is_synchronized):
+    async with start(True) as cluster:
+        options = {"is_named": False, "is_synchronized": is_synchronized, "results": 240}
+        outcome = await overload(cluster, [0], 3, patience_s=patience_s, **options)
+        assert min(outcome.shares) >= 0.5
+
+
+@in_virtual_time
+async def test_callers_that_leave_long_before_their_deadlines_get_results():
+    async with start(True) as cluster:
+        assert (await overload(cluster, [0], 1.5, patience_s=30)).goodput >= 0.7
+
+
+@in_virtual_time
+async def test_member_that_ignores_patience_is_sent_only_what_it_can_finish():
+    async with start(False, True, capabilities=CAPABILITIES & ~(ZSTD | DELTA | PATIENCE)) as cluster:
+        assert (await overload(cluster, [0], 10, patience_s=2)).goodput >= 0.9
+        assert list_issues(cluster.nodes[0]) == ["The encoder on other devices is overloaded"]
+
+
+@pytest.mark.parametrize("patience_s", [2, math.inf])
+@in_virtual_time
+async def test_patient_callers_and_folders_are_served_during_an_overload(patience_s):
+    async with start(True) as cluster:
+        cameras = asyncio.ensure_future(overload(cluster, [0], 10, patience_s=patience_s, results=100))
+        await asyncio.sleep(5)
+        for number, own_patience_s in enumerate([30, math.inf] * 2):
+            await aio.wait_for(send(cluster, 0, b"patient %d" % number, own_patience_s, camera="0"), 4)
+        folder = asyncio.gather(*(send(cluster, 0, b"file %d" % number, is_bulk=True) for number in range(8)))
+        await aio.wait_for(folder, 8 * 5 * ENCODE_S + 1)
+        assert (await cameras).goodput >= 0.8
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({}, ClusterOverloaded),
+        ({"delegate": DelegationPolicy.NEVER}, ClusterOverloaded),
+        ({"is_secured": False}, EncoderOverloaded),
+    ],
+)
+@in_virtual_time
+async def test_late_image_is_refused_at_once_but_a_peers_hit_is_not(options, error):
+    async with start(True, True, **options) as cluster:
+        await send(cluster, 1, b"held", scope=LookupScope.LOCAL)
+        queued = asyncio.gather(fill_queue(cluster, 0), fill_queue(cluster, 1))
+        await asyncio.sleep(0.1)
+        with pytest.raises(EncoderOverloaded) as raised:
+            await aio.wait_for(send(cluster, 0, b"late", 1), 0.05)
+        assert raised.type is error
+        assert (await send(cluster, 0, b"held", 0.001)).source is Source.PEER
+        await queued
+
+
+@pytest.mark.parametrize("device", [0, 1], ids=["delegated", "local"])
+@in_virtual_time
+async def test_shared_lookup_follows_its_most_patient_caller(device):
+    async with start(False, True) as cluster:
+        queued = fill_queue(cluster, 1)
+        for gap_ms in range(0, 40, 2):  # The second caller joins at every stage of the first one's refusal.
+            hasty = send(cluster, device, image := b"shared %d" % gap_ms, 0.6)
+            await asyncio.sleep(gap_ms / 10_000)
+            queued = asyncio.gather(queued, send(cluster, device, image, 30), asyncio.wait([hasty]))
+            hasty.add_done_callback(asyncio.Task.exception)
+        await queued
+        assert len(cluster.encoders[1].encoded) == 24
+
+
+@pytest.mark.parametrize("device", [0, 1], ids=["delegated", "local"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+@in_virtual_time
+async def test_abandoned_image_holds_no_lease_and_is_encoded_last(device, is_deleted):
+    async with start(False, True) as cluster:
+        queued, key = fill_queue(cluster, 1), cluster.key(b"abandoned")
+        caller = send(cluster, device, b"abandoned")
+        await asyncio.sleep(0.2)
+        assert any(node.leases.is_leased(key.packed) for node in cluster.nodes)
+        caller.cancel()
+        await asyncio.sleep(0.2)
+        assert not any(node.leases.is_leased(key.packed) for node in cluster.nodes)
+        if is_deleted:
+            await cluster.nodes[0].writes.delete([key.digest])
+        await asyncio.gather(queued, send(cluster, device, b"later"))
+        await asyncio.sleep(1)
+        assert cluster.encoders[1].encoded[4:] == [cluster.key(b"later").digest, key.digest]
+        assert (await cluster.nodes[0].lookup.get(key) is None) == is_deleted
+
+
+@pytest.mark.parametrize("device", [0, 1], ids=["delegated", "local"])
+@in_virtual_time
+async def test_program_warms_the_cache_without_waiting(device):
+    async with start(False, True) as cluster:
+        images = [b"image %d" % number for number in range(10)]
+        for image in images:
+            caller = send(cluster, device, image)
+            await asyncio.sleep(0.0001)
+            caller.cancel()
+        await asyncio.sleep(len(images) * ENCODE_S + 1)
+        assert all([await cluster.nodes[0].lookup.get(cluster.key(image)) for image in images])
+        assert len(cluster.encoders[1].encoded) == len(images)
+        assert not any(map(list_issues, cluster.nodes))
+
+
+@in_virtual_time
+async def test_retry_brings_an_abandoned_image_back_into_the_queue():
+    async with start(True) as cluster:
+        queued = fill_queue(cluster, 0)
+        with pytest.raises(TimeoutError):
+            await aio.wait_for(send(cluster, 0, b"retried"), 0.1)
+        await asyncio.sleep(0.1)
+        retry = send(cluster, 0, b"retried")
+        await asyncio.sleep(0.1)
+        await asyncio.gather(queued, retry, send(cluster, 0, b"later"))
+        await asyncio.sleep(2)
+        assert cluster.encoders[0].encoded[4:] == [cluster.key(image).digest for image in (b"retried", b"later")]
