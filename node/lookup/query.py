@@ -58,6 +58,8 @@ class FeatureQuery:
     """Whether the image may wait behind interactive ones."""
     model_s: float | None = None
     """How long the client would need to compute the features itself."""
+    has_image: bool = False
+    """Whether the client is on this machine, and uploads the image after a miss."""
     needed_by: float = math.inf
     """When the caller of an image will give up, in event loop time."""
 

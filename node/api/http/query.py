@@ -15,6 +15,7 @@ from ....protocol.fences import Fence, parse_stamp
 from ....protocol.http import (
     DEFAULT_ENCODER_HEADER,
     FENCE_HEADER,
+    HAS_IMAGE_HEADER,
     MODEL_TIME_HEADER,
     NAMESPACE_HEADER,
     PATIENCE_HEADER,
@@ -84,6 +85,7 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         since=parse_stamp(headers[SINCE_HEADER], SINCE_HEADER) if SINCE_HEADER in headers else None,
         is_default=parse_bool(DEFAULT_ENCODER_HEADER, headers.get(DEFAULT_ENCODER_HEADER, "false")),
         is_bulk=_parse_is_bulk(headers.get(PRIORITY_HEADER, PRIORITY_INTERACTIVE)),
+        has_image=parse_bool(HAS_IMAGE_HEADER, headers.get(HAS_IMAGE_HEADER, "false")),
         needed_by=_parse_needed_by(request),
     )
 
