@@ -102,13 +102,16 @@ async def run_on_device(caller, kilobytes, *settings):
 
 
 def measure(site, members, kilobytes, caller, load, results):
-    encode_s = 0.5 if members == 1 else 1.0  # Two cores could not hash and encrypt twice as many large images.
+    # Sending, receiving and hashing 4 MB takes 60 ms without SHA instructions, and all devices share the cores.
+    encode_s = max(0.5, members * kilobytes / 4000)
     devices = [add_worker(site, encode_s) for _ in range(members)]
     for device in devices:
         device.wait_for_members(members)
     devices[0].succeed(f"edgecache put {add_folder(site, 3 * members, [PHOTOGRAPH])}")
     settings = json.dumps([caller, kilobytes, encode_s, members / encode_s, load, results / members])
-    return Outcome(*json.loads(devices[0].succeed(f"python -m benchmarks.overload --on-device '{settings}'").stdout))
+    output, errors = devices[0].spawn(f"python -m benchmarks.overload --on-device '{settings}'").communicate()
+    assert output, errors
+    return Outcome(*json.loads(output))
 
 
 def main():

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from edgecache import Client, NoNodeAnswers, SyncClient
+from edgecache import Client, NoNodeAnswers, Overloaded, SyncClient
 from edgecache.client.images.files import Unreadable
 from edgecache.client.video import watch
 from edgecache.client.video.capture import camera as cameras
@@ -380,3 +380,19 @@ async def test_search_finds_the_file_and_offset_of_a_frame(connect, node, corrid
         names = {entry.digest[7:]: [label.name for label in entry.labels] async for entry in cache.entries()}
     street = next(frame for frame in frames if frame.time >= 10)
     assert (names[frames[0].digest], names[street.digest]) == ([f"{corridor} at 0.0 s"], [f"{corridor} at 10.0 s"])
+
+
+async def test_overloaded_encoder_delays_even_the_first_frame_instead_of_failing_it(corridor, caplog) -> None:
+    refusals = [Overloaded(503, "the encoder is overloaded", 0.001)] * 3
+
+    async def refuse_at_first(call):
+        if refusals:
+            raise refusals.pop()
+        return await call()
+
+    async with Client(NOWHERE, **MINE) as cache:
+        watched = cache.watch(corridor)
+        watched.wrap_encodes(refuse_at_first)
+        assert (await anext(watched)).time == 0
+        watched.close()
+    assert caplog.text.count("the encoder is overloaded") == 1

@@ -1,14 +1,15 @@
 """The order in which an encoder serves images, and what it offers to other devices."""
 
 import asyncio
+import math
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from edgecache.node.lookup import encoder_queue
 from edgecache.node.lookup.encoder_queue import ROUND_SAMPLES_TTL_S, EncoderQueue
-from edgecache.node.lookup.tickets import INTERACTIVE, Ticket
+from edgecache.node.lookup.tickets import INTERACTIVE, Abandoned, Callers, Ticket
 from edgecache.node.peers.cost_model import CostModel
-from edgecache.protocol.errors import EncoderBusy
+from edgecache.protocol.errors import EncoderBusy, EncoderOverloaded
 from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -274,3 +275,84 @@ async def test_sender_counts_until_its_last_image_has_left():
     await asyncio.sleep(1.5)
     assert device.queue.depth == 2
     await asyncio.gather(*images)
+
+
+def waiting_for(patience_s):
+    callers = Callers()
+    callers.join(asyncio.get_running_loop().time() + patience_s)
+    return callers
+
+
+async def set_aside(device, image):
+    callers = waiting_for(math.inf)
+    callers.leave(math.inf)
+    async with device.queue.wait_until_idle(image, ticket := Ticket(callers=callers)):
+        await device.queue.encode(image, ticket)
+
+
+@in_virtual_time
+async def test_idle_encoder_accepts_an_image_that_a_busy_one_refuses():
+    device = await warm_up()
+    first, second = device.send("XY", callers=waiting_for(0.1))
+    with pytest.raises(EncoderOverloaded, match=r"would take 2\.20 s .* waits 0\.10 s"):
+        await second
+    await first
+    assert (device.order, len(device.refusals)) == ("WWWX", 1)
+
+
+@in_virtual_time
+async def test_encoder_of_unknown_speed_refuses_nothing():
+    device = Device()
+    await asyncio.gather(*device.send("XY", callers=waiting_for(0.1)))
+    assert device.order == "XY"
+
+
+@in_virtual_time
+async def test_reloading_the_model_does_not_make_the_next_images_look_late():
+    device = await warm_up(times_s=iter([1.0] * 3 + [8.0] + [1.0] * 5))
+    await asyncio.sleep(ROUND_SAMPLES_TTL_S)
+    await device.queue.encode(b"R", INTERACTIVE)
+    await asyncio.gather(*device.send("XXXXX", callers=waiting_for(6)))
+    assert device.refusals == []
+
+
+@in_virtual_time
+async def test_image_that_a_slow_one_has_made_late_yields_its_turn():
+    device = await warm_up(times_s=iter([1.0] * 3 + [2.5, 1.0]))
+    images = *device.send("X"), *device.send("Y", callers=waiting_for(3)), *device.send("Z")
+    outcomes = await asyncio.gather(*images, return_exceptions=True)
+    assert (device.order, type(outcomes[1])) == ("WWWXZ", EncoderOverloaded)
+
+
+@in_virtual_time
+async def test_departure_ends_the_wait_of_an_image_but_not_its_encode():
+    device, callers = Device(), waiting_for(math.inf)
+    started, queued = device.send("XY", callers=callers)
+    await asyncio.sleep(0.5)
+    callers.leave(math.inf)
+    with pytest.raises(Abandoned):
+        await queued
+    await started
+    assert device.order == "X"
+
+
+@in_virtual_time
+async def test_abandoned_image_counts_in_no_estimate_and_takes_no_gap_between_frames():
+    device = await warm_up()
+    aside = asyncio.ensure_future(set_aside(device, b"A"))
+    for _ in range(3):
+        await asyncio.sleep(0.1)
+        assert (device.queue.depth, device.queue.make_offer("b", 1).wait_s) == (0, 0)
+        await device.queue.encode(b"X", INTERACTIVE)
+    await asyncio.gather(aside, *device.send("bb"))
+    assert device.order == "WWWXXXbbA"
+
+
+@pytest.mark.parametrize("bound", ["WAITING_IMAGES_MAX", "WAITING_BYTES_MAX"])
+@in_virtual_time
+async def test_full_queue_drops_abandoned_images_before_it_refuses_others(monkeypatch, bound):
+    monkeypatch.setattr(encoder_queue, bound, 2)
+    device = Device()
+    images = *device.send("W"), asyncio.ensure_future(set_aside(device, b"A")), *device.send("XYZ")
+    outcomes = await asyncio.gather(*images, return_exceptions=True)
+    assert (device.order, type(outcomes[1]), type(outcomes[4])) == ("WXY", EncoderOverloaded, EncoderBusy)

@@ -1,8 +1,10 @@
 """A new secret of a cached function never replaces one that the node can still find."""
 
 import asyncio
+import itertools
 
 import pytest
+from edgecache import SyncClient, cached
 from edgecache.client.integrations.plain_functions.sealing import pack_bytes, unpack_bytes
 from edgecache.client.tensors import convert_note
 from edgecache.node.lookup.query import FeatureQuery
@@ -10,11 +12,13 @@ from edgecache.node.writes import secret_drafts
 from edgecache.node.writes.secret_drafts import SEARCH_TIMEOUT_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.notes import note_to_dict
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+from PIL import Image
 
+from tests.cluster import wait_until
 from tests.fakes import FakeTier
 
 ENCODER = EncoderIdentity.declared("function:embed", "1+calls")
@@ -129,3 +133,25 @@ async def test_secret_beyond_the_limit_is_dropped(monkeypatch):
         results = await asyncio.gather(draw(node, b"kept"), draw(node, b"dropped", other_key))
         assert [result.is_overtaken for result in results] == [False, True]
         assert (list_stored(cluster), other_key.packed in node.store) == ([b"kept"] * 2, False)
+
+
+async def test_result_that_is_forgotten_under_a_draft_does_not_return_under_the_old_secret(cluster, serve, tmp_path):
+    node = await cluster.start(cloud=(bucket := FakeTier()))
+    await serve(node)
+    Image.new("RGB", (8, 8)).save(photo := tmp_path / "photo.png")
+    results = itertools.count()
+    cache = SyncClient(node.url)
+    embed = cached(lambda path, crop: next(results), name="embed", version="1", client=cache)
+    assert await asyncio.to_thread(embed, photo, 1) == 0
+    await wait_until(lambda: len(bucket.entries) == 2)
+    for key in bucket.entries:
+        if key.startswith(digest_of(photo.read_bytes())):
+            node.store.memory.remove(key)
+    bucket.gate.clear()
+    assert await asyncio.to_thread(embed, photo, 1) == 1
+    forgetting = asyncio.ensure_future(asyncio.to_thread(embed.recompute, photo, 1))
+    await wait_until(lambda: len(node.order.tombstones))
+    bucket.gate.set()
+    assert await forgetting == 2
+    assert await asyncio.to_thread(embed, photo, 1) == 2
+    await asyncio.to_thread(cache.close)

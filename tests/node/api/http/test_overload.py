@@ -1,0 +1,88 @@
+"""What HTTP callers and the client see of an overloaded encoder."""
+
+import asyncio
+import base64
+
+import pytest
+from edgecache import NoNodeAnswers, Overloaded, Refused
+from edgecache.protocol.http import DELEGATE_HEADER, PATIENCE_HEADER
+
+from tests.cluster import wait_until
+
+MIB = 1024 * 1024
+
+
+def image(name, nbytes=0):
+    return (b"\xff\xd8\xff " + name).ljust(nbytes, b"\0")
+
+
+def queue_of(node):
+    return node.encoders.local.find_queue(node.versions.registry.own.digest)
+
+
+async def occupy(node, send):
+    """Make the encoder look as if it took 100 s, and return a request that holds its only lane."""
+    for _ in range(9):
+        queue_of(node).costs.record_encode(100, 0)
+    node.encoder.lanes = 1
+    node.encoder.gate.clear()
+    running = asyncio.ensure_future(send(image(b"running")))
+    await wait_until(lambda: queue_of(node).depth == 1)
+    return running
+
+
+@pytest.mark.parametrize("path", ["/v1/features", "/v1/similar"])
+@pytest.mark.parametrize(("is_secured", "delegation"), [(True, "never"), (False, None)])
+async def test_late_image_gets_a_503_with_its_own_code(cluster, serve, path, is_secured, delegation):
+    node = await cluster.start(is_secured=is_secured)
+    client = await serve(node)
+    running = await occupy(node, lambda data: client.post(path, data=data, headers={PATIENCE_HEADER: "1"}))
+    response = await client.post(path, data=image(b"late"), headers={PATIENCE_HEADER: "30000"})
+    assert (response.status, (await response.json())["code"]) == (503, "encoder_overloaded")
+    assert int(response.headers["Retry-After"]) > 100
+    assert response.headers.get(DELEGATE_HEADER) == delegation
+    node.encoder.gate.set()
+    assert (await running).status == 200  # Its patience has cut nothing off.
+
+
+@pytest.mark.parametrize("value", ["0", "2s", "600001"])
+async def test_invalid_patience_is_rejected(client, value):
+    response = await client.post("/v1/features", data=image(b""), headers={PATIENCE_HEADER: value})
+    assert response.status == 400
+    assert f"'{value}': expected an integer from 1 to 600000" in (await response.json())["detail"]
+
+
+async def test_client_raises_an_error_that_is_also_a_timeout(node, connect):
+    cache = await connect(node)
+    running = await occupy(node, cache.encode)
+    with pytest.raises(NoNodeAnswers, match="overloaded") as raised:
+        await cache.encode(image(b"late"))
+    error = raised.value
+    assert (type(error), isinstance(error, Refused), error.code) == (Overloaded, True, "encoder_overloaded")
+    node.encoder.gate.set()
+    await running
+
+
+@pytest.mark.parametrize("route", ["features", "embeddings"])
+@pytest.mark.parametrize(("budget_bytes", "is_kept"), [(8 * MIB, True), (3 * MIB // 2, False)])
+async def test_image_of_a_disconnected_caller_yields_its_turn_and_its_memory(node, serve, route, budget_bytes, is_kept):
+    def post(data):
+        if route == "features":
+            return client.post("/v1/features", data=data)
+        return client.post(
+            "/v1/embeddings", json={"input": f"data:image/jpeg;base64,{base64.b64encode(data).decode()}"}
+        )
+
+    client = await serve(node, bodies_bytes_max=budget_bytes)
+    nbytes = MIB if route == "features" else 700_000
+    left, later = image(b"left", nbytes), image(b"later", nbytes)
+    running = await occupy(node, post)
+    leaving = asyncio.ensure_future(post(left))
+    await wait_until(lambda: queue_of(node).depth == 2)
+    leaving.cancel()
+    await wait_until(lambda: queue_of(node).depth == 1)
+    waiting = asyncio.ensure_future(post(later))
+    await wait_until(lambda: queue_of(node).depth == 2)
+    node.encoder.gate.set()
+    assert [response.status for response in await asyncio.gather(running, waiting)] == [200, 200]
+    await wait_until(lambda: node.encoder.images[1:] == [later, left][: 1 + is_kept])
