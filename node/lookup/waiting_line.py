@@ -21,14 +21,13 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
-from ...encoder.worker.batching import BUCKETS_BYTES
-
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from random import Random
 
     from .tickets import Callers, Ticket
 
+SIZE_CLASSES_BYTES = 64 << 10, 512 << 10, 4 << 20  # Thumbnails, web images and photographs.
 DEPARTURES_MIN = 2  # A single caller that leaves was probably interrupted.
 DEPARTURES_MAX = 32
 # A departure counts for this long, or for twice as long as its caller waited.
@@ -57,7 +56,7 @@ class Place:
 
     @property
     def size_class(self) -> int:
-        return -1 if self.is_text else bisect_left(BUCKETS_BYTES, self.nbytes)
+        return -1 if self.is_text else bisect_left(SIZE_CLASSES_BYTES, self.nbytes)
 
 
 class _Departures:

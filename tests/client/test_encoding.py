@@ -1,7 +1,5 @@
 """A large image is looked up before it is uploaded, which must not cost its miss the latency budget."""
 
-import os
-
 import pytest
 from edgecache.client.encoding import EAGER_UPLOAD_BYTES_MAX
 from edgecache.compat import aio
@@ -10,7 +8,7 @@ from edgecache.protocol.keys import digest_of
 
 from tests.fakes import FakeTier
 
-LARGE = b"\xff\xd8\xff" + os.urandom(EAGER_UPLOAD_BYTES_MAX)
+LARGE = b"\xff\xd8\xff" + bytes(EAGER_UPLOAD_BYTES_MAX)
 
 
 async def test_miss_does_not_wait_for_a_silent_cloud(cluster, connect):

@@ -13,6 +13,7 @@ from edgecache.protocol.connection import (
     Connection,
     Event,
     HandshakeCompleted,
+    RequestCanceled,
     RequestReceived,
     ResponseReceived,
 )
@@ -98,7 +99,7 @@ def test_a_cancelled_request_gets_no_event_and_its_stream_is_free_again() -> Non
     pair.up()
     pair.dialer.cancel(stream)
     pair.dialer.cancel(stream)
-    assert pair.up() == []
+    assert pair.up() == [RequestCanceled(stream)]
     assert pair.listener.requests_in_flight == 0
     pair.listener.send_response(stream, Found())  # The request was canceled, so nothing is sent.
     assert pair.down() == []
@@ -231,7 +232,7 @@ def test_in_flight_limit_applies_to_unresponsive_peer() -> None:
     assert pair.dialer.send_request(Get(KEY), 1.0) is None
     assert len(pair.dialer.tick(1.0)) == STREAMS_MAX
     assert pair.dialer.send_request(Get(KEY), 2.0) is None  # Late responses may still arrive.
-    assert len(pair.up()) == STREAMS_MAX
+    assert list(map(type, pair.up())) == [RequestReceived] * STREAMS_MAX + [RequestCanceled] * STREAMS_MAX
     assert pair.listener.requests_in_flight == 0
     assert pair.down() == []
     assert pair.dialer.send_request(Get(KEY), 2.0) is not None
@@ -256,7 +257,7 @@ def test_stream_ids_wrap_around_and_skip_those_in_use() -> None:
     pair.dialer._next_stream = 0xFFFFFFFF
     assert [pair.send_request(Get(KEY)) for _ in range(3)] == [0xFFFFFFFF, 4, 5]
     for event in pair.up():
-        assert isinstance(event, RequestReceived)
+        assert isinstance(event, RequestReceived) or event == RequestCanceled(2)
         pair.listener.send_response(event.stream, Done(event.stream % 1000))
     responses = {event.stream: event.response for event in pair.down() if isinstance(event, ResponseReceived)}
     assert responses == {stream: Done(stream % 1000) for stream in (1, 3, 0xFFFFFFFF, 4, 5)}

@@ -182,6 +182,7 @@ def test_openapi_has_no_dangling_references() -> None:
     references = set(re.findall(r"'\$ref': '#/components/(\w+)/(\w+)'", str(described)))
     assert references <= {(kind, name) for kind, parts in described["components"].items() for name in parts}
     assert set(described["components"]["parameters"]) == {
+        "patience",
         "prefix",
         "added_since",
         "camera",
