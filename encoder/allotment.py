@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -18,6 +18,14 @@ class Allotment:
 
     threads: int = 1
     is_canceled: bool = False
+    interrupt: Callable[[], None] | None = None
+    """Stops the running call of a runtime that does not return to Python between layers."""
+
+    def cancel(self) -> None:
+        self.is_canceled = True
+        interrupt = self.interrupt  # The encode's thread may clear it at any time.
+        if interrupt is not None:
+            interrupt()
 
 
 _current: ContextVar[Allotment | None] = ContextVar("allotment", default=None)
@@ -44,3 +52,23 @@ def raise_if_canceled() -> None:
     allotment = _current.get()
     if allotment is not None and allotment.is_canceled:
         raise Canceled
+
+
+@contextmanager
+def interrupt_on_cancel(interrupt: Callable[[], None]) -> Iterator[None]:
+    """Call `interrupt` if the current encode is canceled before this block ends.
+
+    The call may come from another thread, twice, or just after the block, so it must not affect a later encode.
+
+    Raises:
+        Canceled: In place of the block's result or error, neither of which means anything after an interruption.
+    """
+    allotment = _current.get() or Allotment()
+    allotment.interrupt = interrupt
+    try:
+        if allotment.is_canceled:
+            interrupt()
+        yield
+    finally:
+        allotment.interrupt = None
+        raise_if_canceled()

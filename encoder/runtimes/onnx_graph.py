@@ -12,6 +12,7 @@ import onnxruntime
 
 from ...compat import file_sha256
 from ...protocol.errors import InvalidValue
+from ..allotment import interrupt_on_cancel
 from .graph import Array
 
 # Prefer a GPU if this onnxruntime build supports one, and fall back to the CPU.
@@ -97,6 +98,13 @@ class OnnxGraph:
         return [node.name for node in self._session.get_outputs()]
 
     def run(self, *inputs: Array) -> list[Array]:
-        """Run inference and return all outputs."""
-        outputs: list[Array] = self._session.run(None, dict(zip(self._names, inputs, strict=True)))
+        """Run inference and return all outputs. A canceled encode stops at the next operator."""
+        options = onnxruntime.RunOptions()
+        options.log_severity_level = 4  # A termination would be logged as an error. Real errors are raised anyway.
+
+        def terminate() -> None:
+            options.terminate = True
+
+        with interrupt_on_cancel(terminate):
+            outputs: list[Array] = self._session.run(None, dict(zip(self._names, inputs, strict=True)), options)
         return outputs

@@ -7,6 +7,7 @@ from typing import Any
 import openvino
 
 from ...protocol.errors import InvalidValue
+from ..allotment import interrupt_on_cancel
 from .graph import Array
 
 
@@ -29,9 +30,12 @@ class OpenVinoGraph:
             )
         except RuntimeError as error:
             raise InvalidValue(f"{len(model)} bytes are not an ONNX model that OpenVINO can read: {error}") from error
-        self._request = self._compiled.create_infer_request()
 
     def run(self, *inputs: Array) -> list[Array]:
-        """Run inference and return all outputs."""
-        results = self._request.infer(list(inputs))
-        return [results[output].copy() for output in self._compiled.outputs]  # The next call reuses the buffers.
+        """Run inference and return all outputs. A canceled encode stops at the next operator."""
+        request = self._compiled.create_infer_request()  # If it were shared, a late `cancel` could stop the next image.
+        request.start_async(list(inputs))  # `cancel` has no effect on the synchronous `infer`.
+        with interrupt_on_cancel(request.cancel):
+            request.wait()
+        results = request.results  # These are copies.
+        return [results[output] for output in self._compiled.outputs]

@@ -37,7 +37,7 @@ class Lanes:
         """Make a request stop at its next layer, unless it has finished."""
         with self._lock:
             if request_id in self._running:
-                self._running[request_id].is_canceled = True
+                self._running[request_id].cancel()
 
     def _run(self, request_id: int, allotment: Allotment, encode: Callable[[], Response]) -> None:
         with use_allotment(allotment):

@@ -6,14 +6,18 @@ import functools
 import os
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable
 
 import numpy as np
 import onnx
+import onnx.parser
 import onnxruntime
 import pytest
 import torch
 from edgecache.common.extras import install_command
+from edgecache.encoder.allotment import Allotment, Canceled, use_allotment
 from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array, Graph, Runtime, open_graph
@@ -112,6 +116,47 @@ def test_output_is_not_overwritten_by_next_run(float_graph: Callable[[Runtime], 
     snapshot = first.copy()
     graph.run(*other)
     assert np.array_equal(first, snapshot)
+
+
+def build_deep_model(layers: int) -> bytes:
+    """Return a model that squares a matrix of any size in each layer."""
+    steps = " ".join(f"x{layer + 1} = MatMul(x{layer}, x{layer})" for layer in range(layers))
+    text = f'<ir_version: 8, opset_import: ["": 17]> deep (float[N, N] x0) => (float[N, N] x{layers}) {{ {steps} }}'
+    return onnx.parser.parse_model(text).SerializeToString()
+
+
+@pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
+@pytest.mark.parametrize("has_started", [False, True])
+def test_canceled_encode_stops_quietly_and_leaves_the_next_one_intact(
+    runtime: Runtime, has_started: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    layers = 300
+    graph = open_graph(runtime, build_deep_model(layers), 1)
+    large = np.eye(1024, dtype=np.float32)
+    single_layer = open_graph(runtime, build_deep_model(1), 1)
+    started_s = time.process_time()
+    single_layer.run(large)
+    layer_s = time.process_time() - started_s
+
+    allotment = Allotment(is_canceled=not has_started)
+    if has_started:
+        threading.Timer(2 * layer_s, allotment.cancel).start()
+    started_s = time.process_time()
+    with use_allotment(allotment), pytest.raises(Canceled):
+        graph.run(large)
+    assert time.process_time() - started_s < layers * layer_s / 4
+
+    small = np.eye(2, dtype=np.float32)
+    with use_allotment(Allotment()):
+        assert np.array_equal(graph.run(small)[0], small)
+    assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
+def test_failed_inference_is_not_taken_for_a_cancellation(runtime: Runtime) -> None:
+    graph = open_graph(runtime, build_deep_model(1), 1)
+    with use_allotment(Allotment()), pytest.raises(Exception, match="MatMul"):
+        graph.run(np.ones((2, 3), np.float32))
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
