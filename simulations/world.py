@@ -159,6 +159,7 @@ class World:
         self._started_at = 0.0
         self._sent = 0
         self._encoded_before = [0] * self.devices
+        self._canceled_before = [0.0] * self.devices
 
     # -- the run ------------------------------------------------------------------------------------------------
 
@@ -300,6 +301,8 @@ class World:
             uplink_down=self.site.bytes_down,
             store_usd=self.site.store_cost_usd(),
             stored_bytes=self.site.bytes_stored,
+            canceled_encodes=sum(self._canceled_encodes()),
+            helper_canceled_encodes=sum(self._canceled_encodes()[self._scenario.devices :]),
         )
 
     def _hosts(self) -> list[Host]:
@@ -309,6 +312,11 @@ class World:
         """Return the number of images that each device has encoded, including before upgrades."""
         current = [len(encoder.encoded) if encoder is not None else 0 for encoder in self.cluster.encoders]
         return [before + count for before, count in zip(self._encoded_before, current, strict=True)]
+
+    def _canceled_encodes(self) -> list[float]:
+        """Return the work that each device has spent on canceled encodes, including before upgrades."""
+        current = [encoder.canceled_encodes if encoder is not None else 0.0 for encoder in self.cluster.encoders]
+        return [before + work for before, work in zip(self._canceled_before, current, strict=True)]
 
     async def _stop_faults(self, faults: list[asyncio.Task[None]]) -> None:
         """Cancel the fault tasks, record their errors, and restore the network and all devices."""
@@ -439,7 +447,9 @@ class World:
     def upgrade(self, device: int, version: str) -> None:
         """Install another encoder version on a device that is down."""
         previous = self.cluster.encoders[device]
-        self._encoded_before[device] += len(previous.encoded) if previous is not None else 0
+        if previous is not None:
+            self._encoded_before[device] += len(previous.encoded)
+            self._canceled_before[device] += previous.canceled_encodes
         self._versions[device] = version
         self.cluster.encoders[device] = self._create_encoder(device)
 

@@ -239,6 +239,8 @@ class SimulatedEncoder(ABC):
         self.encode_s = encode_s
         self.encoded: list[bytes] = []
         """The image, or its digest, of each completed encode."""
+        self.canceled_encodes = 0.0
+        """The work spent on canceled encodes, in whole encodes. Only `DeviceEncoder` measures it."""
         self.is_running = asyncio.Event()
         """While this is clear, the encoder is stalled and no encode finishes."""
         self.is_running.set()
@@ -334,15 +336,22 @@ class DeviceEncoder(SimulatedEncoder):
     async def _compute(self, work_s: float) -> None:
         """Sleep for an image that would take `work_s` alone, at a speed that follows the number of running images."""
         loop = asyncio.get_running_loop()
+        left_s = work_s
         self._count_running(1)
         try:
             while True:
                 self._changed = self._changed or loop.create_future()
                 began, factor = loop.time(), slowdown(self._running)
-                has_changed, _ = await asyncio.wait([self._changed], timeout=max(0.0, work_s * factor))
+                try:
+                    has_changed, _ = await asyncio.wait([self._changed], timeout=max(0.0, left_s * factor))
+                finally:
+                    left_s -= (loop.time() - began) / factor
                 if not has_changed:
                     return
-                work_s -= (loop.time() - began) / factor
+        except asyncio.CancelledError:
+            if work_s:
+                self.canceled_encodes += 1 - left_s / work_s
+            raise
         finally:
             self._count_running(-1)
 

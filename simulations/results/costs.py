@@ -52,10 +52,12 @@ def split_month(month: Mapping[str, float]) -> dict[str, float]:
 
 
 def _encoding_joules(scenario: Scenario, meter: Meter) -> float:
-    own = (meter.encodes - meter.helper_encodes) * scenario.profile.joules_per_encode(scenario.timed_model)
-    if not meter.helper_encodes:
+    encodes = meter.encodes + meter.canceled_encodes
+    helper_encodes = meter.helper_encodes + meter.helper_canceled_encodes
+    own = (encodes - helper_encodes) * scenario.profile.joules_per_encode(scenario.timed_model)
+    if not helper_encodes:
         return own
-    return own + meter.helper_encodes * scenario.profile_of(scenario.devices).joules_per_encode(scenario.timed_model)
+    return own + helper_encodes * scenario.profile_of(scenario.devices).joules_per_encode(scenario.timed_model)
 
 
 def estimate_always_encode(scenario: Scenario, requests: int) -> dict[str, Any]:

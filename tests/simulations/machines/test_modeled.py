@@ -114,3 +114,17 @@ def test_encode_times_vary_around_their_mean_and_depend_only_on_seed_and_device(
     assert np.log(first).std() == pytest.approx(ENCODE_SIGMA, rel=0.05)
     assert (first == again).all()
     assert (first != other).all()
+
+
+@pytest.mark.parametrize(("lanes", "images", "expected"), [(1, 1, 0.25), (1, 4, 0.25), (4, 4, 0.5)])
+@in_virtual_time
+async def test_canceled_encodes_count_for_the_part_that_ran(lanes: int, images: int, expected: float) -> None:
+    encoder = DeviceEncoder(FeatureModel(4, 16), 2.0, lanes=lanes)
+    await encoder.encode(b"finished")
+    encodes = [asyncio.ensure_future(encoder.encode(b"canceled")) for _ in range(images)]
+    await asyncio.sleep(0.5)
+    for encode in encodes:
+        encode.cancel()
+    await asyncio.wait(encodes)
+    assert len(encoder.encoded) == 1
+    assert encoder.canceled_encodes == pytest.approx(expected)

@@ -6,7 +6,7 @@ import pytest
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.record import Meter
 from edgecache.simulations.results import costs
-from edgecache.simulations.scenario import Scenario
+from edgecache.simulations.scenario import Scenario, load_scenario
 
 METER = Meter(encodes=10, lan_sent=1000, lan_received=900, uplink_up=500, uplink_down=200, store_usd=0.25)
 
@@ -40,3 +40,9 @@ def test_a_byte_to_the_cloud_is_paid_once_per_link() -> None:
 def test_meter_difference_gives_interval_usage() -> None:
     assert METER.since(Meter()) == METER
     assert METER.since(METER) == Meter()
+
+
+def test_canceled_encodes_cost_the_energy_of_the_device_that_ran_them() -> None:
+    scenario = load_scenario("jetson", {})
+    canceled = costs.estimate_with_cache(scenario, Meter(canceled_encodes=3.0, helper_canceled_encodes=1.0))
+    assert canceled == costs.estimate_with_cache(scenario, Meter(encodes=3, helper_encodes=1))
