@@ -199,15 +199,19 @@ class Lab:
 
     # Nodes
 
-    def start_node(self, device: int, *flags: str, encode_s: float = 0, shape: Sequence[int] = (196, 768)) -> None:
-        """Start a node. With `encode_s`, it has a model that sleeps for that long."""
-        model = "--encoder module:radio_model:Model --encoder-threads 1" if encode_s else "--no-encoder"
+    def start_node(
+        self, device: int, *flags: str, encode_s: float = 0, shape: Sequence[int] = (196, 768), encoder: str = ""
+    ) -> None:
+        """Start a node that runs `encoder`, a model that sleeps for `encode_s`, or neither."""
+        if encode_s:
+            encoder = "module:radio_model:Model"
+        model = ["--encoder", encoder, "--encoder-threads", "1"] if encoder else ["--no-encoder"]
         command = (
             f"edgecache-node --listen 0.0.0.0:7440 --name d{device} --data-dir data{device} --cluster-key cluster.key "
-            f"--memory 256MiB --disk 256MiB {model}"
+            "--memory 256MiB --disk 256MiB"
         )
         self.nodes[device] = self.start(
-            device, *command.split(), *flags, RADIO_SECONDS=str(encode_s), RADIO_SHAPE="x".join(map(str, shape))
+            device, *command.split(), *model, *flags, RADIO_SECONDS=str(encode_s), RADIO_SHAPE="x".join(map(str, shape))
         )
 
     def start_cluster(self, count: int, *flags: str, encode_s: float = 0, shape: Sequence[int] = (196, 768)) -> None:
