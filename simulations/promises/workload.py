@@ -106,6 +106,7 @@ class Workload:
     async def _encode(self, device: int, key: FeatureKey, *, is_bulk: bool = False) -> Payload | None:
         async def encode() -> Payload:
             started_at = self._site.now()
+            self.retention.record_write_attempt(device, key.packed)
             found = await self._site.nodes[device].lookup.get(key, self.images[key], is_bulk=is_bulk)
             assert found is not None
             self._findings.events["delegated image"] += found.was_delegated
@@ -116,6 +117,7 @@ class Workload:
     async def _put(self, device: int, key: FeatureKey) -> Payload | None:
         async def put() -> Payload:
             node, started_at = self._site.nodes[device], self._site.now()
+            self.retention.record_write_attempt(device, key.packed)
             result = await node.writes.put(payload_for(key))
             if not result.copies:
                 raise _Miss
