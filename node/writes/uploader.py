@@ -154,7 +154,8 @@ class Uploader:
         if self._store.is_disk_miss_inconclusive(fill.key) or (payload is None and self._may_return(fill.key)):
             return False
         try:
-            if fill.is_image and not await self._cloud.has(fill.key):  # Its worker may have uploaded it.
+            # Its worker may have uploaded it since the miss that led to the encode, which this node still remembers.
+            if fill.is_image and not await self._cloud.has(fill.key, is_fresh=True):
                 self._cloud.record_missed_uploads(1)
         except OSError:
             return False
