@@ -15,11 +15,11 @@ from typing import Any
 
 from ...compat import aio
 from ...node.peers.inconclusive import InconclusiveMiss
-from ...protocol.keys import FeatureKey
+from ...protocol.keys import EncoderIdentity, FeatureKey
 from ..machines import virtual_time
 from ..world import InvariantViolation
 from .fleet import DISK_BYTES, Fleet, checked_network
-from .history import History
+from .history import History, RecordedWrite
 from .history_faults import FAULTS, SMALL_TABLE, HistoryFaults
 from .injector import UNSYNCED_S
 from .numbered import NumberedEncoder, pack_exactly, values_in
@@ -145,9 +145,26 @@ class HistoryChecker:
                 self._missed[device] = missed
                 workload.events["device that distrusted its data"] += 1
                 encoders |= {encoder for encoder, write in discardable if not write.is_known_to(device)}
+                encoders |= self._list_outrun_encoders(discardable)
             for encoder, write in workload.writes:
                 if encoder in encoders or None in encoders:
                     write.replicas.discard(device)
+
+    def _list_outrun_encoders(
+        self, writes: Sequence[tuple[EncoderIdentity | None, RecordedWrite]]
+    ) -> set[EncoderIdentity | None]:
+        """Return the encoders of the writes that were still on a slow link after a whole table of later ones.
+
+        A member can learn that such a tombstone was discarded before the write itself arrives.
+        """
+        if not (self._overflows and self._fleet.has_slow_link):
+            return set()
+        encoders = set()
+        for encoder, write in writes:
+            later = [other for _, other in writes if other.started_at > write.started_at and not other.is_fill]
+            if sum(other.acknowledged_at < write.acknowledged_at for other in later) >= SMALL_TABLE:
+                encoders.add(encoder)
+        return encoders
 
     async def _check_settled(self, workload: Workload, other_site: OtherSite) -> None:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
