@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from edgecache.node.lookup.query import FeatureQuery
+from edgecache.node.peers.cost_model import FETCH_SAMPLES_MIN
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -60,3 +61,21 @@ async def test_arriving_result_gets_the_models_whole_time_unless_the_peer_has_be
             results.append(await look_up(cluster, [store_on_peer(cluster, number, tokens=1500)], 1.0))
             await asyncio.sleep(3)
         assert results == [(0, pytest.approx(seconds)) for seconds in (1.0, 1.0, 0.5, 0.5)]
+
+
+@pytest.mark.parametrize("has_other_holder", [True, False])
+@in_virtual_time
+async def test_congested_replicas_are_asked_last_and_one_at_a_time(has_other_holder):
+    async with Cluster(4) as cluster:
+        key = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
+        replicas = [node for node in cluster.nodes if node.id in node.ring().holders(key.packed)]
+        reader, other = (node for node in cluster.nodes if node not in replicas)
+        for node in replicas + [other] * has_other_holder:
+            node.store.put(payloads.encode(np.ones((1, 8), np.float32), key))
+        await asyncio.sleep(30)
+        for node in replicas * FETCH_SAMPLES_MIN:
+            cluster.network.slow_down(node.name, 0.4)
+            reader.peer_selector.costs.record_fetch(asyncio.get_running_loop().time(), node.id, key.packed, 0.8)
+        assert await reader.lookup.get(key) is not None
+        await asyncio.sleep(1)
+        assert sum(node.stats.bytes_out > 0 for node in replicas) == (0 if has_other_holder else 1)
