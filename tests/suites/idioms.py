@@ -142,6 +142,27 @@ class TestTimm:
         use(model)
         use(CONVERSIONS[how](model))
 
+    @pytest.mark.parametrize("how", ["itself", "deepcopy", "trace", "data_parallel"])
+    def test_take_over_the_attributes(self, model, how):
+        class Normalizing(type(model)):
+            def __init__(self):
+                self.__dict__.update(model.__dict__)
+
+            def forward(self, pixels):
+                return super().forward((pixels - 0.45) / 0.225)
+
+            def forward_features(self, pixels, **options):
+                return 2 * super().forward_features(pixels, **options)
+
+        use(model)
+        use(CONVERSIONS[how](Normalizing()))
+        use(model)
+
+    def test_borrow_the_forward_of_another_model(self, model):
+        for borrower in convnext(), nn.Identity(), copy.copy(model):
+            borrower.forward = model.forward
+            use(borrower)
+
     def test_patch_the_class(self):
         """Token merging swaps the class of a model for a subclass."""
         model = vit()

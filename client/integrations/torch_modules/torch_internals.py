@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import functools
 import logging
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from types import FrameType
 from typing import Any, Final
 
 import torch
@@ -57,6 +59,18 @@ def get_hooks(layer: nn.Module) -> tuple[Mapping[int, Any], Mapping[int, Any]]:
 def get_global_hooks() -> tuple[Mapping[int, Any], Mapping[int, Any]]:
     """Return the hooks that run before and after the `forward` of every module."""
     return nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks
+
+
+def find_calling_module(frame: FrameType) -> nn.Module | None:
+    """Return the module for which torch's code in `frame` is making a call, or None if it is other code."""
+    module = frame.f_locals.get("self") if frame.f_globals is vars(nn.modules.module) else None
+    return module if isinstance(module, nn.Module) else None
+
+
+def shares_children(first: nn.Module, second: nn.Module) -> bool:
+    """Return whether two modules have the very same table of children, as after copying `__dict__`."""
+    children = vars(first).get("_modules")
+    return children is not None and children is vars(second).get("_modules")
 
 
 def register_step_hook(hook: Callable[..., None]) -> None:
@@ -162,6 +176,15 @@ def _probe_layer_state() -> bool:
     return names == [["weight"], ["mean"], ["child"]] and state["training"] is False
 
 
+def _probe_calling_module() -> bool:
+    class Probe(nn.Module):
+        def forward(self) -> bool:
+            return find_calling_module(sys._getframe(1)) is self
+
+    # A program's global hooks must not see this call.
+    return any(get_global_hooks()) or getattr(Probe(), CALL_METHOD)() is True
+
+
 def _sees_hooks(
     get_tables: Callable[[], tuple[Mapping[int, Any], ...]], *register_functions: Callable[..., Any]
 ) -> bool:
@@ -204,6 +227,7 @@ _PROBES: Final[Mapping[str, Callable[[], bool]]] = {
     "Module._call_impl": lambda: hasattr(nn.Module, CALL_METHOD),
     "Module._forward_pre_hooks or _forward_hooks": _probe_hooks,
     "_global_forward_pre_hooks or _global_forward_hooks": _probe_global_hooks,
+    "Module._call_impl's frame": _probe_calling_module,
     "_ops": lambda: type(torch.ops.aten.add).__module__ == OPERATOR_MODULE,
     "_get_current_function_mode_stack": lambda: _is_active_only_in(
         torch.overrides.TorchFunctionMode(), has_function_mode

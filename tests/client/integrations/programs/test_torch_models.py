@@ -71,6 +71,36 @@ def test_copy_runs_its_own_weights_and_the_original_stays_cached(load, duplicate
     assert read_total(tmp_path).hits == 1
 
 
+class Negating(transformers.ViTForImageClassification):
+    def __init__(self, model):
+        self.__dict__.update(model.__dict__)
+
+    def forward(self, pixels):
+        return super().forward(-pixels)
+
+
+def with_hook(module):
+    module.register_forward_hook(lambda *_: None)
+    return module
+
+
+@pytest.mark.parametrize("prepare", [lambda wrapper: wrapper, with_hook, copy.copy, copy.deepcopy])
+def test_wrapper_that_copies_the_attributes_runs_its_own_forward(load, prepare):
+    model, plain = load()
+    assert agree(prepare(Negating(model)), Negating(plain))
+    assert agree(model, plain)
+    assert model.forward in find_cached_methods(model)
+
+
+@pytest.mark.parametrize("create", [lambda _: torch.nn.Identity(), lambda model: copy.copy(Negating(model))])
+def test_assigned_forward_still_runs_the_model_that_it_came_from(load, create, tmp_path):
+    model, plain = load()
+    borrower = create(model)
+    borrower.forward = model.forward
+    assert agree(borrower, plain)
+    assert read_total(tmp_path).hits == 1
+
+
 def test_converted_model_gets_its_own_entries(load, tmp_path):
     model, plain = load()
     for _ in range(2):
