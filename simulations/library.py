@@ -9,12 +9,13 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ..common.objectstore.pack import LIBRARY_FEATURES_MAX
 from ..common.text_files import decode_text
+from ..node.tiers.cloud.table_loader import TABLE_ENTRIES_MIN
 from ..protocol.errors import InvalidValue
 from .workloads.log import image_id, parse_digest
 from .workloads.requests import Requests
 
+LIBRARY_FEATURES_MAX = TABLE_ENTRIES_MIN  # Every node has room for these. The memory of larger tables is not modeled.
 LIST_BYTES_MAX = 512 * LIBRARY_FEATURES_MAX
 _CHECKSUM_LINE = re.compile(r"\\?([0-9a-fA-F]{64})\s.*", re.ASCII)  # As `sha256sum` prints it.
 
@@ -43,7 +44,7 @@ def add_library(requests: Requests, library: str, catalog: NDArray[np.int64], se
         ids = np.random.default_rng([seed, 2]).permutation(catalog)[: round(share * len(catalog))]
     if len(ids) > LIBRARY_FEATURES_MAX:
         raise InvalidValue(
-            f"library = {library!r} has {len(ids):,} images; a node loads up to {LIBRARY_FEATURES_MAX:,}"
+            f"library = {library!r} has {len(ids):,} images; the simulator models up to {LIBRARY_FEATURES_MAX:,}"
         )
     in_library, warnings = np.isin(requests.ids, ids), list(requests.warnings)
     if share is None and not in_library.any():

@@ -14,12 +14,15 @@ from .base import ObjectStore, file_url_to_path, parse_store_url
 _ENV_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
 
 
-def open_object_store(url: str, *, was_used: bool = False, create: bool = False) -> ObjectStore:
+def open_object_store(
+    url: str, *, was_used: bool = False, create: bool = False, is_foreign: bool = False
+) -> ObjectStore:
     """Open and return the object store at `url`.
 
     Args:
         was_used: Accept a missing directory, because this node has used it before and it may be mounted later.
         create: Create a missing directory, unless it appears to be on an unmounted volume.
+        is_foreign: The bucket holds somebody else's objects, so never write a marker to find out why it denies a read.
 
     Raises:
         InvalidValue: If the URL is invalid, or if the directory, the credentials or a required package is missing.
@@ -43,4 +46,5 @@ def open_object_store(url: str, *, was_used: bool = False, create: bool = False)
         return directory_store.open_directory_store(path, was_used=was_used)
     from .permissions import PermissionAwareStore
 
-    return PermissionAwareStore(obstore_adapter.open_cloud(url, url_parts, os.environ), url_parts.scheme)
+    bucket = obstore_adapter.open_cloud(url, url_parts, os.environ)
+    return bucket if is_foreign else PermissionAwareStore(bucket, url_parts.scheme)

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import sha256
 
+import numpy as np
 import xxhash
 
 from ...protocol.errors import CorruptPayload
@@ -28,7 +29,6 @@ from ...protocol.payload import PAYLOAD_BYTES_MAX
 
 FORMAT_VERSION = 1
 ENTRIES_MAX = 65_536
-LIBRARY_FEATURES_MAX = 350_000  # A node keeps the indexes of all packs in memory, which then take 16 MiB.
 # Bounds the work that an interrupted writer loses. It fits 440 entries of 151 KB and downloads in 5 s at 100 Mbit/s.
 PACK_BYTES_TARGET = 64 * 1024 * 1024
 PACK_BYTES_MAX = PACK_BYTES_TARGET + PAYLOAD_BYTES_MAX + (1 << 20)
@@ -37,6 +37,7 @@ ENTRY_BYTES = 48
 
 _HEADER = struct.Struct("<4sI56x")
 _ENTRY = struct.Struct("<32sQI4x")
+_ENTRY_FIELDS = np.dtype([("digest", "S32"), ("start", "<u8"), ("length", "<u4"), ("zeros", "<u4")])
 _FOOTER = struct.Struct("<4sIQI4xQ32s")
 _MAGIC, _FOOTER_MAGIC = b"ECPK", b"ECPX"
 _ALIGNMENT = 64
@@ -119,16 +120,15 @@ class PackIndex:
         if len(view) != footer.index_bytes or xxhash.xxh3_64_intdigest(view) != footer.checksum:
             raise CorruptPayload("pack index does not match its checksum")
         self._view = view
-        last = b""
-        for digest, start, length in _ENTRY.iter_unpack(view):
-            if (
-                digest <= last
-                or start < _HEADER.size
-                or length > PAYLOAD_BYTES_MAX
-                or start + length > footer.index_offset
-            ):
-                raise CorruptPayload(f"pack index has an invalid entry of {length} bytes at {start}")
-            last = digest
+        self.entries = np.frombuffer(view, _ENTRY_FIELDS)
+        """The `digest`, `start` and `length` of each payload."""
+        digests, starts, lengths = self.entries["digest"], self.entries["start"], self.entries["length"]
+        is_invalid = (starts < _HEADER.size) | (starts > footer.index_offset) | (lengths > PAYLOAD_BYTES_MAX)
+        is_invalid |= starts + lengths > footer.index_offset
+        is_invalid[1:] |= digests[1:] <= digests[:-1]
+        if is_invalid.any():
+            first = is_invalid.argmax()
+            raise CorruptPayload(f"pack index has an invalid entry of {lengths[first]} bytes at {starts[first]}")
 
     def __len__(self) -> int:
         return len(self._view) // ENTRY_BYTES

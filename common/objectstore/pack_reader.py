@@ -1,18 +1,25 @@
-"""Fetches a pack's index from an object store with at most two range requests."""
+"""Lists the packs in an object store, and fetches the index of one with at most two range requests."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import CorruptPayload
+from . import names
 from .base import ObjectStoreError
 from .download import download
 from .pack import ENTRIES_MAX, ENTRY_BYTES, FOOTER_BYTES, PACK_BYTES_MAX, Footer, PackIndex
 
 if TYPE_CHECKING:
-    from .base import ObjectStore
+    from .base import ListedObject, ObjectStore
 
-_TAIL_BYTES = 16 * 1024  # Covers the footer and a typical index of up to 340 entries.
+_TAIL_BYTES = 32 * 1024  # Covers the footer and 681 entries, which is a full pack of dinov2-small.
+
+
+async def list_packs(objects: ObjectStore, encoder: bytes | None = None) -> list[ListedObject]:
+    """Return the packs of `encoder`, or of all encoders, without any other files among them."""
+    prefix = names.PACKS if encoder is None else names.encoder_prefix(names.PACKS, encoder)
+    return [pack async for pack in objects.list(prefix) if names.parse_trailing_digest(pack.name) is not None]
 
 
 async def read_index(objects: ObjectStore, name: str, size: int, encoder: bytes) -> PackIndex | None:

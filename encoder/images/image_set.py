@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import os
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -73,12 +75,18 @@ def read_files(path: Path, count_max: int, part: str = "test") -> tuple[list[byt
 
 def list_images(folder: Path) -> list[Path]:
     """Return the sorted image files below `folder`, and warn about its other files unless they are hidden."""
+    files = filter(Path.is_file, sorted(folder.rglob("*")))
+    return [folder / name for name in select_images(file.relative_to(folder).as_posix() for file in files)]
+
+
+def select_images(names: Iterable[str]) -> list[str]:
+    """Return the images among relative paths, and warn about the other files unless they are hidden."""
     images, skipped = [], SkippedFiles()
-    for file in filter(Path.is_file, sorted(folder.rglob("*"))):
-        if file.suffix.lower() in SUFFIXES:
-            images.append(file)
-        elif not any(name.startswith(".") for name in file.relative_to(folder).parts):
-            skipped.add(file)
+    for name in names:
+        if os.path.splitext(name)[1].lower() in SUFFIXES:
+            images.append(name)
+        elif not any(part.startswith(".") for part in name.split("/")):
+            skipped.add(name)
     if skipped.total:
         _log.warning("%s", skipped.summarize())
     return images

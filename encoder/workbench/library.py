@@ -2,43 +2,34 @@
 
 1. Read the indexes of the existing packs.
 2. Hash the images and skip those that are already stored.
-3. Encode the rest in local processes or on a Dask cluster.
-4. Upload each pack when it is full.
-
-A build can be interrupted at any time. The next run resumes with a granularity of one pack (64 MiB).
+3. Encode the rest in local processes or on a Dask cluster. This reads and hashes them again, since they may change.
+4. Upload each pack when it is full, every `FLUSH_S`, and when the build ends for any reason.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import BrokenExecutor, Executor
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...common.objectstore import names
-from ...common.objectstore.base import ObjectStoreError
-from ...common.objectstore.pack import PackIndex, PackWriter
-from ...common.objectstore.pack_reader import read_index
-from ...protocol import payload as payloads
-from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
-from ...protocol.keys import EncoderIdentity, SearchableKey, digest_of
-from ..images.image_set import SUFFIXES, list_images
-from ..load import Encoder, load
+from ...common.tasks import TaskSet
+from ...protocol.errors import EdgeCacheError
+from .library_inputs import Failure, Hashed, ImageFile
+from .library_writer import LibraryWriter
 
 if TYPE_CHECKING:
     from ...common.objectstore.base import ObjectStore
+    from .library_encoder import Entry
+    from .library_workers import Workers
 
+HASH_BATCH_IMAGES = 64
 BATCH_IMAGES = 8
 BATCH_BYTES_MAX = 64 * 1024 * 1024
-# The same as a node's upload limit. Larger image files are reported as failures without being read.
-IMAGE_BYTES_MAX = 256 * 1024 * 1024
-UPLOAD_ATTEMPTS = 4
-UPLOAD_PAUSE_S = 1.0
+FLUSH_S = 300.0  # Even if the upload takes as long again, a killed driver loses only ten minutes of work.
+FIRST_FAILURES_MAX = 32  # A model that has never worked is broken if it fails on this many of the first files.
 FAILURES_LISTED_MAX = 20
-_INDEX_CONCURRENCY = 16
 
 _T = TypeVar("_T")
 
@@ -60,196 +51,149 @@ class BuildStats:
     """Bytes uploaded."""
 
 
-class _Image(NamedTuple):
-    path: Path
-    digest: bytes
-    data: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerPool:
-    """An executor for encoding, and the number of concurrent batches needed to saturate it."""
-
-    executor: Executor
-    concurrency: int
-
-
-def find_images(paths: Sequence[Path]) -> list[Path]:
-    """Expand directories in `paths` recursively and return the image files without duplicates.
-
-    Raises `InvalidValue` if a path does not exist or contains no images.
-    """
-    files: dict[Path, None] = {}
-    for path in paths:
-        if path.is_dir():
-            found = list_images(path)
-            if not found:
-                raise InvalidValue(f"{path}: no image files ({', '.join(SUFFIXES)}) found")
-            files.update(dict.fromkeys(found))
-        elif path.is_file():
-            files[path] = None
-        else:
-            raise InvalidValue(f"{path}: no such file or directory")
-    return list(files)
-
-
 class LibraryBuilder:
     """Encodes images and uploads their features in packs. Each instance supports one call to `build`."""
 
     def __init__(
-        self, spec: str, objects: ObjectStore, workers: WorkerPool, progress: Callable[[BuildStats], None]
+        self,
+        objects: ObjectStore,
+        workers: Workers,
+        on_progress: Callable[[BuildStats], None] = lambda _: None,
+        on_failure: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """Prepare a build that calls `progress` with the updated counters as it advances."""
+        """`on_progress` receives the updated counters, and `on_failure` the name and error of each failed file."""
         self.stats = BuildStats()
-        self._spec = spec
         self._objects = objects
         self._workers = workers
-        self._progress = progress
-        self._indexes: list[PackIndex] = []
-        self._submitted: set[bytes] = set()
-        self._in_flight: dict[asyncio.Task[list[bytes | str]], list[_Image]] = {}
+        self._on_progress = on_progress
+        self._on_failure = on_failure
+        self._tasks: TaskSet[Any] = TaskSet()
+        self._outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._pending: dict[bytes, deque[ImageFile]] = {}  # The files with each digest. The first is being encoded.
+        self._batch: list[Hashed] = []
+        self._submitted = 0
+        self._in_flight: dict[int, asyncio.Task[None]] = {}  # By the number of the batch.
+        self._first_failures: list[int] = []  # The batch of each failure of the model, while the library is empty.
 
-    async def build(self, images: Sequence[Path]) -> BuildStats:
-        """Encode and upload the images that are not yet stored, and return the counters.
+    async def build(self, images: Sequence[ImageFile]) -> BuildStats:
+        """Encode and upload the images that are not yet stored, close the workers, and return the counters.
 
-        Unreadable, oversized and undecodable files are counted as failures and do not stop the build.
+        A file that cannot be read or encoded is counted as a failure and does not stop the build.
 
         Raises:
-            InvalidValue: If the encoder spec is invalid.
             ObjectStoreError: If the object store fails or rejects an upload.
+            EdgeCacheError: If the model cannot load, fails on all of the first files, or differs between workers.
         """
-        identity = await self._run_in_worker(_get_encoder_identity, self._spec)
-        await self._load_indexes(identity)
-        await self._upload(names.descriptor_name(identity.digest), names.serialize_identity(identity))
-        self._writer = PackWriter(identity.digest)
-        batches = self._iter_missing_batches(images)
         try:
-            while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-                task = asyncio.ensure_future(
-                    self._run_in_worker(_encode_payloads, self._spec, [image.data for image in batch])
-                )
-                self._in_flight[task] = batch
-                while len(self._in_flight) >= self._workers.concurrency:
-                    await self._collect()
-            while self._in_flight:
-                await self._collect()
+            self._library = LibraryWriter(self._objects, await self._workers.start())
+            await self._library.open()
+            self._start(self._add_images(images))
+            self._start(self._flush_regularly())
+            try:
+                await self._outcome
+            finally:
+                await self._tasks.close()
+                await self._library.flush()  # Even after an interruption, so that finished work is not repeated.
+                self.stats.packs = self._library.uploaded_packs
+                self.stats.nbytes = self._library.uploaded_bytes
         finally:
-            for task in self._in_flight:
-                task.cancel()
-            await self._upload_pack()  # Upload even after an interruption, so that finished work is not repeated.
-        self._progress(self.stats)
+            await self._workers.close()
         return self.stats
 
-    async def _load_indexes(self, identity: EncoderIdentity) -> None:
-        """Fetch the indexes of the packs already stored for this encoder."""
-        listed = [pack async for pack in self._objects.list(names.encoder_prefix(names.PACKS, identity.digest))]
-        packs = [(name, size) for name, size, _ in listed if names.parse_trailing_digest(name) is not None]
-        for start in range(0, len(packs), _INDEX_CONCURRENCY):
-            batch = packs[start : start + _INDEX_CONCURRENCY]
-            indexes = await asyncio.gather(*(self._read_index(name, size, identity) for name, size in batch))
-            self._indexes += [index for index in indexes if index is not None]
+    def _start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run `work` in a task whose exception ends the build."""
+        task = self._tasks.start(work)
+        task.add_done_callback(self._on_task_done)
+        return task
 
-    async def _read_index(self, name: str, size: int, identity: EncoderIdentity) -> PackIndex | None:
-        """Return the index of the pack `name`, or None if it is corrupt."""
-        try:
-            return await read_index(self._objects, name, size, identity.digest)
-        except CorruptPayload:  # Nodes cannot read this pack either.
-            return None
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        error = EdgeCacheError("a worker has canceled its task") if task.cancelled() else task.exception()
+        if error is not None and not self._outcome.done():
+            self._outcome.set_exception(error)
 
-    def _iter_missing_batches(self, images: Sequence[Path]) -> Iterator[list[_Image]]:
-        """Read the files and yield batches of those that need encoding, counting skipped and unreadable ones."""
-        batch: list[_Image] = []
-        for path in images:
+    async def _flush_regularly(self) -> None:
+        while True:
+            await asyncio.gather(asyncio.sleep(FLUSH_S), self._library.flush())
+
+    async def _add_images(self, images: Sequence[ImageFile]) -> None:
+        hashing: deque[tuple[Sequence[ImageFile], asyncio.Task[Sequence[Hashed | Failure]]]] = deque()
+        for start in range(0, len(images), HASH_BATCH_IMAGES):
+            files = images[start : start + HASH_BATCH_IMAGES]
+            hashing.append((files, self._start(self._workers.hash(files))))
+            if len(hashing) >= self._workers.concurrency:
+                await self._submit_missing(*hashing.popleft())
+        while hashing:
+            await self._submit_missing(*hashing.popleft())
+        await self._submit_batch()
+        await asyncio.gather(*self._in_flight.values())
+        await self._library.flush()
+        if not self._outcome.done():
+            self._outcome.set_result(None)
+
+    async def _submit_missing(
+        self, files: Sequence[ImageFile], hashing: asyncio.Task[Sequence[Hashed | Failure]]
+    ) -> None:
+        for file, hashed in zip(files, await hashing, strict=True):
             self.stats.images += 1
-            try:
-                if (size := path.stat().st_size) > IMAGE_BYTES_MAX:
-                    raise OSError(f"{size} bytes, at most {IMAGE_BYTES_MAX}")
-                data = path.read_bytes()
-            except OSError as error:
-                self._record_failure(path, error.strerror or str(error))
-                continue
-            digest = digest_of(data)
-            if digest in self._submitted or any(index.find(digest) is not None for index in self._indexes):
+            if isinstance(hashed, Failure):
+                self._record_failure(file, hashed)
+            elif hashed.digest in self._library:
                 self.stats.there += 1
-                self._progress(self.stats)
-                continue
-            self._submitted.add(digest)
-            batch.append(_Image(path, digest, data))
-            if len(batch) == BATCH_IMAGES or sum(len(image.data) for image in batch) >= BATCH_BYTES_MAX:
-                yield batch
-                batch = []
-        if batch:
-            yield batch
+            elif hashed.digest in self._pending:
+                self._pending[hashed.digest].append(file)
+            else:
+                self._pending[hashed.digest] = deque([file])
+                self._batch.append(hashed)
+                if len(self._batch) == BATCH_IMAGES or sum(each.nbytes for each in self._batch) >= BATCH_BYTES_MAX:
+                    await self._submit_batch()
+        self._on_progress(self.stats)
 
-    async def _collect(self) -> None:
-        """Wait for at least one batch and add its features to the current pack, uploading the pack when it is full."""
-        done, _ = await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            for image, result in zip(self._in_flight.pop(task), task.result(), strict=True):
-                if isinstance(result, str):
-                    self._record_failure(image.path, result)
-                    continue
-                self._writer.add(image.digest, result)
-                self.stats.encoded += 1
-                if self._writer.is_full:
-                    await self._upload_pack()
-            self._progress(self.stats)
+    async def _submit_batch(self) -> None:
+        while len(self._in_flight) >= self._workers.concurrency:
+            await asyncio.wait(self._in_flight.values(), return_when=asyncio.FIRST_COMPLETED)
+        digests = [hashed.digest for hashed in self._batch]
+        self._batch.clear()
+        self._in_flight[self._submitted] = self._start(self._encode_batch(self._submitted, digests))
+        self._submitted += 1
 
-    async def _upload_pack(self) -> None:
-        """Upload the current pack unless it is empty, and start a new one."""
-        full, self._writer = self._writer, PackWriter(self._writer.encoder)
-        if len(full):
-            digest, data = full.finish()
-            await self._upload(names.pack_name(full.encoder, digest), data)
-            self.stats.packs += 1
-            self.stats.nbytes += len(data)
+    async def _encode_batch(self, number: int, digests: list[bytes]) -> None:
+        """Encode one file for each digest. If it fails or has changed, its next duplicate gets a turn."""
+        while digests:
+            files = [self._pending[digest].popleft() for digest in digests]
+            for file, outcome in zip(files, await self._workers.encode(files, self._library.identity), strict=True):
+                self._record_outcome(number, file, outcome)
+            for digest in digests:
+                if digest in self._library or not self._pending[digest]:
+                    self.stats.there += len(self._pending.pop(digest))
+            digests = [digest for digest in digests if digest in self._pending]
+            self._on_progress(self.stats)
+        await self._library.upload_full_packs()
+        self._raise_if_model_is_broken(number)
+        del self._in_flight[number]
 
-    async def _upload(self, name: str, data: bytes | bytearray) -> None:
-        """Upload an object, retrying with exponential backoff. Raises `ObjectStoreError` after the last attempt."""
-        for attempt in range(1, UPLOAD_ATTEMPTS + 1):
-            try:
-                await self._objects.put(name, data)
-                return
-            except ObjectStoreError:
-                if attempt == UPLOAD_ATTEMPTS:
-                    raise
-                await asyncio.sleep(UPLOAD_PAUSE_S * 2**attempt)
+    def _record_outcome(self, batch: int, file: ImageFile, outcome: Entry | Failure) -> None:
+        if isinstance(outcome, Failure):
+            self._record_failure(file, outcome)
+            if outcome.is_from_model and self._library.is_empty:
+                self._first_failures.append(batch)
+        elif outcome.digest in self._library:
+            self.stats.there += 1
+        else:
+            self._library.add(outcome.digest, outcome.payload)
+            self.stats.encoded += 1
 
-    async def _run_in_worker(self, work: Callable[..., _T], *arguments: object) -> _T:
-        """Run `work` in the executor and return its result. Raises `EdgeCacheError` if a worker process dies."""
-        try:
-            return await asyncio.wrap_future(self._workers.executor.submit(work, *arguments))
-        except BrokenExecutor:
-            raise EdgeCacheError("a worker process died, possibly out of memory: try fewer --processes") from None
-
-    def _record_failure(self, path: Path, reason: str) -> None:
+    def _record_failure(self, file: ImageFile, failure: Failure) -> None:
         self.stats.failed += 1
+        line = f"{file}: {failure.reason}"
         if len(self.stats.failures) < FAILURES_LISTED_MAX:
-            self.stats.failures.append(f"{path}: {reason}")
+            self.stats.failures.append(line)
+        self._on_failure(line)
 
-
-# The functions below run in the worker processes.
-
-
-@functools.lru_cache(maxsize=1)
-def _load_cached_encoder(spec: str) -> Encoder:
-    return load(spec)
-
-
-def _get_encoder_identity(spec: str) -> EncoderIdentity:
-    return _load_cached_encoder(spec).identity
-
-
-def _encode_payloads(spec: str, images: list[bytes]) -> list[bytes | str]:
-    """Return a serialized feature payload for each image file, or an error message in place of a bad image."""
-    encoder = _load_cached_encoder(spec)
-    results: list[bytes | str] = []
-    for image, outcome in zip(images, encoder.encode_batch(images), strict=True):
-        if isinstance(outcome, ImageError):
-            results.append(str(outcome))
-            continue
-        try:
-            results.append(bytes(payloads.encode(outcome, SearchableKey(digest_of(image), encoder.identity)).data))
-        except InvalidValue as error:
-            results.append(str(error))
-    return results
+    def _raise_if_model_is_broken(self, finished_batch: int) -> None:
+        if self._library.is_empty:
+            oldest = min(self._in_flight.keys() - {finished_batch}, default=self._submitted)  # It may still succeed.
+            if sum(batch < oldest for batch in self._first_failures) >= FIRST_FAILURES_MAX:
+                raise EdgeCacheError(
+                    f"the model has failed on each of the first {FIRST_FAILURES_MAX} images. "
+                    "Fix the error above, and run the build again."
+                )

@@ -4,30 +4,32 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import importlib
 import json
-import multiprocessing
-import os
+import logging
 import signal
 import sys
-from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
+import threading
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
-from ...common import system
 from ...common.escaping import echo, escape_controls
-from ...common.extras import install_command
 from ...common.objectstore.factory import open_object_store
-from ...common.objectstore.pack import LIBRARY_FEATURES_MAX
 from ...common.progress import ProgressBar
-from ...protocol.errors import EdgeCacheError, InvalidValue
+from ...protocol.errors import EdgeCacheError
 from ..spec import Spec
-from .library import BuildStats, LibraryBuilder, WorkerPool, find_images
+from .library import BuildStats, LibraryBuilder
+from .library_dask import DaskWorkers
+from .library_inputs import ImageFile, find_images
+from .library_workers import LocalWorkers, Workers
 
-DASK_TIMEOUT_S = 10
+if TYPE_CHECKING:
+    from ...common.objectstore.base import ObjectStore
+
+# The build reports these failures itself. Dask would add tracebacks, and a worker would claim to be giving up.
+_SILENCED_LOGGERS = ("distributed", "distributed.client", "tornado.application", "edgecache.encoder.worker")
 
 
 def run(options: argparse.Namespace) -> None:
@@ -37,25 +39,24 @@ def run(options: argparse.Namespace) -> None:
         InvalidValue: If an argument is invalid.
         ObjectStoreError: If the object store fails.
         EdgeCacheError: If any image could not be encoded.
+        KeyboardInterrupt, SystemExit: After Ctrl-C and SIGTERM respectively, once the finished work is uploaded.
     """
-    Spec.parse(options.encoder)
+    Spec.parse(options.encoder).check_device(options.device)
+    workers: Workers
+    if options.dask is None:
+        workers = LocalWorkers(options.encoder, options.device, options.processes)
+    else:
+        workers = DaskWorkers(options.encoder, options.device, options.dask)
     images = find_images(options.images)
     objects = open_object_store(options.to, create=True)
-    with (
-        _open_dask_pool(options.dask) if options.dask is not None else _open_process_pool(options.processes) as workers,
-        ProgressBar(total=len(images), unit="image", quiet=options.quiet, leave=True) as bar,
-    ):
-        library = LibraryBuilder(options.encoder, objects, workers, partial(show_progress, bar))
-        stats = asyncio.run(library.build(images))
+    with _silence_loggers(), ProgressBar(total=len(images), unit="image", quiet=options.quiet, leave=True) as bar:
+        stats = asyncio.run(_build_until_signal(objects, workers, images, bar))
+    if stats is signal.SIGINT:
+        raise KeyboardInterrupt
+    if isinstance(stats, signal.Signals):
+        echo("edgecache-encoder: terminated", file=sys.stderr)
+        raise SystemExit(128 + stats)
     echo(json.dumps(asdict(stats)) if options.json else format_summary(stats))
-    for failure in stats.failures:
-        echo(escape_controls(failure), file=sys.stderr)
-    if (total := stats.encoded + stats.there) > LIBRARY_FEATURES_MAX:
-        echo(
-            f"The library has {total:,} features, but a node loads only {LIBRARY_FEATURES_MAX:,}. "
-            "Split it by site, with a --to prefix for each.",
-            file=sys.stderr,
-        )
     if stats.failed:
         raise EdgeCacheError(f"{stats.failed} of {stats.images} images could not be encoded")
 
@@ -73,39 +74,44 @@ def show_progress(bar: ProgressBar, stats: BuildStats) -> None:
     bar.update(stats.encoded + stats.there + stats.failed, f"{stats.encoded} encoded")
 
 
-@contextmanager
-def _open_process_pool(count: int | None) -> Iterator[WorkerPool]:
-    """Yield a pool of `count` local worker processes, by default one per core."""
-    count = count or system.cpu_count()
-    # Two single-threaded processes have higher throughput than one with two threads. Workers read this variable when
-    # they load the encoder.
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    context = multiprocessing.get_context("spawn")
-    # Workers ignore Ctrl-C so that the parent can upload their finished work before stopping them.
-    executor = ProcessPoolExecutor(
-        count, mp_context=context, initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)
-    )
-    try:
-        yield WorkerPool(executor, 2 * count)
-    finally:
-        executor.shutdown(wait=False, cancel_futures=True)
+def _show_failure(bar: ProgressBar, line: str) -> None:
+    with bar.suspend():
+        echo(escape_controls(line), file=sys.stderr)
+
+
+async def _build_until_signal(
+    objects: ObjectStore, workers: Workers, images: Sequence[ImageFile], bar: ProgressBar
+) -> BuildStats | signal.Signals:
+    """Return the counters of the build, or the signal that has ended it."""
+    builder = LibraryBuilder(objects, workers, partial(show_progress, bar), partial(_show_failure, bar))
+    build = asyncio.ensure_future(builder.build(images))
+    received: list[signal.Signals] = []
+
+    def stop(number: signal.Signals) -> None:
+        # A second Ctrl-C abandons the last upload. A second SIGTERM does not, because `timeout` always sends two.
+        if not received or number is signal.SIGINT:
+            build.cancel()
+        received.append(number)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        is_ignored = signal.getsignal(number) is signal.SIG_IGN  # As Ctrl-C is in a script's background jobs.
+        if not is_ignored and threading.current_thread() is threading.main_thread():
+            asyncio.get_running_loop().add_signal_handler(number, stop, number)
+    await asyncio.wait([build])
+    if not build.cancelled():
+        return build.result()
+    if not received:
+        raise EdgeCacheError("a worker has canceled its task")
+    return received[0]
 
 
 @contextmanager
-def _open_dask_pool(address: str) -> Iterator[WorkerPool]:
-    """Yield a pool backed by the Dask scheduler at `address`. Raises `InvalidValue` if no workers are available."""
+def _silence_loggers() -> Iterator[None]:
+    levels = {logger: logger.level for logger in map(logging.getLogger, _SILENCED_LOGGERS)}
+    for logger in levels:
+        logger.setLevel(logging.CRITICAL + 1)
     try:
-        distributed: Any = importlib.import_module("distributed")
-    except ModuleNotFoundError:
-        raise InvalidValue(f"--dask: distributed is not installed: {install_command('dask')}") from None
-    try:
-        client = distributed.Client(address, timeout=DASK_TIMEOUT_S)
-    except (OSError, ValueError, TimeoutError) as error:
-        raise InvalidValue(f"--dask {address}: cannot connect to the scheduler: {error}") from None
-    try:
-        threads = sum(client.nthreads().values())
-        if not threads:
-            raise InvalidValue(f"--dask {address}: the scheduler has no workers")
-        yield WorkerPool(client.get_executor(pure=False), 2 * threads)
+        yield
     finally:
-        client.close()
+        for logger, level in levels.items():
+            logger.setLevel(level)

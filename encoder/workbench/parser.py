@@ -133,11 +133,17 @@ def _add_library(commands: Commands) -> None:
     summary = "encode new images and upload their features in packs; safe to interrupt and rerun"
     nested = library.add_subparsers(metavar="COMMAND", required=True)
     build = _add_command(nested, "build", "encoder,cloud", summary, example)
-    build.add_argument("images", nargs="+", type=Path, metavar="IMAGE", help="image files or directories")
+    build.add_argument("images", nargs="+", metavar="IMAGE", help="files, directories, or URLs like those of --to")
     encoding = build.add_argument_group("encoding")
     encoding.add_argument("--encoder", default=TINY, metavar="SPEC", help=SPEC_SYNTAX)
+    encoding.add_argument(
+        "--device",
+        default="cpu",
+        choices=("auto", "cpu", "cuda", "mps"),
+        help="where the encoder runs, as for a node (default: cpu)",
+    )
     add = encoding.add_mutually_exclusive_group().add_argument
-    add("--processes", type=_int_at_least(1), metavar="N", help="single-threaded workers (default: one per core)")
+    add("--processes", type=_int_at_least(1), metavar="N", help="workers (default: one per core; 1 unless on cpu)")
     add("--dask", metavar="tcp://HOST:PORT", help="encode on the workers of this Dask scheduler")
     add = build.add_argument_group("output").add_argument
     add("--to", required=True, metavar="URL", help="the nodes' --cloud: s3://, gs://, az://, file:///")

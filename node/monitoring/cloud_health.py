@@ -24,6 +24,21 @@ def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
         cause = f"{counters['uploads_missed']} features were evicted or dropped before their upload"
         remedy = "Use a faster uplink or a larger --disk. Until they are encoded again, other sites miss these images."
         return make_issue("cloud", "Uploads fell behind", cause, remedy)
+    return _check_libraries(counters)
+
+
+def _check_libraries(counters: Mapping[str, Any]) -> Issue | None:
+    if cause := counters.get("libraries_unreadable"):
+        remedy = "Check the uplink, and that this node may read the objects under packs/. It retries by itself."
+        return make_issue("cloud", "A feature library cannot be read", cause, remedy)
+    if libraries := counters.get("libraries_ignored"):
+        cause = f"too many entries have been deleted from {libraries}"
+        remedy = "Build the library again under a new prefix, and pass that to --cloud."
+        return make_issue("cloud", "A feature library is ignored", cause, remedy)
+    if libraries := counters.get("libraries_too_large"):
+        cause = f"this node has room for {counters['library_entries_max']:,} entries, and misses some of {libraries}"
+        remedy = "Raise --memory to 110 MiB per million entries, counting every version that is requested."
+        return make_issue("cloud", "A feature library does not fit in memory", cause, remedy)
     return None
 
 

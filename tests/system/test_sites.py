@@ -2,12 +2,14 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import urllib.request
 from hashlib import sha256
 
 import obstore
+import psutil
 import pytest
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
@@ -18,6 +20,7 @@ from edgecache.protocol.keys import EncoderIdentity
 from edgecache.simulations.consistency.numbered import numbered_key, numbered_payload
 from obstore.store import S3Store
 
+from tests.encoder.workbench.libraries import BUILD, SPEC, dask_cluster
 from tests.system.nodes import MODELLED, edgecache, photo, until
 
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "dummyuser", "AWS_SECRET_ACCESS_KEY": "dummysecret", "AWS_REGION": "us-east-1"}
@@ -168,3 +171,44 @@ def test_clear_and_delete_span_several_pages_of_a_listing_without_descriptions(s
     site.request("DELETE", f"/v1/features/{numbered_key(2).digest.hex()}")
     settle(site)
     assert stored() == {kept}
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_library_built_on_dask_from_a_bucket_survives_a_worker_and_equals_a_nodes_results(
+    nodes, minio, tmp_path, number
+):
+    environment = CREDENTIALS | {"AWS_ENDPOINT_URL": minio}
+    config = {name.lower(): value for name, value in environment.items()}
+    bucket = S3Store("bucket", config=config, client_options={"allow_http": True})
+    images = [b"slow %d" % each for each in range(160)]
+    images[80] = f"hang {tmp_path}/hung".encode()
+    for each, image in enumerate(images):
+        obstore.put(bucket, f"catalog/{each:03}.jpg", image)
+
+    with dask_cluster(tmp_path, environment, environment) as cluster:
+        command = [*BUILD, "s3://bucket/catalog", "--to", "s3://bucket/edgecache", "--encoder", SPEC]
+        command += ["--dask", cluster.address]
+        options = {"env": os.environ | environment, "stderr": subprocess.STDOUT, "text": True}
+        with subprocess.Popen(command, stdout=subprocess.PIPE, **options) as build:
+            until((tmp_path / "hung").exists, "a worker is in the middle of a batch", timeout_s=100)
+            worker = psutil.Process(int((tmp_path / "hung.process").readlink().name)).parent()
+            (worker if number == signal.SIGKILL else worker.parent()).send_signal(number)  # A nanny stops it gently.
+            output = build.communicate(timeout=100)[0]
+        assert (build.returncode, output.partition(";")[0]) == (
+            0,
+            "160 images: 160 encoded, 0 already stored, 0 failed",
+        )
+        images.append(b"tonight")
+        obstore.put(bucket, "catalog/new.jpg", images[-1])
+        assert "1 encoded, 160 already stored" in subprocess.check_output(command, **options)
+        for nanny in cluster.nannies:
+            for child in psutil.Process(nanny.pid).children():
+                assert not child.children()
+
+    flags = "--cloud", "s3://bucket/edgecache", "--no-encoder", "--no-mdns", "--cluster", "shop"
+    shop, node = nodes.start(*flags, environment=environment), nodes.start("--encoder", SPEC, "--no-mdns")
+    for image in images:
+        read = shop.get(f"/v1/features/{sha256(image).hexdigest()}?encoder=catalog@1")
+        computed = node.request("POST", "/v1/features", image, Content_Type="image/jpeg")
+        assert (read.headers["edgecache-source"], computed.headers["edgecache-source"]) == ("cloud", "encoder")
+        assert (read.body, read.headers["etag"]) == (computed.body, computed.headers["etag"])

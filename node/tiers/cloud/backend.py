@@ -38,6 +38,10 @@ class DeleteRefused(ObjectStoreError):
         self.remaining = remaining
 
 
+class LibraryLoading(ObjectStoreError):
+    """The store responds, but a key may be in a part of a feature library that the node has not loaded yet."""
+
+
 class CloudBackend(Protocol):
     """A remote feature store. Its methods raise `ObjectStoreError` if it is unavailable."""
 

@@ -80,6 +80,10 @@ class EncoderCatalog:
         digests = await self.list_digests([names.FEATURES, names.FEATURES_2, names.PACKS])
         return await self._identify_all(digests, self._find_identity)
 
+    async def identify(self, encoder: bytes) -> EncoderIdentity | None:
+        """Return the identity that has the digest `encoder`, or None if the store does not reveal it."""
+        return next(iter(await self._identify_all([encoder], self._find_identity)), None)
+
     async def _identify_all(
         self, digests: Sequence[bytes], identify: Callable[[bytes], Awaitable[EncoderIdentity | None]]
     ) -> list[EncoderIdentity]:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import ObjectStoreError, RequestRejected
 from ....compat import aio
-from .backend import READ_TIMEOUT_S, Operation
+from .backend import READ_TIMEOUT_S, LibraryLoading, Operation
 
 # A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
 SLOW_READ_S = 5.0
@@ -76,6 +76,9 @@ class CloudLink:
             if not done:
                 self.record_failure(TimeoutError(f"no response within {SLOW_READ_S:g} s"))
             response = await aio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
+        except LibraryLoading:  # A large library is no reason to pause reads.
+            self.breaker.record_cancellation(self._now())
+            raise
         except (OSError, TimeoutError) as error:
             if done:
                 self.record_failure(error)

@@ -22,14 +22,16 @@ from ....protocol.payload import (
     is_version_1,
     read_entry_version,
 )
-from .backend import WRITE_TIMEOUT_S, DeleteRefused, Operation
+from .backend import WRITE_TIMEOUT_S, DeleteRefused, LibraryLoading, Operation
 from .encoder_catalog import EncoderCatalog
 from .packs import PackCatalog
+from .table_loader import TABLE_BYTES_MIN, TableLoader
 
 if TYPE_CHECKING:
     from ....common.objectstore.base import Buffer, ListedObject, ObjectStore
     from ....protocol.keys import EncoderIdentity
     from .expiry_sweep import ExpirySweep
+    from .table_files import TableFiles
 
 _DELETE_BATCH_SIZE = 1000
 # This limit is shared by all writers. Each request needs a connection, or a thread if the store is a directory.
@@ -43,23 +45,32 @@ ERASED = b"Erased by edgecache. This object may be deleted.".ljust(ENTRY_VERSION
 class ObjectBackend:
     """A `CloudBackend` that stores features in an object store."""
 
-    def __init__(self, objects: ObjectStore, now: Callable[[], float], *, reads_libraries: bool = True) -> None:
+    def __init__(
+        self,
+        objects: ObjectStore,
+        now: Callable[[], float],
+        *,
+        reads_libraries: bool = True,
+        table_bytes_max: int = TABLE_BYTES_MIN,
+        table_files: TableFiles | None = None,
+    ) -> None:
         """Turn `reads_libraries` off on a node with an age limit, which cannot serve their entries."""
         self._reads_libraries = reads_libraries
-        self.packs = PackCatalog(objects, now)
         self._objects = objects
         self._encoders = EncoderCatalog(objects, now)
+        tables = TableLoader(objects, now, table_bytes_max, table_files)
+        self.packs = PackCatalog(objects, now, tables, self._encoders.identify)
         self._request_limit = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
     def is_known_present(self, key: bytes) -> bool:
-        """Return whether a cached pack index contains `key`."""
+        """Return whether a library's table contains `key`."""
         return self._reads_libraries and self.packs.find(key) is not None
 
     async def get(self, key: bytes) -> Buffer | None:
         """Return the data for `key` from a pack or a standalone object, or None on a miss."""
         if not self._reads_libraries:
             return await self._get_standalone(key)
-        if self.packs.find(key) is not None:
+        if self.packs.find(key) is not None or self.packs.is_restoring(key):
             return await self.packs.read(key) or await self._get_standalone(key)
         # A download that waited for the listing of packs would lose its race with the encoder.
         self.packs.refresh_if_due(key[DIGEST_BYTES:])
@@ -74,13 +85,18 @@ class ObjectBackend:
 
     async def has(self, key: bytes) -> bool:
         """Return whether `key` exists in a pack or as a standalone object."""
-        if await self._is_in_library(key):
-            return True
+        try:
+            if self._reads_libraries and await self.packs.lookup(key) is not None:
+                return True
+        except LibraryLoading:
+            if await self._has_standalone(key):
+                return True
+            raise
+        return await self._has_standalone(key)
+
+    async def _has_standalone(self, key: bytes) -> bool:
         # An archived object still has a size, but cannot be read.
         return any(await asyncio.gather(*map(self._read_header, _object_names(key))))
-
-    async def _is_in_library(self, key: bytes) -> bool:
-        return self._reads_libraries and await self.packs.lookup(key) is not None
 
     async def _read_header(self, name: str) -> bytes | None:
         """Return the start of a payload, or None if its object is missing, erased or archived."""
@@ -96,7 +112,7 @@ class ObjectBackend:
         """
         name, shadowed = _object_names(key) if is_version_1(data) else reversed(_object_names(key))
         stamp = read_entry_version(data).stamp
-        if not must_replace and await self._is_in_library(key):
+        if not must_replace and self._reads_libraries and await self.packs.check_before_write(key):
             return False
         stored = other = None
         if not must_replace:
@@ -111,7 +127,7 @@ class ObjectBackend:
         await self._encoders.describe(key, data)
         if must_replace:  # This comes first, because after a crash no node may know that the old value was replaced.
             await self.remove_shadowed(key, data)
-            if await self.packs.lookup(key) is not None or self.packs.is_partial(key):
+            if await self.packs.check_before_write(key) is not False:
                 await self.packs.hide(key)
         if is_new:
             await self._objects.put(name, data)

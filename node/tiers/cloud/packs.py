@@ -1,132 +1,176 @@
-"""A cache of the indexes of the packs in an object store.
+"""Finds, reads and hides the entries of feature libraries, which are stored in packs.
 
-The node downloads each of an encoder's pack indexes once. At 48 bytes per entry, a library of 100,000 entries takes 5
-MB. Membership checks then need no request, and each read is a single range request.
+The node lists an encoder's tombstones and packs, and merges the packs' indexes into one table (`table_loader.py`).
+Membership checks then need no request, and each read is a single range request.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from ....common.objectstore import names
 from ....common.objectstore.base import AccessDenied
 from ....common.objectstore.download import download
-from ....common.objectstore.pack import LIBRARY_FEATURES_MAX, PackIndex
-from ....common.objectstore.pack_reader import read_index
-from ....protocol.errors import CorruptPayload
-from ....protocol.keys import DIGEST_BYTES
+from ....common.objectstore.pack_reader import list_packs
+from ....common.objectstore.pack_table import ROW, PackLocation
+from ....common.tasks import TaskSet
+from ....protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ....protocol.payload import PAYLOAD_BYTES_MAX
+from .backend import WRITE_TIMEOUT_S, LibraryLoading
 
 if TYPE_CHECKING:
     from ....common.objectstore.base import Buffer, ListedObject, ObjectStore
+    from .table_loader import Library, TableLoader
 
 # Libraries are rarely built. Restart a node to make it see a new one immediately.
 REFRESH_S = 300.0
-# The delay before retrying a failed refresh.
+# The delay before retrying a failed listing, and the least time between attempts to read the same indexes.
 RETRY_S = 60.0
+RELOAD_S = 5.0
 REMOVED_MAX = 65_536  # With more tombstones, an encoder's packs are ignored, because any entry may have been deleted.
-_CONCURRENT_READS_MAX = 8
+# Reads wait only for this first part of a load, which is enough for a few packs. Their callers may be able to encode.
+READ_WAIT_S = 0.25
+WRITE_WAIT_S = WRITE_TIMEOUT_S / 3  # Each write waits this long for a table, to avoid a needless upload or tombstone.
+REPORT_S = 3600.0  # Health ignores a library that nobody has requested for this long.
 
 _log = logging.getLogger(__name__)
 
 
-class PackLocation(NamedTuple):
-    """The byte range of a payload within a pack."""
-
-    pack: str
-    start: int
-    end: int
-
-
 @dataclass(slots=True)
-class _EncoderPacks:
-    """The known packs of one encoder."""
+class _Tombstones:
+    """The deleted images of one encoder. Its packs are served only once these are known."""
 
-    read_at: float
-    indexes: dict[str, PackIndex] = field(default_factory=dict)
-    unusable: set[str] = field(default_factory=set)
-    removed: set[bytes] = field(default_factory=set)
-    is_partial: bool = False
-    """Whether some packs were not loaded. Other nodes may have loaded them."""
+    listed_at: float
+    digests: set[bytes] = field(default_factory=set)
+
+    @property
+    def has_overflowed(self) -> bool:
+        return len(self.digests) > REMOVED_MAX
 
 
 class PackCatalog:
     """Finds and reads features in packs."""
 
-    def __init__(self, objects: ObjectStore, now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        objects: ObjectStore,
+        now: Callable[[], float],
+        tables: TableLoader,
+        identify: Callable[[bytes], Awaitable[EncoderIdentity | None]],
+    ) -> None:
+        """`identify` looks up an encoder's digest, so that health can name its library."""
         self._objects = objects
         self._now = now
-        self._by_encoder: dict[bytes, _EncoderPacks] = {}
+        self._tables = tables
+        self._identify = identify
+        self._tombstones: dict[bytes, _Tombstones] = {}
         self._refreshes: dict[bytes, asyncio.Task[None]] = {}
         self._failing: set[bytes] = set()  # Encoders whose last refresh failed.
-        # Deletes load these without listing their tombstones, so reads must not use them.
-        self._delete_indexes: dict[str, PackIndex | None] = {}
-        self._delete_lock = asyncio.Lock()
+        self._denied: set[bytes] = set()  # Encoders whose last refresh lacked the permission to list.
+        self._names: dict[bytes, str] = {}
+        self._naming: TaskSet[None] = TaskSet()
 
     @property
-    def features(self) -> int:
-        """The number of features in all known packs."""
-        return sum(len(index) for packs in self._by_encoder.values() for index in packs.indexes.values())
+    def table_bytes(self) -> int:
+        return self._tables.entries * ROW.itemsize
+
+    def counters(self) -> dict[str, int | str]:
+        """Return the state of the libraries for GET /v1/stats. The texts name those that are not served completely."""
+        libraries = self._tables.libraries.values()
+        too_large, ignored, unreadable = [], [], []
+        for library in libraries:
+            if self._now() - library.requested_at > REPORT_S or not self._is_in_trouble(library):
+                continue
+            name = self._names.get(library.encoder, f"packs/{library.encoder.hex()[:8]}…")
+            if self._tombstones[library.encoder].has_overflowed:
+                ignored.append(name)
+            elif library.error:
+                unreadable.append(f"{name}: {library.error}")
+            else:
+                too_large.append(f"{name} ({len(library.table.packs):,} of {len(library.listed):,} packs loaded)")
+        return {
+            "library_entries": self._tables.entries,
+            "library_entries_max": self._tables.entries_max,
+            "libraries_loading": sum(library.loading is not None for library in libraries),
+            "libraries_too_large": ", ".join(too_large),
+            "libraries_ignored": ", ".join(ignored),
+            "libraries_unreadable": "; ".join(unreadable),
+        }
 
     def find(self, key: bytes) -> PackLocation | None:
-        """Return the location of `key` without any I/O, or None if it is deleted or in no cached index."""
-        digest, packs = key[:DIGEST_BYTES], self._by_encoder.get(key[DIGEST_BYTES:])
-        if packs is None or digest in packs.removed or len(packs.removed) > REMOVED_MAX:
-            return None
-        for name, index in packs.indexes.items():
-            if (location := index.find(digest)) is not None:
-                return PackLocation(name, location[0], location[0] + location[1])
-        return None
+        """Return the location of `key` without any I/O, or None if it is deleted or not in the table."""
+        library = self._get_library(key)
+        return None if library is None else library.find(key[:DIGEST_BYTES])
 
-    def is_partial(self, key: bytes) -> bool:
-        """Return whether the encoder of `key` has packs that this node has not loaded."""
-        return (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and packs.is_partial
+    def is_restoring(self, key: bytes) -> bool:
+        """Return whether the table for `key` is being read from the disk."""
+        library = self._get_library(key)
+        return library is not None and library.loading is not None and library.should_restore
 
     async def lookup(self, key: bytes) -> PackLocation | None:
-        """Return the location of `key`, or None, loading the indexes on first use.
+        """Return the location of `key`, or None, loading the table on first use.
 
         Raises:
-            ObjectStoreError: If the indexes cannot be loaded.
+            LibraryLoading: If `key` may be in a pack whose index is still to be read.
+            ObjectStoreError: If the packs cannot be listed.
         """
+        await self._await_listing(key)
+        library = self._get_library(key)
+        if library is None or self.find(key) is not None:
+            return self.find(key)
+        if library.error and self._now() - library.loading_since > RELOAD_S:
+            self._tables.start(library)
+        await _await_loads([library], library.loading_since + READ_WAIT_S - self._now())
+        location = self.find(key)
+        if location is None and (library.loading is not None or library.error):
+            raise LibraryLoading("a feature library is still loading")
+        return location
+
+    async def check_before_write(self, key: bytes) -> bool | None:
+        """Return whether a pack serves `key`, or None if only other nodes may know. Raises `ObjectStoreError`."""
+        await self._await_listing(key)
         encoder = key[DIGEST_BYTES:]
-        if encoder not in self._by_encoder:
-            await self.refresh(encoder)
-        elif (refresh := self.refresh_if_due(encoder)) is not None and self.find(key) is None:
-            await asyncio.wait([refresh])  # It may be in a new pack.
-        return self.find(key)
+        library = self._tables.libraries.get(encoder)
+        if library is None or not library.listed:
+            return False
+        if self.find(key) is None:
+            await _await_loads([library], WRITE_WAIT_S)
+        if self.find(key) is not None:
+            return True
+        return None if library.loading is not None or self._is_in_trouble(library) else False
 
     def refresh_if_due(self, encoder: bytes) -> asyncio.Task[None] | None:
-        """Return the running refresh, starting one if the indexes are old. A timer would make idle nodes pay."""
-        packs = self._by_encoder.get(encoder)
-        if packs is None or self._now() - packs.read_at > REFRESH_S:
-            return self._start_refresh(encoder)
+        """Return the running refresh, starting one if the listings are old. A timer would make idle nodes pay."""
+        self._tables.record_request(encoder)
+        tombstones = self._tombstones.get(encoder)
+        if encoder not in self._refreshes and (tombstones is None or self._now() - tombstones.listed_at > REFRESH_S):
+            task = self._refreshes[encoder] = asyncio.ensure_future(self._refresh(encoder))
+            task.add_done_callback(lambda done: self._on_refresh_done(encoder, done))
         return self._refreshes.get(encoder)
 
     async def read(self, key: bytes) -> Buffer | None:
-        """Download `key` from its pack, or return None if it is in none. Raises `ObjectStoreError` on failure."""
-        if (location := await self.lookup(key)) is None:
-            return None
-        data = await download(self._objects, location.pack, location.start, location.end, bytes_max=PAYLOAD_BYTES_MAX)
-        if data is None and (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None:
-            packs.indexes.pop(location.pack, None)  # The pack was deleted, perhaps by a lifecycle rule.
-        return data
-
-    async def refresh(self, encoder: bytes) -> None:
-        """Update the cached pack indexes for `encoder`. Raises `ObjectStoreError` on failure."""
-        await asyncio.shield(self._start_refresh(encoder))
+        """Download `key` from its pack, or return None if it is in none. Raises the errors of `lookup`."""
+        location = await self.lookup(key)
+        while location is not None:
+            data = await download(self._objects, *location, bytes_max=PAYLOAD_BYTES_MAX)
+            if data is not None:
+                return data
+            self._tables.record_gone(key[DIGEST_BYTES:], location.pack)  # Perhaps a lifecycle rule has deleted it.
+            location = self.find(key)
+        return None
 
     async def list_all(self) -> dict[bytes, list[ListedObject]] | None:
         """Return the packs of every encoder from one new listing, or None if listing is denied."""
         listing: dict[bytes, list[ListedObject]] = {}
         try:
-            async for pack in self._objects.list(names.PACKS):
-                encoder = names.parse_trailing_digest(pack.name.rpartition("/")[0])
-                if encoder is not None and names.parse_trailing_digest(pack.name) is not None:
+            for pack in await list_packs(self._objects):
+                if (encoder := names.parse_trailing_digest(pack.name.rpartition("/")[0])) is not None:
                     listing.setdefault(encoder, []).append(pack)
         except AccessDenied:
             return None
@@ -138,17 +182,22 @@ class PackCatalog:
         """Return the keys that a pack in `listing` may hold, each with whether that is certain. This lists nothing."""
         if listing is None:
             return dict.fromkeys(keys, False)
+        libraries = []
+        for encoder in dict.fromkeys(key[DIGEST_BYTES:] for key in keys):
+            if encoder in listing:
+                self._tables.record_listing(encoder, listing[encoder])
+                libraries.append(self._tables.libraries[encoder])
+        await _await_loads(libraries, WRITE_WAIT_S)
         selected = {}
-        async with self._delete_lock:
-            unserved = {pack.name for packs in listing.values() for pack in packs}
-            unserved.difference_update(*(packs.indexes for packs in self._by_encoder.values()))
-            for name, index in list(self._delete_indexes.items()):
-                if index is None or name not in unserved:  # An unreadable pack may have been restored since.
-                    del self._delete_indexes[name]
+        for library in libraries:
+            # An older listing may have replaced ours meanwhile, so the table is compared with ours.
+            packs = {pack.name: pack for pack in listing[library.encoder]}
+            is_partial = bool(library.select_unread(packs.values()))
             for key in keys:
-                is_packed = await self._search(key, listing.get(key[DIGEST_BYTES:], ()))
-                if is_packed is not False:
-                    selected[key] = bool(is_packed)
+                if key[DIGEST_BYTES:] == library.encoder:
+                    is_packed = any(location.pack in packs for location in library.table.find(key[:DIGEST_BYTES]))
+                    if is_packed or is_partial:
+                        selected[key] = is_packed
         return selected
 
     async def hide(self, key: bytes) -> None:
@@ -159,110 +208,101 @@ class PackCatalog:
     async def mark_deleted(self, key: bytes) -> None:
         """Hide `key`, which has a tombstone, on this node without waiting for the next refresh."""
         encoder = key[DIGEST_BYTES:]
-        if encoder in self._refreshes and encoder not in self._by_encoder:  # Its listing may predate the tombstone.
+        if encoder in self._refreshes and encoder not in self._tombstones:  # Its listing may predate the tombstone.
             await asyncio.wait([self._refreshes[encoder]])
-        if (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) <= REMOVED_MAX:
-            packs.removed.add(key[:DIGEST_BYTES])
-            packs.is_partial |= len(packs.removed) > REMOVED_MAX
+        if (tombstones := self._tombstones.get(encoder)) is not None and not tombstones.has_overflowed:
+            tombstones.digests.add(key[:DIGEST_BYTES])
 
     def drop_encoder(self, encoder: bytes) -> None:
-        """Discard the cached indexes for `encoder`."""
-        self._by_encoder.pop(encoder, None)
+        """Discard the tombstones and the table of `encoder`."""
+        self._tombstones.pop(encoder, None)
+        self._tables.record_listing(encoder, ())
+        self._tables.delete_file(encoder)
 
     async def close(self) -> None:
-        """Cancel all refreshes in flight."""
+        """Cancel all refreshes and loads in flight."""
         tasks = tuple(self._refreshes.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._naming.close()
+        await self._tables.close()
 
     # Internals
 
-    async def _search(self, key: bytes, packs: Sequence[ListedObject]) -> bool | None:
-        """Return whether one of `packs` holds `key`, or None if their indexes exceed `LIBRARY_FEATURES_MAX`."""
+    def _get_library(self, key: bytes) -> Library | None:
+        """Return the library that may serve `key`, or None if there is none or `key` may have been deleted."""
         encoder = key[DIGEST_BYTES:]
-        served = self._by_encoder.get(encoder) or _EncoderPacks(0.0)
-        unread = [pack for pack in packs if pack.name not in served.indexes and pack.name not in self._delete_indexes]
-        while unread and self._has_room_for_indexes():
-            batch, unread = unread[:_CONCURRENT_READS_MAX], unread[_CONCURRENT_READS_MAX:]
-            indexes = await asyncio.gather(*(self._fetch_index(name, size, encoder, served) for name, size, _ in batch))
-            self._delete_indexes.update(zip((pack.name for pack in batch), indexes, strict=True))
-        for pack in packs:
-            index = served.indexes.get(pack.name) or self._delete_indexes.get(pack.name)
-            if index is not None and index.find(key[:DIGEST_BYTES]) is not None:
-                return True
-        return None if unread else False
+        tombstones = self._tombstones.get(encoder)
+        if tombstones is None or encoder in self._denied:
+            return None
+        if tombstones.has_overflowed or key[:DIGEST_BYTES] in tombstones.digests:
+            return None
+        return self._tables.libraries.get(encoder)
 
-    def _has_room_for_indexes(self) -> bool:
-        return self.features + sum(len(index or ()) for index in self._delete_indexes.values()) < LIBRARY_FEATURES_MAX
+    def _is_in_trouble(self, library: Library) -> bool:
+        """Return whether a library that lookups use is not served completely, and more loading would not help."""
+        tombstones = self._tombstones.get(library.encoder)
+        if tombstones is None or not library.listed:
+            return False
+        return tombstones.has_overflowed or bool(library.error) or library.lacking_room is not None
 
-    def _start_refresh(self, encoder: bytes) -> asyncio.Task[None]:
-        """Return the refresh task for `encoder`, starting one if none is running (single-flight)."""
-        task = self._refreshes.get(encoder)
-        if task is None:
-            task = self._refreshes[encoder] = asyncio.ensure_future(self._read_indexes(encoder))
-            task.add_done_callback(lambda done: self._on_refresh_done(encoder, done))
-        return task
+    async def _await_listing(self, key: bytes) -> None:
+        """Wait for the first listings, and for later ones if `key` may be in a new pack."""
+        encoder = key[DIGEST_BYTES:]
+        if (refresh := self.refresh_if_due(encoder)) is None:
+            return
+        if encoder not in self._tombstones:
+            await asyncio.shield(refresh)
+        elif self.find(key) is None:
+            await asyncio.wait([refresh])
 
     def _on_refresh_done(self, encoder: bytes, task: asyncio.Task[None]) -> None:
         """Clear a finished refresh and, if it failed, log the error and schedule a retry."""
         del self._refreshes[encoder]
         if task.cancelled() or (error := task.exception()) is None:
             self._failing.discard(encoder)
-        elif (packs := self._by_encoder.get(encoder)) is not None:  # On the first load, the caller receives the error.
-            packs.read_at = self._now() - REFRESH_S + RETRY_S
+        elif (tombstones := self._tombstones.get(encoder)) is not None:  # The first time, the caller gets the error.
+            tombstones.listed_at = self._now() - REFRESH_S + RETRY_S
             if encoder not in self._failing:  # Log only the first of consecutive failures.
                 _log.warning("Cannot read packs from the cloud: %s", error)
             self._failing.add(encoder)
 
-    async def _read_indexes(self, encoder: bytes) -> None:
-        """List an encoder's tombstones and packs, and download the indexes of new packs."""
-        old = self._by_encoder.get(encoder)
-        removed_before = set() if old is None else set(old.removed)
-        packs = _EncoderPacks(self._now())
-        new: list[tuple[str, int]] = []
+    async def _refresh(self, encoder: bytes) -> None:
+        """List an encoder's tombstones and packs, and start loading the new packs."""
+        old = self._tombstones.get(encoder)
+        removed_before = set() if old is None else set(old.digests)
+        tombstones = _Tombstones(self._now())
+        packs = []
         try:
             async for name, _, _ in self._objects.list(names.encoder_prefix(names.REMOVED, encoder)):
-                if (digest := names.parse_trailing_digest(name)) is not None and len(packs.removed) <= REMOVED_MAX:
-                    packs.removed.add(digest)
-            async for name, size, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
-                if names.parse_trailing_digest(name) is None or (old is not None and name in old.unusable):
-                    continue
-                if old is not None and name in old.indexes:
-                    packs.indexes[name] = old.indexes[name]
-                else:
-                    new.append((name, size))
+                if (digest := names.parse_trailing_digest(name)) is not None and not tombstones.has_overflowed:
+                    tombstones.digests.add(digest)
+            packs = await list_packs(self._objects, encoder)
+            self._denied.discard(encoder)
         except AccessDenied:  # Packs cannot be read safely without the list of tombstones.
-            self._by_encoder[encoder] = _EncoderPacks(self._now())
-            return
+            self._denied.add(encoder)
         if old is not None:
-            unlisted = old.removed - removed_before - packs.removed  # This node wrote them during the listing.
-            packs.removed.update(islice(unlisted, REMOVED_MAX + 1 - len(packs.removed)))
-            packs.unusable = old.unusable
-        self._by_encoder[encoder] = packs
-        packs.is_partial = bool(new or packs.indexes)
-        if packs.is_partial and len(packs.removed) > REMOVED_MAX:
-            _log.warning("Ignoring a feature library with more than %d deleted entries. Rebuild it.", REMOVED_MAX)
-            return
-        for at in range(0, len(new), _CONCURRENT_READS_MAX):
-            if self.features >= LIBRARY_FEATURES_MAX:
-                _log.warning(
-                    "Skipping %d packs: a node loads up to %d library features.", len(new) - at, LIBRARY_FEATURES_MAX
-                )
-                return
-            batch = new[at : at + _CONCURRENT_READS_MAX]
-            indexes = await asyncio.gather(*(self._fetch_index(name, size, encoder, packs) for name, size in batch))
-            packs.indexes.update((name, index) for (name, _), index in zip(batch, indexes, strict=True) if index)
-        packs.is_partial = False
+            unlisted = old.digests - removed_before - tombstones.digests  # This node wrote them during the listing.
+            tombstones.digests.update(islice(unlisted, REMOVED_MAX + 1 - len(tombstones.digests)))
+        self._tombstones[encoder] = tombstones
+        if encoder not in self._denied:
+            self._tables.record_listing(encoder, packs)
+            self._tables.record_request(encoder)
+        if packs:
+            self._naming.start(self._name_libraries_in_trouble(self._tables.libraries[encoder]))
 
-    async def _fetch_index(self, name: str, size: int, encoder: bytes, packs: _EncoderPacks) -> PackIndex | None:
-        """Download the index of pack `name`, which has `size` bytes.
+    async def _name_libraries_in_trouble(self, loaded: Library) -> None:
+        """Look up the names that health needs once `loaded`, which may displace others, has finished loading."""
+        await _await_loads([loaded], REFRESH_S)
+        for library in list(self._tables.libraries.values()):
+            if library.encoder not in self._names and self._is_in_trouble(library):
+                with suppress(OSError):
+                    if (identity := await self._identify(library.encoder)) is not None:
+                        self._names[library.encoder] = str(identity)
 
-        Returns None if the pack is corrupt, and adds it to `packs.unusable`.
-        """
-        try:
-            return await read_index(self._objects, name, size, encoder)
-        except CorruptPayload as error:
-            packs.unusable.add(name)
-            _log.warning("Skipping pack %s…: %s", name[-64:][:8], error)
-            return None
+
+async def _await_loads(libraries: Sequence[Library], timeout_s: float) -> None:
+    loads = [library.loading for library in libraries if library.loading is not None]
+    if loads and timeout_s > 0:
+        await asyncio.wait(loads, timeout=timeout_s)

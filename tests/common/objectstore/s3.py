@@ -18,6 +18,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
 
 BUCKET = "bucket"
+PAGE_OBJECTS = 1000
 KEY_ID = "AKIDEVICE"
 EVERYTHING = frozenset({"GetObject", "PutObject", "DeleteObject", "ListBucket"})
 OBJECTS_ONLY = EVERYTHING - {"ListBucket"}
@@ -121,7 +122,7 @@ class _Handler(BaseHTTPRequestHandler):
         if signed is not None and signed[2] != s3.region:
             return self._refuse(301, "PermanentRedirect", "Use another endpoint.", x_amz_bucket_region=s3.region)
         if "list-type" in query:
-            return self._list(query["prefix"][0])
+            return self._list(query.get("prefix", [""])[0], int(query.get("continuation-token", [0])[0]))
         if "uploads" in query or "uploadId" in query:
             return self._multipart(name, query, body)
         if self.command == "PUT":
@@ -176,22 +177,27 @@ class _Handler(BaseHTTPRequestHandler):
                 entries += f"<Error><Key>{name}</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"
         self._respond(200, f"<DeleteResult>{entries}</DeleteResult>".encode())
 
-    def _list(self, prefix: str) -> None:
+    def _list(self, prefix: str, start: int) -> None:
         s3 = self.server.s3
         if "ListBucket" not in s3.rights:
             return self._deny()
+        names, end = s3.names(prefix), start + PAGE_OBJECTS
         entries = "".join(
             f"<Contents><Key>{escape(name)}</Key><LastModified>2024-01-01T00:00:00.000Z</LastModified>"
             f"<ETag>&quot;1&quot;</ETag><Size>{len(s3.held[name])}</Size></Contents>"
-            for name in s3.names(prefix)
+            for name in names[start:end]
         )
+        if end < len(names):
+            entries += f"<NextContinuationToken>{end}</NextContinuationToken>"
+        is_truncated = json.dumps(end < len(names))
         return self._respond(
-            200, f"<ListBucketResult><IsTruncated>false</IsTruncated>{entries}</ListBucketResult>".encode()
+            200, f"<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{entries}</ListBucketResult>".encode()
         )
 
 
 class _Server(ThreadingHTTPServer):
     daemon_threads = True
+    request_queue_size = 128
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)

@@ -92,10 +92,13 @@ def put(tier: CloudTier, *entries: Payload) -> None:
 
 
 @asynccontextmanager
-async def cloud(queue_bytes: int = PUTS_BYTES_MAX) -> AsyncIterator[tuple[CloudTier, FaultyObjects]]:
-    objects = FaultyObjects()
+async def cloud(
+    queue_bytes: int = PUTS_BYTES_MAX, objects=None, **options
+) -> AsyncIterator[tuple[CloudTier, FaultyObjects]]:
+    objects = objects or FaultyObjects()
     now = asyncio.get_running_loop().time
-    tier = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(1), queue=WriteQueue(queue_bytes))
+    backend = ObjectBackend(objects, now, **options)
+    tier = CloudTier(backend, now=now, rng=random.Random(1), queue=WriteQueue(queue_bytes), packs=backend.packs)
     try:
         yield tier, objects
     finally:

@@ -5,7 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 from edgecache.common.objectstore import names
-from edgecache.node.tiers.cloud import object_backend, packs
+from edgecache.common.objectstore.pack_table import ROW
+from edgecache.node.tiers.cloud import object_backend
 from edgecache.node.tiers.cloud.expiry_sweep import ExpirySweep, SweepMark
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
 from edgecache.node.tiers.cloud.queue import IMAGE_BATCH_MAX
@@ -89,9 +90,8 @@ async def test_refused_tombstone_waits_without_delaying_any_standalone_object():
 
 
 @in_virtual_time
-async def test_pack_whose_index_does_not_fit_gets_a_tombstone_in_any_case(monkeypatch):
-    monkeypatch.setattr(packs, "LIBRARY_FEATURES_MAX", 1)
-    async with cloud() as (tier, objects):
+async def test_pack_whose_index_does_not_fit_gets_a_tombstone_in_any_case():
+    async with cloud(table_bytes_max=ROW.itemsize) as (tier, objects):
         for encoder in versions(3):
             await packed(objects, payload(1, encoder))
         assert (await remove(tier, 2), objects.count("put", names.REMOVED)) == (0, 2)

@@ -7,6 +7,7 @@ import random
 
 import pytest
 from edgecache.common.objectstore import names
+from edgecache.common.objectstore.pack_table import ROW
 from edgecache.node.tiers.cloud import packs
 from edgecache.node.tiers.cloud.cloud_tier import CloudTier
 from edgecache.node.tiers.cloud.object_backend import ObjectBackend
@@ -133,16 +134,14 @@ async def test_failed_pack_listing_is_retried_once_per_minute(caplog: pytest.Log
 
 
 @in_virtual_time
-async def test_entries_beyond_the_library_limit_miss_but_can_be_deleted(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(packs, "LIBRARY_FEATURES_MAX", 8)
-    async with cloud() as (tier, objects):
+async def test_entries_beyond_the_library_limit_miss_but_can_be_deleted() -> None:
+    async with cloud(table_bytes_max=8 * ROW.itemsize) as (tier, objects):
         keys = [payload(image).key.packed for image in range(11)]
         for image in range(11):
             await packed(objects, payload(image))
         skipped = [key for key in keys if await tier.get(key) is None]
-        assert (len(skipped), caplog.text.count("Skipping 3 packs")) == (3, 1)
+        assert len(skipped) == 3
+        assert "8 of 11 packs" in tier.counters()["libraries_too_large"]
         await tier.remove_and_wait(skipped, 5.0)
         assert all(names.tombstone_name(key) in objects.held for key in skipped)
         assert sum([await tier.get(key) is not None for key in keys]) == 8
