@@ -148,8 +148,8 @@ class TestTimm:
             def __init__(self):
                 self.__dict__.update(model.__dict__)
 
-            def forward(self, pixels):
-                return super().forward((pixels - 0.45) / 0.225)
+            def forward(self, x):  # With another name than timm's, `trace` fails its check; see contributing/cached.md.
+                return super().forward((x - 0.45) / 0.225)
 
             def forward_features(self, pixels, **options):
                 return 2 * super().forward_features(pixels, **options)
