@@ -1,4 +1,4 @@
-"""What a file system guarantees about timestamps. Python exposes neither of the Linux calls that this needs."""
+"""What a file system guarantees about timestamps and durability. Python lacks the Linux calls that this needs."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ctypes
 import functools
 import os
 import sys
+from pathlib import Path
 from typing import Final
 
 # The types in statfs(2) that store a change time, which no program can set, and update it on every `write` and on the
@@ -14,18 +15,34 @@ from typing import Final
 # - FAT and exFAT store no change time.
 # - NFS, SMB, FUSE and overlayfs pass on the times of another file system, which could be any of these.
 _RELIABLE_TYPES: Final = {0xEF53: "ext4", 0x58465342: "XFS", 0x9123683E: "Btrfs", 0xF2F52010: "F2FS"}
+_VOLATILE_TYPES: Final = {0x794C7630: "overlayfs", 0x01021994: "tmpfs"}
 _STATFS_WORDS: Final = 64  # `struct statfs` is smaller on every architecture, and begins with the type.
 _WAIT_WRITE_AND_WAIT: Final = 7  # sync_file_range(2)
 
 
 def has_reliable_change_time(descriptor: int) -> bool:
     """Return whether the file is on a file system that is known to update `st_ctime` with the contents."""
+    return _read_type(descriptor) in _RELIABLE_TYPES
+
+
+def may_be_volatile(directory: Path) -> bool:
+    """Return whether a reboot may undo all writes to `directory`, as on a read-only root. Raises `OSError`."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        return _read_type(descriptor) in _VOLATILE_TYPES
+    finally:
+        os.close(descriptor)
+
+
+def _read_type(descriptor: int) -> int | None:
     if sys.platform != "linux":
-        return False
+        return None
     library, result = _load_c_library(), (ctypes.c_uint32 * _STATFS_WORDS)()
     # On 32-bit systems, the plain call fails for large disks. musl has only the plain one.
     call = getattr(library, "fstatfs64", None) or getattr(library, "fstatfs", None)
-    return call is not None and call(descriptor, result) == 0 and result[0] in _RELIABLE_TYPES
+    if call is None or call(descriptor, result) != 0:
+        return None
+    return int(result[0])
 
 
 def flush_pages(descriptor: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from ...protocol.messages import INCARNATION_MAX, ListVersion, Presence
+from ...protocol.messages import INCARNATION_MAX, BootRank, ListVersion, Presence
 from ..files import SmallFileWriter, load_small_file
 
 # Every entry is dialed at startup, so more would only be slower. One reachable peer provides the full member list.
@@ -28,6 +28,7 @@ class SavedPeer(msgspec.Struct, frozen=True):
     incarnation: int = 0
     presence: Presence = Presence.SEEN
     list_version: ListVersion = 0
+    boot_rank: BootRank | None = None
 
     def __post_init__(self) -> None:
         host, port = self.address
