@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import aiohttp
 import msgspec
+from yarl import URL
 
 from ...common import private_node
 from ...common.discovery.candidates import ServiceRecord
@@ -28,18 +29,22 @@ from ...common.discovery.interfaces import (
     list_interface_addresses,
 )
 from ...common.discovery.mdns import browse_nodes
-from ...common.discovery.multicast import probe_multicast
+from ...common.discovery.multicast import PORT_TAKEN, probe_multicast
 from ...common.extensions import SlowPath, diagnose_codec
+from ...common.network.base import format_address
 from ...common.network.cluster_key import ClusterKey
+from ...common.network.listen_advice import recommend_loopback
 from ...compat import aio
 from ...encoder.native.kernels import diagnose_kernels
 from ...protocol.api import ClusterInfo, NodeInfo, Readiness
-from ...protocol.errors import EdgeCacheError
+from ...protocol.errors import EdgeCacheError, InvalidValue
+from ..defaults import DEFAULT_URL
 from ..member_models import list_models
 from ..older_nodes import find_degraded_parts
 from ..transports.http import HttpTransport
 from ..transports.http_sender import describe_connection_error
 from ..transports.socket import detect_transport
+from ..transports.urls import normalize_url
 
 HTTP_TIMEOUT_S = 3.0
 CLUSTER_BYTES_MAX = 4 * 1024 * 1024
@@ -55,6 +60,7 @@ _LISTEN = "--listen 0.0.0.0:7440"
 _WITH_KEY = f"--cluster-key FILE {_LISTEN}"
 _WILDCARD_HOSTS = ("0.0.0.0", "::")
 _FIREWALL_HINT = "allow UDP port 5353 (mDNS) in this device's firewall"
+_PORT_TAKEN_HINT = "stop the program that sudo ss -ulpn sport = :5353 shows; --seed HOST:PORT works without mDNS"
 _ResponseT = TypeVar("_ResponseT", bound=msgspec.Struct)
 
 
@@ -93,10 +99,11 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
     The network is probed from this machine, so run this on the node's device. Probes use only the interfaces that the
     node listens on, or every interface if there is no node.
     """
-    cluster = await fetch_cluster(url, tokens, keys)
+    cluster, hidden = await asyncio.gather(fetch_cluster(url, tokens, keys), find_hidden_node(url))
     if url == private_node.URL:
         hint = "start edgecache-node to share its entries with other devices"
-        return [check_node(url, cluster), Check("cluster", None, "none: this is your private node", hint)]
+        private = Check("cluster", None, "none: this is your private node", "" if hidden else hint)
+        return [check_node(url, cluster), private, *check_loopback(hidden)]
     is_local_only = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
     interfaces = addresses_to_announce("127.0.0.1" if is_local_only else "0.0.0.0", list_interface_addresses())
     echoes, announcements = await asyncio.gather(
@@ -112,16 +119,18 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
     reachable = [
         announcement for announcement, seconds in zip(others, dials, strict=True) if not isinstance(seconds, str)
     ]
+    mdns = [check_multicast(interface, error) for interface, error in zip(interfaces, echoes, strict=True)]
+    if PORT_TAKEN not in echoes:  # Otherwise, nothing can be received, and these would blame the firewall.
+        mdns = [*check_interfaces(cluster, interfaces, announcements), *mdns, check_discovery(cluster, others)]
     return [
         check_node(url, cluster),
+        *check_loopback(hidden),
         *check_transport(cluster, transport),
         *check_health(cluster, readiness),
         *check_encoders(cluster),
         *check_compiled_code(diagnose_codec(), *diagnose_kernels()),
         *check_key(cluster),
-        *check_interfaces(cluster, interfaces, announcements),
-        *(check_multicast(interface, error) for interface, error in zip(interfaces, echoes, strict=True)),
-        check_discovery(cluster, others),
+        *mdns,
         *check_remote_nodes(cluster, reachable),
         *(check_connection(announcement, seconds) for announcement, seconds in zip(others, dials, strict=True)),
         *check_compatibility(cluster, announcements),
@@ -134,6 +143,24 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
 async def fetch_cluster(url: str, tokens: Sequence[str] = (), keys: Sequence[ClusterKey] = ()) -> ClusterInfo | str:
     """Return the node's response to `GET /v1/cluster`, or an error message. Tokens are tried until one is accepted."""
     return await _get_json(url, "/v1/cluster", ClusterInfo, tokens, keys)
+
+
+async def find_hidden_node(url: str) -> tuple[str, int] | None:
+    """If `url` means this device, return an address of it at which a node responds although loopback does not."""
+    try:
+        target = URL(normalize_url(DEFAULT_URL if url == private_node.URL else url))
+    except InvalidValue:
+        return None
+    own = {interface.address for interface in list_interface_addresses()}
+    port = target.port or 0
+    if target.host not in (*own, "localhost") or await dial(("127.0.0.1", port)) != REFUSED:
+        return None
+    addresses = [(host, port) for host in sorted(own) if not is_loopback(host)]
+    responses = await asyncio.gather(*(fetch_cluster(f"http://{format_address(address)}") for address in addresses))
+    for address, response in zip(addresses, responses, strict=True):
+        if isinstance(response, ClusterInfo) or response.startswith(NEEDS_TOKEN):
+            return address
+    return None
 
 
 async def _get_json(
@@ -184,6 +211,15 @@ def check_node(url: str, cluster: ClusterInfo | str) -> Check:
             hint = "pass --cluster-key FILE with the key that the node was started with"
         return Check(name, False, f"{url}: {cluster}", hint)
     return Check(name, True, f"{_sanitize(cluster.node.name)} at {url}, cluster {_sanitize(cluster.node.cluster)}")
+
+
+def check_loopback(hidden: tuple[str, int] | None) -> list[Check]:
+    """Report a node that listens only at the address `hidden`. Its owner may want that, so it is not a fault."""
+    if hidden is None:
+        return []
+    host, port = hidden
+    detail = f"none: this device's programs do not find the node that listens at {format_address(hidden)}"
+    return [Check("node on loopback", None, detail, recommend_loopback((host, port + 1)))]
 
 
 def check_transport(cluster: ClusterInfo | str, transport: str) -> list[Check]:
@@ -289,7 +325,9 @@ def check_multicast(interface: InterfaceAddress, error: str | None) -> Check:
     name = f"multicast on {interface.interface}"
     if error is None:
         return Check(name, True, f"{interface.address} receives its own query")
-    return Check(name, False, f"{interface.address}: {error}", _FIREWALL_HINT)
+    return Check(
+        name, False, f"{interface.address}: {error}", _PORT_TAKEN_HINT if error == PORT_TAKEN else _FIREWALL_HINT
+    )
 
 
 def check_discovery(cluster: ClusterInfo | str, others: Sequence[ServiceRecord]) -> Check:

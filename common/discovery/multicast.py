@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import secrets
 import socket
 import struct
@@ -14,6 +15,7 @@ from .interfaces import InterfaceAddress
 
 MDNS_GROUP = ("224.0.0.251", 5353)
 ECHO_TIMEOUT_S = 0.5
+PORT_TAKEN = "another program holds UDP port 5353 and does not share it"
 
 _IP_MULTICAST_ALL = 49  # From linux/in.h. The socket module does not export it.
 
@@ -55,7 +57,7 @@ async def probe_multicast(local: InterfaceAddress) -> str | None:
     except TimeoutError:
         return "an mDNS test query was not received"
     except OSError as error:
-        return str(error)
+        return PORT_TAKEN if error.errno == errno.EADDRINUSE else str(error)
     return None
 
 

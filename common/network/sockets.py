@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
+
+from ..discovery.interfaces import parse_network_address
 
 if TYPE_CHECKING:
     from .base import Address
@@ -16,6 +19,7 @@ if TYPE_CHECKING:
 _WILDCARD_HOSTS = ("::", "0.0.0.0")
 # These errors mean that an address family is unavailable. Containers often have no IPv6.
 _FAMILY_UNAVAILABLE = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+_IP_FREEBIND = 15  # From linux/in.h. It applies to IPv6 sockets too.
 BIND_ATTEMPTS = 5  # A port that is free in one family may be in use in the other.
 
 _ResolvedAddress = tuple[socket.AddressFamily, Any]
@@ -30,7 +34,8 @@ def sockaddr_host(socket_address: Sequence[Any]) -> str:
 async def bind_sockets(address: Address, kind: socket.SocketKind, backlog: int = 0) -> list[socket.socket]:
     """Return a bound socket for each IP address that `address` resolves to. TCP sockets are already listening.
 
-    Port 0 selects a free port. Raises `OSError` if name resolution or binding fails.
+    Port 0 selects a free port. On Linux, a literal address need not exist yet, because a device may start offline.
+    Raises `OSError` if name resolution or binding fails.
     """
     host, port = address
     loop = asyncio.get_running_loop()
@@ -38,17 +43,18 @@ async def bind_sockets(address: Address, kind: socket.SocketKind, backlog: int =
     for name in _WILDCARD_HOSTS if host == "::" else (host,):
         for family, _, _, _, sockaddr in await loop.getaddrinfo(name, port, type=kind, flags=socket.AI_PASSIVE):
             resolved[family, sockaddr] = None
+    may_be_absent = sys.platform == "linux" and parse_network_address(host) is not None
     for _ in range(BIND_ATTEMPTS - 1):
         try:
-            return _bind_all(list(resolved), port, kind, backlog)
+            return _bind_all(list(resolved), port, kind, backlog, may_be_absent)
         except OSError as error:
             if port or error.errno != errno.EADDRINUSE:
                 raise
-    return _bind_all(list(resolved), port, kind, backlog)
+    return _bind_all(list(resolved), port, kind, backlog, may_be_absent)
 
 
 def _bind_all(
-    resolved: Sequence[_ResolvedAddress], port: int, kind: socket.SocketKind, backlog: int
+    resolved: Sequence[_ResolvedAddress], port: int, kind: socket.SocketKind, backlog: int, may_be_absent: bool
 ) -> list[socket.socket]:
     """Bind a socket to each available address in `resolved`, all on the same port.
 
@@ -58,7 +64,7 @@ def _bind_all(
     try:
         for family, sockaddr in resolved:
             try:
-                listening.append(_bind(family, (sockaddr[0], port, *sockaddr[2:]), kind, backlog))
+                listening.append(_bind(family, (sockaddr[0], port, *sockaddr[2:]), kind, backlog, may_be_absent))
             except OSError as error:
                 if error.errno not in _FAMILY_UNAVAILABLE or ((family, sockaddr) == resolved[-1] and not listening):
                     raise
@@ -71,7 +77,9 @@ def _bind_all(
     return listening
 
 
-def _bind(family: socket.AddressFamily, sockaddr: Any, kind: socket.SocketKind, backlog: int) -> socket.socket:
+def _bind(
+    family: socket.AddressFamily, sockaddr: Any, kind: socket.SocketKind, backlog: int, may_be_absent: bool
+) -> socket.socket:
     """Return a non-blocking socket bound to `sockaddr`, which is listening if it is a TCP socket."""
     # asyncio sets TCP_NODELAY on an accepted socket only if it names its protocol.
     sock = socket.socket(family, kind, socket.IPPROTO_TCP if kind == socket.SOCK_STREAM else 0)
@@ -80,6 +88,8 @@ def _bind(family: socket.AddressFamily, sockaddr: Any, kind: socket.SocketKind, 
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if kind == socket.SOCK_STREAM:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if may_be_absent:
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         sock.bind(sockaddr)
         if kind == socket.SOCK_STREAM:
             sock.listen(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.lan import Lan
-from tests.system.nodes import NODE, until
+from tests.system.nodes import CLIENT, NODE, until
 
 POLL_S = 0.25  # Each poll starts a process on the device.
 _MEMBERS = """
@@ -113,3 +113,20 @@ def test_a_container_is_a_member_at_its_published_port(fleet: Fleet) -> None:
     expected = {"dc": "10.99.0.1:17441", "d2": "10.99.0.2:7441"}
     fleet.until(2, expected)
     fleet.until("c", expected)
+
+
+def test_node_on_one_network_starts_offline_and_serves_its_device_only_if_asked(fleet: Fleet) -> None:
+    fleet.lan.add_device(1, plugged=False)
+    fleet.lan.add_device(2)
+    fleet.start(1, "--peer-listen", "10.99.0.1:7441", listen="127.0.0.1:7440")
+    fleet.start(2, listen="10.99.0.2:7440")
+    fleet.until(1, {"d1": "10.99.0.1:7441"})
+    assert "at 10.99.0.1:7441, cluster" in fleet.lan.run(1, CLIENT, "status").stdout
+    fleet.lan.plug(1)
+    until(lambda: " ready at " in fleet.log(2), "the start of d2")
+    remedy = "--listen 127.0.0.1:7440 --peer-listen 10.99.0.2:7441"
+    assert remedy in fleet.lan.run(2, CLIENT, "doctor").stdout
+    assert remedy in fleet.log(2)
+    assert fleet.members(2) == {}
+    fleet.until(1, {"d1": "10.99.0.1:7441", "d2": "10.99.0.2:7441"})
+    assert "--peer-listen" not in fleet.log(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -29,6 +30,7 @@ from edgecache.client.cli.doctor import (
     fetch_cluster,
     run_checks,
 )
+from edgecache.common.discovery import multicast
 from edgecache.common.discovery.candidates import ServiceRecord
 from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.protocol.api import ClusterInfo, MemberInfo, NodeInfo, Readiness
@@ -316,3 +318,15 @@ async def test_checks_cover_node_and_network(monkeypatch: pytest.MonkeyPatch) ->
     assert [check.ok for check in checks if check.name in ("node answers", "multicast on lo")] == [True, True]
     assert "announced by mDNS" in [check.name for check in checks]
     assert "it is full" in [check.detail for check in checks]
+
+
+async def test_taken_mdns_port_is_not_blamed_on_the_firewall(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "LISTEN_S", 0.01)
+    monkeypatch.setattr(doctor, "list_interface_addresses", lambda: [LO])
+    with socket.socket(type=socket.SOCK_DGRAM) as other_program:
+        other_program.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(multicast, "MDNS_GROUP", (multicast.MDNS_GROUP[0], other_program.getsockname()[1]))
+        async with stub_node(CLUSTER_BODY) as url:
+            checks = [check for check in await run_checks(url) if "mDNS" in check.name + check.hint]
+    assert [(check.ok, "another program" in check.detail) for check in checks] == [(False, True)]
+    assert "firewall" not in checks[0].hint
