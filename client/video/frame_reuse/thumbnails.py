@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ....common.tasks import offload_if_large
+from ...images.snapshot import is_byte_array
 from .distance import SIDE, Thumbnail
 
 if TYPE_CHECKING:
@@ -35,6 +36,8 @@ async def make_thumbnail(image: ImageLike, crop: CenterCrop = None) -> Thumbnail
     """
     if isinstance(image, memoryview) and image.ndim != 1:
         image = np.asarray(image)
+    if is_byte_array(image):
+        image = np.asarray(image).tobytes()
     if isinstance(image, np.ndarray):
         return thumbnail_from_array(image, crop)
     if isinstance(image, str | os.PathLike | bytes | bytearray | memoryview):

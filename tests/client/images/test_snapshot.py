@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+from array import ArrayType
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -12,11 +13,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+from edgecache.client.call_keys.image_arguments import identify_object
 from edgecache.client.images.pixel_files import encode_bmp
 from edgecache.client.images.snapshot import ImageSnapshot, take_snapshot
+from edgecache.client.video.frame_reuse.thumbnails import make_thumbnail
 from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 
+from tests.system.nodes import photo
 from tests.tables import for_each
 
 LARGE = (700, 700)  # Too large to hash inline, so taking the snapshot yields to the event loop.
@@ -292,7 +296,7 @@ async def test_non_image_is_rejected(image: Any, for_node: bool) -> None:
 @pytest.mark.parametrize(
     "array",
     [np.zeros((2, 2, 3), np.float32), np.zeros((3, 2, 2), np.float32), np.zeros((4, 2, 2, 3), np.uint8),
-     np.zeros((2, 2, 1), np.uint8), np.zeros((2, 2), bool), np.zeros(7, np.uint8), np.zeros((1, 70_000, 3), np.uint8)],
+     np.zeros((2, 2, 1), np.uint8), np.zeros((2, 2), bool), np.zeros(7, np.int16), np.zeros((1, 70_000, 3), np.uint8)],
     ids=lambda array: f"{array.dtype} {array.shape}",
 )  # fmt: skip
 async def test_array_that_needs_a_local_encoder_is_not_uploaded(array: NDArray[Any]) -> None:
@@ -322,3 +326,26 @@ async def test_digests_match_the_documented_recipe() -> None:
         assert recipe["of_grey"](pixels(6, 5, kind=kind)) == (await digest(pixels(6, 5, kind=kind))).hex()
     for array in (pixels(2, 6, 5, 3), pixels(6, 5, 3, kind=">f4"), pixels(7, kind="f8")):
         assert recipe["of_array"](array) == (await digest(array)).hex()
+
+
+async def test_flat_array_of_bytes_is_a_file() -> None:
+    file = photo(1)
+    strided = np.repeat(np.frombuffer(file, np.uint8), 2)[::2]
+    for buffer in (ArrayType("B", file), strided.copy(), strided):
+        assert await make_thumbnail(buffer) is not None
+        snapshot, argument = await take_snapshot(buffer, for_node=True), identify_object(buffer)
+        assert argument.is_unchanged()
+        buffer[0] = 0
+        assert (snapshot.file.to_bytes(), snapshot.is_pixels, argument.is_unchanged()) == (file, False, False)
+        assert argument.digests == (snapshot.digest,) == (sha256(file).digest(),)
+    for other in (ArrayType("f", [1]), ArrayType("B"), np.ones(9, np.int16), np.ma.masked_equal(strided, 0)):
+        with pytest.raises(InvalidValue):
+            await take_snapshot(other, for_node=True)
+
+
+async def test_own_encoder_gets_a_copy_of_a_buffer_and_a_vector_keeps_its_digest() -> None:
+    buffer = ArrayType("B", b"file")
+    snapshot = await take_snapshot(buffer, for_node=False)
+    buffer.reverse()
+    assert (snapshot.image, snapshot.digest) == (ArrayType("B", b"file"), sha256(b"file").digest())
+    assert (await take_snapshot(pixels(9), for_node=False)).file.to_bytes().startswith(b"\x93NUMPY")
