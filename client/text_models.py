@@ -1,12 +1,12 @@
-"""Chooses the model for a search by text when the default one cannot read text."""
+"""Applies the rule of `common/text_models.py` in the client, so that it also works with nodes that lack it."""
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from ..common.text_models import SeveralTextModels, encode_with_other_model
+from ..common.text_models import may_read_text as may_read_text
 from ..protocol.errors import EdgeCacheError
-from ..protocol.pooling import DINOV2_SMALL
 from ..protocol.problems import ProblemCode
 from .errors import CorruptImage, Refused
 from .member_models import list_running_models
@@ -15,16 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from ..protocol.features import Features
-    from .transports.default_encoder import EncoderName
 
     EncodeText = Callable[[str | None, str | None], Awaitable[Features]]
-
-
-def may_read_text(name: str) -> bool:
-    """Return False if the encoder `name` is known to read only images. Any other has to be tried."""
-    if name.startswith("hf:"):
-        return name.endswith("?output=projected")
-    return name.partition("?")[0] not in (DINOV2_SMALL, "edgecache/tiny") and not name.startswith(("vit:", "onnx:"))
 
 
 async def encode_text(encode: EncodeText, fetch_fleet: Callable[[], Awaitable[dict[str, Any]]]) -> Features:
@@ -39,22 +31,12 @@ async def encode_text(encode: EncodeText, fetch_fleet: Callable[[], Awaitable[di
         if not isinstance(refusal, CorruptImage) and refusal.status not in (400, 503):
             raise
         failure = refusal
-    running: list[EncoderName] = []
-    with suppress(EdgeCacheError):
+    try:
         fleet = await fetch_fleet()
-        running = list_running_models(fleet)
-        default = fleet["node"].get("encoder")
-        if default and may_read_text(default.partition("@")[0]) and not isinstance(failure, CorruptImage):
-            running = []  # It is only unavailable, and another model would search other images.
-    results = {}
-    for model in running:
-        if may_read_text(model.name):
-            with suppress(CorruptImage):
-                results[model] = await encode(model.name, model.version)
-    if len(results) > 1:
-        names = " and ".join(sorted(map(str, results)))
-        detail = f"the default model cannot read text, but {names} can: add encoder=NAME"
-        raise Refused(400, detail, code=ProblemCode.AMBIGUOUS_ENCODER)
-    if not results:
-        raise failure
-    return results.popitem()[1]
+    except EdgeCacheError:
+        raise failure from None
+    default = (fleet["node"].get("encoder") or "").partition("@")[0]
+    try:
+        return await encode_with_other_model(encode, failure, default, list_running_models(fleet))
+    except SeveralTextModels as error:
+        raise Refused(400, str(error), code=ProblemCode.AMBIGUOUS_ENCODER) from None

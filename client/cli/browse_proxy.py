@@ -31,7 +31,7 @@ SHUTDOWN_TIMEOUT_S = 0.1
 _PREVIEWS_OFF, _PREVIEWS_ON = b'data-previews="off"', b'data-previews="on"'
 _POLICY_HEADER = "Content-Security-Policy"
 _DIGEST = "{digest:(?:sha256:)?[0-9a-f]{64}}"
-_PARAMETERS = ("encoder", "version", "k", "camera", "since", "until")
+_PARAMETERS = ("encoder", "version", "k", "camera", "since", "until", "text")
 _LOOKUP_HEADERS = ("EdgeCache-Digest", "EdgeCache-Source", "EdgeCache-Node", "Server-Timing")
 _PRIVATE_HEADERS = {
     "Cache-Control": "no-store",
@@ -83,6 +83,7 @@ class _Proxy:
             ("POST", "/v1/features", self._forward_lookup),
             ("GET", f"/v1/features/{_DIGEST}", self._forward_lookup),
             ("GET", f"/v1/features/{_DIGEST}/similar", self._forward_search),
+            ("GET", "/v1/similar", self._forward_search),
             ("GET", f"/previews/{_DIGEST}/{{size:{'|'.join(SIDES)}}}", self._serve_preview),
         ):
             app.router.add_route(method, "/{secret}" + path, handler)
@@ -147,6 +148,8 @@ class _Proxy:
         return web.json_response(body=response.body)
 
     async def _send_query(self, request: web.Request, accept: str) -> HttpResponse:
+        # After a failover, `identify` names the first node's default encoder, which may not read text.
+        identify = None if "text" in request.query else lambda response: None
         return await self._transport.request(
             request.method,
             self._node_path(request),
@@ -156,7 +159,7 @@ class _Proxy:
             body=await request.read() if request.method == "POST" else None,
             bytes_max=BODY_BYTES_MAX,
             is_quick=False,
-            identify=lambda response: None,  # After a failover, this still names the first node's default encoder.
+            identify=identify,
         )
 
     def _node_path(self, request: web.Request) -> str:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from hashlib import sha256
 
-from edgecache.protocol.errors import EncoderUnavailable
+from edgecache.protocol.errors import EncoderUnavailable, UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.phases import Phase, describe_phase
+from edgecache.protocol.texts import is_text
 
 from tests.fakes import FakeEncoder
 
@@ -46,3 +47,14 @@ def broken(identity=SECOND):
     model.load_error = EncoderUnavailable("no weights")
     model.status |= describe_phase(Phase.FAILED, "no weights")
     return model
+
+
+def refuse_texts(encoder):
+    encode = encoder.encode
+
+    async def encode_images(file):
+        if is_text(file):
+            raise UnsupportedImage("this model cannot embed text")
+        return await encode(file)
+
+    encoder.encode = encode_images

@@ -15,6 +15,8 @@ from edgecache.protocol.keys import digest_of, format_digest
 from PIL import Image
 
 from tests.browser import CHROMIUM, DESKTOP, PHONE, launch, open_page
+from tests.fakes import FakeEncoder
+from tests.node.secondary_encoders import SECOND, refuse_texts
 
 MARKUP = "<img src=x onerror=alert(1)>.png"
 PICTURES = "document.querySelectorAll('#matches img').length"
@@ -153,3 +155,17 @@ async def test_token_stays_in_the_command_and_errors_reach_the_page(node, serve,
         assert "limit of 100 bytes" in await (await session.post(url / "v1/features", data=bytes(101))).text()
         await server.close()
         assert (await session.get(url / "v1/fleet")).status == 502
+
+
+async def test_text_finds_its_model_and_the_next_search_keeps_it(browser, run, url, cluster, node, tmp_path):
+    refuse_texts(node.encoder)
+    await cluster.add_peer(node, encoder=FakeEncoder(SECOND))
+    for color in ("red", "blue"):
+        Image.new("RGB", (40, 30), color).save(tmp_path / f"{color}.png")
+    await run("put", "--label", tmp_path, "--encoder", "second")
+    async with open_page(browser, url, DESKTOP) as page:
+        await page.wait_for("Healthy")
+        await page.submit(text="a cat")
+        await page.wait_until(f"{PICTURES} == 2")
+        await page.click("#matches .link")
+        await page.wait_until(f"{TILES} == 1")

@@ -14,12 +14,10 @@ from edgecache.client.cli.doctor import MemberList, check_models
 from edgecache.client.errors import ModelGone
 from edgecache.client.transports.default_encoder import EncoderName
 from edgecache.node.validity.versions.refusals import REMEMBER_S
-from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity, digest_of
-from edgecache.protocol.texts import is_text
 
 from tests.fakes import OWN, FakeEncoder
-from tests.node.secondary_encoders import SECOND, THIRD, broken
+from tests.node.secondary_encoders import SECOND, THIRD, broken, refuse_texts
 
 ARRAY = np.ones((4, 8), np.float32)
 FUNCTION = "function:my-model"
@@ -36,17 +34,6 @@ def photos(tmp_path, monkeypatch):
 async def cache(run, node):
     async with Client(node.url) as cache:
         yield cache
-
-
-def refuse_texts(encoder):
-    encode = encoder.encode
-
-    async def encode_images(file):
-        if is_text(file):
-            raise UnsupportedImage("this model cannot embed text")
-        return await encode(file)
-
-    encoder.encode = encode_images
 
 
 @pytest.mark.parametrize("command", ["get", "has"])
