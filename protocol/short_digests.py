@@ -12,7 +12,8 @@ from .listing import PREFIX_DIGITS
 
 DIGITS_MIN, DIGITS_MAX = PREFIX_DIGITS, 32  # Anything longer is probably a whole digest that lost some digits.
 SHORT_DIGEST_PATTERN = rf"(sha256:)?[0-9a-fA-F]{{{DIGITS_MIN},{DIGITS_MAX}}}"
-NO_MATCH = "no image on the devices has this short digest; the cloud needs the whole one"
+NOT_SHA256 = "digests are SHA-256, so store an MD5 or another ID with put --name"
+NO_MATCH = f"no image on the devices has this short digest; the cloud needs the whole one; {NOT_SHA256}"
 
 _SHORT_DIGEST = re.compile(SHORT_DIGEST_PATTERN, re.ASCII)
 

@@ -125,3 +125,10 @@ async def test_get_reads_a_list_from_stdin_and_writes_features_to_stdout(node: L
     assert (completed.returncode, completed.stderr, sorted(load(completed.stdout))) == (0, b"", sorted(STORED))
     none = await asyncio.to_thread(edgecache, "rm", "-", sent=b"\n")
     assert (none.returncode, none.stderr) == (2, b"edgecache: standard input contains no digests\n")
+
+
+async def test_md5_is_answered_with_the_kind_of_digest_and_the_use_of_names(run):
+    md5 = "d41d8cd98f00b204e9800998ecf8427e"
+    for argument in (md5, f"{md5}  photo.jpg", f"MD5 (photo.jpg) = {md5}"):
+        status, _, errors = await run("has", argument)
+        assert (status != 0, "SHA-256" in errors, "put --name" in errors) == (True, True, True)
