@@ -2,14 +2,18 @@
 
 import importlib.util
 import json
+import signal
 import subprocess
 import sys
+import zipfile
 from contextlib import ExitStack
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 from edgecache.common.network.cluster_key import create_key_file, rotate
 from edgecache.compat import parse_toml
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[1]
 
@@ -21,18 +25,21 @@ def service(tmp_path, monkeypatch):
     spec = importlib.util.spec_from_file_location("service", ROOT / "packaging/service.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    for name in ("PREFIX", "BACKUP", "COMMAND", "UNIT", "SETTINGS", "KEY_FILE", "DATA"):
+    for name in ("PREFIX", "BACKUP", "FAILED", "COMMAND", "UNIT", "SETTINGS", "KEY_FILE", "DATA"):
         setattr(module, name, tmp_path / name.lower())
     monkeypatch.chdir(tmp_path)
-    return module
+    handlers = {number: signal.getsignal(number) for number in module.INTERRUPTS}
+    yield module
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
-def test_extras_default_to_images_and_accumulate(service):
+def test_extras_include_images_and_accumulate(service):
     assert service.choose_extras("") == "images"
     service.PREFIX.mkdir()
     (service.PREFIX / "extras").write_text("cloud,video\n")
-    assert service.choose_extras("") == "cloud,video"
-    assert service.choose_extras("video, text") == "cloud,text,video"
+    assert service.choose_extras("") == "cloud,images,video"
+    assert service.choose_extras("video, text") == "cloud,images,text,video"
 
 
 def test_extras_of_a_manual_installation_are_recognized(service):
@@ -89,7 +96,7 @@ def test_failed_step_is_named_and_restores_the_environment(service):
     (service.PREFIX / "extras").write_text("video")
 
     def upgrade():
-        with ExitStack() as undo, service.step("Installing"):
+        with service.transaction() as undo, service.step("Installing"):
             service.back_up_environment(undo)
             service.write(service.PREFIX / "extras", "text")
             service.write(service.PREFIX / "added", "")
@@ -101,8 +108,70 @@ def test_failed_step_is_named_and_restores_the_environment(service):
     assert not service.BACKUP.exists()
 
 
-def test_key_and_address_are_found_in_a_configuration_file(service):
+def test_key_address_and_misspellings_are_found_in_the_settings(service, monkeypatch):
+    monkeypatch.setenv("EDGECACHE_MEMROY", "1GiB")
     create_key_file(service.KEY_FILE)
     Path("node.toml").write_text(f'cluster_key = "{service.KEY_FILE}"\nlisten = "0.0.0.0:8440"')
-    output = subprocess.check_output([sys.executable, "-c", service.CONFIG_READER, "--config", "node.toml"])
-    assert json.loads(output) == ["http://127.0.0.1:8440", str(service.KEY_FILE), True]
+    subprocess.check_call([sys.executable, "-c", service.CONFIG_READER, "output", "--config", "node.toml"])
+    config = service.Config(*json.loads(Path("output").read_text()))
+    assert config[:3] == ("http://127.0.0.1:8440", str(service.KEY_FILE), True)
+    assert "did you mean EDGECACHE_MEMORY?" in config.warnings[0]
+
+
+def test_report_repeats_the_model_the_extras_and_the_warnings(service, capsys):
+    (service.PREFIX / "bin").mkdir(parents=True)
+    (service.PREFIX / "bin/edgecache").symlink_to("/usr/bin/true")
+    create_key_file(service.NEW_KEY)
+    config = service.Config("http://127.0.0.1:7440", "cluster.key", True, "siglip2-base?output=pooled", ["A typo"])
+    service.report(config, {"http": "", "peer": "10.99.0.1:7441", "encoder_status": None}, "new", "images,text")
+    output = capsys.readouterr().out
+    command = "KEY=cluster.key 'ENCODER=siglip2-base?output=pooled' EXTRAS=images,text"
+    for expected in (command, "@10.99.0.1:/", "Dashboard: http://127.0.0.1:7440/", "A typo"):
+        assert expected in output
+
+
+@pytest.mark.parametrize(("command", "is_restored"), [("kill -INT $$ $PPID", True), ("false", False)])
+def test_rollback_ignores_interrupts_and_reports_only_a_real_success(service, capsys, command, is_restored):
+    service.PREFIX.mkdir()
+
+    def upgrade():
+        with service.transaction() as undo, service.step("Installing"):
+            service.back_up_environment(undo)
+            undo.callback(service.run, "sh", "-c", command)
+            raise KeyboardInterrupt
+
+    with pytest.raises(service.SetupError, match="It was interrupted"):
+        upgrade()
+    assert ("Restored" in capsys.readouterr().out) == is_restored
+    assert (service.PREFIX.exists(), service.FAILED.exists()) == (True, False)
+
+
+def test_runtimes_of_the_owner_are_told_from_ours(service, tmp_path):
+    for name, version, module in [
+        ("onnxruntime", "1.23.0", "onnxruntime"),
+        ("onnxruntime-gpu", "1.19.0", "onnxruntime"),
+        ("openvino", "2025.0", "openvino"),
+        ("openvino-telemetry", "2025.0", "openvino_telemetry"),
+        ("torch", "2.5.0a0+nv24.8", "torch"),
+        ("torchvision", "0.28.0+cpu", "torchvision"),
+    ]:
+        (info := tmp_path / f"{name.replace('-', '_')}-{version}.dist-info").mkdir()
+        (info / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+        (info / "RECORD").write_text(f"{module}/__init__.py,,\n")
+    expected = {"onnxruntime": "onnxruntime-gpu==1.19.0", "torch": "torch==2.5.0a0+nv24.8"}
+    assert service.find_own_runtimes([tmp_path]) == expected
+
+
+@pytest.mark.parametrize("extras", ["onnx", "cloud,tune", "all"])
+def test_provided_runtime_is_the_only_requirement_left_out(service, extras):
+    with zipfile.ZipFile("wheel", "w") as wheel:
+        wheel.writestr("edgecache-1.dist-info/METADATA", metadata.distribution("edgecache").read_text("METADATA"))
+    declared = parse_toml((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+
+    def expand(names):
+        for name in names:
+            for requirement in map(Requirement, declared[name]):
+                yield from expand(requirement.extras) if requirement.name == "edgecache" else [requirement]
+
+    listed = set(map(Requirement, service.list_requirements("wheel", extras, {"onnxruntime"})))
+    assert listed == {each for each in expand(extras.split(",")) if each.name != "onnxruntime"}
