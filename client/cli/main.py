@@ -33,6 +33,10 @@ def main(
     """
     try:
         arguments = build_parser().parse_args(argv)
+        if sys.platform == "win32":
+            from .windows_paths import expand_arguments
+
+            expand_arguments(arguments)
         warn_about_unknown_variables()
         if isinstance(arguments.run, str):  # MODULE.FUNCTION
             module, _, function = arguments.run.partition(".")
