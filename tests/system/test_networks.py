@@ -122,6 +122,8 @@ def test_node_on_one_network_starts_offline_and_serves_its_device_only_if_asked(
     fleet.start(2, listen="10.99.0.2:7440")
     fleet.until(1, {"d1": "10.99.0.1:7441"})
     assert "at 10.99.0.1:7441, cluster" in fleet.lan.run(1, CLIENT, "status").stdout
+    missing = "10.99.0.1, which this device does not have"
+    assert missing in fleet.lan.output(1, _MEMBERS)
     fleet.lan.plug(1)
     until(lambda: " ready at " in fleet.log(2), "the start of d2")
     remedy = "--listen 127.0.0.1:7440 --peer-listen 10.99.0.2:7441"
@@ -130,3 +132,4 @@ def test_node_on_one_network_starts_offline_and_serves_its_device_only_if_asked(
     assert fleet.members(2) == {}
     fleet.until(1, {"d1": "10.99.0.1:7441", "d2": "10.99.0.2:7441"})
     assert "--peer-listen" not in fleet.log(1)
+    until(lambda: missing not in fleet.lan.output(1, _MEMBERS), "the end of the issue", POLL_S)
