@@ -9,6 +9,7 @@ patience, and goes before all of them.
 
 Cameras send at fixed intervals, so any fixed order would pass over the same ones every time. Among images that arrived
 at about the same time, the camera that was served longest ago therefore wins, and a random draw breaks ties.
+A camera whose timeout is shorter than the line may skip it once the others have had their turns.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class Place:
     is_text: bool
     arrived_at: float
     draw: float = 0.0
+    skips_line: bool = False
 
     @property
     def has_deadline(self) -> bool:
@@ -90,6 +92,7 @@ class WaitingLine:
         self._served = 0
         self._last_served: dict[tuple[int, bool], int] = {}  # By group.
         self._cameras: dict[int, int] = {}  # When each was last served, oldest first.
+        self._refused: set[int] = set()  # The cameras that have been refused since.
         # By whether the caller had a deadline. Those that keep theirs are not doubted because others have none.
         self._departures = {False: _Departures(), True: _Departures()}
 
@@ -103,10 +106,22 @@ class WaitingLine:
     def record_start(self, now: float, place: Place) -> None:
         self._served += 1
         self._last_served[_group_of(place, self.is_losing_callers(now))] = self._served
+        self._refused.discard(place.ticket.camera)
         self._cameras.pop(place.ticket.camera, None)
         self._cameras[place.ticket.camera] = self._served
         if len(self._cameras) > CAMERAS_MAX:
             del self._cameras[next(iter(self._cameras))]
+
+    def record_refusal(self, place: Place) -> None:
+        if len(self._refused) >= CAMERAS_MAX:
+            self._refused.clear()
+        self._refused.add(place.ticket.camera)
+
+    def is_owed_a_turn(self, place: Place, ahead: Iterable[Place]) -> bool:
+        """Return whether the camera of `place` has been refused, and all those `ahead` have been served since it."""
+        if place.ticket.camera not in self._refused:
+            return False
+        return all(not other.skips_line and self._rank(other)[0] < self._rank(place)[0] for other in ahead)
 
     def record_departure(self, now: float, place: Place) -> None:
         """Note that the last caller of an image has left without having announced it."""
@@ -130,7 +145,8 @@ class WaitingLine:
             groups.setdefault(_group_of(place, is_losing_callers), []).append(place)
         turns = sorted(groups, key=lambda group: self._last_served.get(group, 0))
         rounds = zip_longest(*(groups[group] for group in turns))
-        return [place for places in rounds for place in places if place is not None]
+        order = [place for places in rounds for place in places if place is not None]
+        return sorted(order, key=lambda place: not place.skips_line)
 
     def list_expendable(self, now: float) -> list[Place]:
         """Return the images whose callers will probably leave, starting with the first to drop for lack of room."""

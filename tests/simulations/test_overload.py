@@ -208,3 +208,24 @@ async def test_retry_brings_an_abandoned_image_back_into_the_queue():
         await asyncio.gather(queued, retry, send(cluster, 0, b"later"))
         await asyncio.sleep(2)
         assert cluster.encoders[0].encoded[4:] == [cluster.key(image).digest for image in (b"retried", b"later")]
+
+
+@pytest.mark.parametrize("patience_s", [30, math.inf])
+@in_virtual_time
+async def test_cameras_with_short_timeouts_take_turns_with_patient_ones(patience_s):
+    async def count_results(camera, patience_s):
+        count = 0
+        for number in itertools.count():
+            if now() > until:
+                return count
+            try:
+                await send(cluster, 0, b"%d of %d" % (number, camera), patience_s, camera=str(camera))
+                count += 1
+            except EncoderOverloaded:
+                await asyncio.sleep(0.3)
+
+    async with start(True) as cluster:
+        now = asyncio.get_running_loop().time
+        until = now() + 60 * ENCODE_S
+        counts = await asyncio.gather(*map(count_results, range(6), [patience_s] * 4 + [1.5] * 2))
+        assert min(counts) >= 7

@@ -122,7 +122,7 @@ def to_problem(error: Exception) -> Problem | None:
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
         headers["Retry-After"] = str(seconds)
         if isinstance(error, EncoderOverloaded):
-            detail = f"{error}. Send fewer images, or run the encoder on more devices."
+            detail = f"The encoder is overloaded: {error}. Send fewer images, raise the timeout or add a device."
             return Problem(503, detail, code=ProblemCode.ENCODER_OVERLOADED, headers=headers)
         return Problem(503, str(error), code=ProblemCode.ENCODER_UNAVAILABLE, headers=headers)
     if isinstance(error, InconclusiveMiss | RequestTimeout):
