@@ -49,6 +49,8 @@ class BuildStats:
     packs: int = 0
     nbytes: int = 0
     """Bytes uploaded."""
+    encoder: str = ""
+    """The model that the workers have loaded, which may differ from the one on the driver."""
 
 
 class LibraryBuilder:
@@ -86,6 +88,7 @@ class LibraryBuilder:
         """
         try:
             self._library = LibraryWriter(self._objects, await self._workers.start())
+            self.stats.encoder = str(self._library.identity)
             await self._library.open()
             self._start(self._add_images(images))
             self._start(self._flush_regularly())

@@ -65,7 +65,7 @@ def format_summary(stats: BuildStats) -> str:
     """Return a one-line summary of a library build."""
     return (
         f"{stats.images} images: {stats.encoded} encoded, {stats.there} already stored, {stats.failed} failed; "
-        f"{stats.packs} packs, {stats.nbytes / 1e6:.1f} MB uploaded"
+        f"{stats.packs} packs, {stats.nbytes / 1e6:.1f} MB uploaded for {stats.encoder}"
     )
 
 

@@ -29,7 +29,8 @@ def arguments(directory, *contents):
 
 def test_shop_reads_the_bits_that_a_node_computes_and_keeps_the_table(tmp_path, capsys):
     assert cli.main(["library", "build", *arguments(tmp_path, *IMAGES), "--processes", "2", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["encoded"] == 24
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["encoded"], "@" in summary["encoder"]) == (24, True)
     nodes = Nodes(tmp_path, is_forked=True)
     try:
         flags = "--no-mdns", "--no-encoder", "--cluster", "shop", "--disk", "64MiB", "--memory", "56MiB"
