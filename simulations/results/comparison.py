@@ -113,7 +113,7 @@ def _replay_without_cache(local: RunRecord) -> RunRecord:
     for device in range(scenario.devices):  # Without a cache there is no round trip to a node.
         mask = (requests.devices == device) & (outcomes == Outcome.ENCODER)
         times_s = sample_encode_times(mean_s, scenario.seed, device)
-        latencies[mask] = replay_encodes(requests.times[mask], times_s, lanes, WAITING_IMAGES_MAX)
+        latencies[mask] = replay_encodes(requests.times[mask], times_s, lanes, lanes + WAITING_IMAGES_MAX)
     is_refused = np.isnan(latencies)
     outcomes[is_refused], latencies[is_refused] = Outcome.FAILED, 0.0
     return RunRecord(scenario, requests, outcomes, latencies, meters=[Meter(int((outcomes == Outcome.ENCODER).sum()))])

@@ -49,7 +49,7 @@ def test_cluster_is_not_worth_it_without_shared_images(tmp_path: Path) -> None:
 
 
 def test_every_setup_has_the_same_queue_limit(tmp_path: Path) -> None:
-    result = compare(from_log(tmp_path, ((0, 0, n) for n in range(WAITING_IMAGES_MAX + 6))))
+    result = compare(from_log(tmp_path, ((0, 0, n) for n in range(4 + WAITING_IMAGES_MAX + 6))))  # Four lanes.
     assert [total["failed"] for total in result["comparison"].values()] == [6] * 4
 
 

@@ -22,7 +22,7 @@ BURST = " ".join(f"0,a,till,{n}" for n in range(WAITING_IMAGES_MAX + 6))
         (LOOP, {"memory": "8KiB", "disk": 0, "library": "100%"}, {"elsewhere": 10}),
         ("0,a,till,x 0.01,a,till,x", {}, {"never_seen": 1, "late": 1}),
         ("0,a,till,x 60,a,till,x", {"faults": ["rolling-upgrade"]}, {"never_seen": 1, "other": 1}),
-        (BURST, {}, {"never_seen": WAITING_IMAGES_MAX}),
+        (BURST, {}, {"never_seen": 4 + WAITING_IMAGES_MAX}),  # Four lanes and the queue.
     ],
     ids=["another site", "memory", "disk", "library first", "in flight", "new version", "failures"],
 )
