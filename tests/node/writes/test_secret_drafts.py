@@ -143,6 +143,7 @@ async def test_result_that_is_forgotten_under_a_draft_does_not_return_under_the_
     cache = SyncClient(node.url)
     embed = cached(lambda path, crop: next(results), name="embed", version="1", client=cache)
     assert await asyncio.to_thread(embed, photo, 1) == 0
+    await asyncio.to_thread(cache.stats)  # Until its fills are acknowledged, the client serves them itself.
     await wait_until(lambda: len(bucket.entries) == 2)
     for key in bucket.entries:
         if key.startswith(digest_of(photo.read_bytes())):
