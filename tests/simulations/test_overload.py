@@ -55,14 +55,15 @@ def fill_queue(cluster, device, count=4):
     )
 
 
-async def overload(cluster, entrances, load, *, patience_s, is_named=True, results=48, **options):
+async def overload(cluster, entrances, load, *, patience_s, is_named=True, results=48, response_s=0, **options):
     numbers = itertools.count()
 
     async def send_frame(camera, timeout_s):
         device, image = entrances[camera % len(entrances)], b"frame %d" % next(numbers)
         try:
             async with aio.timeout(timeout_s):
-                return await send(cluster, device, image, patience_s, camera=str(camera) * is_named)
+                found = await send(cluster, device, image, patience_s, camera=str(camera) * is_named)
+                return await asyncio.sleep(response_s, found)
         except (TimeoutError, EncoderUnavailable):
             return False
 
@@ -72,6 +73,15 @@ async def overload(cluster, entrances, load, *, patience_s, is_named=True, resul
 
 def list_issues(node):
     return [issue["summary"] for issue in node.cluster()["node"]["issues"]]
+
+
+@pytest.mark.parametrize("fleet", FLEETS)
+@in_virtual_time
+async def test_lasting_overload_leaves_time_for_slow_responses(fleet):
+    have_encoders, entrances = FLEETS[fleet]
+    async with start(*have_encoders) as cluster:
+        outcome = await overload(cluster, entrances, 10, patience_s=2, response_s=0.35)
+        assert outcome.goodput >= 0.9
 
 
 @pytest.mark.parametrize("load", [1.5, 10])
