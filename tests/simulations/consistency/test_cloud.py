@@ -146,6 +146,37 @@ async def test_isolated_upload_is_repaired_after_both_sides_discard_their_tombst
         assert [await get(node, 1) for node in cluster.nodes] == [11] * 3
 
 
+@in_virtual_time
+async def test_device_that_restarts_alone_does_not_upload_a_deleted_value():
+    async with (fleet := Fleet(3, has_cloud=True, remembers_peers=True)).cluster as cluster:
+        await put_everywhere(cluster, 1, 2)
+        await asyncio.sleep(70)
+        fleet.bucket.is_down = True
+        await put(cluster.nodes[0], 1, 12)
+        await asyncio.sleep(5)
+        fleet.partition(0)
+        await fleet.kill(0)
+        fleet.bucket.is_down = False
+        await delete(cluster.nodes[1], 1)
+        await asyncio.sleep(200)
+        await cluster.restart(0)
+        await asyncio.sleep(200)
+        assert not is_in_bucket(fleet, 12)
+        assert is_in_bucket(fleet, 2)
+
+
+@pytest.mark.parametrize("departure", ["shut_down", "kill"])
+@in_virtual_time
+async def test_half_of_a_cluster_is_a_majority_only_after_a_clean_departure(departure):
+    async with (fleet := Fleet(2, remembers_peers=True)).cluster as cluster:
+        await put_everywhere(cluster, 1)
+        await getattr(fleet, departure)(1)
+        await asyncio.sleep(60)
+        known = cluster.nodes[0].roster.known
+        assert known.has_majority() == (departure == "shut_down")
+        assert not known.is_in_minority()
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @in_virtual_time
 async def test_cloud_catches_up_after_each_node_has_missed_restored_tombstones(restarts):
