@@ -15,7 +15,8 @@ from typing import Any
 
 from ...compat import aio
 from ...node.peers.inconclusive import InconclusiveMiss
-from ...protocol.keys import EncoderIdentity, FeatureKey
+from ...node.peers.peers import WRITE_LIMIT_S
+from ...protocol.keys import FeatureKey
 from ..machines import virtual_time
 from ..world import InvariantViolation
 from .fleet import DISK_BYTES, Fleet, checked_network
@@ -40,6 +41,22 @@ def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) ->
         InvariantViolation: If a guarantee was violated. The message includes the seed.
     """
     return virtual_time.run(HistoryChecker(seed, faults).run(rounds))
+
+
+def is_any_outrun(writes: Sequence[RecordedWrite]) -> bool:
+    """Return whether more than a quarter of a small table of writes began and ended while one was in flight.
+
+    A member then discards tombstones that follow one which it lacks. That one may have named any encoder.
+    """
+    ordered = [write for write in writes if not write.is_fill]
+    for write in ordered:
+        ended_at = min(write.acknowledged_at, write.started_at + WRITE_LIMIT_S)
+        inside = [
+            other for other in ordered if write.started_at < other.started_at and other.acknowledged_at < ended_at
+        ]
+        if len(inside) > SMALL_TABLE // 4:
+            return True
+    return False
 
 
 class HistoryChecker:
@@ -145,26 +162,11 @@ class HistoryChecker:
                 self._missed[device] = missed
                 workload.events["device that distrusted its data"] += 1
                 encoders |= {encoder for encoder, write in discardable if not write.is_known_to(device)}
-                encoders |= self._list_outrun_encoders(discardable)
+                if self._overflows and self._fleet.has_slow_link and is_any_outrun([each for _, each in discardable]):
+                    encoders.add(None)
             for encoder, write in workload.writes:
                 if encoder in encoders or None in encoders:
                     write.replicas.discard(device)
-
-    def _list_outrun_encoders(
-        self, writes: Sequence[tuple[EncoderIdentity | None, RecordedWrite]]
-    ) -> set[EncoderIdentity | None]:
-        """Return the encoders of the writes that were still on a slow link after a whole table of later ones.
-
-        A member can learn that such a tombstone was discarded before the write itself arrives.
-        """
-        if not (self._overflows and self._fleet.has_slow_link):
-            return set()
-        encoders = set()
-        for encoder, write in writes:
-            later = [other for _, other in writes if other.started_at > write.started_at and not other.is_fill]
-            if sum(other.acknowledged_at < write.acknowledged_at for other in later) >= SMALL_TABLE:
-                encoders.add(encoder)
-        return encoders
 
     async def _check_settled(self, workload: Workload, other_site: OtherSite) -> None:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
