@@ -49,13 +49,20 @@ class WriteAttempts:
                 repeated = names if by is not None else [name for name in dots if dots[name] == dot]
                 yield OrderedWrite(repeated, dot >> WRITER_BITS, UNCHAINED, by, dot & WRITER_MASK, fence.request)
             names = () if by is not None else [name for name in names if name not in dots]
-        write, attempts = None, 0
+        # A repeated request continues with its second try. Otherwise, it would never finish on a slow link:
+        #   1. The first try takes longer than the fence allows, and a member reports a higher stamp.
+        #   2. The client repeats the request with a new fence, and the same happens again.
+        # See `test_write_finishes_although_each_try_outlasts_its_fence`.
+        attempts = int(fence is not None and self._requests.was_interrupted(fence.request, names))
+        write = None
         while names and attempts < ATTEMPTS:
             try:
                 write = order.issue(names, self._wall(), by, fence)
             except FenceExpired:
                 if write is not None:
                     self._requests.discard(write.request, names)  # Its stamp was too low.
+                    if attempts:
+                        self._requests.record_interruption(write.request, names)
                 raise
             yield write
             if not (names := self._lost):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 
 from ...protocol.fences import Fence
@@ -11,6 +11,7 @@ from ...protocol.fences import Fence
 # A client repeats a write after 3 s. If the original is forgotten, it gets a new stamp.
 REQUESTS_MAX = 16_384
 BATCHED_NAMES_MAX = 262_144  # These take 2 MB, and last for over ten seconds of a bulk load.
+INTERRUPTED_MAX = 1024  # A request that is forgotten starts again with its first try.
 _BATCH_OVERHEAD = 48  # The memory that a batch takes, in units of a name.
 
 
@@ -22,6 +23,7 @@ class RecentRequests:
         self._older: dict[int, int] = {}
         self._batches: OrderedDict[int, list[tuple[int, array[int]]]] = OrderedDict()  # Dots and hashed names.
         self._batched_names = 0
+        self._interrupted: deque[int] = deque(maxlen=INTERRUPTED_MAX)
 
     def add(self, request: int, name: bytes, dot: int, *, has_won: bool = True) -> None:
         """Record a write. One that has not won counts only if it is its coordinator's second try, which is final."""
@@ -57,6 +59,13 @@ class RecentRequests:
             if (highest := max([single, *(dot for dot, hashes in batches if hash(name) in hashes)])) > 0:
                 found[name] = highest
         return found
+
+    def record_interruption(self, request: int, names: Sequence[bytes]) -> None:
+        """Record that this node has the responses to a first try at `names`, but the fence allowed no second one."""
+        self._interrupted.append(hash((request, *names)))
+
+    def was_interrupted(self, request: int, names: Sequence[bytes]) -> bool:
+        return bool(self._interrupted) and hash((request, *names)) in self._interrupted
 
     def discard(self, request: int, names: Sequence[bytes]) -> None:
         """Forget that `request` has written `names`."""
